@@ -41,7 +41,7 @@ nav:
   - Start: index.md
   - From a sweep to a figure: tutorial.md
   - Do:
-      - Write a part: parts.md
+      - Write a part: components.md
       - Use your own data: data.md
       - Use your own network: models.md
       - Use a language model: language.md

@@ -30,7 +30,7 @@ from torch import Tensor, nn
 
 from fedscale.engine.devices import keep_freed_memory
 from fedscale.local.optimizers import SGD
-from fedscale.models.whole.cnn import Cnn
+from fedscale.models.full.cnn import Cnn
 from fedscale.payload import Payload
 
 RATE = 0.01

@@ -14,7 +14,7 @@ from rich.console import Console
 from rich.table import Table
 from scipy.stats import t as student
 
-from fedscale.report.deciding import FIRST, LAST, judge
+from fedscale.report.sequential import FIRST, LAST, judge
 
 POINTS = 4
 

@@ -64,7 +64,7 @@ from fedscale.models.language.prompted import NextToken, PromptedLanguageModel
 from fedscale.models.prompted.fast import native_bfloat16
 from fedscale.payload import Payload
 from fedscale.placement import sessions
-from fedscale.tasks.tokens import Tokens
+from fedscale.tasks.causal_lm import Tokens
 
 ROOT = Path(__file__).resolve().parent.parent
 GPU = torch.cuda.is_available()

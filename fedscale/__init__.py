@@ -6,14 +6,14 @@ package loads neither torch nor Ray; using a name loads what it needs.
 
 from __future__ import annotations
 
-import fedscale.identity.beside  # noqa: F401 - first: it decides what the others load
+import fedscale.identity.shadowing  # noqa: F401 - first: it decides what the others load
 
 # isort: split
 import sys
 from importlib import import_module, metadata
 from typing import TYPE_CHECKING, Any
 
-from fedscale.earlier import doors
+from fedscale.compat import aliases
 
 if TYPE_CHECKING:
     from fedscale.config import ConfigError, RunConfig, preset
@@ -28,15 +28,15 @@ if TYPE_CHECKING:
     from fedscale.local.optimizers import Optimizer
     from fedscale.merge.base import Merge
     from fedscale.models.base import Backbone, Prompts
-    from fedscale.models.whole.augment import crops_and_flips
+    from fedscale.models.full.augment import crops_and_flips
     from fedscale.part import Step
     from fedscale.payload import Payload
-    from fedscale.records.newest import load
+    from fedscale.records.loading import load
     from fedscale.regimes.base import Regime
     from fedscale.sweep import Axis, Sweep
     from fedscale.tasks.base import Task
-    from fedscale.tasks.classes import Classes
-    from fedscale.tasks.numbers import Numbers
+    from fedscale.tasks.classification import Classes
+    from fedscale.tasks.regression import Numbers
 
 _HOMES = {
     "run": "engine.api",
@@ -44,19 +44,19 @@ _HOMES = {
     "RunConfig": "config",
     "ConfigError": "config",
     "preset": "config",
-    "load": "records.newest",
+    "load": "records.loading",
     "load_model": "engine.saved_models",
     "load_run": "engine.api",
     "save_model": "engine.saved_models",
     "Sweep": "sweep",
     "Axis": "sweep",
     "Task": "tasks.base",
-    "Classes": "tasks.classes",
-    "Numbers": "tasks.numbers",
+    "Classes": "tasks.classification",
+    "Numbers": "tasks.regression",
     "Data": "data.base",
     "Backbone": "models.base",
     "Prompts": "models.base",
-    "crops_and_flips": "models.whole.augment",
+    "crops_and_flips": "models.full.augment",
     "Local": "local.base",
     "Optimizer": "local.optimizers",
     "Merge": "merge.base",
@@ -116,10 +116,10 @@ def _refuse_elsewhere() -> None:
 def __getattr__(name: str) -> Any:
     if name in _HOMES:
         return getattr(import_module(f"fedscale.{_HOMES[name]}"), name)
-    if name in doors.MODULES:
+    if name in aliases.MODULES:
         return import_module(f"fedscale.{name}")
     raise AttributeError(f"module 'fedscale' has no attribute {name!r}")
 
 
 _refuse_elsewhere()
-doors.open_doors()
+aliases.open_doors()

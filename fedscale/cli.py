@@ -17,7 +17,7 @@ from rich.table import Table
 from fedscale.config import ConfigError, RunConfig, help_texts, parse_overrides, preset, scales
 from fedscale.data import catalogue, check, layouts, sources
 from fedscale.data.base import Data, Dirichlet
-from fedscale.data.own import plays
+from fedscale.data.custom import plays
 from fedscale.methods import METHODS
 from fedscale.placement import sessions
 from fedscale.records.files import StoreError, absolute_path, check_writable, join, shown
@@ -222,8 +222,8 @@ def data_check(names: Sequence[str]) -> int:
 @click.option("--out", help="The picture: .png, .pdf or .svg.  [default: NAME-PARTITION.png]")
 def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> int:
     """Print the sizes and where the picture is."""
-    from fedscale.config.faults import fault
     from fedscale.config.settings import changed
+    from fedscale.config.user_errors import fault
     from fedscale.data.show import Shares
 
     typed = {"data.name": name, **parse_overrides(words)}
@@ -289,7 +289,7 @@ def report(
     color: Sequence[tuple[str, str]],
 ) -> None:
     """Print every sweep's table and draw its figure, or write the page."""
-    from fedscale.report import canvas, legends, page, reports
+    from fedscale.report import canvas, html_report, legends, reports
 
     if label or color:
         for sweep in reports.recorded(results, name):
@@ -298,7 +298,7 @@ def report(
     if html and form != "png":
         raise ConfigError(f"--format {form}: is for figures, --html writes a page; give one")
     if html:
-        print(shown(page.write(results, reports.recorded(results, name))))
+        print(shown(html_report.write(results, reports.recorded(results, name))))
         return
     with canvas.drawn_for(form):
         reports.report_all(results, name)

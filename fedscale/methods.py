@@ -28,8 +28,8 @@ from fedscale.merge.ntk import NTK
 from fedscale.merge.ot import OT
 from fedscale.merge.pfpt import PFPT
 from fedscale.models.base import CNN, ClipB16, Pool, Prompts, Skills, VitB32
+from fedscale.models.full.mlp import MLP
 from fedscale.models.prompted.text import Aligned, Text
-from fedscale.models.whole.mlp import MLP
 from fedscale.regimes.gossip import Gossip
 from fedscale.regimes.server import Server
 from fedscale.regimes.ssdfl.cycles import CSTC, PDFL, SDFL, SSDFL, STC

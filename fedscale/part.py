@@ -1,7 +1,7 @@
 """Part: the value of one slot of a run. Its fields are its settings, its methods its algorithm.
 
 A part is given `me`, the clients of a worker all at once (`local.clients`), and returns payloads.
-Its state lives in the payload, never in `self`. docs/parts.md has a complete example of each kind.
+Its state lives in the payload, never in `self`. docs/components.md has a complete example of each kind.
 """
 
 from __future__ import annotations

@@ -8,10 +8,10 @@ os.environ["OMP_NUM_THREADS"] = "1"  # before numpy and torch read it: threads o
 import pytest
 from safetensors.numpy import save_file
 
-from fedscale.data.own import brought
+from fedscale.data.custom import loading
 from fedscale.engine import api
-from fedscale.models import networks, weights
-from fedscale.models.networks import Network
+from fedscale.models import registry, weights
+from fedscale.models.registry import Network
 from fedscale.sweep import duration
 
 
@@ -39,10 +39,10 @@ def small_transformers(tmp_path_factory):
 
     save_file(weights.arrays(weights.drawn(small("small"))), file)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(networks.LIBRARIES, networks.OURS, small)
-        networks.find.cache_clear()
+        patch.setitem(registry.LIBRARIES, registry.OURS, small)
+        registry.find.cache_clear()
         yield
-    networks.find.cache_clear()
+    registry.find.cache_clear()
 
 
 @pytest.fixture
@@ -51,5 +51,5 @@ def cache(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
     for name, nothing in (("held", {}), ("_looked", {}), ("_said", set())):
-        monkeypatch.setattr(brought, name, nothing)
+        monkeypatch.setattr(loading, name, nothing)
     return tmp_path / "cache"

@@ -3,12 +3,12 @@
 It imports the parts and the table of methods, neither torch nor Ray.
 """
 
+from fedscale.config.overrides import parse_overrides
 from fedscale.config.presets import preset, scales
 from fedscale.config.recorded import from_json
 from fedscale.config.run import RunConfig, build, check_key
 from fedscale.config.settings import ConfigError, gpu_share
 from fedscale.config.slots import BASES, fill
-from fedscale.config.typed import parse_overrides
 from fedscale.records.keys import LAYOUT_KEYS
 
 __all__ = [

@@ -26,7 +26,7 @@ with the values of a method. Defaults are those of the parts; methods have other
 - `method` and `scale` are not typed as KEY=VALUE: a command takes METHOD and `--scale`, which is
   `offline` by default.
 - A sweep has `--seeds` and `--workers` in place of `seed` and `workers`.
-- In place of a part's name, `FILE.py:CLASS` is [a part of your own](parts.md).
+- In place of a part's name, `FILE.py:CLASS` is [a part of your own](components.md).
 - [Networks of your own](models.md) also have `backbone.train` and `backbone.rank`, those of timm
   `backbone.image_size`.
 """

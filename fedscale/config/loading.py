@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fedscale.config.faults import where
+from fedscale.config.user_errors import where
 from fedscale.identity import modules
 from fedscale.part import ConfigError, Origin, Part
 
@@ -97,7 +97,7 @@ def check_used(kind: type[Part]) -> None:
     if own and not written.keys() & known:
         odd = min(own)
         near = difflib.get_close_matches(odd, known, n=1)
-        hint = f"did you mean {near[0]}?" if near else "see docs/parts.md for what is called"
+        hint = f"did you mean {near[0]}?" if near else "see docs/components.md for what is called"
         raise ConfigError(
             f"{kind.__name__} has {', '.join(sorted(own))}, which is never called; {hint}"
         )

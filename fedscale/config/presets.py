@@ -12,7 +12,7 @@ from fedscale.config.settings import ConfigError, combine
 from fedscale.config.slots import DEFAULTS
 from fedscale.methods import METHODS, SCALES
 from fedscale.models.base import Frozen
-from fedscale.models.whole.own import Own
+from fedscale.models.full.custom import Own
 from fedscale.part import Part
 
 

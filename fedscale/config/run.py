@@ -44,7 +44,7 @@ from fedscale.data.base import Data
 from fedscale.graphs.base import Graph
 from fedscale.heads.base import Head
 from fedscale.heads.metric import Metric
-from fedscale.identity.carried import Carried
+from fedscale.identity.portable import Carried
 from fedscale.local.base import Local
 from fedscale.local.optimizers import Optimizer
 from fedscale.merge.base import Merge
@@ -53,7 +53,7 @@ from fedscale.part import Part
 from fedscale.records.keys import IN_ONE_PIECE, LATER, LAYOUT_KEYS
 from fedscale.regimes.base import Regime
 from fedscale.tasks.base import Task
-from fedscale.tasks.classes import CLASSES
+from fedscale.tasks.classification import CLASSES
 
 MOST_STEPS = 99_999
 """Steps of a run that the names of the records' files have room for."""

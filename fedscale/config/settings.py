@@ -18,7 +18,7 @@ from pydantic import ValidationError
 
 from fedscale import methods
 from fedscale.config import loading
-from fedscale.models.made import denial, is_open
+from fedscale.models.factories import denial, is_open
 from fedscale.part import CORRECTED, ConfigError, Part, base_of, owner_of
 
 Leaf = int | float | str | bool

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from fedscale.config import loading
-from fedscale.config.faults import fault
 from fedscale.config.settings import (
     ConfigError,
     Leaf,
@@ -18,6 +17,7 @@ from fedscale.config.settings import (
     leaves,
     make,
 )
+from fedscale.config.user_errors import fault
 from fedscale.data.base import Data, Dirichlet
 from fedscale.data.catalogue import CATALOGUE
 from fedscale.graphs.base import Graph, Regular
@@ -28,14 +28,14 @@ from fedscale.local.optimizers import Adam, Optimizer
 from fedscale.merge.base import Merge
 from fedscale.merge.ot import OT
 from fedscale.models.base import Backbone, Prompts, VitB32
-from fedscale.models.whole import lstm  # noqa: F401  (which makes it a choice)
+from fedscale.models.full import lstm  # noqa: F401  (which makes it a choice)
 from fedscale.part import Part
 from fedscale.regimes.base import Regime
 from fedscale.regimes.gossip import Gossip
-from fedscale.tasks import tokens  # noqa: F401  (which makes it a choice)
+from fedscale.tasks import causal_lm  # noqa: F401  (which makes it a choice)
 from fedscale.tasks.base import Task
-from fedscale.tasks.classes import CLASSES
-from fedscale.tasks.numbers import Numbers
+from fedscale.tasks.classification import CLASSES
+from fedscale.tasks.regression import Numbers
 
 DEFAULTS: dict[str, Part] = {
     "task": CLASSES,

@@ -10,8 +10,8 @@ import numpy as np
 from pydantic import Field, model_validator
 
 from fedscale import seeds
-from fedscale.data import catalogue, shares
-from fedscale.data.part import Data, Rows
+from fedscale.data import catalogue, partitioning
+from fedscale.data.component import Data, Rows
 from fedscale.part import Count, Part, Positive
 
 REDRAWS = 100
@@ -56,23 +56,23 @@ class Dirichlet(_MayBeEmpty):
         A draw that leaves a client with too few images is redrawn, 100 times at most. Then the draw
         that lacked fewest is completed with single images of the largest clients.
         """
-        images, rng = shares.shuffled(labels, clients, self.floor, seed, domain)
+        images, rng = partitioning.shuffled(labels, clients, self.floor, seed, domain)
         sizes = np.array([len(own) for own in images])
-        best = shares.dirichlet_counts(sizes, clients, self.alpha, rng)
-        lacking = shares.lacking(best, self.floor)
+        best = partitioning.dirichlet_counts(sizes, clients, self.alpha, rng)
+        lacking = partitioning.lacking(best, self.floor)
         for _ in range(REDRAWS):
             if not lacking:
                 break
-            drawn = shares.dirichlet_counts(sizes, clients, self.alpha, rng)
-            if shares.lacking(drawn, self.floor) < lacking:
-                best, lacking = drawn, shares.lacking(drawn, self.floor)
+            drawn = partitioning.dirichlet_counts(sizes, clients, self.alpha, rng)
+            if partitioning.lacking(drawn, self.floor) < lacking:
+                best, lacking = drawn, partitioning.lacking(drawn, self.floor)
         if lacking:
             log.warning(
                 "dirichlet, domain %d: %d redraws left clients below data.min_size=%d; moved %d of "
                 "%d samples from the largest clients",
                 domain, REDRAWS, self.floor, lacking, len(labels),
             )  # fmt: skip
-        return shares.fill(shares.top_up(best, self.floor), images)
+        return partitioning.fill(partitioning.top_up(best, self.floor), images)
 
 
 class Extreme(_MayBeEmpty):
@@ -86,7 +86,7 @@ class Extreme(_MayBeEmpty):
         With as many clients as classes each owns one class; with more clients, several owners share
         a class equally; with fewer, some own several. Who owns what depends on the seed.
         """
-        images, rng = shares.shuffled(labels, clients, self.floor, seed, domain)
+        images, rng = partitioning.shuffled(labels, clients, self.floor, seed, domain)
         everybody, classes = rng.permutation(clients), rng.permutation(len(images))
         table = np.zeros((clients, len(images)), np.int64)
         for place, column in enumerate(classes):
@@ -98,16 +98,18 @@ class Extreme(_MayBeEmpty):
             )
             rest = np.setdiff1d(everybody, owners)
             spread = round((1 - OWNED) * total) if len(rest) else 0
-            table[owners, column] = shares.apportion(total - spread, np.ones(len(owners)))
+            table[owners, column] = partitioning.apportion(total - spread, np.ones(len(owners)))
             if len(rest):
-                table[rest, column] = shares.apportion(spread, rng.dirichlet(np.ones(len(rest))))
-        if lacking := shares.lacking(table, self.floor):
+                table[rest, column] = partitioning.apportion(
+                    spread, rng.dirichlet(np.ones(len(rest)))
+                )
+        if lacking := partitioning.lacking(table, self.floor):
             log.warning(
                 "extreme, domain %d: classes are smaller than their owners are many; moved %d of "
                 "%d samples from the largest clients",
                 domain, lacking, len(labels),
             )  # fmt: skip
-        return shares.fill(shares.top_up(table, self.floor), images)
+        return partitioning.fill(partitioning.top_up(table, self.floor), images)
 
 
 class LabelsPerClient(Data):
@@ -142,7 +144,7 @@ class LabelsPerClient(Data):
         most one per client. Clients are equally large when classes are and M·k is a multiple of
         their number; otherwise as nearly as whole shards allow.
         """
-        images, rng = shares.shuffled(labels, clients, 1, seed, domain)
+        images, rng = partitioning.shuffled(labels, clients, 1, seed, domain)
         sizes, each = np.array([len(own) for own in images]), self.labels_per_client
         self._check_classes(len(sizes), clients)
         most = np.minimum(clients, sizes)
@@ -166,8 +168,8 @@ class LabelsPerClient(Data):
                 holders[column].append(int(client))
         table = np.zeros((clients, len(sizes)), np.int64)
         for column, chosen in enumerate(holders):
-            table[chosen, column] = shares.apportion(int(sizes[column]), np.ones(len(chosen)))
-        return shares.fill(table, images)
+            table[chosen, column] = partitioning.apportion(int(sizes[column]), np.ones(len(chosen)))
+        return partitioning.fill(table, images)
 
 
 class IID(_MayBeEmpty):
@@ -177,7 +179,7 @@ class IID(_MayBeEmpty):
 
     def rows(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Rows:
         """Deal shuffled images to the clients, equal in number to within one."""
-        _, rng = shares.shuffled(labels, self.clients, self.floor, seed, 0)
+        _, rng = partitioning.shuffled(labels, self.clients, self.floor, seed, 0)
         order = rng.permutation(len(labels)).astype(np.int64)
         return [np.sort(own) for own in np.array_split(order, self.clients)]
 

@@ -16,11 +16,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedscale.data import offline, scenes, sources
+from fedscale.data.custom.values import USUAL, BlackWhite, of_side
 from fedscale.data.formats import Read
 from fedscale.data.layouts import SOURCES
-from fedscale.data.own.values import USUAL, BlackWhite, of_side
+from fedscale.data.partitioning import balanced, held_out
 from fedscale.data.scaling import Scale, Spread
-from fedscale.data.shares import balanced, held_out
 from fedscale.data.sources import DataUnavailable
 
 __all__ = ["CATALOGUE", "DataUnavailable", "Dataset", "Domain", "Split", "available", "load"]

@@ -16,7 +16,7 @@ import numpy as np
 
 from fedscale import seeds
 from fedscale.data.formats import LETTERS, Images, Labels, Read, Reader, rgb
-from fedscale.data.shares import balanced
+from fedscale.data.partitioning import balanced
 
 log = logging.getLogger(__name__)
 

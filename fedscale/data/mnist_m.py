@@ -16,7 +16,7 @@ from fedscale import seeds
 from fedscale.data import formats
 from fedscale.data.folders import PICTURES, chosen, lines, picture
 from fedscale.data.formats import Images, Read
-from fedscale.data.shares import balanced
+from fedscale.data.partitioning import balanced
 
 _CROPS, _TEST_PHOTOGRAPHS = 4, 5  # keys of the random streams, see offline.py for the others
 _SIDE = 28

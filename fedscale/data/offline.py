@@ -17,7 +17,7 @@ import numpy as np
 
 from fedscale import seeds
 from fedscale.data.formats import LETTERS, Images, Labels, rgb
-from fedscale.data.shares import balanced
+from fedscale.data.partitioning import balanced
 
 ASSETS = Path(__file__).parent / "assets"
 FASHION = {True: 6000, False: 1000}

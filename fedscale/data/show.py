@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedscale.data import shares
+from fedscale.data import partitioning
 from fedscale.data.base import Data, Natural
 from fedscale.data.catalogue import Dataset
-from fedscale.data.own.texts import Texts
+from fedscale.data.custom.texts import Texts
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -52,7 +52,7 @@ class Shares:
         data.check_images()
         dataset = data.load()
         parts = data.of(dataset.train, seed)
-        counts = shares.counts(dataset.train.labels, parts, dataset.num_classes)
+        counts = partitioning.counts(dataset.train.labels, parts, dataset.num_classes)
         return Shares(data, dataset, counts, dataset.class_names)
 
     @property

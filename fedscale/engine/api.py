@@ -17,10 +17,10 @@ from fedscale.engine import pools
 from fedscale.engine.blocks import Block
 from fedscale.engine.orchestrator import ENDS, RoundOrchestrator, Sink
 from fedscale.engine.problems import check, check_data, load_problem
-from fedscale.identity import naming
+from fedscale.identity import fingerprint
 from fedscale.lazy import plain_floats
 from fedscale.payload import Facts
-from fedscale.placement import room, sessions
+from fedscale.placement import capacity, sessions
 from fedscale.records import checkpoint, files, packs, provenance, reading, schemas
 
 if TYPE_CHECKING:
@@ -116,7 +116,7 @@ def run(
         config = config.replace({} if workers is None else {"workers": workers})
     place = sessions.place(config, address or "auto")
     share = sessions.preflight(config, place)
-    with naming.running(config.parts):
+    with fingerprint.running(config.parts):
         return _run(config, place, share, results, on_measure)
 
 
@@ -207,14 +207,14 @@ def _run_on_ray(config: RunConfig, problem: Any, place: str, sink: Sink, on_meas
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    share = room.admit(config, place)
+    share = capacity.admit(config, place)
     here = None  # a folder of this machine needs the orchestrator on it
     if sink.root and "://" not in sink.root:
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
     actor = ray.remote(_Session).options(num_cpus=0, scheduling_strategy=here)
-    pool = pools.make(config, share, room.GROWTH_S)  # they start while the orchestrator does
+    pool = pools.make(config, share, capacity.GROWTH_S)  # they start while the orchestrator does
     # Inside a tuple a reference stays one: the workers, not the orchestrator, load the weights.
-    handed = ray.put(problem.sent(room.most_machines(place)))
+    handed = ray.put(problem.sent(capacity.most_machines(place)))
     session: Any = actor.remote(config, (handed,), problem.labels, pool, sink)
 
     def call(method: str) -> Any:

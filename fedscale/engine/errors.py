@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from fedscale.config.faults import where
+from fedscale.config.user_errors import where
 from fedscale.records.files import cause
 
 

@@ -18,14 +18,14 @@ from typing import Any
 import numpy as np
 
 from fedscale.config import RunConfig
-from fedscale.data import shares, show
+from fedscale.data import partitioning, show
 from fedscale.data.catalogue import Dataset
 from fedscale.engine import blocks, problems, rows
 from fedscale.engine.blocks import Block
-from fedscale.engine.crew import Crew
 from fedscale.engine.errors import ClientFailed, Diverged
 from fedscale.engine.pools import NotStarted, Pool, WorkerLost
 from fedscale.engine.steps import regime_asked, steps
+from fedscale.engine.worker_group import Crew
 from fedscale.graphs.topology import NotConnected
 from fedscale.lazy import nx
 from fedscale.part import Step
@@ -113,7 +113,7 @@ class RoundOrchestrator:
         """Give every client its share of the training images."""
         run, train = self.config, dataset.train
         self.parts, self.facts = problems.shared_out(run, dataset)
-        homes = shares.home_domains(self.parts, train.domains)
+        homes = partitioning.home_domains(self.parts, train.domains)
         self.homes = [dataset.domains[home] if home >= 0 else "" for home in homes]
         self.shares = dict(self.facts)
         self.crew = Crew(

@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 
 from fedscale.config import ConfigError, RunConfig
-from fedscale.data import catalogue, shares
+from fedscale.data import catalogue, partitioning
 from fedscale.data.catalogue import Dataset
-from fedscale.data.own import brought
+from fedscale.data.custom import loading
 from fedscale.lazy import plain_floats
 from fedscale.models.problem import Problem
 from fedscale.payload import Facts
@@ -22,7 +22,7 @@ def load_problem(run: RunConfig) -> Problem:
     Raises:
         ConfigError: one line that says what is missing and how to get it.
     """
-    from fedscale.models.networks import Unknown
+    from fedscale.models.registry import Unknown
     from fedscale.models.weights import WeightsUnavailable
 
     try:
@@ -38,7 +38,7 @@ def load_problem(run: RunConfig) -> Problem:
     except ValueError as error:
         raise ConfigError(f"data.name={run.data.name}: {error}") from None
     if note and run.data.facts:
-        brought.say(run.data.name, run.data.facts, note)
+        loading.say(run.data.name, run.data.facts, note)
     return Problem(dataset, weights, dataset.train.grey and dataset.test.grey)
 
 
@@ -68,7 +68,7 @@ def problem_key(run: RunConfig) -> tuple[Any, ...]:
 def shared_out(run: RunConfig, dataset: Dataset) -> tuple[list[np.ndarray], Facts]:
     """Return every client's rows of the training images, and the facts samples and labels."""
     rows = run.data.of(dataset.train, run.seed)
-    labels = shares.counts(dataset.train.labels, rows, dataset.num_classes)
+    labels = partitioning.counts(dataset.train.labels, rows, dataset.num_classes)
     return rows, {"samples": labels.sum(axis=1), "labels": labels}
 
 
@@ -87,7 +87,7 @@ def check(run: RunConfig, dataset: Dataset) -> None:
     except Exception as error:
         if run.data.origin is None:
             raise
-        from fedscale.config.faults import fault
+        from fedscale.config.user_errors import fault
 
         raise fault(run.data, error) from None
 
@@ -99,7 +99,7 @@ def check_data(run: RunConfig, problem: Problem) -> None:
     Raises:
         ConfigError: names the line of the user's file in which it fails, if it does.
     """
-    from fedscale.config.faults import fault, where
+    from fedscale.config.user_errors import fault, where
 
     tried = run.model_copy(update={"precision": precision_of(run, "cpu")})
     try:

@@ -21,19 +21,19 @@ from torch import Tensor, nn
 from fedscale.config import ConfigError, RunConfig, build, recorded
 from fedscale.data.base import Dirichlet
 from fedscale.data.catalogue import Dataset, Split
-from fedscale.data.own.table import BadData
-from fedscale.data.own.values import as_trained
+from fedscale.data.custom.table import BadData
+from fedscale.data.custom.values import as_trained
 from fedscale.data.scaling import Scale
 from fedscale.engine.api import Run
-from fedscale.engine.measuring import deployed, model_entries
+from fedscale.engine.evaluation import deployed, model_entries
 from fedscale.engine.problems import Problem
 from fedscale.engine.worker import ClientWorker
 from fedscale.heads.base import Trained
 from fedscale.lazy import plain_floats
 from fedscale.merge.mean import Mean
 from fedscale.models.base import Weights
+from fedscale.models.full.custom import Own
 from fedscale.models.weights import WeightsUnavailable
-from fedscale.models.whole.own import Own
 from fedscale.payload import Facts, Payload, distinct
 from fedscale.records import files
 from fedscale.regimes.server import Server

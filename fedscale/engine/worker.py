@@ -21,16 +21,16 @@ from fedscale import metrics
 from fedscale.config import RunConfig
 from fedscale.data.catalogue import Split
 from fedscale.engine import blocks, devices
-from fedscale.engine.asking import ask, turn
 from fedscale.engine.blocks import Block
 from fedscale.engine.errors import ClientFailed, Diverged, failure_text, while_doing
-from fedscale.engine.measuring import measured
+from fedscale.engine.evaluation import measured
+from fedscale.engine.hooks import ask, turn
 from fedscale.engine.problems import Problem, described, precision_of, problem_key
 from fedscale.local import cohort
 from fedscale.local.clients import MOMENTS, Clients, Near
 from fedscale.local.ondemand import OnDemand, inputs_of
 from fedscale.models import passes
-from fedscale.models.keeping import Watch
+from fedscale.models.side_effects import Watch
 from fedscale.part import Step, writes
 from fedscale.payload import BUFFERS, SENT, Facts, Payload, mean_merge
 

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fedscale.models.made import Called, class_calling, parameters
+from fedscale.models.factories import Called, class_calling, parameters
 from fedscale.part import Part
 
 

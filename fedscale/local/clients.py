@@ -13,9 +13,9 @@ from torch import Tensor
 from fedscale import part as protocols
 from fedscale import seeds
 from fedscale.local import cohort
+from fedscale.local.custom_loss import Loss, OwnLoss
 from fedscale.local.ondemand import PART, OnDemand
-from fedscale.local.own_loss import Loss, OwnLoss
-from fedscale.models.keeping import Watch
+from fedscale.models.side_effects import Watch
 from fedscale.part import Part, RunSettings, Step
 from fedscale.payload import BUFFERS, KEPT, ROWS, Facts, Payload, mean_merge
 

@@ -18,11 +18,11 @@ import torch
 from torch import Tensor
 
 from fedscale import seeds
-from fedscale.local import own_loss
+from fedscale.local import custom_loss
 from fedscale.local.base import Local
+from fedscale.local.custom_loss import OwnLoss
 from fedscale.local.ondemand import OnDemand
 from fedscale.local.optimizers import Optimizer
-from fedscale.local.own_loss import OwnLoss
 from fedscale.models.learner import Learner
 from fedscale.part import Clients, writes
 from fedscale.payload import BUFFERS, DRAWS, Payload
@@ -160,7 +160,7 @@ def train(
     ask: Ask = partial(learner.gradients, pad=width, chunk=chunk)
     if loss is not None:
         payload |= loss.beside()
-        ask = partial(own_loss.gradients, learner, loss)
+        ask = partial(custom_loss.gradients, learner, loss)
     moments = memory or optimizer.init(start, me)
     if getattr(learner, "random", False):
         keys = [seeds.stream(seed, "dropout", round, int(c)).integers(2**62) for c in clients]

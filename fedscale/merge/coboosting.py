@@ -15,8 +15,8 @@ from torch import Tensor
 from fedscale import seeds
 from fedscale.merge import dense
 from fedscale.merge.dense import Params
-from fedscale.models.whole.cnn import Cnn
-from fedscale.tasks.classes import CLASSES
+from fedscale.models.full.cnn import Cnn
+from fedscale.tasks.classification import CLASSES
 
 TEMPERATURE = 4.0
 PERTURBATION = 8 / 255

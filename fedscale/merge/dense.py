@@ -16,9 +16,9 @@ from torch import Tensor
 
 from fedscale import seeds
 from fedscale.local.optimizers import SGD, Adam
-from fedscale.models.whole.cnn import Cnn
+from fedscale.models.full.cnn import Cnn
 from fedscale.payload import Payload
-from fedscale.tasks.classes import CLASSES
+from fedscale.tasks.classification import CLASSES
 
 Params = dict[str, Tensor]
 """A network's parameters by name; those of clients with a leading axis."""

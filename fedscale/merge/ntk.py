@@ -35,7 +35,7 @@ from fedscale.lazy import F, no_grad, torch
 from fedscale.merge.base import Merge
 from fedscale.part import Clients, Near, Positive, RunSettings
 from fedscale.payload import Payload
-from fedscale.tasks.classes import CLASSES
+from fedscale.tasks.classification import CLASSES
 
 SENT = "sent.jacobian"
 """(C,) bytes that a client sends to one neighbour and round beside its weights."""

@@ -20,7 +20,7 @@ from fedscale.payload import Payload
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
-    from fedscale.models.networks import Model, Network
+    from fedscale.models.registry import Model, Network
     from fedscale.models.sizes import BackboneSpec
 
 Weights = dict[str, np.ndarray]
@@ -84,7 +84,7 @@ class Backbone(Part):
         Raises:
             BadData: it writes no texts.
         """
-        from fedscale.data.own.table import BadData
+        from fedscale.data.custom.table import BadData
 
         raise BadData(f"{self.display_name} writes no texts; a causal model does")
 
@@ -103,9 +103,9 @@ class Backbone(Part):
     def class_for(cls, found: Any) -> type[Part] | None:
         """Return the class of parts for a torch.nn.Module, what makes one, or timm:NAME."""
         from fedscale.models import named
-        from fedscale.models.whole import own
+        from fedscale.models.full import custom
 
-        return named.part_of(found) if isinstance(found, str) else own.part_of(found)
+        return named.part_of(found) if isinstance(found, str) else custom.part_of(found)
 
 
 class Prompts(Part):
@@ -153,7 +153,7 @@ class Prompts(Part):
         self, run: RunSettings, problem: Problem, module: Any, precision: str, device: str
     ) -> Any:
         """Return the `local.cohort.Learner` of these prompts and a head; module: what is frozen."""
-        from fedscale.models.prompted.joining import with_prompts
+        from fedscale.models.prompted.dispatch import with_prompts
         from fedscale.models.prompted.learner import PromptLearner
 
         model = with_prompts(module, run.backbone.spec, precision, device)
@@ -258,18 +258,18 @@ class Frozen(Stored):
     @property
     def model(self) -> Model:
         """What is known of it before its weights are here."""
-        from fedscale.models import networks
+        from fedscale.models import registry
 
         (source,) = self.source
-        return networks.find(source) if isinstance(source, str) else source
+        return registry.find(source) if isinstance(source, str) else source
 
     @property
     def network(self) -> Network:
         """The same of a network for pictures."""
-        from fedscale.models import networks
+        from fedscale.models import registry
 
         known = self.model
-        assert isinstance(known, networks.Network), "a language model has no such"
+        assert isinstance(known, registry.Network), "a language model has no such"
         return replace(known, name=self.display_name)
 
     @property
@@ -396,7 +396,7 @@ class CNN(Backbone):
         """Return the learner of whole networks."""
         import torch
 
-        from fedscale.models.whole.cnn import Cnn
+        from fedscale.models.full.cnn import Cnn
 
         sides = {images.shape[1:3] for images in problem.dataset.train.images}
         side = sides.pop() if len(sides) == 1 else (32, 32)

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
-from fedscale.models import hub, networks
+from fedscale.models import hub, registry
 from fedscale.models.base import Backbone, Frozen, Weights
-from fedscale.models.made import class_for
+from fedscale.models.factories import class_for
+from fedscale.models.full.custom import Own
 from fedscale.models.problem import Problem
-from fedscale.models.whole.own import Own
 from fedscale.part import Clients, ConfigError, Origin, RunSettings
 from fedscale.payload import Payload
 
@@ -167,16 +167,16 @@ def part_of(name: str) -> type[Published] | None:
         ConfigError: the hub has no such model, or none that can be built.
     """
     origin = Origin(name, installed=True)
-    if name.startswith(networks.TIMM):
+    if name.startswith(registry.TIMM):
         return class_for(Named, name, name, __name__, origin=origin)
     if not name.startswith(hub.HUB):
         return None
     try:
-        known = networks.find(name)
-    except networks.Unknown as error:
+        known = registry.find(name)
+    except registry.Unknown as error:
         raise ConfigError(str(error)) from None
-    if isinstance(known, networks.Network):
+    if isinstance(known, registry.Network):
         return class_for(OfHubForPictures, known, name, __name__, origin=origin)
-    from fedscale.models.language.part import Language
+    from fedscale.models.language.component import Language
 
     return class_for(Language, known, name, __name__, origin=origin)

@@ -30,7 +30,7 @@ class Problem:
 
         On one machine the workers map the files of a user's large data, elsewhere they lack them.
         """
-        from fedscale.data.own.mapped import by_value
+        from fedscale.data.custom.mapped import by_value
 
         if machines == 1:
             return self

@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from fedscale.lazy import F, torch
-from fedscale.models.networks import Channels, Network
+from fedscale.models.registry import Channels, Network
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -48,7 +48,7 @@ def spec(network: Network, side: int = 0) -> BackboneSpec:
     Raises:
         Unknown: it is none, or one that takes no prompts.
     """
-    from fedscale.models.prompted.joining import check
+    from fedscale.models.prompted.dispatch import check
 
     module = _empty(network)
     check(module, network.name)

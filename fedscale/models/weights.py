@@ -14,7 +14,7 @@ from safetensors import numpy as plain
 from fedscale.lazy import torch
 from fedscale.models import hub, sizes
 from fedscale.models.base import Weights, digest
-from fedscale.models.networks import Network
+from fedscale.models.registry import Network
 
 if TYPE_CHECKING:
     from torch import nn

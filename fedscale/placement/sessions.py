@@ -19,11 +19,11 @@ from pathlib import Path
 from typing import Any
 
 from fedscale.config import ConfigError, RunConfig, gpu_share
-from fedscale.identity import travel
+from fedscale.identity import serialization
 from fedscale.lazy import quick_imports
 from fedscale.machine import cpu_count, local_gpus
 from fedscale.placement import local
-from fedscale.placement.room import Machine, fit
+from fedscale.placement.capacity import Machine, fit
 
 QUIET = {
     "RAY_USAGE_STATS_ENABLED": "0",
@@ -105,7 +105,7 @@ def place(config: RunConfig, address: str) -> str:
     """
     if config.uses_ray:
         place = resolve(address)
-        travel.check(config.parts, far=place != "local")
+        serialization.check(config.parts, far=place != "local")
         return place
     if address not in ("auto", "local"):
         raise ConfigError(

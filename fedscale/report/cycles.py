@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from rich.table import Table
 
 from fedscale.records import files
-from fedscale.records.newest import load
+from fedscale.records.loading import load
 from fedscale.report import scores
 from fedscale.report.axes import count_along, score_label
 from fedscale.report.canvas import canvas, finish, mean_band, save

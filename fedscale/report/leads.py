@@ -10,7 +10,7 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from fedscale.records import store
-from fedscale.report import deciding, scores
+from fedscale.report import scores, sequential
 from fedscale.report.axes import axis_label, scale, score_label
 from fedscale.report.canvas import COLORS, canvas, finish
 from fedscale.report.report import report
@@ -99,5 +99,5 @@ def lead_curve(
 
 def lead_report(results: str, sweep: str, key: str, method: str) -> list[str]:
     """Report a sweep of two methods with the figure of `lead_curve`, as `report` does any."""
-    until = deciding.remembered(store.join(results, sweep))
+    until = sequential.remembered(store.join(results, sweep))
     return report(results, sweep, key, partial(lead_curve, method=method, until=until))

@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from fedscale.records import store
-from fedscale.records.newest import load
+from fedscale.records.loading import load
 from fedscale.report.axes import count_along
 from fedscale.report.canvas import COLORS, canvas, finish, mean_line, save
 from fedscale.report.layout import new_table

@@ -12,8 +12,8 @@ from rich.console import Console
 from rich.table import Table
 
 from fedscale.records import files
-from fedscale.records.newest import load
-from fedscale.report import claims, deciding, scores
+from fedscale.records.loading import load
+from fedscale.report import claims, scores, sequential
 from fedscale.report.canvas import save
 from fedscale.report.figures import rounds_curve, sweep_curve
 from fedscale.report.layout import latex, render
@@ -56,7 +56,7 @@ def report(
     rounds, runs = load(place), load(place, "runs")
     asked = [key] if isinstance(key, str) else list(key)
     keys = [name for name in asked if name in runs.columns] or varying_keys(runs)
-    table = sweep_table(rounds, keys, runs=runs, order=order, until=deciding.remembered(place))
+    table = sweep_table(rounds, keys, runs=runs, order=order, until=sequential.remembered(place))
     title = f"{sweep}: {describe(runs)}"
     rows = table
     if len(table) > ROWS:

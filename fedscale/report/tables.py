@@ -18,8 +18,8 @@ from fedscale.config import RunConfig
 from fedscale.records.files import StoreError
 from fedscale.records.schemas import SCHEMAS, STATUSES
 from fedscale.report import legends, scores
-from fedscale.report.deciding import judged
 from fedscale.report.differences import PLAIN_KEYS, compared, differences, unpaired
+from fedscale.report.sequential import judged
 from fedscale.tasks.measures import Measure
 
 

@@ -14,9 +14,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from fedscale.records import claim, files
+from fedscale.records import files, lock
 from fedscale.records.keys import RUNS
-from fedscale.records.newest import load
+from fedscale.records.loading import load
 from fedscale.report import scores
 from fedscale.report.tables import cell, endings, varying_keys
 from fedscale.tasks import measures
@@ -53,7 +53,7 @@ def state(place: files.Place, name: str) -> list[RenderableType]:
     alive = load(place, "runs", {"status": "running"}, replaced=True)
     plan = _plan(place)
     asked = f" of {plan['runs']}" if plan else ""
-    goes_on = name == RUNS or claim.is_locked(place)  # nobody keeps others from single runs
+    goes_on = name == RUNS or lock.is_locked(place)  # nobody keeps others from single runs
     counts, left = endings(runs), ""
     if len(alive):
         left = _left(plan, runs, rounds) if goes_on else "; no sweep writes here now"

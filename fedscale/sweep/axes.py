@@ -158,7 +158,7 @@ class Space:
 
     def size(self, most: int) -> int:
         """Return how many points there are, or `most` where these are more."""
-        from fedscale.sweep.suggesting import combinations
+        from fedscale.sweep.suggestions import combinations
 
         if most > COUNTED:
             return most

@@ -15,7 +15,7 @@ from fedscale.config import ConfigError, RunConfig, preset
 from fedscale.part import writes
 from fedscale.placement import local, sessions
 from fedscale.records import reading
-from fedscale.records.newest import Split
+from fedscale.records.loading import Split
 from fedscale.sweep import downloads
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from functools import cached_property
 from rich.console import Console
 
 from fedscale.config import ConfigError, RunConfig
-from fedscale.models.whole.own import Own
-from fedscale.records import checkpoint, files, packs, reading, taken
+from fedscale.models.full.custom import Own
+from fedscale.records import checkpoint, files, packs, reading, reuse
 
 
 class Ledger:
@@ -78,7 +78,7 @@ class Ledger:
         except files.StoreError:  # a folder that is not ours to read
             return set()
         configs = {run.run_id: run.json_text() for run in runs}
-        copied = taken.copy(root, other_sweeps, sweep, configs, labels) if other_sweeps else {}
+        copied = reuse.copy(root, other_sweeps, sweep, configs, labels) if other_sweeps else {}
         for run_id, source in copied.items():
             checkpoint.copy(root, source, sweep, run_id)
         return {*copied}
@@ -98,7 +98,7 @@ class Ledger:
                 starts[run.run_id] = start
                 reached[run.run_id] = shorter[start] * (run.total_steps // run.rounds)
         texts = {run.run_id: run.json_text() for run in runs if run.run_id in starts}
-        branched = taken.branch(*self.place, starts, texts)
+        branched = reuse.branch(*self.place, starts, texts)
         for run_id in branched:
             checkpoint.branch(*self.place, starts[run_id], run_id)
             self.begun[run_id] = reached[run_id]

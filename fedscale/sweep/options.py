@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from fedscale.config import ConfigError, scales
-from fedscale.config.typed import USUAL, plain_flag, plain_value
+from fedscale.config.overrides import USUAL, plain_flag, plain_value
 from fedscale.placement import output
 from fedscale.records.files import StoreError
 from fedscale.sweep.interrupt import STOPPED

@@ -13,16 +13,17 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console
 
 from fedscale.config import ConfigError, RunConfig, gpu_share
-from fedscale.identity import naming, travel
+from fedscale.identity import fingerprint, serialization
 from fedscale.placement import sessions
-from fedscale.records import claim, files, newest, reading, schemas, store, taken
+from fedscale.records import files, loading, lock, reading, schemas, store
+from fedscale.records.reuse import rename
 from fedscale.report import scores
 from fedscale.sweep import reuse
+from fedscale.sweep.adaptive_seeds import MoreSeeds
 from fedscale.sweep.axes import Space
 from fedscale.sweep.ledger import Ledger
 from fedscale.sweep.request import Request
 from fedscale.sweep.resolving import resolved
-from fedscale.sweep.until import MoreSeeds
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -82,7 +83,7 @@ class Plan:
         except files.StoreError as error:
             raise ConfigError(f"results={files.shown(request.results)}: {error}") from None
         sweep.check(request)
-        with naming.unchanged():
+        with fingerprint.unchanged():
             points = sweep.reference_points()
             if request.search == "grid":
                 points += sweep.points(request.scale)
@@ -93,7 +94,7 @@ class Plan:
             for config in plan.every:
                 sessions.preflight(config, address)
             for used in dict.fromkeys(config.parts for config in plan.every):
-                travel.check(used, far=address != "local")
+                serialization.check(used, far=address != "local")
         plan.run_ids = {config.run_id for config, _ in grid}
         plan.planned = len(plan.run_ids)
         plan.labels = {config.run_id: label for config, label in grid if label}
@@ -243,10 +244,10 @@ class Plan:
             ConfigError: another sweep has it.
         """
         parts = [part for config in self.every for part in config.parts]
-        with naming.running(parts), ExitStack() as lock:
+        with fingerprint.running(parts), ExitStack() as stack:
             try:
-                lock.enter_context(claim.claimed(self.folder, self._give_way))
-            except claim.Claimed as error:
+                stack.enter_context(lock.claimed(self.folder, self._give_way))
+            except lock.Claimed as error:
                 place = files.shown(self.request.results)
                 raise ConfigError(f"results={place}: {error}") from None
             yield
@@ -269,7 +270,7 @@ class Plan:
                 console.print(f"{len(copied)} runs are copied from other sweeps in {place}")
             self.done |= copied
         asked, recorded = self.every, self.recorded()
-        newest.prefer(self.folder, [config.json_text() for config in asked if config.own_parts])
+        loading.prefer(self.folder, [config.json_text() for config in asked if config.own_parts])
         reused = len(self.done & self.run_ids)
         if reused:
             console.print(
@@ -282,7 +283,7 @@ class Plan:
                 console.print(line)
         complete = [(config, label) for config, label in self.grid if config.run_id in self.done]
         if names := reuse.renamed(complete, recorded):
-            taken.rename(self.request.results, self.sweep.name, names)
+            rename(self.request.results, self.sweep.name, names)
             console.print(f"{len(names)} of them get the names that they have now")
         self.grid = [(c, label) for c, label in self.grid if c.run_id not in self.done]
         for line in reuse.changed(self.grid, recorded):

@@ -8,9 +8,9 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
 from fedscale.config import RunConfig
-from fedscale.identity.naming import FORMER_LENGTH
+from fedscale.identity.fingerprint import FORMER_LENGTH
 from fedscale.records import provenance
-from fedscale.records.newest import REPEATS, Split
+from fedscale.records.loading import REPEATS, Split
 from fedscale.records.schemas import SCHEMAS
 
 if TYPE_CHECKING:

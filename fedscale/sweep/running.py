@@ -26,7 +26,7 @@ def run(plan: Plan) -> int:
     Raises:
         ConfigError: bad input, before anything starts.
     """
-    from fedscale.sweep import tuning
+    from fedscale.sweep import tune_runner
 
     # A notebook keeps all that is written: no block of HTML per line, no line that is rewritten.
     terminal = False if in_notebook() else None
@@ -51,7 +51,7 @@ def run(plan: Plan) -> int:
             for line in (*downloads.pending(run for run, _ in plan.grid), *duration.expected(plan)):
                 console.print(line)
             try:
-                tuning.execute(plan, console, stop)
+                tune_runner.execute(plan, console, stop)
             finally:
                 plan.ledger.pack(console)
     except KeyboardInterrupt:

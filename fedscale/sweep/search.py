@@ -22,7 +22,7 @@ from ray.tune.search import Searcher
 from fedscale.records import files, journal
 from fedscale.records.journal import OtherSearch
 from fedscale.report import importance
-from fedscale.sweep.suggesting import Point, combinations, same, suggested
+from fedscale.sweep.suggestions import Point, combinations, same, suggested
 
 if TYPE_CHECKING:
     from fedscale.config import RunConfig

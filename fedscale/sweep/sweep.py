@@ -241,10 +241,10 @@ class Sweep:
 
     def table(self) -> pd.DataFrame:
         """Return the points beside each other, means over seeds at the last measured round."""
-        from fedscale.report import deciding
+        from fedscale.report import sequential
         from fedscale.report.tables import sweep_table, varying_keys
 
-        until = deciding.remembered(self._plan.folder) if self._plan else None
+        until = sequential.remembered(self._plan.folder) if self._plan else None
         table = sweep_table(self.rounds, varying_keys(self.runs), runs=self.runs, until=until)
         spare = [name for name in ("reference", *schemas.STATUSES) if name in table]
         return table.drop(columns=[name for name in spare if not table[name].any()])

@@ -17,8 +17,8 @@ from ray import tune
 from ray.exceptions import RayError
 
 from fedscale.config import RunConfig
-from fedscale.data.own import brought
-from fedscale.data.own.brought import UserData
+from fedscale.data.custom import loading
+from fedscale.data.custom.loading import UserData
 from fedscale.engine import pools
 from fedscale.engine.errors import ClientFailed, Diverged
 from fedscale.engine.orchestrator import ENDS, RoundOrchestrator, Sink
@@ -78,7 +78,7 @@ class Trial(tune.Trainable):
         assert shared is not None
         output.settle()
         self.shared = shared
-        brought.held.update(shared.arrays)
+        loading.held.update(shared.arrays)
         self.pool: pools.Pool | None = None
         self.pool_key: tuple[Any, ...] = ()
         self.failed = False

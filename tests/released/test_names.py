@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from offered import offered
 
-from fedscale.earlier.clusters import GONE
+from fedscale.compat.clusters import GONE
 
 HERE = Path(__file__).parent
 PROMISED = [

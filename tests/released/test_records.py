@@ -13,8 +13,8 @@ import pytest
 
 import fedscale
 from fedscale.cli import cli
+from fedscale.compat import records as earlier
 from fedscale.config import from_json
-from fedscale.earlier import records as earlier
 from fedscale.placement import sessions
 from fedscale.records import files, packs, store
 from fedscale.regimes.server import Server

@@ -14,7 +14,7 @@ from typing import Any
 
 from fedscale.models import hub
 from fedscale.models.base import Weights
-from fedscale.models.networks import Source
+from fedscale.models.registry import Source
 from fedscale.models.weights import WeightsUnavailable, check_whole
 
 INSTALL = "language models need the transformers library: pip install 'fedscale-sweeps[language]'"

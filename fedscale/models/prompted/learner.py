@@ -22,7 +22,7 @@ from fedscale.models.passes import blocks, side_by_side
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.payload import PROMPT_COUNTS, Outputs, Payload
 from fedscale.tasks.base import Task, no_label
-from fedscale.tasks.classes import CLASSES
+from fedscale.tasks.classification import CLASSES
 
 CHUNK_VALUES = {"cpu": 2**21, "cuda": 2**23}
 """Values of the residual stream (images · rows · width) per chunk. CPU: measured, see

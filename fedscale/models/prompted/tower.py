@@ -27,7 +27,7 @@ from fedscale.models.sizes import BackboneSpec
 from fedscale.part import RunSettings
 from fedscale.payload import Outputs, Payload
 from fedscale.tasks.base import Task
-from fedscale.tasks.classes import CLASSES
+from fedscale.tasks.classification import CLASSES
 
 if TYPE_CHECKING:
     from typing_extensions import Self

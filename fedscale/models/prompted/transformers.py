@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedscale.lazy import torch
 from fedscale.models import hub
-from fedscale.models.networks import HALF, Channels, Model, Network, Unknown, channels
+from fedscale.models.registry import HALF, Channels, Model, Network, Unknown, channels
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -1,0 +1,139 @@
+"""What people type and paste on a command line is taken as meant, or one line says what to type."""
+
+import pytest
+
+from fedscale.cli import cli
+from fedscale.config import ConfigError, parse_overrides
+from fedscale.config.overrides import plain_flag
+from fedscale.config.presets import check_method
+from fedscale.sweep.options import BAD_INPUT, Seeds, run_command
+from fedscale.sweep.parse import sweep_of
+from fedscale.sweep.plan import Plan
+
+LIST = {"local.lr": "0.1,0.2"}
+
+
+@pytest.mark.parametrize(
+    "words, settings",
+    [
+        (["local.lr=0.1,", "0.2"], LIST),
+        (["local.lr=0.1, 0.2"], LIST),
+        (["local.lr=[0.1,0.2]"], LIST),
+        (["local.lr=[0.1", "0.2]"], LIST),
+        (["local.lr=(0.1,", "0.2)"], LIST),
+        (["local.lr='0.1','0.2'"], LIST),
+        (['local.lr="0.1,0.2"'], LIST),
+        (["“local.lr=0.1，0.2”"], LIST),
+        (["local.lr", "=", "0.1,0.2"], LIST),
+        (["local.lr", "=0.1,0.2"], LIST),
+        (["local.lr =\t0.1,0.2 "], LIST),
+        (["local.lr=1e−3"], {"local.lr": "1e-3"}),
+        (["rounds=1e1", "local.lr=", "0.1"], {"rounds": "10", "local.lr": "0.1"}),
+        (["local.lr=[0.1 0.2]"], LIST),
+        (["rounds=5 10"], {"rounds": "5 10"}),  # not 510
+        (["merge.name=[“ot”, ‘mean’]"], {"merge.name": "ot,mean"}),
+        (["merge.name=my–own.py:X"], {"merge.name": "my–own.py:X"}),
+    ],
+)
+def test_what_is_meant_is_taken(words, settings):
+    assert parse_overrides(words) == settings
+
+
+@pytest.mark.parametrize(
+    "word, advice",
+    [
+        ("lr=0.1", "type local.lr=0.1"),
+        ("data=photos", "type data.name=photos"),
+        ("backbone=net.py:make", "type backbone.name=net.py:make"),
+        ("seeds=0,1,2", "type --seeds 0,1,2"),
+        ("Local.LR=0.1", "did you mean local.lr?"),
+        ("local.lr:0.1", "type local.lr=0.1"),
+        ("dpsgd", "as fedavg,dpsgd"),
+        ("1", "as --seeds 0,1,2"),
+        ("mine.yaml", "settings are typed"),
+    ],
+)
+def test_the_rest_says_what_to_type(word, advice):
+    with pytest.raises(ConfigError) as error:
+        parse_overrides([word])
+    assert advice in str(error.value)
+
+
+def test_a_folder_may_be_called_anything(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("“new”, and old", "[1]", "a–b"):
+        (tmp_path / name).mkdir()
+        sweep, fixed = sweep_of("fedavg", [f"data.name={name}"])
+        assert not sweep.axes and parse_overrides(fixed) == {"data.name": name}
+
+
+def test_methods_as_people_write_them():
+    assert sweep_of("fedavg,", ["dpsgd", "rounds=2"])[0].methods == ("fedavg", "dpsgd")
+    assert sweep_of("fedavg, dpsgd", [])[0].methods == ("fedavg", "dpsgd")
+    for name, hint in {"D-FROST": "did you mean dfrost", "a,b": "fedscale sweep a,b"}.items():
+        with pytest.raises(ConfigError, match=hint):
+            check_method(name)
+
+
+def test_dashes_that_an_editor_made():
+    assert [plain_flag(word) for word in ("—dry-run", "–seeds", "––seeds", "–-fresh")] == [
+        "--dry-run",
+        "--seeds",
+        "--seeds",
+        "--fresh",
+    ]
+    assert [plain_flag(word) for word in ("--seeds", "-h", "a—b")] == ["--seeds", "-h", "a—b"]
+
+
+@pytest.mark.parametrize(
+    "typed, seeds",
+    [
+        ("5", (5,)),
+        ("0-4", (0, 1, 2, 3, 4)),
+        ("0..4", (0, 1, 2, 3, 4)),
+        ("0–2, 7", (0, 1, 2, 7)),
+        ("[0 1]", (0, 1)),
+    ],
+)
+def test_seeds_are_a_list_or_a_range(typed, seeds):
+    assert Seeds().convert(typed, None, None) == seeds
+
+
+@pytest.mark.parametrize("typed", ["", "0,", "4-0", "0-", "-1", "0 1", "0-2,2", "0-99999", "1.5"])
+def test_other_seeds_are_refused(typed):
+    with pytest.raises(ConfigError, match=r"^seeds="):
+        Seeds().convert(typed, None, None)
+
+
+def test_a_number_of_seeds_is_told_to_be_a_seed(tmp_path):
+    def notes(typed):
+        sweep, fixed = sweep_of("fedavg", [])
+        flags = {"scale": "offline", "search": "grid", "num_samples": None, "address": "local"}
+        seeds = Seeds().convert(typed, None, None)
+        request = sweep.request(fixed, seeds=seeds, results=str(tmp_path), **flags)
+        return Plan.make(sweep, request).notes
+
+    assert notes("5") == ("--seeds 5 is seed 5 alone; for 5 seeds type --seeds 0-4",)
+    assert notes("1") == notes("42") == notes("5-6") == ()
+
+
+@pytest.mark.parametrize(
+    "word, command",
+    [
+        ("local.lr=0.1,0.2", "fedscale sweep fedavg local.lr=0.1,0.2"),
+        ("seed=0,1", "fedscale sweep fedavg --seeds 0,1"),
+        ("local.lr=0.1..1", "fedscale sweep fedavg local.lr=0.1..1 --search optuna"),
+        ("local.lr=0.1,x", ""),
+        ("merge.epsilon=1,2", ""),
+    ],
+)
+def test_a_run_of_several_values_is_told_to_be_a_sweep(word, command, capsys):
+    assert run_command(cli, ["run", "fedavg", word]) == BAD_INPUT
+    error = capsys.readouterr().err
+    assert error.count("\n") == 1
+    assert error.endswith(f" values type {command}\n") if command else "sweep" not in error
+
+
+def test_seeds_of_a_run_say_what_to_type(capsys):
+    assert run_command(cli, ["run", "fedavg", "--seeds", "0,1"]) == BAD_INPUT
+    assert capsys.readouterr().err.endswith("; a run takes seed=0, a sweep --seeds 0,1,2\n")

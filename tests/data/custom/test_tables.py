@@ -1,0 +1,304 @@
+"""Tables as pandas, spreadsheets and people save them give what the clean file gives."""
+
+import gzip
+import logging
+import unicodedata
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fedscale as fs
+from fedscale.data.custom import cached, loading
+from fedscale.data.custom.labels import held_out
+from fedscale.data.custom.metadata import ReadOptions
+from fedscale.data.custom.table import BadData
+
+pytestmark = pytest.mark.usefixtures("cache")
+
+ROWS = 60
+RNG = np.random.default_rng(0)
+CLEAN = pd.DataFrame(
+    {
+        "alcohol": (RNG.integers(1100, 1480, ROWS) / 100),
+        "ash": RNG.integers(100, 330, ROWS) / 100,
+        "proline": RNG.integers(2780, 16800, ROWS) / 10,
+        "label": np.array(["Barolo", "Grignolino", "Barbéra"])[np.arange(ROWS) % 3],
+    }
+)
+
+
+def read(name, **options):
+    """Return items, class names of each row, and facts."""
+    facts = loading.look(str(name), ReadOptions(**options))
+    found = cached.read(cached.folder_of(facts.sha256, ReadOptions(**options)))
+    return np.asarray(found.items), np.array(facts.classes)[found.labels], facts
+
+
+def text(**keys):
+    return CLEAN.to_csv(index=False, **keys)
+
+
+def lines(change):
+    return "\n".join(change(text().splitlines())) + "\n"
+
+
+def decimals(value):
+    return f"{value:,.1f}".replace(",", " ").replace(".", ",").replace(" ", ".")
+
+
+GERMAN = text(sep=";", decimal=",")
+FORMS = {
+    "as it is": text(),
+    "with row numbers": CLEAN.to_csv(),
+    "shuffled twice": CLEAN.to_csv(index_label="index"),
+    "semicolons and decimal commas": GERMAN,
+    "of Excel": b"\xef\xbb\xbf" + GERMAN.replace("\n", "\r\n").encode(),
+    "Unicode text of Excel": text(sep="\t", decimal=",").encode("utf-16"),
+    "an old encoding": GERMAN.encode("cp1252"),
+    "with its separator": "sep=;\n" + GERMAN,
+    "a title": "Wines of 2024;;;\n;;;\n" + GERMAN,
+    "a title and a date": "Exported: 2024-01-02\nBy: A. B.\n\n" + text(),
+    "empty rows and columns": lines(
+        lambda rows: [f"{row},," for row in [*rows[:9], ",,,", "", *rows[9:], ",,,", ",,,"]]
+    ),
+    "a separator at the end": lines(lambda rows: [rows[0], *(f"{row}," for row in rows[1:])]),
+    "spaces": lines(lambda rows: [row.replace(",", " , ") for row in rows]),
+    "quotes": text(quoting=1),
+    "quotes after spaces": text(quoting=1).replace(",", ", "),
+    "units": lines(lambda rows: [rows[0], "%,g/l,mg/l,", *rows[1:]]),
+    "a total": lines(lambda rows: [*rows, "Total,120.1,55000,"]),
+    "a remark below": lines(lambda rows: [*rows, "", "Source: the cellar"]),
+    "thousands": CLEAN.assign(proline=CLEAN["proline"].map("{:,.1f}".format)).to_csv(index=False),
+    "thousands with points": CLEAN.assign(proline=CLEAN["proline"].map(decimals)).to_csv(
+        index=False, sep=";", decimal=","
+    ),
+    "old Macs": text().replace("\n", "\r"),
+    "separate accents": unicodedata.normalize("NFD", text()),
+    "row names of R": CLEAN.to_csv(quoting=1).removeprefix('"",'),
+    "compressed": gzip.compress(text().encode()),
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_file_gives_what_the_clean_one_gives(form):
+    content = FORMS[form]
+    place = Path("wine.csv.gz" if form == "compressed" else "wine.csv")
+    place.write_bytes(content if isinstance(content, bytes) else content.encode())
+    items, labels, facts = read(place)
+    assert (items == CLEAN.iloc[:, :3].to_numpy(np.float32)).all()
+    assert (labels == CLEAN["label"]).all()
+    assert facts.about.startswith("3 columns are used: alcohol, ash, proline; label: label")
+
+
+def test_numbers_as_labels_are_in_order():
+    frame = CLEAN.assign(label=np.arange(ROWS) % 12)
+    frame.to_csv("a.csv", index=False)
+    frame.to_csv("b.csv", index=False, sep=";", decimal=",", float_format="%.2f")
+    frame.to_parquet("a.parquet")
+    found = [read(name) for name in ("a.csv", "b.csv", "a.parquet")]
+    assert {facts.classes for *_, facts in found} == {tuple(map(str, range(12)))}
+
+
+def test_without_a_usual_name_the_column_is_asked_for():
+    CLEAN.rename(columns={"label": "Qualité"}).to_csv("wine.csv", index=False)
+    with pytest.raises(fs.ConfigError, match=r"alcohol, ash, proline, Qualité; say data\.label="):
+        fs.preset("fedavg", **{"data.name": "wine.csv"})
+    typed = unicodedata.normalize("NFD", "qualité")
+    keys = {"data.name": "wine.csv", "data.label": typed, "data.clients": 3}
+    run = fs.preset("fedavg", overrides={**keys, "backbone.name": "mlp"})
+    assert run.data.facts.classes == ("Barbéra", "Barolo", "Grignolino")
+    for name, match in (("fashion", "tables of your own"), ("wine.csv", "no column data.label=x")):
+        with pytest.raises(fs.ConfigError, match=match):
+            run.replace({"data.name": name, "data.label": "x"})
+
+
+def test_a_file_without_names_numbers_its_columns():
+    CLEAN.to_csv("wine.csv", index=False, header=False)
+    with pytest.raises(BadData, match="its columns are 1, 2, 3, 4; say"):
+        loading.look("wine.csv")
+    items, labels, _ = read("wine.csv", label="4")
+    assert items.shape == (ROWS, 3) and (labels == CLEAN["label"]).all()
+    CLEAN.iloc[:, ::-1].to_csv("wine.data", index=False, header=False, sep=" ")
+    items, labels, _ = read("wine.data", label="1")  # with spaces, and words among the first
+    assert items.shape == (ROWS, 3) and (labels == CLEAN["label"]).all()
+
+
+def test_answers_y_and_n_are_no_names_of_columns():
+    """Votes and mushrooms of the UCI repository have no line of names, but the value y."""
+    votes = pd.DataFrame({n: [*"yn?yn"] * 12 for n in "abc"}).assign(party=["left", "right"] * 30)
+    votes.iloc[:, ::-1].to_csv("votes.data", index=False, header=False)
+    with pytest.raises(BadData, match="its columns are 1, 2, 3, 4; say"):
+        loading.look("votes.data")
+    _, labels, facts = read("votes.data", label="1")
+    assert (labels == votes["party"]).all() and facts.train + facts.test == 60
+
+
+def test_a_folder_of_tables(caplog):
+    """As competitions and the hub have them."""
+    Path("wine").mkdir()
+    CLEAN[:45].to_csv("wine/train.csv", index=False)
+    CLEAN[45:].drop(columns="label").to_csv("wine/test.csv", index=False)
+    assert read("wine")[2].train == 36
+    assert "test.csv is left out: it has no column of labels" in caplog.text
+    Path("wine/test.csv").unlink()
+    Path("wine/train.csv").unlink()
+    loading._looked.clear()
+    for part, rows in (("train-0-of-2", CLEAN[:20]), ("train-1-of-2", CLEAN[20:45])):
+        rows.to_parquet(f"wine/{part}.parquet", index=False)
+    CLEAN[45:].to_parquet("wine/test-0-of-1.parquet", index=False)
+    items, labels, facts = read("wine")
+    assert (facts.train, facts.test) == (45, 15) and (labels == CLEAN["label"]).all()
+    assert (items == CLEAN.iloc[:, :3].to_numpy(np.float32)).all()
+
+
+def test_words_days_and_gaps_become_features_and_are_told(caplog):
+    frame = CLEAN.assign(
+        Id=np.arange(ROWS) + 500,
+        soil=np.where(np.arange(ROWS) % 2, "clay", "chalk"),
+        organic=np.arange(ROWS) % 5 > 2,
+        picked=pd.date_range("2024-09-01", periods=ROWS).strftime("%d.%m.%Y"),
+        sold=[f"{1 + n % 12:02}/{1 + n % 11:02}/{2000 + n}" for n in range(ROWS)],
+        maker=[f"maker {n}" for n in range(ROWS)],
+    )
+    frame["ash"] = frame["ash"].astype(object)
+    frame.loc[[3, 7], "ash"] = ["n/a", "-"]
+    frame.to_csv("wine.csv", index=False)
+    items, _, facts = read("wine.csv")
+    assert items.shape == (ROWS, 3 + 2 + 1 + 1) and facts.shape == (7,)
+    assert (items[:, 3] == 1 - np.arange(ROWS) % 2).all() and (items[:, 3:5].sum(1) == 1).all()
+    assert (items[:, 5] == (np.arange(ROWS) % 5 > 2)).all()
+    assert (items[:, 6] == np.arange(ROWS)).all()
+    known = np.delete(np.arange(ROWS), [3, 7])
+    assert items[3, 1] == items[7, 1] and abs(items[3, 1] - CLEAN["ash"][known].mean()) < 0.1
+    for told in (
+        "missing values (2 of ash) count as the mean of the others",
+        "column soil is 2 features, one for each word",
+        "Id (an ID)",
+        "sold (days as 01/01/2000 may begin with the day or the month",
+        "maker (60 different words)",
+    ):
+        assert told in caplog.text
+
+
+@pytest.mark.parametrize(
+    "rows, match",
+    [
+        ("a;b;label\n1.234;5;x\n2.345;6;y\n", r"column a: 1\.234 may be 1234, or a fraction"),
+        ("a;b;label\n1,25;5;x\n2,5;1.75;y\n", "decimal commas and decimal points"),
+        ("a,b,label\n1.2,5,x\nabout 2,6,y\n1.3,6,y\n", "column a: 'about 2' in row 2 is no number"),
+        ("a,b,label\n1,2,x\n1,2,3,y\n", "row 2 has 4 values for 3 columns"),
+        ("a,b,label\n", "no rows"),
+        ("", "is empty"),
+    ],
+)
+def test_what_can_be_read_in_two_ways_is_one_line(rows, match):
+    Path("odd.csv").write_text(rows)
+    with pytest.raises(BadData, match=match):
+        loading.look("odd.csv")
+
+
+def test_a_thousand_may_be_a_fraction_and_is_told(caplog):
+    Path("a.csv").write_text("a,label\n" + '"1,234",x\n"2,345",y\n' * 10)
+    assert read("a.csv")[0].max() == 2345
+    assert "column a: 1,234 is read as 1234" in caplog.text
+
+
+def test_a_million_rows_take_seconds():
+    """Columns are read as a whole: no value passes through Python."""
+    frame = pd.DataFrame(RNG.integers(0, 999, (20_000, 4)) / 8, columns=list("abcd"))
+    frame.assign(label=np.arange(20_000) % 3).to_csv("a.csv", index=False, sep=";", decimal=",")
+    items, *_ = read("a.csv")
+    assert (items == frame.to_numpy(np.float32)).all()
+
+
+def wine():
+    """Return numbers that no network learns from as they are, and their classes."""
+    labels = np.arange(120) % 2
+    numbers = RNG.normal(size=(120, 4)) + 2 * labels[:, None]
+    return numbers * [1, 1000, 0.001, 50] + [0, 5000, 0, 700], labels
+
+
+def test_numbers_are_standardised_by_the_training_samples(caplog):
+    numbers, labels = wine()
+    numbers = np.concatenate([numbers, np.full((120, 1), 7.0), numbers[:, :1] > 0], axis=1)
+    run = fs.preset(
+        "fedavg",
+        data=(numbers, labels),
+        overrides={
+            "backbone.name": "mlp", "data.clients": 4, "data.partition": "iid", "rounds": 10,
+            "regime.participation": 1, "local.epochs": 3, "eval_every": 10,
+        },
+    )  # fmt: skip
+    assert run.data.scale == "standard" and "data.scale=none leaves them" in caplog.text
+    data = run.data.load()
+    train, test = (next(s.groups(np.arange(len(s))))[1] for s in (data.train, data.test))
+    assert np.allclose(train[:, :4].mean(0), 0, atol=1e-5) and np.allclose(train[:, :4].std(0), 1)
+    assert not np.allclose(test[:, :4].mean(0), 0, atol=1e-3)  # which nobody may look at
+    assert (train[:, 4] == 0).all() and {*np.unique(train[:, 5])} == {0, 1}
+    found, plain = fs.run(run), fs.run(run.replace({"data.scale": "none"}))
+    assert found.summary["accuracy_mean"] > 0.9 > plain.summary["accuracy_mean"] + 0.1
+    model = fs.load_model(found)
+    right = model(numbers).argmax(1).numpy() == labels
+    assert right.mean() > 0.9 and plain.config.run_id != run.run_id
+    fs.engine.saved_models.save_model(found, "m.safetensors")
+    again = fs.load_model("m.safetensors")(numbers)
+    assert (again == model(numbers)).all()
+
+
+def test_what_is_in_scale_stays_and_keeps_its_name(caplog):
+    """The names are those under which earlier versions stored such runs."""
+    rng = np.random.default_rng(0)
+    keys = {"backbone.name": "mlp", "data.clients": 4}
+    labels = np.arange(40) % 4
+    rng.integers(0, 255, (40, 8, 8), dtype=np.uint8)  # as these were drawn then
+    run = fs.preset("fedavg", data=(rng.normal(size=(40, 5)), labels), overrides=keys)
+    assert run.data.scale == "none" and run.run_id.endswith("85b2874daeac")
+    assert "standardised" not in caplog.text
+    standard = run.replace({"data.scale": "standard"})
+    assert standard.run_id != run.run_id
+    assert standard.replace({"data.alpha": 1}).data.scale == "standard"
+    assert fs.config.from_json(standard.json_text()) == standard
+    CLEAN.to_csv("wine.csv", index=False)
+    for typed, scale in (({"data.scale": "none"}, "none"), ({}, "standard")):
+        other = run.replace(typed).replace({"data.alpha": 1}).replace({"data.name": "wine.csv"})
+        assert other.data.scale == scale  # what was typed stays, what followed does not
+    with pytest.raises(fs.ConfigError, match=r"data\.scale=standard: fashion has pictures"):
+        run.replace({"data.name": "fashion", "data.scale": "standard"})
+
+
+def test_one_wrong_number_is_told_and_spoils_nothing(caplog):
+    numbers, labels = wine()
+    numbers[np.flatnonzero(~held_out(labels))[0], 0] = 1e9
+    run = fs.preset("fedavg", data=(numbers, labels), **{"backbone.name": "mlp", "data.clients": 2})
+    assert "beside 1e+09 all other values are alike" in caplog.text
+    data = run.data.load()
+    assert np.abs(next(data.train.groups(np.arange(96)))[1]).max() <= 10
+
+
+def test_channels_are_scaled_each_by_itself():
+    bands = RNG.normal(size=(40, 13, 9, 9)) * np.arange(1, 14)[:, None, None] * 100
+    run = fs.preset(
+        "fedavg", data=(bands, np.arange(40) % 2), **{"backbone.name": "mlp", "data.clients": 2}
+    )
+    train = run.data.load().train
+    found = next(train.groups(np.arange(len(train))))[1]
+    assert np.allclose(found.std((0, 2, 3)), 1, atol=1e-4)
+    assert train.scale.mean.shape == (13, 1, 1)
+
+
+def test_ordinary_mistakes_speak(caplog):
+    caplog.set_level(logging.WARNING)
+    numbers, labels = wine()
+    same = (np.concatenate([numbers, numbers]), np.concatenate([labels, labels]))
+    frame = CLEAN.assign(target=CLEAN["label"].str.len())
+    for data, told in (
+        (same, "test samples are among the training samples too"),
+        (frame, "target alone tells the class: is it the label once more?"),
+        ((numbers, np.maximum(np.arange(120), 9)), "different whole numbers"),
+        ((numbers, np.where(np.arange(120) % 3, "Cat", "cat")), "'Cat', 'cat' are different"),
+        (((numbers, labels), (numbers / 1e4 - 9, labels)), "another scale than the training"),
+    ):
+        loading.look(loading.give(data))
+        assert told in caplog.text, told

@@ -1,0 +1,189 @@
+"""Parts in places that no method of the package puts them in: they work, or are refused at once."""
+
+from typing import Literal
+
+import numpy as np
+import pytest
+import torch
+
+import fedscale as fs
+from fedscale.config import ConfigError
+from fedscale.engine.errors import ClientFailed
+from fedscale.graphs.mixing import mixing_factor
+from tests.engine.test_methods import config, run
+from tests.support.tiny_run import finish
+
+pytestmark = pytest.mark.usefixtures("small_transformers")
+
+
+class Shifted(fs.Regime):
+    """Each client takes what the next one has, and nothing of its own."""
+
+    says: bool = True
+
+    def steps(self, run, facts, start):
+        weights = np.roll(np.eye(run.data.clients), 1, axis=0)
+        for number in range(start, self.total(run) + 1):
+            yield fs.Step(round=number, weights=weights, describe=self.says)
+
+
+class Paced(fs.Local):
+    """Client u pulls back u times as much."""
+
+    def train(self, me):
+        mu, w = torch.arange(len(me.ids)) * 0.5, me.trained
+        return me.fit(w, lambda g, p, w, mu: g + (p - w) * mu, w=w, mu=mu).params
+
+
+class Homely(fs.Local):
+    """Clients answer with the class that they hold most of."""
+
+    def deploy(self, me):
+        most = torch.from_numpy(me.facts["labels"][list(me.ids)].argmax(1))
+        bias = torch.nn.functional.one_hot(most, me.payload["head.bias"].shape[1]).float()
+        return fs.Payload({"head.weight": 0 * me.payload["head.weight"], "head.bias": bias})
+
+
+def test_transport_merges_what_a_client_hears_even_if_that_is_not_itself():
+    half = finish(run(config("dfrost", **{"regime.name": "server", "regime.participation": 0.5})))
+    prompts = half.payload()["prompts"]
+    assert (prompts == prompts[:1]).all()
+    assert finish(run(config("dfrost", regime=Shifted()))).done
+
+
+def test_a_head_that_is_computed_gets_its_statistics_or_says_what_is_missing():
+    gram = finish(run(config("afl", regime=Shifted()))).payload()["sent.stats.gram"]
+    assert len(np.unique(gram, axis=0)) == len(gram)
+    with pytest.raises(ClientFailed, match=r"head.name=ridge needs statistics .* describe=True"):
+        run(config("afl", regime=Shifted(says=False))).advance()
+
+
+def test_numbers_per_client_follow_their_clients_through_a_round():
+    keys = {"regime.name": "server", "regime.average": "none", "data.alpha": 0.3, "rounds": 1}
+    c = config("fedavg", **keys, **{"regime.participation": 1, "local.lr": 0.1})
+    paced, alone = c.replace({"local": Paced()}), []
+    together = finish(run(paced)).payload()
+    for workers in (2, 4):
+        alone.append(finish(run(paced.replace({"workers": workers}))).payload())
+    sizes = together["head.weight"].shape[0] // 2
+    # Within a worker numbers begin at 0 again: the first clients of each layout are the same.
+    for other in alone:
+        np.testing.assert_allclose(
+            together["head.weight"][: sizes // 2], other["head.weight"][: sizes // 2], atol=1e-6
+        )
+    payload = fs.Payload(w=torch.ones(2, 3))
+    with pytest.raises(ValueError, match="give the numbers to `fit` by name"):
+        payload * torch.ones(4)
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+def test_what_a_client_deploys_is_its_own_at_any_layout(workers):
+    keys = {"data.alpha": 0.1, "rounds": 1, "workers": workers}
+    done = finish(run(config("dpsgd", local=Homely(), **keys)))
+    labels = done.facts["labels"]
+    share = labels.max(1) / labels.sum(1)
+    own = np.array([row["accuracy_own"] for row in done.tables["clients"]])
+    np.testing.assert_allclose(own, share, atol=1e-5)
+
+
+def test_a_worker_may_have_no_data_at_all():
+    keys = {"data.alpha": 0.01, "data.allow_empty": True, "data.train_size": 20, "rounds": 1}
+    for method in ("dpsgd", "ssdfl"):
+        c = config(method, **{"data.partition": "dirichlet", **keys, "data.clients": 16})
+        whole = finish(run(c))
+        assert (whole.facts["samples"] == 0).any()
+        parts = finish(run(c.replace({"clients_per_worker": 1})))
+        ends = [found.tables["rounds"][-1]["accuracy_mean"] for found in (whole, parts)]
+        assert ends[0] == pytest.approx(ends[1], abs=0.02)
+
+
+class Blend(fs.Merge):
+    """Half the weighted mean, half the median."""
+
+    def merge(self, near):
+        return near.mean() * 0.5 + near.each(lambda values: values.quantile(0.5, 0)) * 0.5
+
+
+class Greedy(fs.Data):
+    """The first client takes all."""
+
+    def share(self, labels, clients, rng):
+        return [np.arange(len(labels))] + [np.arange(0)] * (clients - 1)
+
+
+def scaled(factor):
+    class Scaled(fs.Merge):
+        """The mean times a number of the function around it."""
+
+        sides: Literal[1, 2] = 1
+
+        def merge(self, near):
+            return near.mean() * factor
+
+    return Scaled
+
+
+def test_what_a_class_takes_from_around_it_is_in_the_runs_name():
+    names = [config("dpsgd", merge=scaled(factor)()).run_id for factor in (1.0, 0.5, 1.0)]
+    assert names[0] == names[2] != names[1]
+
+
+def test_a_number_among_others_can_be_typed():
+    typed = config("dpsgd", merge=scaled(1.0)()).replace({"merge.sides": "2"})
+    assert typed.merge.sides == 2
+    with pytest.raises(ConfigError, match=r"merge\.sides=3"):
+        typed.replace({"merge.sides": "3"})
+
+
+def test_the_weighted_mean_is_at_hand():
+    mean = finish(run(config("dpsgd", rounds=1))).payload()
+    half = finish(run(config("dpsgd", rounds=1, merge=Blend()))).payload()
+    assert not np.array_equal(mean["head.weight"], half["head.weight"])
+    alone = finish(run(config("dpsgd", rounds=1, merge=Blend(), **{"graph.degree": 1}))).payload()
+    pair = finish(run(config("dpsgd", rounds=1, **{"graph.degree": 1}))).payload()
+    np.testing.assert_allclose(alone["head.weight"], pair["head.weight"], atol=1e-6)
+
+
+def test_clients_without_images_are_told():
+    done = finish(run(config("dpsgd", rounds=1, data=Greedy())))
+    assert "7 of 8 clients have no images" in done.run_record["warnings"]
+
+
+def test_feddyn_leaves_alone_what_stays_at_home_and_rounds_without_training():
+    done = run(config("fedopal_restat", **{"local.name": "feddyn"}))
+    before = done.payload() if done.advance()["phase"] == "server" else None
+    last = finish(done).payload()
+    assert before is None or np.array_equal(before["prompts"], last["prompts"])
+    assert finish(run(config("feddyn", **{"merge.head": "local"}))).done
+
+
+@pytest.mark.parametrize(
+    ("method", "keys", "says"),
+    [
+        ("sdfl", {"local.name": "d2", "regime.lazy": True}, "regime.name=gossip"),
+        ("pfpt_dec", {"optimizer.carry": True}, "merge.name=pfpt changes how many"),
+        ("pfpt", {"local.name": "ditto"}, "local.name=ditto: keeps numbers for each prompt"),
+        ("pdfl", {"diagnostics": True, "local.decay": 0.9}, "local.decay=0.9: must be 1"),
+    ],
+)
+def test_what_cannot_work_is_refused(method, keys, says):
+    with pytest.raises(ConfigError, match=says):
+        config(method, **keys)
+
+
+def test_devices_that_differ_share_their_moments_at_any_layout():
+    c = config("ssdfl", seed=4, diagnostics=True, rounds=1)
+    a, b = (finish(run(each)).payload() for each in (c, c.replace({"workers": 3})))
+    for name, value in a.items():
+        np.testing.assert_allclose(value, b[name], rtol=1e-4, atol=1e-4)
+
+
+def test_statistics_are_sent_when_they_are_taken():
+    done = finish(run(config("fedopal", rounds=4, eval_every=2)))
+    sent = [row["bytes_sent"] for row in done.tables["rounds"]]
+    assert sent[0] == sent[2] < sent[1] == sent[3]
+
+
+def test_a_server_leaves_no_disagreement():
+    assert mixing_factor(np.tile([0.5, 0.5, 0], (3, 1))) == pytest.approx(0)
+    assert mixing_factor(np.eye(3)) == pytest.approx(1)

@@ -1,0 +1,703 @@
+"""Parts from outside of the package: the examples of docs/components.md, and what goes wrong there."""
+
+import re
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+
+import fedscale
+from fedscale.cli import cli
+from fedscale.config import ConfigError, help_texts
+from fedscale.engine.orchestrator import RoundOrchestrator, Sink
+from fedscale.engine.pools import InlinePool
+from fedscale.engine.problems import load_problem
+from fedscale.sweep import Request, reuse
+from fedscale.sweep.options import BAD_INPUT, FAILED, run_command
+from fedscale.sweep.plan import Plan
+
+pytestmark = pytest.mark.usefixtures("small_transformers")
+
+PAGE = (Path(__file__).parents[2] / "docs" / "components.md").read_text()
+SMALL = [
+    "rounds=4",
+    "eval_every=2",
+    "precision=float32",
+    "data.train_size=40",
+    "data.test_size=20",
+    "local.epochs=1",
+]
+
+
+@pytest.fixture(scope="module")
+def examples(tmp_path_factory):
+    """A folder with every file of the page."""
+    folder = tmp_path_factory.mktemp("own parts")
+    for name, text in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE, re.S):
+        (folder / name).write_text(text)
+    return folder
+
+
+@pytest.fixture
+def own(examples, monkeypatch):
+    monkeypatch.chdir(examples)
+    return examples
+
+
+def typed(command, capsys, *more):
+    status = run_command(cli, [*command, *more])
+    return status, capsys.readouterr()
+
+
+COMMANDS = [line.split()[1:] for line in re.findall(r"^    (fedscale run .*)$", PAGE, re.M)]
+PARTS = [
+    ("fedavg", "merge.name=krum.py:Krum", ["merge.nearest=1"]),
+    ("dpsgd_pt", "merge.name=krum.py:Krum", ["merge.nearest=1"]),
+    ("fedavg", "merge.name=fair.py:Fair", ["merge.q=2"]),
+    ("fedavg", "local.name=prox.py:Prox", ["local.mu=0.1"]),
+    ("fedavg", "local.name=control.py:Control", []),
+    ("dpsgd", "local.name=control.py:Control", []),
+    ("fedavg", "local.name=momentum.py:ServerMomentum", ["local.beta=0.5"]),
+    ("fedavg", "local.name=rep.py:Rep", ["merge.head=local"]),
+    ("fedavg", "local.name=topk.py:TopK", ["local.share=0.2"]),
+    ("fedavg", "local.name=private.py:Private", ["regime.average=uniform"]),
+    ("fedavg", "local.name=moon.py:Moon", ["local.mu=5"]),
+    ("davg_adam_pt", "local.name=moon.py:Moon", []),
+    ("dpsgd_pt", "regime.name=pairs.py:Pairs", []),
+    ("davg_adam_pt", "regime.name=choice.py:Choice", ["regime.part=2"]),
+    ("dpsgd", "optimizer.name=sign.py:Sign", ["local.lr=0.001"]),
+    ("fedavg", "metric.name=recall.py:worst_recall", []),
+    ("dfrost", "metric.name=recalls.py:Recalls", []),
+]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "@functools.lru_cache\n    def merge(self, near): return self.helper(near)",
+        "@pydantic.model_validator(mode='after')\n    def _fine(self): return self",
+        "steps: int = 3",
+        "@staticmethod\n    def merge(near): return near.mean()",
+    ],
+)
+def test_classes_that_override_in_other_ways_are_taken(text, tmp_path):
+    helper = "    def helper(self, near): return near.mean()\n" if "merge" in text else ""
+    (tmp_path / "own.py").write_text(
+        "import functools, pydantic\nimport fedscale as fs\n"
+        f"class Own(fs.Merge):\n    {text}\n{helper}"
+    )
+    assert small("davg_adam_pt", **{"merge.name": f"{tmp_path}/own.py:Own"}).merge.origin
+
+
+def test_the_page_has_an_example_of_every_kind():
+    written = set(re.findall(r"class \w+\(fs\.(\w+)\)", PAGE))
+    kinds = {"Merge", "Local", "Regime", "Graph", "Data", "Optimizer", "Head", "Metric", "Task"}
+    assert written == {*kinds, "Classes"}
+    assert len(COMMANDS) == 5
+
+
+@pytest.mark.parametrize("command", COMMANDS, ids=lambda words: words[2].split(":")[-1])
+def test_commands_of_the_page(command, own, capsys):
+    small = [word for word in SMALL if command[1] != "afl" or not word.startswith("local.")]
+    status, said = typed(command, capsys, *small)
+    assert status == 0 and "completed" in said.out, said.err
+
+
+@pytest.mark.parametrize("method, part, more", PARTS, ids=lambda value: str(value)[:40])
+def test_examples_run(method, part, more, own, capsys):
+    status, said = typed(["run", method, part], capsys, *more, *SMALL)
+    assert status == 0 and "completed" in said.out, said.err
+
+
+def test_several_labels_for_each_sample(own, tmp_path):
+    """Arrays and a file; what is right is known, so F1 can be counted anew."""
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(400, 6)).astype(np.float32)
+    y = (x[:, :4] > [-0.5, 0, 0.5, 1]).astype(int)
+    np.savez(tmp_path / "own.npz", x=x, y=y)
+    keys = {"task": "several.py:Several", "backbone.name": "mlp", "data.clients": 3, "rounds": 8}
+    keys |= {"local.lr": 0.3, "local.batch_size": 7, "metric.average": "macro"}
+    keys["metric.name"] = "sklearn.metrics:f1_score"
+    run = fedscale.run(fedscale.preset("fedavg", data=(x, y), **keys))
+    f1 = run.rounds["f1_mean"].iloc[-1]
+    assert f1 > 0.8
+    test = run.config.data.load().test
+    said, there = fedscale.load_model(run)(x[test.rows]).numpy() > 0, y[test.rows] > 0
+    both = said.sum(1) + there.sum(1)
+    assert (test.targets == there).all() and len(test) > 50
+    found = np.where(both, 2 * (said & there).sum(1) / np.maximum(both, 1), 1)
+    assert found.mean() == pytest.approx(f1, abs=1e-6)
+    each = 2 * (said & there).sum(0) / (said.sum(0) + there.sum(0))
+    assert run.rounds["f1_score"].iloc[-1] == pytest.approx(each.mean(), abs=1e-6)
+    file = fedscale.preset("fedavg", **{**keys, "data.name": str(tmp_path / "own.npz")})
+    assert (file.data.load().test.targets == test.targets).all()
+    with pytest.raises(ConfigError, match=r"task.name=classes: .* several .* takes='several'"):
+        fedscale.preset("fedavg", data=(x, y), **{"backbone.name": "mlp"})
+    with pytest.raises(ConfigError, match="same labels: there is nothing to predict"):
+        fedscale.preset("fedavg", data=(x, 0 * y), **keys)
+    with pytest.raises(ConfigError, match="400 of 1,600 labels are missing"):
+        fedscale.preset("fedavg", data=(x, np.where([1, 1, 1, 0], y, np.nan)), **keys)
+
+
+def small(method, **more):
+    return fedscale.preset(method, **{**dict(word.split("=") for word in SMALL), **more})
+
+
+def test_the_pages_prox_and_control_are_the_packages(own):
+    for method, part in (("fedprox", "prox.py:Prox"), ("scaffold", "control.py:Control")):
+        mine = fedscale.run(small(method, **{"local.name": part}))
+        theirs = fedscale.run(small(method))
+        assert (mine.payload["head.weight"] == theirs.payload["head.weight"]).all()
+
+
+def test_a_server_leaves_one_model_whatever_ties(own):
+    """With its nearest one alone a model is as far away as the other is from it."""
+    run = fedscale.run(small("fedavg", **{"merge.name": "krum.py:Krum", "merge.nearest": 1}))
+    assert all((value == value[:1]).all() for value in run.payload.values())
+
+
+def test_who_takes_part_may_follow_from_losses(own, tmp_path):
+    """And does so again after a stop."""
+    keys = {"regime.name": "choice.py:Choice", "regime.part": 2, "rounds": 5, "eval_every": 1}
+    c = small("fedavg", **keys)
+    loaded = load_problem(c)
+
+    def start(root=""):
+        sink = Sink(root, "s")
+        return RoundOrchestrator(c, loaded, loaded.dataset, InlinePool(1, "cpu"), sink, True)
+
+    whole, chosen = start(), []
+    for number in range(5):
+        losses = whole._look()["loss"]
+        drawn = c.rng(c.regime, number + 1).permutation(len(losses))[:10]
+        right = {*drawn[np.argsort(-losses[drawn])][:2].tolist()}
+        before = whole.payload()["head.weight"]
+        whole.advance()
+        chosen.append(right)
+        assert whole.tables["rounds"][-1]["active_clients"] == 2
+        assert (before == before[:1]).all(), "the server's model"
+    assert len({frozenset(each) for each in chosen}) > 1
+    first = start(str(tmp_path))
+    first.advance()
+    first.advance()
+    again = start(str(tmp_path))
+    assert again.committed == 2
+    while not again.done:
+        again.advance()
+    for name, value in whole.payload().items():
+        assert (again.payload()[name] == value).all()
+
+
+def test_what_is_sent_in_few_numbers_is_recorded_so(own):
+    sent = [
+        fedscale.run(small("fedavg", **part)).rounds["bytes_sent"].iloc[0]
+        for part in ({}, {"local.name": "topk.py:TopK", "local.share": 0.1})
+    ]
+    assert sent[1] == pytest.approx(0.2 * sent[0], rel=0.01)  # a tenth, each with its place
+
+
+STEPS = """
+import torch
+import torch.nn.functional as F
+import fedscale as fs
+
+class Body(fs.Local):
+    def train(self, me):
+        head = me.fit(me.trained.only("head")).params
+        fixed = me.fit(fixed=head).params
+        assert fixed.keys() == me.trained.keys() - head.keys()
+        plain = me.fit({k: me.trained[k] for k in fixed}).params
+        assert not all(torch.equal(fixed[k], plain[k]) for k in fixed)
+        return head | fixed
+
+class Steps(fs.Local):
+    def initial(self, me):
+        return {"sent.steps": torch.zeros(len(me.ids))}
+
+    def train(self, me):
+        fit = me.fit()
+        wide = {k: v.double() for k, v in fit.params.items()}
+        return wide | {"sent.steps": fit.steps}
+
+class Empty(fs.Local):
+    def train(self, me): return me.fit(me.trained.only("body")).params
+
+class Late(fs.Local):
+    def deploy(self, me): return me.fit().params
+
+class Again(fs.Local):
+    def receive(self, near, merged): return near.fit().params
+
+class Plain(fs.Local):
+    def train(self, me): return me.fit(loss=self.entropy).params
+    def entropy(self, own, labels): return F.cross_entropy(own.logits, labels, reduction="none")
+
+class Mean(Plain):
+    def entropy(self, own, labels): return F.cross_entropy(own.logits, labels)
+
+class Spare(fs.Local):
+    def train(self, me): return me.fit(models={"other": me.trained}).params
+
+class Counts(fs.Local):
+    def initial(self, me): return {"sent.steps": torch.ones(len(me.ids), dtype=torch.int64)}
+
+class Whole(fs.Local):
+    def initial(self, me): return {"kept.trust": torch.ones(len(me.ids), dtype=torch.int64)}
+    def train(self, me): return {"kept.trust": 0.9 * me.payload["kept.trust"]}
+"""
+
+
+def test_parts_of_a_model_are_trained_in_turn(own):
+    (own / "steps.py").write_text(STEPS)
+    run = fedscale.run(small("fedavg", **{"local.name": "steps.py:Body"}))
+    assert run.summary["status"] == "completed"
+
+
+def test_entries_keep_their_type(own):
+    """Steps are whole numbers and their mean is not; float64 would fail a round later."""
+    (own / "steps.py").write_text(STEPS)
+    more = {"data.train_size": 90, "regime.participation": 1, "local.batch_size": 1}
+    run = fedscale.run(small("fedavg", **{"local.name": "steps.py:Steps", **more}))
+    assert {str(value.dtype) for value in run.payload.values()} == {"float32"}
+    steps = run.payload["sent.steps"]
+    assert (steps == steps[0]).all() and steps[0] % 1
+
+
+NORMED = """
+from torch import nn
+
+def make(shape, num_classes):
+    return nn.Sequential(
+        nn.Conv2d(shape[0], 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.AdaptiveAvgPool2d(4),
+        nn.Flatten(), nn.Dropout(0.5), nn.Linear(64, num_classes),
+    )
+"""
+
+
+@pytest.mark.parametrize(
+    ("method", "more"),
+    [
+        ("fedavg", {}),
+        ("fedavg", {"backbone.name": "normed.py:make"}),
+        ("davg_adam_pt", {}),
+        ("promptfl", {}),
+    ],
+)
+def test_a_loss_of_ones_own_can_be_the_usual_one(own, method, more):
+    (own / "steps.py").write_text(STEPS)
+    (own / "normed.py").write_text(NORMED)
+    runs = [
+        fedscale.run(small(method, **more, **part))
+        for part in ({"local.name": "train"}, {"local.name": "steps.py:Plain"})
+    ]
+    for name, value in runs[0].payload.items():
+        np.testing.assert_allclose(runs[1].payload[name], value, rtol=1e-3, atol=1e-5)
+
+
+def test_moon_starts_as_fedavg_and_then_leaves_its_last_model(own):
+    """In the first round the received model is the last one: the contrast is constant."""
+    change = {"local.name": "moon.py:Moon", "local.mu": 5}
+    for rounds, alike in ((1, True), (2, False)):
+        plain, moon = (
+            fedscale.run(small("fedavg", rounds=rounds, **part)).payload["conv1.weight"]
+            for part in ({}, change)
+        )
+        assert np.allclose(plain, moon, rtol=1e-3, atol=1e-5) == alike
+
+
+def test_private_updates_are_clipped_and_all_clients_hold_the_same_noise(own):
+    def run(**keys):
+        keys = {f"local.{key}": value for key, value in keys.items()}
+        found = fedscale.run(small("fedavg", rounds=1, **{"regime.average": "uniform", **keys}))
+        whole = np.concatenate([v.reshape(len(v), -1) for v in found.payload.values()], 1)
+        assert (whole == whole[0]).all()
+        return whole[0]
+
+    own_name = "private.py:Private"
+    plain, free = run(), run(name=own_name, clip=1e9, noise=0)
+    np.testing.assert_allclose(free, plain, rtol=1e-5, atol=1e-6)
+    start, clipped = run(name=own_name, clip=1e-9, noise=0), run(name=own_name, clip=0.01, noise=0)
+    assert 0 < np.linalg.norm(clipped - start) <= 0.0101 < np.linalg.norm(plain - start)
+    noisy = run(name=own_name, clip=0.01, noise=10)
+    senders = 5  # a quarter of the clients
+    assert np.std(noisy - clipped) == pytest.approx(10 * 0.01 / senders, rel=0.1)
+
+
+LOSSES = """
+import torch
+import fedscale as fs
+
+class Watched(fs.Merge):
+    columns = ("here", "mean", "zero")
+    def merge(self, near):
+        mean = near.mean()
+        near.note("here", near.losses())
+        near.note("mean", near.losses(mean))
+        near.note("zero", near.losses(0 * mean))
+        again = near.mean(near.received.trained)
+        assert all(torch.equal(again[name], mean[name]) for name in mean)
+        return mean
+"""
+
+
+def test_a_merge_can_ask_what_another_model_would_lose(own):
+    (own / "losses.py").write_text(LOSSES)
+    run = fedscale.run(small("dpsgd", **{"merge.name": "losses.py:Watched"}))
+    last = run.rounds.iloc[-1]
+    assert last["zero"] == pytest.approx(np.log(10), rel=1e-5)
+    assert last["here"] < last["mean"] < last["zero"]
+
+
+@pytest.mark.parametrize(
+    "part, text",
+    [
+        ("Empty", "fit: nothing to train; the clients hold conv1.weight"),
+        ("Late", "fit: clients train in `train` alone"),
+        ("Again", "fit: clients train in `train` alone"),
+        ("Whole", "kept.trust began as torch.int64; begin with 1.0, not 1"),
+        ("Counts", "sent.steps is torch.int64 and averaged: begin with 1.0, not 1"),
+        ("Mean", "loss returns () for "),
+        ("Spare", "fit: models (other) without a loss"),
+    ],
+)
+def test_a_fit_that_cannot_train_says_so(own, capsys, part, text):
+    (own / "steps.py").write_text(STEPS)
+    status, said = typed(["run", "fedavg", f"local.name=steps.py:{part}"], capsys, *SMALL)
+    assert status == FAILED and text in said.err
+
+
+BAD = """
+import threading
+import torch
+import fedscale as fs
+
+LOCK = threading.Lock()
+
+class Plain: pass
+class Shape(fs.Merge):
+    def merge(self, near): return near.received.trained.at(slice(3))
+class Unknown(fs.Merge):
+    def merge(self, near): return {"heads": near.trained["head.bias"]}
+class Nothing(fs.Merge):
+    def merge(self, near): return None
+class Text(fs.Merge):
+    def merge(self, near): return {"head.bias": "zero"}
+class NaN(fs.Merge):
+    def merge(self, near): return near.trained * float("nan")
+class One(fs.Merge):
+    def merge(self, near): return near.each(lambda values: values[99])
+class Late(fs.Local):
+    def train(self, me):
+        if me.step.round == 3 and me.active[5]:
+            raise RuntimeError("no more")
+        return super().train(me)
+class Adds(fs.Local):
+    def train(self, me): return me.trained | {"new": torch.zeros(len(me.ids))}
+class Trains(fs.Local):
+    def initial(self, me): return {"new": torch.zeros(len(me.ids))}
+class Checks(fs.Merge):
+    size: int = 3
+    def check(self, run):
+        if self.size > 2: raise ValueError("merge.size=3: allowed are 1 and 2")
+class Breaks(fs.Merge):
+    def check(self, run): return 1 / 0
+class Listed(fs.Merge):
+    sizes: list = [1, 2]
+class Locked(fs.Merge):
+    def merge(self, near):
+        with LOCK: return {}
+class Weights(fs.Regime):
+    def steps(self, run, facts, start):
+        yield fs.Step(round=start, weights=torch.ones(3, 3).numpy())
+class Sums(fs.Regime):
+    def steps(self, run, facts, start):
+        M = run.data.clients
+        yield fs.Step(round=start, weights=torch.ones(M, M).numpy())
+class Short(fs.Regime):
+    def steps(self, run, facts, start):
+        yield fs.Step(round=start, weights=torch.eye(run.data.clients).numpy())
+class Jumps(fs.Regime):
+    def steps(self, run, facts, start):
+        yield fs.Step(round=start + 1, weights=torch.eye(run.data.clients).numpy())
+class Twice(fs.Data):
+    def share(self, labels, clients, rng): return [[0]] * clients
+class Far(fs.Data):
+    def share(self, labels, clients, rng): return [[10**9 + c] for c in range(clients)]
+class Few(fs.Data):
+    def share(self, labels, clients, rng): return []
+class Falls(fs.Data):
+    def share(self, labels, clients, rng): return labels.nothing
+class NoGraph(fs.Graph):
+    def draw(self, clients, rng): return 3
+class Misspelt(fs.Merge):
+    def merg(self, near): return near.each(self.first)
+    def first(self, values): return values[0]
+class Forgets(fs.Merge):
+    def merge(self, near): return near.each(self.first)
+    def first(self, values): values[0]
+class Empty(fs.Regime): pass
+"""
+
+BEFORE = [
+    ("merge.name=none.py:Trimmed", "none.py: No such file"),
+    ("merge.name=bad.py:None_", "bad.py has no None_; it has "),
+    ("merge.name=bad.py:Plain", "Plain is no subclass of fs.Merge"),
+    ("merge.name=bad.py:Late", "Late is no subclass of fs.Merge"),
+    ("local.name=bad.py:Shape", "Shape is no subclass of fs.Local"),
+    ("merge.name=bad.py:", "allowed: FILE.py:Merge"),
+    ("merge.name=syntax.py:A", "syntax.py:2: SyntaxError"),
+    ("merge.name=raises.py:A", "raises.py:3: ZeroDivisionError: division by zero"),
+    ("merge.name=imports.py:A", "imports.py:1: ModuleNotFoundError: No module named 'nowhere'"),
+    ("merge.name=untyped.py:A", "trim needs a type"),
+    ("merge.name=no.such.module:A", "No module named 'no'"),
+    ("merge.name=trimed", "unknown; allowed: coboosting, dense, mean, ntk, ot, pfpt, products, or"),
+    ("merge.name=trimmed.py:Trimmed merge.trim=x", "merge.trim=x: input should be a valid integer"),
+    (f"merge.name=trimmed.py:Trimmed merge.trim={10**20}", "allowed are integers of 64 bits"),
+    ("merge.name=trimmed.py:Trimmed merge.epsilon=1", "has no such setting; it has head, trim"),
+    ("merge.name=bad.py:Checks", "merge.size=3: allowed are 1 and 2"),
+    ("merge.name=bad.py:Breaks", "ZeroDivisionError"),
+    ("merge.name=bad.py:Listed", "must be a number, a word"),
+    ("merge.name=bad.py:Misspelt", "has first, merg, which is never called; did you mean"),
+    ("merge.name=program.py:A", "program.py: runs a program when it is read; put what starts it"),
+    ("merge.name=bad.py:Locked workers=2", "cannot be sent to workers: cannot pickle"),
+    ("data.partition=bad.py:Twice", "share gave an image to two clients"),
+    ("data.partition=bad.py:Far", "share returned positions outside 0 …"),
+    ("data.partition=bad.py:Few", "share returned 0 clients"),
+    ("data.partition=bad.py:Falls", "bad.py:"),
+]
+LATER = [
+    ("merge.name=bad.py:Shape", "round 1, mixing, clients 0–7, merge.name=bad.py:Shape, merge"),
+    ("merge.name=bad.py:Unknown", "returned the unknown entry heads; there are prompts, head.w"),
+    ("merge.name=bad.py:Nothing", "returned NoneType, not a payload"),
+    ("merge.name=bad.py:Text", "head.bias is str, not a tensor"),
+    ("merge.name=bad.py:Forgets", "first returned NoneType, not a tensor"),
+    ("merge.name=bad.py:NaN", "client 0, merge.name=bad.py:NaN, merge: prompts is not finite"),
+    ("merge.name=bad.py:One", r"client 0, merge.name=bad.py:One, merge: bad.py:\d+: IndexError"),
+    ("local.name=bad.py:Late", r"round 3, client 5, local.*bad.py:\d+: RuntimeError: no more"),
+    ("local.name=bad.py:Adds", "returned the unknown entry new"),
+    ("local.name=bad.py:Trains", "new must be named kept.* or sent.*"),
+    ("regime.name=bad.py:Weights", r"steps yielded weights \(3, 3\), not \(8, 8\)"),
+    ("regime.name=bad.py:Sums", "row 0 sums to 8, not to 1"),
+    ("regime.name=bad.py:Short", "round 2, .* yielded nothing; it must yield as many steps"),
+    ("regime.name=bad.py:Jumps", "yielded round 2; rounds follow each other"),
+    ("regime.name=bad.py:Empty", "Empty has no steps"),
+    ("graph.name=bad.py:NoGraph", "returned int that is no graph on the nodes 0 to 7"),
+]
+
+
+@pytest.fixture
+def bad(own):
+    (own / "bad.py").write_text(BAD)
+    (own / "syntax.py").write_text("import fedscale as fs\nclass A(fs.Merge:\n")
+    (own / "raises.py").write_text("import fedscale as fs\n\n1 / 0\n")
+    (own / "imports.py").write_text("import nowhere\n")
+    (own / "program.py").write_text("import sys\nsys.exit(0)\n")
+    (own / "untyped.py").write_text("import fedscale as fs\nclass A(fs.Merge):\n    trim = 0.1\n")
+    return own
+
+
+@pytest.mark.parametrize("words, told", BEFORE, ids=lambda value: value[:45])
+def test_bad_parts_are_refused_before_anything_starts(words, told, bad, capsys):
+    status, said = typed(["run", "dpsgd_pt", *words.split()], capsys, *SMALL)
+    assert status == BAD_INPUT and said.err.count("\n") == 1, said.err
+    assert told in said.err and said.out == ""
+
+
+@pytest.mark.parametrize("words, told", LATER, ids=lambda value: value[:45])
+def test_bad_parts_fail_their_run_with_a_reason(words, told, bad, tmp_path, capsys):
+    records = ["--results", str(tmp_path)]
+    status, said = typed(["run", "dpsgd_pt", *words.split(), *records], capsys, *SMALL)
+    assert status == FAILED and said.err.count("\n") == 1, said.err
+    assert re.search(told, said.err), said.err
+    runs = fedscale.load(tmp_path / "runs", "runs")
+    assert list(runs["status"]) == ["failed"] and re.search(told, runs["reason"][0])
+
+
+def test_the_code_is_part_of_the_runs_name(own):
+    def name(text):
+        (own / "same.py").write_text(text)
+        return fedscale.preset("dpsgd_pt", **{"merge.name": "same.py:Trimmed"}).run_id
+
+    text = (own / "trimmed.py").read_text()
+    first = name(text)
+    assert name(text) == first
+    assert name(text.replace("mean(0)", "sum(0)")) != first
+    assert name(text) == first
+
+
+def test_runs_are_said_to_be_made_again_only_where_the_file_changed(own):
+    def told(recorded=()):
+        sweep = fedscale.Sweep("dpsgd_pt", overrides={"merge.name": "trimmed.py:Trimmed"}, seeds=2)
+        grid = Plan.make(sweep, Request(seeds=sweep.seeds)).grid
+        runs = recorded or [config for config, _ in grid]
+        rows = {"run_id": [c.run_id for c in runs], "config": [c.json_text() for c in runs]}
+        return [config for config, _ in grid], reuse.changed(grid, pd.DataFrame(rows))
+
+    first, said = told()
+    assert said == []  # unfinished ones, or repeated by --fresh
+    (own / "trimmed.py").write_text((own / "trimmed.py").read_text().replace("mean(0)", "sum(0)"))
+    now, said = told(first)
+    assert said[0].startswith("trimmed.py:Trimmed has changed since 2 of these runs")
+    assert told([*first, *(run.replace({"eval_every": 7}) for run in now)])[1] == []
+
+
+def test_names_that_covered_less_code_are_told_apart_from_changes(own):
+    run = small("dpsgd_pt", **{"merge.name": "trimmed.py:Trimmed"})
+    code = run.code("merge")
+    before = {"run_id": ["before"], "config": [run.json_text().replace(code, code[:12])]}
+    (said,) = reuse.changed([(run, "")], pd.DataFrame(before))
+    assert said.startswith("1 of these runs were recorded by a fedscale that saw only a part of")
+
+
+def test_only_the_part_whose_file_changed_is_named(own):
+    def grid():
+        parts = {"merge.name": "trimmed.py:Trimmed", "optimizer.name": "sign.py:Sign"}
+        sweep = fedscale.Sweep("dpsgd_pt", overrides=parts, seeds=1)
+        return Plan.make(sweep, Request(seeds=sweep.seeds)).grid
+
+    runs = [config for config, _ in grid()]
+    rows = {"run_id": [c.run_id for c in runs], "config": [c.json_text() for c in runs]}
+    (own / "sign.py").write_text((own / "sign.py").read_text().replace(".sign()", ""))
+    (said,) = reuse.changed(grid(), pd.DataFrame(rows))
+    assert said.startswith("sign.py:Sign has changed")
+
+
+def test_a_file_beside_it_is_part_of_the_name_and_travels(own):
+    (own / "helper.py").write_text("def middle(values): return values.median(0).values\n")
+    (own / "uses.py").write_text(
+        "import fedscale as fs\nimport helper\n"
+        "class Median(fs.Merge):\n"
+        "    def merge(self, near): return near.each(helper.middle)\n"
+    )
+    run = fedscale.preset("dpsgd_pt", **{"merge.name": "uses.py:Median"})
+    (own / "helper.py").write_text("def middle(values): return values.mean(0)\n")
+    assert fedscale.preset("dpsgd_pt", **{"merge.name": "uses.py:Median"}).run_id != run.run_id
+    assert "helper" not in sys.modules
+
+
+def test_a_file_beside_the_package_takes_none_of_its_modules(own):
+    """As in a clone's folder: Ray would send the package's classes by value, and fail."""
+    (own / "fedscale").symlink_to(Path(fedscale.__file__).parent)
+    (own / "uses.py").write_text(
+        "import fedscale as fs, fedscale.engine.orchestrator\nclass Own(fs.Merge): pass\n"
+    )
+    code = (
+        "import sys, fedscale.config.loading as loading, fedscale.part as part; print(loading);"
+        "module = 'fedscale.engine.orchestrator'; print(module in sys.modules);"
+        "loading.load('uses.py:Own', part.Part); print(module in sys.modules)"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=own)
+    assert str(own) in done.stdout and done.stdout.endswith("False\nTrue\n"), done.stderr
+
+
+def test_records_are_read_without_the_file(own, tmp_path, capsys):
+    (own / "gone.py").write_text((own / "trimmed.py").read_text())
+    command = ["run", "dpsgd_pt", "merge.name=gone.py:Trimmed", "--results", str(tmp_path)]
+    assert typed(command, capsys, *SMALL)[0] == 0
+    (own / "gone.py").unlink()
+    runs = fedscale.load(tmp_path / "runs", "runs")
+    assert runs["merge.name"][0] == "gone.py:Trimmed" and runs["merge.trim"][0] == 1
+    status, said = typed(["report", str(tmp_path)], capsys)
+    assert status == 0 and "dpsgd_pt" in said.out
+
+
+def test_a_class_of_a_script_is_named_by_its_code_alone(tmp_path):
+    """A change elsewhere in the script, or a comment, makes no new runs."""
+    script = """
+        import fedscale as fs
+        RATE = {rate}
+        def halve(values): return RATE * values.mean(0)
+        class Mine(fs.Merge):
+            def merge(self, near): return near.each(halve)
+        {other}
+        print(fs.preset("dpsgd_pt", merge=Mine()).run_id)
+    """
+
+    def name(rate, other):
+        file = tmp_path / "script.py"
+        file.write_text(textwrap.dedent(script).format(rate=rate, other=other))
+        done = subprocess.run([sys.executable, file], capture_output=True, text=True, check=True)
+        return done.stdout
+
+    assert name(0.5, "") == name(0.5, "seeds = range(9)") != name(0.25, "")
+
+
+def test_columns_of_a_part_are_recorded(own, tmp_path):
+    class Counts(fedscale.Merge):
+        columns = ("listened",)
+
+        def merge(self, near):
+            near.note("listened", (near.weights != 0).sum(1))
+            return {}
+
+    keys = dict(word.split("=") for word in SMALL)
+    run = fedscale.preset("dpsgd_pt", merge=Counts(), **keys)
+    found = fedscale.run(run, results=str(tmp_path))
+    assert (found.rounds["listened"] == 6).all()
+    fedscale.run(fedscale.preset("dpsgd_pt", **keys), results=str(tmp_path))
+    rounds = fedscale.load(tmp_path / "runs")
+    assert rounds["listened"].notna().sum() == 4 and len(rounds) == 8
+
+
+def test_weights_may_follow_the_clients_losses():
+    from fedscale.local.clients import Near
+
+    near = object.__new__(Near)
+    near.ids, near.weights = range(2), torch.tensor([[0.5, 0.5, 0], [0, 1, 0]]).double()
+    near.reported, near.asked = torch.tensor([1.0, 3.0, torch.nan]), set()
+    values = fedscale.Payload(x=torch.tensor([0.0, 1.0, 9.0]))
+    assert near.mean(values, by=near.loss)["x"].tolist() == [0.75, 1]
+    assert near.mean(values, by=0 * near.loss)["x"].tolist() == [0.5, 1], "else nobody is heard"
+    assert near.mean(values, by=1 / near.loss)["x"].tolist() == [0.25, 1], "1/0 is not listened to"
+    with pytest.raises(ValueError, match=r"the weight of client 0 is -0\.5"):
+        near.mean(values, by=-near.loss)
+    assert near.asked == {"loss"}, "each client sends one number more"
+
+
+def test_what_a_part_needs_is_said_before_it_runs():
+    class Needs(fedscale.Merge):
+        needs = {"server"}  # noqa: RUF012
+
+    assert small("fedavg", merge=Needs())
+    with pytest.raises(fedscale.ConfigError, match=r"Needs: needs regime.name=server$"):
+        small("dpsgd", merge=Needs())
+
+
+def test_client_by_client_gives_the_same(own):
+    from fedscale.config.loading import load
+
+    class Alone(load("control.py:Control", fedscale.Local)):
+        batched = False
+
+    keys = {**dict(word.split("=") for word in SMALL), "data.clients": 4}
+    slow = fedscale.run(fedscale.preset("fedavg", local=Alone(), **keys))
+    fast = fedscale.run(fedscale.preset("fedavg", **{"local.name": "control.py:Control", **keys}))
+    assert "one client at a time" in slow.summary["warnings"]
+    assert abs(slow.payload["head.weight"] - fast.payload["head.weight"]).max() < 1e-6
+
+
+def test_the_packages_own_classes_are_sent_by_name():
+    """By value they would not fit those of the workers, and some cannot be sent."""
+    from ray.cloudpickle import cloudpickle
+
+    from fedscale.identity import serialization
+    from fedscale.models.prompted.shipped import ConvStem
+
+    network = torch.nn.Sequential(ConvStem(32), torch.nn.Flatten())
+    run = fedscale.preset("fedavg", backbone=network)
+    assert run.backbone.origin
+    serialization.check(run.parts, far=True)
+    assert "fedscale" not in cloudpickle.list_registry_pickle_by_value()
+
+
+def test_every_setting_is_explained():
+    """On docs/settings.md, which `fedscale.config.help_texts` writes, and by --dry-run."""
+    assert (Path(__file__).parents[2] / "docs/settings.md").read_text() == help_texts.page()
+    assert "|  |\n" not in help_texts.page()
+    said = help_texts.of_run(fedscale.preset("dfrost"))
+    assert said["regime.participation"].startswith("Share of the clients")

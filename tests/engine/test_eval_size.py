@@ -1,0 +1,130 @@
+"""Rounds that score a part of the test set: `data.eval_size`, and the interval beside it."""
+
+import numpy as np
+import pandas as pd
+import pyarrow.parquet as pq
+import pytest
+
+from fedscale import metrics
+from fedscale.config import ConfigError
+from fedscale.engine import evaluation
+from fedscale.engine.orchestrator import RoundOrchestrator, Sink
+from fedscale.engine.pools import InlinePool
+from fedscale.engine.worker import ClientWorker
+from fedscale.records import reading
+from tests.support import records
+from tests.support.tiny_run import config, finish, orchestrator, problem, untimed
+
+pytestmark = pytest.mark.usefixtures("small_transformers")
+
+EVERY = {"rounds": 4, "eval_every": 1}
+
+
+def tables(run):
+    return {name: untimed(pd.DataFrame(run.tables[name])) for name in ("rounds", "clients")}
+
+
+def equal(a, b):
+    for name, table in tables(a).items():
+        pd.testing.assert_frame_equal(table, tables(b)[name], check_exact=True)
+
+
+@pytest.fixture(scope="module")
+def whole():
+    return finish(orchestrator(config(**EVERY)))
+
+
+@pytest.fixture(scope="module")
+def sampled():
+    return finish(orchestrator(config(**EVERY, **{"data.eval_size": 30})))
+
+
+def test_a_sample_as_large_as_the_test_set_is_the_test_set(whole):
+    images = len(problem().dataset.test)
+    for size in (images, 10 * images):
+        equal(finish(orchestrator(config(**EVERY, **{"data.eval_size": size}))), whole)
+    assert {row["accuracy_ci"] for row in whole.tables["rounds"]} == {0.0}
+
+
+def test_the_last_round_scores_all_images(whole, sampled):
+    ours, theirs = tables(sampled)["rounds"], tables(whole)["rounds"]
+    pd.testing.assert_series_equal(ours.iloc[-1], theirs.iloc[-1], check_exact=True)
+    assert (ours["accuracy_ci"][:-1] > 0).all()
+    assert (ours["accuracy_mean"][:-1] != theirs["accuracy_mean"][:-1]).any()
+    assert ours["loss"].equals(theirs["loss"])  # training does not depend on it
+
+
+def test_a_round_scores_the_images_that_the_seed_draws(sampled):
+    """Accuracy and interval from plain loops over the clients and the images of the round."""
+    run = orchestrator(sampled.config)
+    run.advance()
+    worker, payload = run.pool.workers[0], run.payload()
+    rows = np.sort(sampled.config.stream("evaluation", 1).choice(40, 30, replace=False))
+    tests = evaluation.eval_sample(worker, 1)
+    assert np.array_equal(tests.labels, problem().dataset.test.labels[rows])
+    one = {k: v for k, v in payload.items() if k in ("prompts", "head.weight", "head.bias")}
+    logits = worker.learner.logits(evaluation.blocks.tensors(one, "cpu"), worker.test_inputs[rows])
+    right = np.array([[int(row.argmax()) for row in own] for own in logits]) == tests.labels.numpy()
+    row = sampled.tables["rounds"][0]
+    assert row["accuracy_mean"] == pytest.approx(right.mean())
+    shares = [np.mean(image) for image in right.T]
+    variance = sum((share - np.mean(shares)) ** 2 for share in shares) / 29
+    error = (variance / 30 * (1 - 30 / 40)) ** 0.5
+    assert row["accuracy_ci"] == pytest.approx(2.04523 * error, rel=1e-5)  # Student's t, 29
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+def test_resumed_and_spread_out_it_is_the_same_to_the_bit(tmp_path, sampled, workers):
+    c = sampled.config.replace({"workers": workers})
+
+    def begin(resume):
+        pool = InlinePool(1, "cpu")
+        pool.workers += [ClientWorker() for _ in range(workers - 1)]
+        sink = Sink(str(tmp_path), "tiny")
+        return RoundOrchestrator(c, problem(), problem().dataset, pool, sink, resume)
+
+    begin(False).advance()
+    finish(begin(True))
+    for name, plain in tables(sampled).items():
+        found = reading.load(tmp_path / "tiny", name)[plain.columns]
+        plain = plain.where(plain.notna(), np.nan)
+        pd.testing.assert_frame_equal(found, plain, check_dtype=False, check_exact=True)
+
+
+@pytest.mark.parametrize("alike", [0.0, 0.5, 1.0])
+def test_the_interval_holds_the_full_accuracy_95_times_in_100(alike):
+    """Clients that are right on the same images, on others, and between."""
+    rng, images, clients = np.random.default_rng(0), 2000, 10
+    easy = rng.random(images) < 0.7
+    own = rng.random((clients, images)) < 0.7
+    right = np.where(rng.random(images) < alike, easy, own).mean(0)
+    held = 0
+    for _ in range(2000):
+        values = right[rng.choice(images, 400, replace=False)]
+        held += abs(values.mean() - right.mean()) <= metrics.interval(values, images)
+    assert 0.935 < held / 2000 < 0.965
+
+
+def test_an_interval_of_images_that_all_are_wrong_is_not_empty():
+    assert metrics.interval(np.zeros(10), 160) == pytest.approx(0.3085, abs=1e-4)
+    assert metrics.interval(np.zeros(160), 160) == 0
+
+
+@pytest.mark.parametrize(
+    ("keys", "said"),
+    [
+        ({"data.eval_size": 1}, r"^data\.eval_size=1: one image has no confidence interval"),
+        ({"data.eval_size": -1}, r"^data\.eval_size=-1: .*greater than or equal to 0"),
+    ],
+)
+def test_what_makes_no_sense_is_refused(keys, said):
+    with pytest.raises(ConfigError, match=said):
+        config(**{**EVERY, **keys})
+
+
+def test_older_records_have_no_interval(tmp_path):
+    name = records.write(tmp_path, "old", records.config())
+    for path in (tmp_path / "old" / "_live" / name).glob("rounds*.parquet"):
+        pq.write_table(pq.ParquetFile(path).read().drop_columns(["accuracy_ci"]), path)
+    found = reading.load(tmp_path / "old")
+    assert len(found) and found["accuracy_ci"].isna().all()

@@ -1,0 +1,139 @@
+"""Heads from statistics: exact with a server, geometric by gossip, and how many bytes they take."""
+
+import numpy as np
+import pytest
+import torch
+from sklearn.linear_model import Ridge
+
+import fedscale as fs
+from fedscale.config import ConfigError
+from fedscale.data import catalogue
+from fedscale.engine import blocks
+from fedscale.engine.errors import ClientFailed
+from fedscale.engine.evaluation import deployed
+from fedscale.graphs import mixing
+from tests.engine.test_methods import config, finish, run
+
+GRAM = "sent.stats.gram"
+
+
+def test_the_servers_head_is_the_ridge_on_all_features():
+    c = config("afl", **{"head.lam": 1e-3})
+    found = finish(run(c))
+    worker = found.pool.workers[0]
+    payload = blocks.tensors(blocks.trained(found.payload()), "cpu")
+    rows = np.concatenate(worker.data.rows)
+    parts = worker.learner.features(payload, worker.data.inputs[torch.from_numpy(rows)], 0)
+    h = torch.cat([part for _, part in parts]).double().numpy()
+    y = np.eye(40)[worker.data.labels[torch.from_numpy(rows)].numpy()]
+    right = Ridge(alpha=1e-3, fit_intercept=False, solver="svd").fit(h, y).coef_
+    weight = deployed(worker, found.payload())["head.weight"][0]
+    np.testing.assert_allclose(weight, right, rtol=1e-3, atol=1e-4)
+
+
+def test_gossiped_heads_come_near_geometrically_at_the_graphs_rate():
+    """The error per round falls by λ₂(W), fitted over its straight part, within 10 %."""
+    c = config(
+        "fedopal_gossip",
+        rounds=30,
+        **{
+            "data.clients": 8,
+            "graph.name": "ring",
+            "graph.resample": False,
+            "head.lam": 1e-2,
+            "local.epochs": 1,
+            "data.test_size": 10,
+        },
+    )
+    found = finish(run(c))
+    rounds = found.tables["rounds"]
+    error = np.array([row["head_error"] for row in rounds])
+    rho = rounds[0]["rho"]
+    straight = (error < 1e-2) & (error > 1e-6)
+    assert straight.sum() >= 4, error
+    rounds_in = np.flatnonzero(straight)
+    slope = np.polyfit(rounds_in, np.log(error[straight]), 1)[0]
+    assert slope == pytest.approx(np.log(rho), rel=0.1)
+    assert mixing.mixing_factor(np.full((3, 3), 1 / 3)) == pytest.approx(0, abs=1e-12)
+
+
+def test_bytes_are_half_a_matrix_the_sums_and_the_prompts():
+    c = config("fedopal")
+    found = finish(run(c))
+    row = found.tables["rounds"][-1]
+    d, K, n = 192, 40, c.prompts.count
+    one = 8 * (d * (d + 1) // 2 + d * K) + 4 * n * d
+    assert row["bytes_sent"] == c.data.clients * one
+    assert row["bytes_prompts"] == c.data.clients * 4 * n * d
+
+
+def test_a_second_pass_measures_the_mismatch():
+    first = finish(run(config("fedopal")))
+    second = finish(run(config("fedopal", **{"regime.restat": True})))
+    assert [row["phase"] for row in second.tables["rounds"]] == ["server", "restat"]
+    a, b = (found.payload()[GRAM] for found in (first, second))
+    assert not np.allclose(a, b)
+    again = second.tables["rounds"][0]["accuracy_mean"]
+    assert again == first.tables["rounds"][0]["accuracy_mean"]
+
+
+def test_a_singular_system_ends_the_run_with_what_to_do():
+    c = config("fedcgs", **{"head.lam": 0.0, "data.train_size": 40})
+    with pytest.raises(ClientFailed, match=r"head\.lam=0: .*rank \d+ of 192.*head\.lam > 0"):
+        finish(run(c))
+
+
+def test_normalised_features_give_another_head():
+    plain, scaled = (
+        finish(run(config("afl", **{"head.normalise": on}))).payload()[GRAM] for on in (False, True)
+    )
+    packed = scaled[0] * 4
+    diagonal = packed[np.cumsum([0, *range(192, 1, -1)])]
+    total = sum(len(rows) for rows in run(config("afl")).parts)
+    assert diagonal.sum() == pytest.approx(total, rel=1e-3)
+    assert plain[0].sum() != pytest.approx(scaled[0].sum())
+
+
+TIMM = {
+    "backbone.name": "timm:test_resnet",
+    "backbone.weights": "random",
+    "backbone.train": "head",
+    "data.name": "fashion",
+    "data.train_size": 200,
+    "data.test_size": 50,
+    "data.clients": 3,
+    "precision": "float32",
+}
+
+
+@pytest.mark.parametrize("method", ["afl", "fedcgs", "fedpft"])
+def test_a_network_of_timm_gets_a_head_in_closed_form(method):
+    partition = {"data.partition": "iid"} if method == "fedpft" else {}
+    found = fs.run(fs.preset(method, **TIMM, **partition))
+    assert set(found.payload) > {"head.weight", "head.bias"} and found.config.local is None
+    # 200 images are few for mixtures per client and class.
+    assert found.rounds["accuracy_mean"].iloc[-1] > (0 if method == "fedpft" else 0.2)
+    model = fs.load_model(found).network
+    if method != "afl":
+        return
+    train = catalogue.load("fashion", 200, 50).train
+    mean, std = (np.array(model.pretrained_cfg[key]) for key in ("mean", "std"))
+    x = torch.tensor((train.images[0] / 255 - mean) / std).permute(0, 3, 1, 2)
+    with torch.no_grad():
+        model = model.double()
+        h = model.forward_head(model.forward_features(x), pre_logits=True).numpy()
+    gram, sums = np.zeros((h.shape[1],) * 2), np.zeros((h.shape[1], 10))
+    for row, label in zip(h, train.labels, strict=True):
+        gram += np.outer(row, row)
+        sums[:, label] += row
+    right = np.linalg.solve(gram + 1e-6 * np.eye(len(gram)), sums)
+    np.testing.assert_allclose(h @ model.fc.weight.detach().numpy().T, h @ right, atol=1e-3)
+
+
+def test_heads_in_closed_form_need_a_linear_last_layer():
+    with pytest.raises(ConfigError, match=r"needs a frozen backbone.*or backbone.train=head"):
+        fs.preset("afl", **{**TIMM, "backbone.train": "all"})
+    odd = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(784, 10, bias=False))
+    keys = {key: value for key, value in TIMM.items() if key[:9] != "backbone."}
+    with pytest.raises(ConfigError, match=r"last layer is Linear; it must be .* with a bias"):
+        fs.run(fs.preset("afl", backbone=odd, **keys, **{"backbone.train": "head"}))

@@ -1,0 +1,64 @@
+"""A user's files beside a script hide nothing of the package's, nor are they hidden by it."""
+
+import subprocess
+import sys
+
+from tests.support import records
+
+
+def python(folder, code):
+    (folder / "go.py").write_text(code)
+    done = subprocess.run(
+        [sys.executable, "-B", "go.py"], cwd=folder, capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_an_analysis_of_one_s_own_beside_a_sweep(tmp_path):
+    records.write_sweep(tmp_path / "results", epsilons=(0.1, 1.0))
+    (tmp_path / "analysis.py").write_text("raise SystemExit('it is mine')\n")
+    code = """
+import fedscale
+from fedscale.cli import cli
+from fedscale.report.figures import epsilon_curve
+
+epsilon_curve(fedscale.load("results/eps"))
+cli(["report"])
+"""
+    assert "results/figures/eps.png" in python(tmp_path, code)
+
+
+def test_the_earlier_place_of_the_figures(tmp_path):
+    (tmp_path / "analysis").mkdir()
+    (tmp_path / "analysis" / "mine.py").write_text("x = 'mine'\n")
+    code = """
+import fedscale.report.canvas
+from analysis import claims, mine
+from analysis.figures import epsilon_curve, save
+from analysis.tables import describe, render, sweep_table
+
+assert save is fedscale.report.canvas.save
+print(mine.x, len(claims.load()) > 40)
+"""
+    assert python(tmp_path, code) == "mine True\n"
+
+
+def test_libraries_get_python_s_own_modules_and_the_file_that_hides_one_is_named(tmp_path):
+    for name in ("random", "types", "queue", "data", "analysis", "sweeps", "metrics", "code"):
+        (tmp_path / f"{name}.py").write_text(f"mine = {name!r}\n")
+    code = """
+import sys
+import fedscale as fs
+import numpy, pandas
+import code, data, metrics
+
+fs.preset("dfrost", "offline")
+print(code.mine, data.mine, metrics.mine, numpy.random.default_rng(0).integers(9))
+"""
+    (tmp_path / "go.py").write_text(code)
+    go = [sys.executable, "-B", "go.py"]
+    done = subprocess.run(go, cwd=tmp_path, capture_output=True, text=True)
+    assert done.stdout == "code data metrics 7\n", done.stderr
+    assert "random.py has the name of a module of Python's own" in done.stderr
+    assert "types.py" in done.stderr and "code.py" not in done.stderr

@@ -1,0 +1,87 @@
+"""Long runs, many runs, many trials: memory stays, and everything that was asked for is there."""
+
+import gc
+import subprocess
+import sys
+from contextlib import suppress
+
+import numpy as np
+import pandas as pd
+import psutil
+import pytest
+
+import fedscale
+from tests.engine.test_methods import config
+from tests.engine.test_methods import run as start
+from tests.support.tiny_run import finish
+from tests.sweep.test_sweep import run as sweep
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+def resident():
+    gc.collect()
+    return psutil.Process().memory_info().rss / 2**20
+
+
+def growth(samples):
+    """Growth over the second half, in MiB."""
+    half = len(samples) // 2
+    return float(np.median(samples[-3:]) - np.median(samples[half : half + 3]))
+
+
+@pytest.mark.parametrize("method", ["dfrost", "ssdfl"])
+def test_memory_is_flat_over_200_rounds(method, tmp_path):
+    found = start(config(method, rounds=200, eval_every=5), str(tmp_path))
+    samples = []
+    while not found.done:
+        found.advance()
+        samples.append(resident())
+    assert len(samples) == 40
+    assert growth(samples) < 10, samples
+
+
+def test_memory_is_flat_over_20_runs_in_one_process():
+    samples = []
+    for seed in range(20):
+        finish(start(config("dfrost", seed=seed)))
+        samples.append(resident())
+    assert growth(samples) < 10, samples
+
+
+def test_64_trials_wait_for_two_cores(tmp_path):
+    seeds = ",".join(str(seed) for seed in range(16))
+    keys = ["rounds=1", "eval_every=1", "backbone.weights=random", "data.clients=8"]
+    keys += ["data.train_size=40", "data.test_size=20", "graph.degree=3", "local.epochs=1"]
+    done = sweep(tmp_path, "--seeds", seeds, keys=[*keys, "merge.steps=2"])
+    assert done.returncode == 0, done.stderr
+    runs = fedscale.load(tmp_path / "dfrost_eps", "runs")
+    assert len(runs) == 64 and (runs["status"] == "completed").all()
+    assert len(fedscale.load(tmp_path / "dfrost_eps")) == 64
+
+
+def test_a_thousand_runs_survive_five_kills(tmp_path):
+    """Each run is there once, whenever the sweep and all below it are killed."""
+    command = [sys.executable, "-m", "fedscale.cli", "sweep", "davg_adam_pt", "--address", "local"]
+    command += ["--workers", "0", "--seeds", ",".join(map(str, range(1000))), "--name", "many"]
+    command += ["--results", str(tmp_path), "rounds=1", "eval_every=1"]
+    command += ["data.clients=4", "data.train_size=10", "data.test_size=10", "graph.name=ring"]
+    rng = np.random.default_rng(0)
+    for _ in range(5):
+        until = int(rng.integers(20, 180))
+        driver = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+        for _ in range(until):
+            assert driver.stdout.readline()
+        below = psutil.Process(driver.pid).children(recursive=True)
+        for process in [psutil.Process(driver.pid), *below]:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        driver.communicate()
+        assert driver.returncode == -9
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    runs = fedscale.load(tmp_path / "many", "runs")
+    assert sorted(runs["seed"]) == list(range(1000)) and (runs["status"] == "completed").all()
+    assert sorted(fedscale.load(tmp_path / "many")["seed"]) == list(range(1000))
+    assert len(pd.read_parquet(tmp_path / "many" / "rounds")) == 1000
+    assert len(list((tmp_path / "many" / "rounds").iterdir())) <= 12

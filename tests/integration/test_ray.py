@@ -1,0 +1,97 @@
+"""The same run with 0, 1 and 2 workers, one client per worker, and what a worker's error says."""
+
+import re
+import subprocess
+import sys
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fedscale
+from fedscale.config import ConfigError
+from fedscale.placement import capacity, sessions
+from fedscale.placement.capacity import Machine
+from fedscale.records import reading
+from tests.support.tiny_run import config, untimed, words
+
+
+@pytest.fixture(scope="module")
+def inline():
+    return fedscale.run(config())
+
+
+def test_layouts_agree_in_a_session_of_the_callers_which_is_left_alone(inline):
+    import ray
+
+    with sessions.session("local"):
+        before = ray.get_runtime_context().get_job_id()
+        for workers in (1, 2):
+            agree(fedscale.run(config(workers=workers)), inline)
+        assert ray.is_initialized() and ray.get_runtime_context().get_job_id() == before
+    assert not ray.is_initialized()
+
+
+def agree(found, inline):
+    assert found.payload.keys() == inline.payload.keys()
+    for key, value in inline.payload.items():
+        np.testing.assert_allclose(found.payload[key], value, atol=1e-4)
+    pd.testing.assert_frame_equal(
+        untimed(found.rounds), untimed(inline.rounds), rtol=1e-3, atol=1e-4
+    )
+    assert found.rounds["accuracy_mean"].tolist() == pytest.approx(
+        inline.rounds["accuracy_mean"].tolist(), nan_ok=True
+    )
+
+
+def test_a_share_that_cannot_fit_is_refused():
+    for share, gpus in (("0.5", 0), ("1", 0), ("0.25", 0)):
+        with pytest.raises(ConfigError, match=f"gpus_per_worker={share}"):
+            capacity.fit(config(workers=1, gpus_per_worker=share), [Machine(9, gpus)])
+    eight = config(workers=8, gpus_per_worker="0.4")
+    with pytest.raises(ConfigError, match="6 would fit"):
+        capacity.fit(eight, [Machine(9, 2)])
+    assert capacity.fit(config(workers=6, gpus_per_worker="0.4"), [Machine(9, 2)]) == 0.3333
+    assert capacity.fit(config(workers=8), [Machine(9, 2)]) == 0.25
+    assert capacity.fit(config(workers=2), [Machine(9, 0)]) == 0
+    assert capacity.fit(config(workers=1), [Machine(9, 4)]) == 1
+
+
+def test_a_stale_address_does_not_hang(monkeypatch, tmp_path):
+    (tmp_path / "ray").mkdir()
+    (tmp_path / "ray" / "ray_current_cluster").write_text("127.0.0.1:1")
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
+    assert sessions.resolve("auto") == "local"
+
+
+def test_long_temporary_folders_are_avoided(monkeypatch, tmp_path):
+    deep = tmp_path / ("x" * 120)
+    deep.mkdir()
+    monkeypatch.delenv("RAY_TMPDIR", raising=False)
+    monkeypatch.setenv("TMPDIR", str(deep))
+    found = fedscale.run(config(workers=1, rounds=1), address="local")
+    assert found.summary["status"] == "completed"
+
+
+@pytest.mark.parametrize("method, where", [("dpsgd_pt", "round 2"), ("ssdfl", "first gradients")])
+def test_a_divergence_in_a_worker_is_one_line(method, where, tmp_path):
+    huge = {"local.lr": 1e30, "local.prompt_lr": 1e30, "local.steps": 0, "local.batch_size": 99}
+    small = {"dpsgd_pt": [word for word in words(**huge) if "merge." not in word]}
+    keys = small.get(method, ["local.lr=1e30", "rounds=1", "data.train_size=60"])
+    command = [sys.executable, "-m", "fedscale.cli", "run", method, *keys, "workers=1"]
+    places = ["--address", "local", "--results", str(tmp_path)]
+    done = subprocess.run([*command, *places], capture_output=True, text=True, timeout=240)
+    assert done.returncode == 1
+    last = done.stderr.strip().splitlines()
+    assert len(last) == 1 and re.match(rf"{method}-s0-\w+: {where}, client 0: ", last[0])
+    row = reading.load(tmp_path / "runs", "runs").iloc[0]
+    assert row["status"] == "diverged" and row["reason"].startswith(where)
+
+
+@pytest.mark.parametrize("load", ["placement.sessions import load", "sweep.tuning import _load"])
+def test_ray_is_told_to_be_quiet_before_it_is_imported(load):
+    """Some of this it reads only then."""
+    code = f"from fedscale.{load} as load; load()\nfrom ray._private import ray_constants as ray\n"
+    code += "assert not ray.RAY_DEDUP_LOGS and not ray.AUTOSCALER_EVENTS"
+    assert subprocess.run([sys.executable, "-c", code]).returncode == 0

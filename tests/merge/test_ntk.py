@@ -1,0 +1,152 @@
+"""NTK-DFL against its equations, with Jacobians written out, in float64."""
+
+import numpy as np
+import pytest
+import torch
+
+from fedscale.config import ConfigError
+from fedscale.engine.problems import load_problem
+from tests.engine.test_methods import config, run
+from tests.support import reference
+
+SMALL = {
+    "data.clients": 4,
+    "data.train_size": 60,
+    "data.alpha": 1.0,
+    "graph.name": "ring",
+    "backbone.width": 4,
+    "backbone.init": "per_client",
+    "merge.times": 3,
+}
+NAMES = ("body.1.weight", "body.1.bias", "head.weight", "head.bias")
+
+
+def outputs(flat, shapes, x):
+    """Logits of one sample, of all weights in one vector."""
+    parts = flat.split([int(np.prod(shape)) for shape in shapes])
+    w, b, v, c = (part.view(shape) for part, shape in zip(parts, shapes, strict=True))
+    return v @ torch.clamp(w @ x + b, min=0) + c
+
+
+def exactly(kernel, outputs, ys, t):
+    """∫ (f − Y) of f' = −H (f − Y), by one linear system: r' = −H r and s' = r."""
+    count = len(ys)
+    system = torch.zeros(2 * count, 2 * count, dtype=torch.float64)
+    system[:count, :count] = -kernel
+    system[count:, :count] = torch.eye(count)
+    away = outputs - ys
+    return (torch.matrix_exp(system * t) @ torch.cat([away, 0 * away]))[count:]
+
+
+def by_steps(kernel, outputs, ys, t):
+    """∫ (softmax f − Y) of f' = −H (softmax f − Y), in many small steps."""
+    count = int(4 * t * float(kernel.trace())) + 1
+    total = torch.zeros_like(outputs)
+    for _ in range(count):
+        away = torch.exp(outputs) / torch.exp(outputs).sum(1, keepdim=True) - ys
+        total += t / count * away
+        outputs = outputs - t / count * kernel @ away
+    return total
+
+
+def evolved(flat, shapes, xs, ys, times, loss):
+    """w(t) of the lowest loss, from the whole Jacobian (N, K, P)."""
+    count, classes = ys.shape
+    jacobian = torch.stack(
+        [torch.autograd.functional.jacobian(lambda w, x=x: outputs(w, shapes, x), flat) for x in xs]
+    )
+    kernel = torch.zeros(count, count, dtype=torch.float64)
+    for n in range(count):
+        for m in range(count):
+            kernel[n, m] = (jacobian[n] * jacobian[m]).sum() / classes / count
+    start = torch.stack([outputs(flat, shapes, x) for x in xs])
+    best, lowest = None, float("inf")
+    for t in times:
+        total = (exactly if loss == "squared" else by_steps)(kernel, start, ys, t)
+        moved = flat.clone()
+        for n in range(count):
+            for k in range(classes):
+                moved -= jacobian[n, k] * total[n, k] / count
+        now = torch.stack([outputs(moved, shapes, x) for x in xs])
+        if loss == "squared":
+            error = (now - ys).square().mean()
+        else:
+            error = -(now.log_softmax(1) * ys).sum(1).mean()
+        if error < lowest:
+            best, lowest = moved, error
+    return best
+
+
+@pytest.mark.parametrize(
+    ("loss", "time", "near"),
+    [("squared", 0.3, 1e-3), ("squared", 30.0, 1e-3), ("cross_entropy", 3.0, 0.05)],
+)
+def test_a_round_is_that_of_the_equations(loss, time, near):
+    """The cross-entropy is solved in steps, which leave an error."""
+    c = config("ntkdfl", **SMALL, **{"merge.time": time, "merge.loss": loss})
+    found = run(c)
+    before = found.payload()
+    found.advance()
+    after = found.payload()
+    train = load_problem(c).dataset.train
+    pixels = train.images[0][..., 0].reshape(len(train), -1) / 127.5 - 1
+    graph = c.graph.network(c, 1)
+    weights = reference.metropolis(graph)
+    shapes = [before[name].shape[1:] for name in NAMES]
+    flat = np.concatenate([before[name].reshape(4, -1) for name in NAMES], axis=1)
+    for client in (0, 3):
+        heard = [client, *graph.neighbors(client)]
+        mean = sum(weights[client, v] * flat[v].astype(np.float64) for v in heard)
+        rows = np.concatenate([found.parts[v] for v in heard])
+        xs = torch.tensor(pixels[rows])
+        ys = torch.eye(10, dtype=torch.float64)[torch.tensor(train.labels[rows])]
+        times = [time / 4, time / 2, time]
+        expected = evolved(torch.tensor(mean), shapes, xs, ys, times, loss).numpy()
+        own = np.concatenate([after[name][client].ravel() for name in NAMES])
+        moved = np.linalg.norm(expected - mean)
+        assert moved > 0.1
+        assert np.linalg.norm(own - expected) < near * moved
+
+
+def test_bytes_are_those_of_the_protocol():
+    found = run(config("ntkdfl", **SMALL))
+    row = found.advance()
+    own = found.payload()
+    weights = sum(own[name][0].size for name in NAMES)
+    numbers = 0
+    for samples in map(len, found.parts):
+        numbers += 2 * (2 * weights + samples * (10 * weights + 10 + 1))  # to two neighbours
+    assert row["bytes_sent"] == 4 * numbers
+
+
+def test_idle_clients_do_not_learn():
+    found = run(config("ntkdfl", **SMALL, **{"regime.participation": 0.5}))
+    before, step = found.payload(), next(found.steps)
+    found._submit(step)
+    after = found.payload()
+    for client in range(4):
+        same = np.array_equal(before["head.weight"][client], after["head.weight"][client])
+        assert same != step.active[client]
+
+
+def test_the_same_network_can_be_trained_by_gradients():
+    start = run(config("ntkdfl", **SMALL)).payload()
+    keys = {key: value for key, value in SMALL.items() if not key.startswith("merge.")}
+    other = run(config("dfedavgm", **keys, **{"backbone.name": "mlp"})).payload()
+    assert all(np.array_equal(start[name], other[name]) for name in NAMES)
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"backbone.name": "cnn"}, "needs backbone.name=mlp"),
+        ({"backbone.train": "head"}, "needs backbone.train=all"),
+        ({"regime.name": "server"}, "needs regime.name=gossip"),
+        ({"regime.train_rounds": 1}, "needs regime.train_rounds=0"),
+        ({"merge.head": "local"}, "merge.head=local: must be mixed"),
+        ({"local.lr": 0.1}, "has no use for local"),
+    ],
+)
+def test_what_it_cannot_do_is_refused(keys, message):
+    with pytest.raises(ConfigError, match=message):
+        config("ntkdfl", **keys)

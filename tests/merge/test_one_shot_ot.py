@@ -1,0 +1,41 @@
+"""A server that merges by optimal transport what clients trained apart."""
+
+import numpy as np
+import pytest
+import torch
+
+from fedscale.config import ConfigError
+from fedscale.merge.transport import ot_merge
+from tests.support.tiny_run import config, finish, orchestrator
+
+KEYS = {
+    "data.clients": 4,
+    "data.train_size": 40,
+    "data.test_size": 20,
+    "data.partition": "extreme",
+    "prompts.count": 3,
+    "prompts.init": "per_client",
+    "local.epochs": 1,
+    "local.prompt_lr": 0.05,
+    "head.lam": 1e-3,
+    "precision": "float32",
+}
+OT = {"merge.name": "ot", "merge.start": "updated", "merge.epsilon": 0.1, "merge.steps": 7}
+
+
+def prompts(**more):
+    return finish(orchestrator(config("fedopal", KEYS, **more))).payload()["prompts"]
+
+
+@pytest.mark.parametrize("restat", [False, True])
+def test_all_clients_get_the_merge_from_the_first_client_s_prompts(restat):
+    trained = torch.from_numpy(prompts(**{"regime.average": "none"}))
+    right = ot_merge(trained.flatten(0, 1), trained[0], epsilon=0.1, steps=7).phi
+    found = prompts(**OT, **{"regime.restat": restat})
+    assert (found == found[0]).all() and not np.allclose(found[0], trained[0], atol=1e-3)
+    np.testing.assert_allclose(found[0], right, atol=1e-6)
+
+
+def test_a_start_that_clients_do_not_share_is_refused():
+    with pytest.raises(ConfigError, match=r"merge\.start=previous: .*allowed in server: updated"):
+        config("fedopal", KEYS, **{**OT, "merge.start": "previous"})

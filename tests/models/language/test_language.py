@@ -1,0 +1,231 @@
+"""Language models: prompts before them beside the library's own forward pass, and whole runs."""
+
+import json
+import runpy
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+
+import fedscale as fs
+from fedscale.data.custom.table import BadData
+from fedscale.models.language import inference, library, prompted
+from fedscale.models.prompted.promptless import Promptless
+from fedscale.sweep import Request
+from fedscale.sweep.plan import Plan
+from fedscale.tasks.causal_lm import Tokens
+from tests.support import languages
+
+RNG = np.random.default_rng(0)
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory):
+    """Folders of an encoder and a causal model, and these models as the library has them."""
+    folders = {causal: tmp_path_factory.mktemp("model") for causal in (False, True)}
+    return {causal: (folder, languages.write(folder, causal)) for causal, folder in folders.items()}
+
+
+def joined(models, causal):
+    folder, _ = models[causal]
+    settings = json.loads((folder / "config.json").read_text())
+    source = library.source_of("x", str(folder), settings)
+    assert source.causal == causal
+    model = library.build(source, library.arrays(source, "pretrained", ""))
+    return prompted.PromptedLanguageModel(model, precision="float32", device="cpu")
+
+
+def padded(lengths, most=7):
+    """Tokens (B, most), −1 behind the end of each text."""
+    tokens = RNG.integers(4, 40, (len(lengths), most))
+    return np.where(np.arange(most) < np.array(lengths)[:, None], tokens, -1)
+
+
+def alone(model, row, prompts):
+    """What the library makes of one text without padding, prompts in front."""
+    words = model.get_input_embeddings()(torch.tensor(row[row >= 0]))
+    return model(inputs_embeds=torch.cat([prompts, words])[None])
+
+
+def test_an_encoder_without_prompts_reads_texts_of_any_length_as_its_library(models):
+    tokens = np.array([[9, 8, 7, 6], [5, -1, -1, -1], [12, 30, 4, -1], [21, 6, -1, -1]])
+    model = models[False][1]
+    found = Promptless(joined(models, False)).tokens(tokens)[:, 0]
+    none = torch.zeros(0, found.shape[1])
+    right = [alone(model, row, none).last_hidden_state[0].mean(0) for row in tokens]
+    torch.testing.assert_close(found, torch.stack(right), rtol=1e-4, atol=1e-5)
+
+
+def test_prompts_before_an_encoder_have_the_gradients_of_its_library(models):
+    model, counts = models[False][1], [2, 3]
+    tokens, labels = padded([7, 2, 5, 1, 4]), torch.tensor([0, 1, 1, 0, 1])
+    learner = prompted.Classifier(joined(models, False))
+    payload = learner.initial([0, 1], count=3, patch=1, num_classes=2, init="per_client", seed=0)
+    payload["head.weight"] = torch.randn(payload["head.weight"].shape)
+    grads, losses = learner.gradients(payload, learner.inputs(tokens), labels, counts)
+    for client, rows in enumerate(([0, 1], [2, 3, 4])):
+        own = {name: value[client].clone().requires_grad_() for name, value in payload.items()}
+        hidden = [alone(model, tokens[r], own["prompts"]).last_hidden_state[0, 3:] for r in rows]
+        means = torch.stack([each.mean(0) for each in hidden])
+        loss = F.cross_entropy(F.linear(means, own["head.weight"], own["head.bias"]), labels[rows])
+        assert losses[client] == pytest.approx(loss.item(), rel=1e-5)
+        for name, grad in zip(own, torch.autograd.grad(loss, [*own.values()]), strict=True):
+            torch.testing.assert_close(grads[name][client], grad, rtol=1e-4, atol=1e-6)
+
+
+def test_prompts_before_a_causal_model_have_the_gradients_of_its_library(models):
+    model, counts = models[True][1], [1, 3]
+    tokens = padded([7, 2, 5, 4])
+    learner = prompted.NextToken(joined(models, True), Tokens())
+    payload = learner.initial([0, 1], count=3, init="per_client", seed=0)
+    labels = torch.tensor(np.where(tokens[:, 1:] < 0, -100, tokens[:, 1:]))
+    grads, losses = learner.gradients(payload, learner.inputs(tokens), labels, counts, chunk=2)
+    scores, tested = learner.evaluate(payload, learner.inputs(tokens), labels)
+    for client, rows in enumerate(([0], [1, 2, 3])):
+        prompts = payload["prompts"][client].clone().requires_grad_()
+        each, right = [], []
+        for row in range(len(tokens)):
+            text = torch.tensor(tokens[row][tokens[row] >= 0])
+            logits = alone(model, tokens[row], prompts).logits[0, 3:-1]
+            each.append(F.cross_entropy(logits, text[1:]))
+            right.append((logits.argmax(1) == text[1:]).float().mean().item())
+        loss = torch.stack([each[row] for row in rows]).mean()
+        assert losses[client] == pytest.approx(loss.item(), rel=1e-5)
+        assert tested[client] == pytest.approx(torch.stack(each).mean().item(), rel=1e-5)
+        assert scores[client].tolist() == pytest.approx(right)
+        (grad,) = torch.autograd.grad(loss, prompts)
+        torch.testing.assert_close(grads["prompts"][client], grad, rtol=1e-4, atol=1e-6)
+
+
+@pytest.fixture(scope="module")
+def texts(tmp_path_factory):
+    """A file of 96 texts of 4 clients: texts of one class have other words than those of two."""
+    file = tmp_path_factory.mktemp("data") / "texts.jsonl"
+    kinds = languages.WORDS[:26], languages.WORDS[26:]
+    rows = [
+        {"text": " ".join(RNG.choice(kinds[n % 2], 3 + n % 9)), "label": n % 2, "user": n // 2 % 4}
+        for n in range(96)
+    ]
+    file.write_text("\n".join(map(json.dumps, rows)))
+    return str(file)
+
+
+def config(models, texts, method, causal=False, **more):
+    """A run on the texts with a client for each of their users."""
+    settings = {
+        "backbone.name": f"hf:{models[causal][0]}",
+        "backbone.length": 12,
+        "task.name": "tokens" if causal else "classes",
+        "data.name": texts,
+        "data.partition": "natural",
+        "prompts.count": 3,
+        "rounds": 4,
+        "eval_every": 4,
+    }
+    regime = {"graph.name": "complete"} if "d" in method[:2] else {}
+    return fs.preset(method, spare=[], **{**settings, **regime, **more})
+
+
+@pytest.mark.parametrize(
+    ("method", "causal", "more"),
+    [
+        ("dfrost", False, {}),
+        ("dfrost", True, {}),
+        ("fedprompt", False, {}),
+        ("scaffold", True, {"backbone.train": "lora"}),
+        ("dpsgd", False, {"backbone.train": "all"}),
+    ],
+)
+def test_methods_learn_from_texts(models, texts, method, causal, more):
+    run = fs.run(config(models, texts, method, causal, **{"local.lr": 0.02, **more}))
+    last, column = run.rounds.iloc[-1], "right_tokens_mean" if causal else "accuracy_mean"
+    assert run.rounds["loss"].iloc[-1] < run.rounds["loss"].iloc[0]
+    assert 0 < last[column] < 1
+    model = fs.load_model(run, client=1)
+    if causal:
+        assert last["perplexity"] > 1
+        start = "ba be bi"
+        found = model.generate(start, max_new_tokens=5, do_sample=False)
+        assert found.startswith(start) and found != start
+    else:
+        assert model(["ba be", "so to ta"]).shape == (2, 2)
+
+
+def test_a_saved_model_goes_on_writing(models, texts, tmp_path):
+    run = fs.run(config(models, texts, "fedprompt", True))
+    fs.save_model(run, tmp_path / "m.safetensors")
+    texts = [
+        fs.load_model(source).generate("ba", max_new_tokens=9, do_sample=False)
+        for source in (run, tmp_path / "m.safetensors")
+    ]
+    assert texts[0] == texts[1]
+    with pytest.raises(BadData, match=r"a text of 70 tokens: with max_new_tokens=9 .* reads 52"):
+        fs.load_model(run).generate("ba " * 70, max_new_tokens=9)
+
+
+REFUSED = {
+    "a causal model asked for classes": (
+        True,
+        {"task.name": "classes"},
+        "task.name=classes: .* predicts the next token; allowed: tokens",
+    ),
+    "an encoder asked for the next token": (False, {"task.name": "tokens"}, "allowed: classes"),
+    "more tokens than the model reads": (
+        False,
+        {"backbone.length": 100},
+        "backbone.length=100: .* reads 64 tokens, 3 of them prompts; allowed: 2 to 61",
+    ),
+    "pictures": (False, {"data.name": "fashion"}, "reads texts; data.name=fashion has none"),
+    "prompts for pictures": (False, {"prompts.name": "pool"}, "prompts.name=pool: is for"),
+    "a head in closed form": (
+        True,
+        {"head.name": "ridge"},
+        "head.name=ridge: needs task.name=classes",
+    ),
+}
+
+
+@pytest.mark.parametrize("what", REFUSED)
+def test_what_does_not_fit_is_one_line(models, texts, what):
+    causal, more, message = REFUSED[what]
+    partition = {"data.partition": "iid", "data.clients": 4} if "data.name" in more else {}
+    with pytest.raises(fs.ConfigError, match=message) as error:
+        config(models, texts, "fedprompt", causal, **partition, **more)
+    assert "\n" not in str(error.value)
+
+
+def test_texts_that_a_model_cannot_read_are_one_line(models, texts, tmp_path):
+    foreign = tmp_path / "foreign.jsonl"
+    rows = [{"text": f"ein anderer Satz {n}", "label": n % 2, "user": n % 4} for n in range(40)]
+    foreign.write_text("\n".join(map(json.dumps, rows)))
+    with pytest.raises(fs.ConfigError, match="% of the tokens are unknown"):
+        fs.run(config(models, str(foreign), "fedprompt"))
+    mute = tmp_path / "mute"
+    mute.mkdir()
+    for file in models[False][0].glob("*"):
+        if "token" not in file.name:
+            (mute / file.name).write_bytes(file.read_bytes())
+    with pytest.raises(fs.ConfigError, match="has no tokenizer"):
+        fs.run(config(models, texts, "fedprompt", **{"backbone.name": f"hf:{mute}"}))
+
+
+def test_long_texts_are_cut_off_and_keep_their_end(models):
+    folder = models[False][0]
+    source = library.source_of("x", str(folder), json.loads((folder / "config.json").read_text()))
+    found = inference.tokens(source, ["ba be bi bo", "", "da"], 4)
+    assert found.tolist() == [[1, 4, 5, 2], [1, 2, -1, -1], [1, 8, 2, -1]]
+
+
+def test_the_sweep_over_merges_is_valid(models, tmp_path, monkeypatch):
+    monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    (tmp_path / "shakespeare").mkdir()
+    speeches = (f"Speaker {n % 10}:\n{'ba be bi bo ' * 40}" for n in range(80))
+    (tmp_path / "shakespeare/input.txt").write_text("\n\n".join([*speeches, "Guard:\nHo!"]))
+    script = runpy.run_path(str(Path(__file__).parents[3] / "sweeps/language_prompts.py"))
+    tiny = {"backbone.name": f"hf:{models[True][0]}"}
+    plan = Plan.make(script["SWEEP"], Request(overrides=tiny, seeds=(0, 1), address="local"))
+    assert len(plan.run_ids) == 6
+    assert {run.data.facts.clients for run, _ in plan.grid} == {10}

@@ -1,0 +1,185 @@
+"""Passes side by side: numbers do not depend on how many threads there are."""
+
+import copy
+import os
+import threading
+import time
+from typing import ClassVar
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+import fedscale as fs
+from fedscale.models import passes
+from fedscale.models.full import cnn, stacked
+from fedscale.models.prompted import learner as prompts
+from tests.support.tiny_run import config, same, untimed
+
+pytestmark = pytest.mark.usefixtures("small_transformers")
+
+CPU = torch.device("cpu")
+
+
+class Noisy(nn.Module):
+    """Draws numbers that vmap cannot draw for each client, and counts batches."""
+
+    def __init__(self, num_classes):
+        super().__init__()
+        self.inner = nn.Linear(784, 12)
+        self.norm = nn.BatchNorm1d(12)
+        self.out = nn.Linear(12, num_classes)
+
+    def forward(self, x):
+        x = F.rrelu(self.norm(self.inner(x.flatten(1))), training=self.training)
+        return self.out(x)
+
+
+class Keeping(nn.Module):
+    """Keeps what it computed last; such a tensor cannot be copied."""
+
+    def __init__(self, num_classes):
+        super().__init__()
+        self.inner = torch.nn.utils.weight_norm(nn.Linear(784, 12))
+        self.out = nn.Linear(12, num_classes)
+
+    def forward(self, x):
+        self.seen = [torch.tanh(self.inner(x.flatten(1)))]
+        return self.out(self.seen[0])
+
+
+def attending():
+    layer = nn.TransformerEncoderLayer(28, 2, 32, dropout=0.0, batch_first=True)
+    return nn.Sequential(nn.Flatten(1, 2), layer, nn.Flatten(), nn.Linear(784, 10))
+
+
+def dropped():
+    return nn.Sequential(nn.Flatten(), nn.Linear(784, 12), nn.Dropout(0.5), nn.Linear(12, 10))
+
+
+@pytest.fixture
+def threads():
+    """Leave the threads as they were."""
+    before = torch.get_num_threads()
+    yield passes.use_threads
+    passes.use_threads(1)
+    torch.set_num_threads(before)
+
+
+OWN = {
+    "regime.participation": 1,
+    "rounds": 2,
+    "data.clients": 4,
+    "data.train_size": 120,
+    "data.test_size": 40,
+}
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        config(),
+        config("dfrost_pp"),
+        config("fedavg", **OWN),
+        fs.preset("fedavg", backbone=Noisy, **OWN),
+        fs.preset("fedavg", backbone=dropped, **OWN),
+        fs.preset("fedavg", backbone=Keeping, **OWN),
+        fs.preset("fedavg", backbone=attending, **{**OWN, "data.clients": 5}),
+    ],
+    ids=["prompts", "pool", "cnn", "alone", "stacked", "keeping", "attending"],
+)
+def test_a_run_gives_the_same_bits_on_any_number_of_cpus(run, monkeypatch):
+    monkeypatch.setattr(prompts, "STEP_VALUES", (2**12, 2**18))
+    for learner in (cnn, stacked):
+        monkeypatch.setitem(learner.CHUNK_VALUES, "cpu", 2**10)
+    passes._pool.cache_clear()
+    one, three = (fs.run(run.replace({"cpus_per_worker": count})) for count in (1, 3))
+    assert passes._pool(os.getpid(), 3)._threads  # passes went there
+    assert same(one.payload, three.payload)
+    assert untimed(one.rounds).equals(untimed(three.rounds))
+    assert (one.summary["threads"], three.summary["threads"]) == (1, 3)
+
+
+class Noised(fs.Local):
+    """Its loss draws random numbers, and keeps how often it was called."""
+
+    def train(self, me):
+        self.calls.clear()
+        return me.fit(loss=self.loss).params
+
+    def loss(self, own, labels):
+        self.calls.append(len(labels))
+        time.sleep(0.002 * (len(self.calls) % 3))
+        noisy = own.logits + torch.randn_like(own.logits) * len(self.calls)
+        return F.cross_entropy(noisy, labels, reduction="none")
+
+    calls: ClassVar[list[int]] = []
+
+
+def test_what_a_loss_draws_does_not_depend_on_threads_or_on_earlier_draws():
+    found = []
+    for count in (1, 4, 4):
+        torch.rand(1)
+        keys = {**OWN, "data.clients": 12, "cpus_per_worker": count}
+        found.append(fs.run(fs.preset("fedavg", local=Noised(), **keys)).payload)
+    assert same(found[0], found[1]) and same(found[1], found[2])
+
+
+def test_passes_run_at_the_same_time_and_answer_in_order(threads):
+    threads(3)
+    together = threading.Barrier(3, timeout=20)
+
+    def work(item):
+        together.wait()
+        time.sleep(0.01 * (3 - item % 3))
+        return item, torch.is_grad_enabled(), torch.get_num_threads()
+
+    with torch.no_grad():
+        found = list(passes.side_by_side(work, range(6), CPU))
+    assert found == [(item, False, 1) for item in range(6)]
+
+
+def test_no_more_answers_wait_than_are_needed(threads):
+    threads(2)
+    begun = []
+    stream = passes.side_by_side(begun.append, range(100), CPU)
+    next(stream)
+    time.sleep(0.05)
+    assert len(begun) <= 5
+
+
+def test_a_pass_within_a_pass_needs_no_further_thread(threads):
+    threads(2)
+
+    def outer(item):
+        return sum(passes.side_by_side(lambda inner: item * inner, range(3), CPU))
+
+    assert list(passes.side_by_side(outer, range(8), CPU)) == [3 * item for item in range(8)]
+
+
+def test_after_an_error_no_pass_goes_on(threads):
+    threads(2)
+    begun, ended = [], []
+
+    def work(item):
+        begun.append(item)
+        time.sleep(0.02 * item)
+        ended.append(1 // item)
+
+    with pytest.raises(ZeroDivisionError):
+        list(passes.side_by_side(work, range(20), CPU))
+    assert len(begun) == len(ended) + 1 < 6
+
+
+def test_a_model_that_was_taken_home_can_be_copied():
+    model = fs.load_model(fs.run(fs.preset("fedavg", backbone=dropped, **OWN)))
+    x = np.zeros((2, 28, 28, 3), np.uint8)
+    assert torch.equal(copy.deepcopy(model)(x), model(x))
+
+
+def test_a_run_leaves_torch_its_threads(threads):
+    torch.set_num_threads(2)
+    fs.run(config(rounds=1))
+    assert torch.get_num_threads() == 2

@@ -1,0 +1,153 @@
+"""The README and docs/: every command that they show is understood, every block of Python runs."""
+
+import os
+import re
+import runpy
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+from sklearn.datasets import load_wine
+
+import fedscale
+from fedscale.cli import cli
+from fedscale.records import packs
+from fedscale.sweep.options import run_command
+from tests.support import records
+
+ROOT = Path(__file__).parents[2]
+PAGES = {path.name: path.read_text() for path in [ROOT / "README.md", *ROOT.glob("docs/*.md")]}
+ELSEWHERE = {
+    *("git", "make", "pip", "ray", "tensorboard", "kubectl", "sbatch", "ls"),
+    "python -m venv",
+    "python benchmarks",
+    "python -m fedscale",
+}
+"""Beginnings of commands that install, need a cluster, or are tried by other tests."""
+
+
+def commands(text):
+    """Return the indented lines that are commands, whole and without their comments."""
+    prose = re.sub(r"^```.*?^```", "", text, flags=re.S | re.M)
+    joined = re.sub(r"\\\n\s*", "", prose)
+    lines = re.findall(r"^    ([a-z]+ .*)$", joined, re.M)
+    return [re.split(r"\s+#", line)[0].strip() for line in lines if line.isascii()]
+
+
+SHOWN = [(page, line) for page, text in PAGES.items() for line in commands(text)]
+OURS = [(page, line) for page, line in SHOWN if re.match(r"fedscale |python sweeps/", line)]
+
+
+@pytest.fixture(scope="module")
+def here(tmp_path_factory):
+    """A folder with all that the pages speak of: results, photos, the files of their examples."""
+    folder = tmp_path_factory.mktemp("reader")
+    for text in PAGES.values():
+        for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.S):
+            (folder / name).write_text(code)
+    rng = np.random.default_rng(0)
+    for label in ("cat", "dog"):
+        (folder / "photos" / label).mkdir(parents=True)
+        for number in range(20):
+            pixels = rng.integers(0, 255, (16, 16, 3), dtype=np.uint8)
+            Image.fromarray(pixels).save(folder / "photos" / label / f"{number}.png")
+    (folder / "public/shakespeare").mkdir(parents=True)
+    speeches = (f"Speaker {n % 9}:\n{'To be, or not to be. ' * 20}" for n in range(90))
+    (folder / "public/shakespeare/input.txt").write_text("\n\n".join(speeches))
+    (folder / "sst2").mkdir()
+    for name in ("train", "dev"):
+        rows = (f"film number {n} is one of the {w} ones\t{w}" for n in range(20) for w in "ab")
+        (folder / "sst2" / f"{name}.tsv").write_text("\n".join(["sentence\tlabel", *rows]))
+    wine = load_wine(as_frame=True).frame
+    wine.to_csv(folder / "wine.csv", index=False)
+    for sweep, rounds in (("dfrost_eps", 24), ("who", 10)):
+        for seed in range(3):
+            for graph in ("ring", "complete"):
+                for method in ("dfrost", "davg_adam_pt"):
+                    config = records.config(seed, rounds, method, graph=graph)
+                    records.write(folder / "results", sweep, config, accuracy=rng.uniform(0.4, 0.6))
+        packs.pack(folder / "results", sweep)
+    small = {"rounds": 1, "data.clients": 4, "data.train_size": 40, "data.test_size": 10}
+    fedscale.run(fedscale.preset("fedavg", **small), results=str(folder / "results"))
+    return folder
+
+
+@pytest.fixture
+def reader(here, monkeypatch):
+    monkeypatch.chdir(here)
+    monkeypatch.setenv("MPLBACKEND", "agg")
+    monkeypatch.setenv("FEDSCALE_DATA", str(here / "public"))
+    (here / "sweeps").exists() or (here / "sweeps").symlink_to(ROOT / "sweeps")
+    return here
+
+
+def test_every_other_command_is_one_that_is_known_here():
+    words = {line for _, line in SHOWN} - {line for _, line in OURS}
+    known = tuple(f"{word} " for word in ELSEWHERE)
+    assert not {line for line in words if not f"{line} ".replace("/", " ").startswith(known)}
+    assert len(OURS) > 30
+
+
+@pytest.mark.parametrize(("page", "line"), OURS, ids=[f"{p}: {line[:60]}" for p, line in OURS])
+def test_a_command_is_understood(page, line, reader, monkeypatch, capsys):
+    if re.search(r"\b(NAME|BUCKET)\b", line):
+        pytest.skip("the reader fills it in")
+    if "gpus_per_worker" in line:
+        pytest.skip("needs a GPU")
+    if "--track" in line:
+        pytest.importorskip("tensorboard")
+    first, *words = shlex.split(line)
+    if re.match("fedscale (run|sweep)|python", line) and "--dry-run" not in words:
+        words.append("--dry-run")
+    if words[0] == "watch":
+        words.append("--once")
+    if first == "python":
+        monkeypatch.setattr(sys, "argv", words)
+        with pytest.raises(SystemExit) as ended:
+            runpy.run_path(words[0], run_name="__main__")
+        status = ended.value.code
+    else:
+        status = run_command(cli, words)
+    said = capsys.readouterr()
+    assert not status, (page, said.err)
+
+
+CODE = {
+    page: [
+        code
+        for code in re.findall(r"```python\n(.*?)```", text, re.S)
+        if not re.match(r"# \w+\.py\n", code)
+    ]
+    for page, text in PAGES.items()
+}
+
+
+@pytest.mark.parametrize("page", [page for page, blocks in CODE.items() if blocks])
+def test_the_python_of_a_page_runs(page, reader, monkeypatch):
+    """In one process, block after block, at a scale that takes seconds."""
+    script = f"""
+import sys
+sys.path.insert(0, {str(ROOT)!r})
+from fedscale.methods import SCALES
+for scales in SCALES.values():
+    data = scales["offline"]["data"].model_copy(update={{"train_size": 40, "test_size": 10}})
+    scales["offline"] |= {{"data": data, "rounds": 1, "eval_every": 1}}
+from net import make
+"""
+    code = "\n".join(CODE[page])
+    own = {**os.environ, "RAY_ADDRESS": "local"}  # not a cluster that another test has just now
+    done = subprocess.run(
+        [sys.executable, "-c", script + code], capture_output=True, text=True, cwd=reader, env=own
+    )
+    assert done.returncode == 0, done.stderr[-2000:]
+
+
+def test_the_query_of_the_records_page_runs(reader):
+    import duckdb
+
+    (query,) = re.findall(r"```sql\n(.*?)```", PAGES["records.md"], re.S)
+    assert len(duckdb.sql(query).fetchall()) == 2

@@ -1,0 +1,61 @@
+"""Every sweep script: its grid is valid at both scales, asks for each run once, has a report."""
+
+import importlib.util
+import json
+from pathlib import Path
+
+import pandas as pd
+import pytest
+from matplotlib.figure import Figure
+
+from fedscale.report.reports import REPORTS
+from fedscale.sweep import Request, Sweep
+from fedscale.sweep.plan import Plan
+from tests.support import records
+
+SCRIPTS = sorted((Path(__file__).parents[2] / "sweeps").glob("*.py"))
+ELSEWHERE = "joint", "language_prompts"
+"""Tested in files of their own: a search, and one with downloads."""
+SCRIPTS = [path for path in SCRIPTS if path.stem not in ELSEWHERE]
+
+
+def load(path) -> Sweep:
+    spec = importlib.util.spec_from_file_location(path.stem, path)
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module.SWEEP
+
+
+@pytest.mark.parametrize("scale", ["offline", "paper"])
+@pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
+def test_the_grid_is_valid(path, scale):
+    sweep = load(path)
+    assert sweep.name == path.stem and sweep.report is None and sweep.name in REPORTS
+    request = Request(scale=scale, seeds=sweep.seeds, address="local")
+    plan = Plan.make(sweep, request)
+    assert len(sweep.seeds) >= 2, "a spread needs two seeds"
+    assert len(plan.run_ids) == len(plan.grid), "two points of the grid are one run"
+    values = 1
+    for axis in sweep.axes.values():
+        values *= len(axis.values)
+    points = len(sweep.methods) * max(1, len(sweep.cases_at(scale))) * values
+    assert len(plan.grid) == (points + len(sweep.references)) * len(sweep.seeds)
+    assert all(config.scale == scale for config, _ in plan.grid)
+
+
+@pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
+def test_the_report_has_every_point_of_the_grid(path, tmp_path, monkeypatch):
+    # Figures are made but not painted, which takes seconds each; test_report paints.
+    monkeypatch.setattr(Figure, "savefig", lambda _, sink, **__: sink.write(b"figure"))
+    sweep = load(path)
+    plan = Plan.make(sweep, Request(seeds=(0,), address="local", results=str(tmp_path)))
+    for number, (config, label) in enumerate(plan.grid):
+        keys = json.loads(config.json_text())
+        keys["rounds"] = min(keys["rounds"], 2)  # files are written per round
+        records.write(tmp_path, sweep.name, keys, label=label, accuracy=0.3 + 0.001 * number)
+    written = [Path(name) for name in REPORTS[sweep.name](str(tmp_path), sweep.name)]
+    assert all(name.is_file() and name.stat().st_size for name in written)
+    assert {name.suffix for name in written} == {".csv", ".tex", ".png", ".svg"}
+    table = pd.read_csv(tmp_path / "figures" / f"{sweep.name}.csv")
+    assert len(table.columns) == len(set(table.columns))
+    assert len(table) == len(plan.grid) and set(table["runs"]) == {1}

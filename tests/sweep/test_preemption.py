@@ -1,0 +1,21 @@
+"""A run on machines that are taken away goes on as long as it gets further."""
+
+from ray.exceptions import ActorDiedError
+from ray.tune.experiment import Trial
+
+from fedscale.engine.worker_group import LOSSES
+from fedscale.sweep.progress import ShowProgress
+
+
+def test_only_losses_in_a_row_end_a_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(Trial, "local_path", str(tmp_path))  # for Tune's file of errors
+    trial = Trial("any", stub=True, max_failures=LOSSES)
+    for _ in range(3 * LOSSES):
+        trial.handle_error(ActorDiedError())
+        assert trial.should_recover()
+        ShowProgress().on_trial_result(1, [trial], trial, {})
+    for _ in range(LOSSES):
+        trial.handle_error(ActorDiedError())
+        assert trial.should_recover()
+    trial.handle_error(ActorDiedError())
+    assert not trial.should_recover()

@@ -1,0 +1,67 @@
+"""Sweeps by name: what an installation has without a clone."""
+
+import shutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from fedscale.cli import cli
+from fedscale.config import ConfigError
+from fedscale.methods import METHODS
+from fedscale.sweep import shipped
+from fedscale.sweep.options import run_command
+
+ROOT = Path(__file__).parents[2]
+
+
+def test_a_wheel_has_the_sweeps_the_claims_and_the_page(tmp_path):
+    pytest.importorskip("setuptools")
+    source = tmp_path / "source"
+    for name in ("fedscale", "analysis", "sweeps"):
+        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+    code = f"import setuptools.build_meta as build; build.build_wheel({str(tmp_path)!r})"
+    subprocess.run([sys.executable, "-c", code], cwd=source, check=True, capture_output=True)
+    names = zipfile.ZipFile(next(tmp_path.glob("*.whl"))).namelist()
+    scripts = {f"fedscale/scripts/{path.name}" for path in (ROOT / "sweeps").glob("*.py")}
+    assert scripts | {"analysis/claims.csv", "fedscale/report/html_report.html"} <= {*names}
+    assert {name.partition("/")[0].partition("-")[0] for name in names} == {
+        "analysis",
+        "fedscale",
+        "fedscale_sweeps",
+    }
+
+
+def test_a_sweep_by_name_is_its_script(capsys, monkeypatch):
+    assert run_command(cli, ["sweep", "dfrost_topology", "rounds=3", "--dry-run"]) == 0
+    by_name = capsys.readouterr().out
+    script = shipped.load(shipped.scripts()["dfrost_topology"])
+    monkeypatch.setattr(sys, "argv", ["x", "rounds=3", "--dry-run"])
+    with pytest.raises(SystemExit):
+        script.main()
+    assert capsys.readouterr().out == by_name
+    assert "seed = 0, 1  (each run once)" in by_name
+
+
+def test_the_list_and_what_is_not_in_it(capsys):
+    assert run_command(cli, ["sweep", "--list"]) == run_command(cli, ["sweep"]) == 0
+    assert "dfrost_topology    D-FROST over communication graphs" in capsys.readouterr().out
+    assert shipped.scripts().keys() & METHODS.keys() == {"fedopal_gossip"}
+    assert shipped.find("fedopal_gossip") is None
+    assert "taken as the method; for the sweep type: python" in capsys.readouterr().out
+    for typed, hint in {
+        "dfrost_esp": "did you mean dfrost_eps",
+        "sweeps/dfrost_eps.py": "type: fedscale sweep dfrost_eps",
+        "mine.py": "type: python mine.py",
+    }.items():
+        with pytest.raises(ConfigError, match=hint):
+            shipped.find(typed)
+
+
+def test_a_script_of_one_s_own_begins_as_a_copy(tmp_path, capsys):
+    assert run_command(cli, ["sweep", "joint", "--save", str(tmp_path / "mine.py")]) == 0
+    assert (tmp_path / "mine.py").read_text() == (ROOT / "sweeps" / "joint.py").read_text()
