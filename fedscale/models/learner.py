@@ -77,6 +77,10 @@ class Learner:
         """Return the plain network of one client (C = 1); None: it is none of the user's."""
         return None
 
+    def normalization_entries(self) -> tuple[str, ...]:
+        """Return the payload names of the parameters and buffers of all BatchNorm layers."""
+        return ()
+
     def fixed(self) -> dict[str, Tensor]:
         """Return what all clients share and a saved model has to hold."""
         return {}

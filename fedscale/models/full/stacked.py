@@ -136,6 +136,15 @@ class Stacked(Learner):
             }
         )
 
+    def normalization_entries(self) -> tuple[str, ...]:
+        """Return the payload names of the parameters and buffers of all BatchNorm layers."""
+        network, module = self.network, self.network.module
+        return tuple(
+            name
+            for name, path in (network.entries | network.buffers).items()
+            if module.get_submodule(path.rpartition(".")[0]) in network.batch_norms
+        )
+
     def fixed(self) -> dict[str, Tensor]:
         """Return what all clients share of the network's state."""
         held = {*self.network.entries.values(), *self.network.buffers.values()}
