@@ -38,6 +38,8 @@ if TYPE_CHECKING:
     from fedscale.tasks.classification import Classes
     from fedscale.tasks.regression import Numbers
 
+__version__ = "0.4.0"
+
 _HOMES = {
     "run": "engine.api",
     "Run": "engine.api",
@@ -107,9 +109,11 @@ def _refuse_elsewhere() -> None:
         other = metadata.version("fedscale")
     except metadata.PackageNotFoundError:
         return
+    from fedscale.install import pip_command, reinstall_command
+
     raise ImportError(
-        f"another project named fedscale ({other}) is installed here and shares this package's "
-        "import name; run: pip uninstall fedscale && pip install --force-reinstall fedscale-sweeps"
+        f"another project named fedscale ({other}) is installed and uses the same import name; "
+        f"remove it with: {pip_command('uninstall', 'fedscale')} && {reinstall_command()}"
     )
 
 

@@ -43,7 +43,11 @@ class Method:
     family: str
     parts: Mapping[str, Any]
     at: Mapping[str, Mapping[str, Any]]
-    """Scale → what it decides there only."""
+    """Additional settings for particular scales."""
+    summary: str = ""
+    """One-line description, as listed by `fedscale methods`."""
+    paper: str = ""
+    """The paper that introduced the method, or that uses it as a baseline."""
 
 
 def _method(family: str, common: Mapping[str, Any]) -> Callable[..., Method]:

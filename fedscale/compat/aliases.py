@@ -252,18 +252,7 @@ GONE = {
 """Module → names that it has lost, and what to use in their place."""
 
 CALLS = {
-    "config.presets:preset": "preset",
-    "config.recorded:from_json": "from_json",
-    "config.recorded:part": "clusters.part",
-    "config.run:RunConfig.__getattr__": "attribute",
-    "config.run:RunConfig.__init__": "run_config",
-    "config.run:RunConfig.content": "clusters.content",
-    "config.run:RunConfig.replace": "replace",
-    "config.run:build": "clusters.build",
-    "config.run:check_key": "check_key",
-    "config.help_texts:of_run": "help_texts",
     "graphs.conductance:conductance": "conductance",
-    "part:Part.__getattr__": "part_attribute",
     "records.loading:load": "load",
     "records.reading:_runs": "records.runs",
     "records.tables:write_columns": "records.write_columns",
@@ -292,7 +281,7 @@ class Doors(MetaPathFinder, Loader):
     def __init__(self) -> None:
         places = [name.rpartition(".")[0] for name in NAMES]
         places += [place.partition(":")[0] for place in CALLS]
-        self.mended = {*places, *GONE} - MODULES.keys()
+        self.mended = {*places, *GONE, "part"} - MODULES.keys()
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -359,8 +348,9 @@ def _home(place: str, before: str, now: str) -> ModuleType:
 def mend(name: str, load: Any, module: ModuleType) -> None:
     """Load a module; let it take what it once took, and lead on to what it has lost."""
     load(module)
-    if kind := {"part": "Part", "config.run": "RunConfig"}.get(name):
-        import_module(f"{PACKAGE}.compat.members").install(getattr(module, kind))
+    kind = {"part": "Part"}.get(name)
+    if kind and "called" not in vars(getattr(module, kind)):
+        import_module(f"{PACKAGE}.compat.members").legacy_members(getattr(module, kind))
     if name in GONE or any(before.rpartition(".")[0] == name for before in NAMES):
         vars(module).setdefault("__getattr__", functools.partial(attribute, name))
     for place, also in CALLS.items():
@@ -370,8 +360,9 @@ def mend(name: str, load: Any, module: ModuleType) -> None:
             owner = functools.reduce(getattr, owners, module)
             original = getattr(owner, function, _no_attribute)
             if original is _no_attribute and function != "__getattr__":
-                raise ImportError(f"{PACKAGE}.{place} has moved: mend {__name__}.CALLS")
-            setattr(owner, function, _taking(original, also))
+                continue
+            if not getattr(original, "__code__", mend.__code__).co_filename.endswith("ators.py"):
+                setattr(owner, function, _taking(original, also))
 
 
 def _no_attribute(owner: Any, name: str) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedscale.compat.aliases import PACKAGE, say
+from fedscale.compat.decorators import PACKAGE, Definition, backward_compatible, warn_once
 
 RENAMED = {
     "Part": {
@@ -46,7 +46,7 @@ def is_ours(kind: type) -> bool:
     return kind.__module__.partition(".")[0] == PACKAGE
 
 
-def install(kind: type) -> None:
+def legacy_members(kind: Definition) -> Definition:
     """Give a class and its later subclasses the earlier names of what they define."""
     lead_on(kind)
     make = vars(kind).get("__pydantic_init_subclass__")
@@ -58,6 +58,9 @@ def install(kind: type) -> None:
 
     vars_of: Any = kind
     vars_of.__pydantic_init_subclass__ = classmethod(made)
+    if hasattr(kind, "slot"):
+        vars_of.__getattr__ = backward_compatible("calls.part_attribute")(vars_of.__getattr__)
+    return kind
 
 
 def lead_on(kind: type) -> None:
@@ -66,7 +69,7 @@ def lead_on(kind: type) -> None:
     for before, now in names.items():
         if not is_ours(kind):
             if before in vars(kind):
-                say(f"{kind.__name__}.{before} is now called {now}")
+                warn_once(f"{kind.__name__}.{before} is now called {now}")
         elif now in vars(kind):
             setattr(kind, before, vars(kind)[now])
             if now in (variables := vars(kind).get("__class_vars__", set())):

@@ -14,6 +14,7 @@ from itertools import pairwise
 
 from pydantic import BaseModel
 
+from fedscale.compat.decorators import backward_compatible
 from fedscale.config.run import RunConfig
 from fedscale.config.settings import choices
 from fedscale.config.slots import BASES
@@ -51,6 +52,7 @@ def of_class(kind: type[BaseModel]) -> dict[str, str]:
     return texts
 
 
+@backward_compatible("calls.help_texts")
 def of_run(run: RunConfig) -> dict[str, str]:
     """Return dotted key → what it says, of a run's settings."""
     texts = of_class(RunConfig)

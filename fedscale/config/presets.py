@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from fedscale.compat.decorators import backward_compatible
 from fedscale.config.run import BASES, RunConfig, build
 from fedscale.config.settings import ConfigError, combine
 from fedscale.config.slots import DEFAULTS
@@ -39,6 +40,7 @@ def check_method(method: str) -> None:
         raise ConfigError(f"method={method}: unknown; {hint}allowed: {', '.join(METHODS)}")
 
 
+@backward_compatible("calls.preset")
 def preset(
     method: str,
     scale: str = "offline",

@@ -12,13 +12,15 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from fedscale.compat.decorators import backward_compatible
 from fedscale.config.run import RunConfig
 from fedscale.config.settings import ConfigError, choices, make, one_line
 from fedscale.config.slots import BASES, DEFAULTS, given
 from fedscale.part import CORRECTED, Part
-from fedscale.records.keys import filled
+from fedscale.records.keys import LATER, filled
 
 
+@backward_compatible("clusters.part")
 def part(slot: str, written: Any, own: Any = None) -> Part:
     """Return a part with the settings that were written.
 
@@ -44,11 +46,17 @@ def part(slot: str, written: Any, own: Any = None) -> Part:
         kind = type(given(slot, DEFAULTS[slot], own))
     if kind is None:
         raise ConfigError(f"{key}: records hold its name, not its code; give it again: {slot}=…")
-    left = (base.selector, "code")
+    inapplicable = [
+        key
+        for key, value in written.items()
+        if key not in kind.model_fields and LATER.get(f"{slot}.{key}") == value
+    ]
+    left = (base.selector, "code", *inapplicable)
     found: Part = make(kind, {key: value for key, value in written.items() if key not in left})
     return found
 
 
+@backward_compatible("calls.from_json")
 def from_json(text: str, **own: Any) -> RunConfig:
     """Read back what `RunConfig.json_text` wrote.
 

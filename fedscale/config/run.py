@@ -19,6 +19,8 @@ import numpy as np
 from pydantic import ConfigDict, Field, SkipValidation, ValidationError, model_validator
 
 from fedscale import seeds
+from fedscale.compat.decorators import backward_compatible, renamed_attributes
+from fedscale.compat.members import is_ours, legacy_members
 from fedscale.config.settings import (
     ConfigError,
     Leaf,
@@ -49,8 +51,8 @@ from fedscale.local.base import Local
 from fedscale.local.optimizers import Optimizer
 from fedscale.merge.base import Merge
 from fedscale.models.base import Backbone, Prompts
-from fedscale.part import Part
-from fedscale.records.keys import IN_ONE_PIECE, LATER, LAYOUT_KEYS
+from fedscale.part import Part, owner_of
+from fedscale.records.keys import ALWAYS_OMITTED, IN_ONE_PIECE, LATER, LAYOUT_KEYS
 from fedscale.regimes.base import Regime
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
@@ -59,6 +61,8 @@ MOST_STEPS = 99_999
 """Steps of a run that the names of the records' files have room for."""
 
 
+@legacy_members
+@renamed_attributes(analytic="head.from_statistics", cycles="regime.cycles")
 class RunConfig(Carried):
     """One run: a method on data, over a graph, with a seed.
 
@@ -108,6 +112,7 @@ class RunConfig(Carried):
     """Share of a GPU per worker: 0, 1, 2, … or 1/k; auto = a whole one, or a share where there are
     more workers than GPUs."""
 
+    @backward_compatible("calls.run_config")
     def __init__(self, **values: Any) -> None:
         """Take parts for slots, or mappings with their settings; what is left out has defaults."""
         super().__init__(**values)
@@ -251,6 +256,7 @@ class RunConfig(Carried):
         }
         return json.dumps(tree, sort_keys=True, separators=(",", ":"))
 
+    @backward_compatible("clusters.content")
     def content(self) -> dict[str, Leaf]:
         """Return what decides the results: all settings but the layout and the labels.
 
@@ -264,9 +270,21 @@ class RunConfig(Carried):
             found["graph.connect"] = "allow"
         weights = ["backbone.weights"] if found.get("backbone.sha256") else []
         data = "data.name" if found["data.sha256"] else "data.sha256"
-        later = [key for key, value in LATER.items() if found.get(key) == value]
+        later = [
+            key for key, value in LATER.items() if found.get(key) == value and self._may_omit(key)
+        ]
         left = (*LAYOUT_KEYS, *weights, *later, data)
         return {key: value for key, value in found.items() if key not in left}
+
+    def _may_omit(self, key: str) -> bool:
+        """Return whether a key of `LATER` is the built-in setting, not a custom namesake."""
+        slot, _, name = key.partition(".")
+        if not name or key in ALWAYS_OMITTED or not getattr(self, slot).origin:
+            return True
+        kind = type(getattr(self, slot))
+        owner = owner_of(kind, name)
+        # A class generated from a model function has that function's arguments as its fields.
+        return is_ours(owner) and "__made__" not in vars(owner) if owner else False
 
     @cached_property
     def run_id(self) -> str:
@@ -274,6 +292,7 @@ class RunConfig(Carried):
         text = json.dumps(self.content(), sort_keys=True, separators=(",", ":"))
         return f"{self.method}-s{self.seed}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
 
+    @backward_compatible("calls.replace")
     def replace(self, overrides: Mapping[str, Any], spare: list[str] | None = None) -> RunConfig:
         """Return a copy with dotted keys changed, or whole parts, checked again; see `build`.
 
@@ -284,6 +303,7 @@ class RunConfig(Carried):
         return build({k: value for k, value in found if value is not None}, overrides, spare)
 
 
+@backward_compatible("calls.check_key")
 def check_key(key: str, value: Any = "") -> None:
     """Refuse a key that no run has.
 
@@ -310,6 +330,7 @@ def _keys() -> list[str]:
     return found
 
 
+@backward_compatible("clusters.build")
 def build(
     values: Mapping[str, Any], typed: Mapping[str, Any], spare: list[str] | None = None
 ) -> RunConfig:

@@ -1,4 +1,4 @@
-"""Names that configurations and records share."""
+"""Configuration keys that both run IDs and stored results depend on."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ LAYOUT_KEYS = (
     "scale",
     "case",
 )
-"""Configuration keys that do not change what a run computes: they do not enter its name."""
+"""Resource settings and labels. They do not affect results and are not part of the run ID."""
 
-LATER = {
+ALWAYS_OMITTED: dict[str, Any] = {
     "task.name": "classes",
     "task.measures": "accuracy",
     "data.validation": 0.0,
@@ -26,25 +26,50 @@ LATER = {
     "optimizer.weight_decay": 0.0,
     "prompts.start": "noise",
 }
-"""Keys that came after the first records → the value that these stand for. With it a key does not
-enter a run's name, so that runs recorded before keep theirs."""
+"""The keys of `LATER` that release ad9028a omitted from run IDs even when a custom component
+declared them. Do not add to this table."""
 
-NOT_ALWAYS = "optimizer", "prompts"
-"""Parts that some runs do not have."""
+LATER: dict[str, Any] = {
+    **ALWAYS_OMITTED,
+    "data.eval_clients": 0,
+    "regime.clients_per_round": 0,
+}
+"""Settings added after the first release, each with the value that gives the previous behaviour.
+
+At that value the setting is omitted from the run ID, so stored runs keep their IDs. A field of the
+same name that a custom component declares is never omitted.
+"""
+
+ONLY_FOR: dict[str, tuple[str, ...]] = {
+    "regime.clients_per_round": ("server", "gossip"),
+}
+"""For keys of `LATER` that only some components of a slot have: the names of those components."""
+
+NOT_ALWAYS = "optimizer", "prompts", "local", "merge", "graph", "head", "metric", "server"
+"""Slots that are empty in some runs."""
 
 IN_ONE_PIECE = ("barabasi_albert", "complete", "grid", "ring")
-"""Graphs that are connected however they are drawn. `graph.connect` changes nothing there, and
-counts as `allow` in a run's name."""
+"""Topologies that are always connected. Their run IDs treat `graph.connect` as `allow`."""
+
+
+def selector_key(slot: str) -> str:
+    """Return the dotted key that selects a slot's component, such as `merge.name`."""
+    return "data.partition" if slot == "data" else f"{slot}.name"
 
 
 def filled(config: dict[str, Any]) -> dict[str, Any]:
-    """Return a recorded configuration with the keys that came later."""
-    found = {**config}
+    """Return a stored configuration with values for the settings added since it was written."""
+    result = {**config}
     for key, value in LATER.items():
         slot, _, name = key.partition(".")
-        if slot in found or slot not in NOT_ALWAYS:
-            found[slot] = {name: value, **found.get(slot, {})}
-    return found
+        if not name:
+            result.setdefault(key, value)
+        elif slot in result or slot not in NOT_ALWAYS:
+            settings = result.get(slot, {})
+            component = settings.get(selector_key(slot).partition(".")[2])
+            if key not in ONLY_FOR or component in ONLY_FOR[key]:
+                result[slot] = {name: value, **settings}
+    return result
 
 
 RUNS = "runs"

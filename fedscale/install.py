@@ -1,0 +1,68 @@
+"""Installation commands for error messages, matched to how this package was installed.
+
+The distribution is not on the package index, so no command here asks the index for it by name.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import sys
+from importlib import metadata
+from importlib.util import find_spec
+from pathlib import Path
+from urllib.parse import unquote, urlparse
+
+DISTRIBUTION = "fedscale-sweeps"
+_CHECKOUT = Path(__file__).parents[1]
+
+
+def install_command(extra: str) -> str:
+    """Return a shell command that installs an extra's libraries into the running Python.
+
+    The command names the libraries themselves, so it works for a checkout, a wheel or a Git
+    installation alike.
+
+    Args:
+        extra: an optional dependency group of pyproject.toml, such as "language".
+    """
+    marker = re.compile(rf"""extra\s*==\s*['"]{re.escape(extra)}['"]""")
+    distribution = _distribution()
+    requirements = (distribution.requires or []) if distribution else []
+    libraries = [line.partition(";")[0].strip() for line in requirements if marker.search(line)]
+    return pip_command("install", *(libraries or ["-e", f"{_CHECKOUT}[{extra}]"]))
+
+
+def reinstall_command() -> str:
+    """Return a shell command that reinstalls this package from where it was installed."""
+    source = json.loads(_metadata_file("direct_url.json") or "{}")
+    url = source.get("url", "")
+    if vcs := source.get("vcs_info"):
+        target = [f"{vcs['vcs']}+{url}@{vcs['commit_id']}"]
+    elif url:
+        location = unquote(urlparse(url).path) if url.startswith("file:") else url
+        target = ["-e", location] if source.get("dir_info", {}).get("editable") else [location]
+    elif (_CHECKOUT / "pyproject.toml").is_file():
+        target = ["-e", str(_CHECKOUT)]
+    else:
+        target = ["/path/to/your/checkout-or-wheel"]
+    return pip_command("install", "--force-reinstall", "--no-deps", *target)
+
+
+def pip_command(action: str, *arguments: str) -> str:
+    """Return a pip command for the running Python, using uv if uv installed this package."""
+    if _metadata_file("INSTALLER").strip() == "uv" and find_spec("pip") is None:
+        return shlex.join(["uv", "pip", action, *arguments, "--python", sys.executable])
+    return shlex.join([sys.executable, "-m", "pip", action, *arguments])
+
+
+def _distribution() -> metadata.Distribution | None:
+    # A checkout's egg-info directory may come first on the path, but names no installer.
+    candidates = metadata.distributions(name=DISTRIBUTION)
+    return max(candidates, key=lambda each: bool(each.read_text("INSTALLER")), default=None)
+
+
+def _metadata_file(name: str) -> str:
+    distribution = _distribution()
+    return (distribution.read_text(name) or "") if distribution else ""
