@@ -178,3 +178,8 @@ def _search(search: Mapping[str, Any]) -> dict[str, Any]:
     ]
     now = {key: about[key] for key in others} | {"space": space}
     return {"about": {**run.content(), **now, "seed": about["seed"]}, "events": events}
+
+
+def skip_completed(original: Any, plan: Any, console: Any) -> Any:
+    """Adapt `Plan.skip_completed`."""
+    return original(plan, console)
