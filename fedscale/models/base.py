@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
-import stat
 import types
-from collections.abc import Sequence, Set
+from collections.abc import Callable, Sequence, Set
 from dataclasses import replace
-from functools import lru_cache
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 import numpy as np
 from pydantic import Field, model_validator
 
+from fedscale.models import registry, sizes
+from fedscale.models.checksums import digest
+from fedscale.models.errors import WeightsUnavailable
 from fedscale.models.problem import Problem
+from fedscale.models.specs import BackboneSpec, Model, Network, Weights
 from fedscale.part import Clients, NotNegative, Part, RunSettings
 from fedscale.payload import Payload
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
-    from fedscale.models.registry import Model, Network
-    from fedscale.models.sizes import BackboneSpec
 
-Weights = dict[str, np.ndarray]
+RESOLVERS: list[Callable[[Any], type[Part] | None]] = []
+"""Functions that `Backbone.class_for` tries in order; `models.resolve` registers them."""
 
 
 class Backbone(Part):
@@ -102,10 +102,7 @@ class Backbone(Part):
     @classmethod
     def class_for(cls, found: Any) -> type[Part] | None:
         """Return the class of parts for a torch.nn.Module, what makes one, or timm:NAME."""
-        from fedscale.models import named
-        from fedscale.models.full import custom
-
-        return named.part_of(found) if isinstance(found, str) else custom.part_of(found)
+        return next(filter(None, (resolve(found) for resolve in RESOLVERS)), None)
 
 
 class Prompts(Part):
@@ -231,8 +228,6 @@ class Stored(Backbone):
     def unchanged(self) -> None:
         """Refuse a file that was changed since the configuration was made."""
         if self.sha256 and digest(self.weights) not in ("", self.sha256):
-            from fedscale.models.weights import WeightsUnavailable
-
             raise WeightsUnavailable(
                 f"backbone.weights={self.weights}: not the file of backbone.sha256={self.sha256}"
             )
@@ -258,25 +253,19 @@ class Frozen(Stored):
     @property
     def model(self) -> Model:
         """What is known of it before its weights are here."""
-        from fedscale.models import registry
-
         (source,) = self.source
         return registry.find(source) if isinstance(source, str) else source
 
     @property
     def network(self) -> Network:
         """The same of a network for pictures."""
-        from fedscale.models import registry
-
         known = self.model
-        assert isinstance(known, registry.Network), "a language model has no such"
+        assert isinstance(known, Network), "a language model has no such"
         return replace(known, name=self.display_name)
 
     @property
     def spec(self) -> BackboneSpec:
         """Its sizes, and those of its pictures."""
-        from fedscale.models import sizes
-
         return sizes.spec(self.network, self.side)
 
     @property
@@ -413,26 +402,6 @@ class CNN(Backbone):
     def initial(self, me: Clients) -> Payload:
         """Draw the weights."""
         return Payload(me.model.initial(list(me.ids), seed=me.run.seed, init=self.init))
-
-
-def digest(path: str) -> str:
-    """Return the SHA-256 of a file, or "" of one that cannot be read."""
-    try:
-        found = os.stat(path)
-        if not stat.S_ISREG(found.st_mode):
-            return ""
-        return _digest(path, found.st_size, found.st_mtime_ns)
-    except (OSError, ValueError):
-        return ""
-
-
-@lru_cache(maxsize=64)
-def _digest(path: str, size: int, changed_ns: int) -> str:
-    content = hashlib.sha256()
-    with open(path, "rb") as file:
-        while block := file.read(1 << 20):
-            content.update(block)
-    return content.hexdigest()
 
 
 def _is_device(path: str) -> bool:

@@ -13,6 +13,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from fedscale.models.checksums import digest
+
 HUB = "hf:"
 """How the names of the hub's models begin as values of `backbone.name`."""
 WEIGHTS = "model.safetensors"
@@ -121,8 +123,6 @@ def content(repo: str, name: str = WEIGHTS) -> str:
         Unavailable: the model has none, or the hub does not answer.
     """
     if folder_of(repo):
-        from fedscale.models.base import digest
-
         return digest(str(fetch(repo, name)))
     if file := cached(repo, name):
         return _sealed(file.resolve().name)

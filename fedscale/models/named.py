@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
-from fedscale.models import hub, registry
-from fedscale.models.base import Backbone, Frozen, Weights
-from fedscale.models.factories import class_for
+from fedscale.models import hub, sizes
+from fedscale.models.base import Backbone, Frozen
 from fedscale.models.full.custom import Own
 from fedscale.models.problem import Problem
-from fedscale.part import Clients, ConfigError, Origin, RunSettings
+from fedscale.models.specs import Weights
+from fedscale.part import Clients, RunSettings
 from fedscale.payload import Payload
 
 if TYPE_CHECKING:
@@ -74,8 +73,6 @@ class Named(Published):
         """Refuse a size of pictures that a transformer's patches do not fill."""
         super().check(run)
         if self.image_size:
-            from fedscale.models import sizes
-
             sizes.check(self.network, self.image_size)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
@@ -102,8 +99,6 @@ class Named(Published):
 
     def sized(self, problem: Problem) -> Named:
         """Return it with the size that pictures get where none is asked for."""
-        from fedscale.models import sizes
-
         side = self.image_size or sizes.usual(self.network, _longest_side(problem))
         return self.model_copy(update={"image_size": side}) if side != self.image_size else self
 
@@ -157,26 +152,3 @@ class OfHubForPictures(OfHub, Named):
 def _longest_side(problem: Problem) -> int:
     """Return the longest side of a problem's pictures, pixels."""
     return max(side for array in problem.dataset.train.images for side in array.shape[1:3])
-
-
-@lru_cache(maxsize=256)
-def part_of(name: str) -> type[Published] | None:
-    """Return the class of parts for a name of timm or of the hub; None: it is neither.
-
-    Raises:
-        ConfigError: the hub has no such model, or none that can be built.
-    """
-    origin = Origin(name, installed=True)
-    if name.startswith(registry.TIMM):
-        return class_for(Named, name, name, __name__, origin=origin)
-    if not name.startswith(hub.HUB):
-        return None
-    try:
-        known = registry.find(name)
-    except registry.Unknown as error:
-        raise ConfigError(str(error)) from None
-    if isinstance(known, registry.Network):
-        return class_for(OfHubForPictures, known, name, __name__, origin=origin)
-    from fedscale.models.language.component import Language
-
-    return class_for(Language, known, name, __name__, origin=origin)

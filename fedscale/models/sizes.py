@@ -2,43 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from fedscale.lazy import F, torch
-from fedscale.models.registry import Channels, Network
+from fedscale.models.specs import BackboneSpec, Network
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 USUAL = 224
 """Side of the pictures that most published networks learned from, pixels."""
-
-
-@dataclass(frozen=True)
-class BackboneSpec:
-    """What is known of a frozen transformer before its weights are here.
-
-    Attributes:
-        name: value of `backbone.name`.
-        image_size: side of the pictures that it is given, pixels.
-        patch: side of the square behind one token, pixels.
-        width: token width d.
-        mean, std: of each channel, on the scale 0 … 1, as it was trained.
-    """
-
-    name: str
-    image_size: int
-    patch: int
-    width: int
-    mean: Channels
-    std: Channels
-
-    @property
-    def patches(self) -> int:
-        """Number of patch tokens (the CLS token is not one of them)."""
-        return (self.image_size // self.patch) ** 2
 
 
 @lru_cache(maxsize=16)

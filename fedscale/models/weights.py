@@ -13,17 +13,14 @@ from safetensors import numpy as plain
 
 from fedscale.lazy import torch
 from fedscale.models import hub, sizes
-from fedscale.models.base import Weights, digest
-from fedscale.models.registry import Network
+from fedscale.models.checksums import check_whole
+from fedscale.models.errors import WeightsUnavailable
+from fedscale.models.specs import Network, Weights
 
 if TYPE_CHECKING:
     from torch import nn
 
 ASSETS = Path(__file__).parent / "assets"
-
-
-class WeightsUnavailable(RuntimeError):
-    """Weights that cannot be had; one line that says how to get them."""
 
 
 def load(network: Network, weights: str | Path = "pretrained", sha256: str = "") -> Weights:
@@ -168,19 +165,6 @@ def _fetched(network: Network, sha256: str) -> Path:
         ) from None
     check_whole(network.name, file, sha256)
     return file
-
-
-def check_whole(name: str, file: Path, sha256: str) -> None:
-    """Refuse a published file of another content than the hub says; "" = it does not say.
-
-    Raises:
-        WeightsUnavailable: says what to do.
-    """
-    if sha256 and digest(str(file)) != sha256:
-        raise WeightsUnavailable(
-            f"{name}: {file.resolve()} is damaged, or was not fetched to its end: delete "
-            "it, and it is fetched again"
-        )
 
 
 def _by_hand(network: Network) -> str:

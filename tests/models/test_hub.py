@@ -13,7 +13,7 @@ from safetensors.torch import save_file
 
 import fedscale as fs
 from fedscale.cli import cli
-from fedscale.models import hub, named, registry, weights
+from fedscale.models import hub, registry, resolve, weights
 from fedscale.sweep.options import run_command
 
 KNOWN = json.loads((Path(__file__).parent / "transformers.json").read_text())
@@ -42,7 +42,7 @@ def cache(tmp_path, monkeypatch):
     monkeypatch.setattr(huggingface_hub.file_download, "HF_HUB_CACHE", str(tmp_path), raising=False)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     registry.find.cache_clear()
-    named.part_of.cache_clear()
+    resolve.resolve_name.cache_clear()
 
     def put(repo, config, state, **files):
         folder = tmp_path / f"models--{repo.replace('/', '--')}"
@@ -61,7 +61,7 @@ def cache(tmp_path, monkeypatch):
 
     yield put
     registry.find.cache_clear()
-    named.part_of.cache_clear()
+    resolve.resolve_name.cache_clear()
 
 
 @pytest.mark.parametrize("kind", KNOWN)
@@ -123,7 +123,7 @@ def test_a_runs_name_covers_the_content_of_published_weights(cache):
     for change in (0, 0, 1):
         state["layernorm.bias"] += change
         name = cache("tiny/vit", known["config"], state)
-        named.part_of.cache_clear()
+        resolve.resolve_name.cache_clear()
         run = fs.preset("fedavg", **{"backbone.name": name})
         assert fs.from_json(run.json_text()) == run if hasattr(fs, "from_json") else True
         names.append(run.run_id)

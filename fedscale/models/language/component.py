@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedscale.models.base import Weights
 from fedscale.models.language import library
 from fedscale.models.named import OfHub
 from fedscale.models.problem import Problem
+from fedscale.models.specs import Source, Weights
 from fedscale.part import RunSettings
 
 if TYPE_CHECKING:
@@ -30,9 +30,9 @@ class Language(OfHub):
     patch: ClassVar[int] = 1
 
     @property
-    def model(self) -> library.Source:
+    def model(self) -> Source:
         """What is known of it."""
-        found: library.Source = self.source[0]
+        found: Source = self.source[0]
         return found
 
     def check(self, run: RunSettings) -> None:

@@ -12,9 +12,10 @@ from torch import Tensor, nn
 from fedscale.data.custom.table import BadData
 from fedscale.data.custom.texts import Texts
 from fedscale.models.language import library, tokenization
+from fedscale.models.specs import Source
 
 
-def tokens(source: library.Source, texts: Sequence[str], length: int) -> np.ndarray:
+def tokens(source: Source, texts: Sequence[str], length: int) -> np.ndarray:
     """Return texts as a model is given them, (N, T): cut off after `length` tokens."""
     tokenizer = library.tokenizer(source)
     found = tokenization.made(Texts.of(texts), tokenizer, marked=not source.causal)
@@ -23,9 +24,7 @@ def tokens(source: library.Source, texts: Sequence[str], length: int) -> np.ndar
 
 
 @torch.no_grad()
-def written(
-    source: library.Source, model: Any, prompts: Tensor | None, text: str, **how: Any
-) -> str:
+def written(source: Source, model: Any, prompts: Tensor | None, text: str, **how: Any) -> str:
     """Return a text and how a causal model goes on.
 
     Args:

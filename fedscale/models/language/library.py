@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from fedscale.models import hub
-from fedscale.models.base import Weights
-from fedscale.models.registry import Source
-from fedscale.models.weights import WeightsUnavailable, check_whole
+from fedscale.models.checksums import check_whole
+from fedscale.models.errors import WeightsUnavailable
+from fedscale.models.specs import Source, Weights
 
 INSTALL = "language models need the transformers library: pip install 'fedscale-sweeps[language]'"
 TOKENIZER = "tokenizer.json"

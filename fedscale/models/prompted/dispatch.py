@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedscale.models.errors import Unknown
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.layers import Unsupported
 from fedscale.models.prompted.shipped import Shipped
-from fedscale.models.registry import Unknown
-from fedscale.models.sizes import BackboneSpec
+from fedscale.models.specs import BackboneSpec
 
 
 def with_prompts(module: Any, spec: BackboneSpec, precision: str, device: str) -> Any:

@@ -16,7 +16,7 @@ from fedscale.models.prompted.layers import Layers
 from fedscale.models.prompted.shipped import Shipped
 
 if TYPE_CHECKING:
-    from fedscale.models.sizes import BackboneSpec
+    from fedscale.models.specs import BackboneSpec
 
 Precision = Literal["float32", "bfloat16"]
 DTYPES: dict[str, torch.dtype] = {"float32": torch.float32, "bfloat16": torch.bfloat16}

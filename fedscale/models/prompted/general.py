@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from fedscale.models.passes import side_by_side
 from fedscale.models.prompted.fast import DTYPES, scaled
-from fedscale.models.sizes import BackboneSpec
+from fedscale.models.specs import BackboneSpec
 
 TRANSFORMERS = VisionTransformer, Eva, Beit, VisionTransformerRelPos
 """Classes whose blocks look at all tokens as one sequence."""

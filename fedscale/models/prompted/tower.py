@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
 
 import numpy as np
 import torch
@@ -22,8 +22,7 @@ from fedscale.models.learner import Learner
 from fedscale.models.passes import side_by_side
 from fedscale.models.problem import Problem
 from fedscale.models.prompted.fast import DTYPES, scaled
-from fedscale.models.prompted.text import OWN, Aligned, Text
-from fedscale.models.sizes import BackboneSpec
+from fedscale.models.specs import OWN, BackboneSpec
 from fedscale.part import RunSettings
 from fedscale.payload import Outputs, Payload
 from fedscale.tasks.base import Task
@@ -39,6 +38,19 @@ ITERATIONS = 50
 """Of the scaling that finds transport plans."""
 CHUNK = 256
 """Images that are scored at once."""
+
+
+class TextSettings(Protocol):
+    """The PromptFL setting that the learner reads: the softmax temperature."""
+
+    tau: float
+
+
+class TransportSettings(TextSettings, Protocol):
+    """FedOTP's additional settings: transported mass and entropic regularization."""
+
+    gamma: float
+    epsilon: float
 
 
 class Tower:
@@ -103,7 +115,7 @@ class TextLearner(Learner):
 
     def __init__(
         self,
-        part: Text,
+        part: TextSettings,
         module: Any,
         spec: BackboneSpec,
         tower: Tower,
@@ -120,7 +132,6 @@ class TextLearner(Learner):
         cls, run: RunSettings, problem: Problem, module: Any, precision: str, device: str
     ) -> Self:
         """Return the learner of a run."""
-        assert isinstance(run.prompts, Text)
         if module.cls_token is None:
             raise ValueError(
                 f"{run.prompts.as_setting}: compares the classes with a network's CLS "
@@ -217,13 +228,13 @@ class TextLearner(Learner):
 class AlignedLearner(TextLearner):
     """FedOTP's; payload: prompts (C, n, d) and own.prompts (C, n, d)."""
 
+    part: TransportSettings
     names = ("prompts", f"{OWN}.prompts")
 
     def _chosen(self, tokens: Tensor) -> Tensor:
         return tokens[:, -self.spec.patches :]
 
     def _alike(self, cosines: Tensor) -> Tensor:
-        assert isinstance(self.part, Aligned)
         plan = transport(cosines.detach(), self.part.gamma, self.part.epsilon)
         return (plan * cosines).sum((0, 1))
 

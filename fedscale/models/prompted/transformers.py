@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedscale.lazy import torch
 from fedscale.models import hub
-from fedscale.models.registry import HALF, Channels, Model, Network, Unknown, channels
+from fedscale.models.errors import Unknown
+from fedscale.models.specs import HALF, Channels, Model, Network, channels
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -1,0 +1,44 @@
+"""SHA-256 checksums of weights files."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+from functools import lru_cache
+from pathlib import Path
+
+from fedscale.models.errors import WeightsUnavailable
+
+
+def digest(path: str) -> str:
+    """Return the SHA-256 of a file, or an empty string if the file cannot be read."""
+    try:
+        status = os.stat(path)
+        if not stat.S_ISREG(status.st_mode):
+            return ""
+        return _digest(path, status.st_size, status.st_mtime_ns)
+    except (OSError, ValueError):
+        return ""
+
+
+@lru_cache(maxsize=64)
+def _digest(path: str, size: int, changed_ns: int) -> str:
+    content = hashlib.sha256()
+    with open(path, "rb") as file:
+        while block := file.read(1 << 20):
+            content.update(block)
+    return content.hexdigest()
+
+
+def check_whole(name: str, file: Path, sha256: str) -> None:
+    """Refuse a published file of another content than the hub says; "" = it does not say.
+
+    Raises:
+        WeightsUnavailable: says what to do.
+    """
+    if sha256 and digest(str(file)) != sha256:
+        raise WeightsUnavailable(
+            f"{name}: {file.resolve()} is damaged, or was not fetched to its end: delete "
+            "it, and it is fetched again"
+        )
