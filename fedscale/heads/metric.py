@@ -1,4 +1,4 @@
-"""What is made of the clients' predictions, beside their accuracy."""
+"""The `metric` component: evaluation metrics recorded in addition to the task's score."""
 
 from __future__ import annotations
 
@@ -9,85 +9,178 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from fedscale.heads.metric_inputs import (
+    INPUTS,
+    LABEL_NAMES,
+    SKLEARN_SCORE_METRICS,
+    call_sklearn,
+    predictions,
+)
 from fedscale.models.factories import Called, class_calling, parameters
-from fedscale.part import Part
+from fedscale.part import Part, RunSettings
+from fedscale.tasks.measures import check_direction
 
 
 class Metric(Part):
-    """Numbers that are recorded of every client whenever it is measured: one for each column."""
+    """Base class for custom metrics, which are computed for each client at every evaluation.
+
+    Examples:
+        >>> import numpy as np
+        >>> import fedscale as fs
+        >>> class Mistakes(fs.Metric):
+        ...     columns = ("mistakes",)
+        ...     greater_is_better = False
+        ...
+        ...     def measure(self, labels, logits):
+        ...         return {"mistakes": (logits.argmax(1) != labels).sum()}
+        >>> Mistakes().numbers(np.array([0, 0]), np.eye(2))
+        {'mistakes': 1.0}
+    """
 
     slot: ClassVar[str] = "metric"
-    others: ClassVar[str] = "and no function"
+    others: ClassVar[str] = "and not a function"
+    greater_is_better: ClassVar[bool | Mapping[str, bool] | None] = None
+    """Whether a search maximizes the metric; a dict gives one value per column. None infers the
+    direction from the column name."""
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Without a measure there is nothing to record."""
+        """Leave the slot empty when no metric was chosen."""
         return ("metric",) if type(self) is Metric else ()
 
+    def check(self, run: RunSettings) -> None:
+        """Reject an invalid `greater_is_better`."""
+        check_direction(self.greater_is_better, self.columns)
+
     def measure(self, labels: np.ndarray, logits: np.ndarray) -> Mapping[str, float]:
-        """Return the numbers of one client, by column of `columns`.
+        """Evaluate one client's model and return a value for each name in `columns`.
 
         Args:
-            labels: (B,) int64, of the test samples; as the task has them, where it is another.
-            logits: (B, K) float32, of the client's model.
+            labels: Test labels: (B,) int64 for classification, otherwise the task's targets.
+            logits: (B, K) float32 model outputs.
         """
-        raise NotImplementedError(f"{type(self).__name__} has no measure")
+        raise NotImplementedError(f"{type(self).__name__} must implement measure()")
 
     def numbers(self, labels: np.ndarray, logits: np.ndarray) -> dict[str, float]:
-        """Return what `measure` does, checked.
+        """Call `measure` and validate its result.
 
         Raises:
-            ValueError: other columns than the class names.
+            ValueError: The result does not have exactly one number for each name in `columns`.
         """
-        numbers = self.measure(labels, logits)
-        if not isinstance(numbers, Mapping) or {*numbers} != {*self.columns}:
+        values = self.measure(labels, logits)
+        if not isinstance(values, Mapping) or {*values} != {*self.columns}:
             got = (
-                ", ".join(map(str, numbers))
-                if isinstance(numbers, Mapping)
-                else type(numbers).__name__
+                ", ".join(map(str, values))
+                if isinstance(values, Mapping)
+                else type(values).__name__
             )
-            raise ValueError(f"measure returned {got}; its columns are {', '.join(self.columns)}")
-        for name, value in numbers.items():
+            raise ValueError(
+                f"measure returned {got}; return a dict with the keys {', '.join(self.columns)}"
+            )
+        for name, value in values.items():
             if not isinstance(value, int | float | np.number) and getattr(value, "ndim", 1):
-                raise ValueError(f"{name} is {type(value).__name__}, not a number")
-        return {name: float(numbers[name]) for name in self.columns}
+                raise ValueError(
+                    f"{name} is {type(value).__name__}, not a number; a metric must return a scalar"
+                )
+        return {name: float(values[name]) for name in self.columns}
 
     @classmethod
     def class_for(cls, found: Any) -> type[Part] | None:
-        """Return the class of parts for a function (labels, predicted) → number."""
-        inner = found.func if isinstance(found, partial) else found
-        return _made_of(found) if isinstance(inner, FunctionType) else None
+        """Wrap a metric function in a component class. Return None for any other object."""
+        return _wrap_function(found) if isinstance(_unwrap(found), FunctionType) else None
 
 
 class F1(Metric):
-    """F1 = 2·TP / (2·TP + FP + FN) of each class that is there or predicted, and their mean."""
+    """Macro F1: the mean of 2·TP / (2·TP + FP + FN) over classes that occur or are predicted."""
 
     key: ClassVar[str] = "f1"
     needs: ClassVar[Set[str]] = {"classes"}
     columns: ClassVar[tuple[str, ...]] = ("f1",)
 
     def measure(self, labels: np.ndarray, logits: np.ndarray) -> Mapping[str, float]:
-        """Return the mean."""
+        """Return the macro-averaged F1 score."""
         predicted, classes = logits.argmax(1), logits.shape[1]
-        labelled, called = (np.bincount(each, minlength=classes) for each in (labels, predicted))
-        right = np.bincount(labels[labels == predicted], minlength=classes)
-        occurring = labelled + called > 0
-        return {"f1": float(np.mean(2 * right[occurring] / (labelled + called)[occurring]))}
+        total = np.bincount(labels, minlength=classes) + np.bincount(predicted, minlength=classes)
+        correct = np.bincount(labels[labels == predicted], minlength=classes)
+        return {"f1": float(np.mean(2 * correct[total > 0] / total[total > 0]))}
+
+
+def _unwrap(function: Any) -> Any:
+    return function.func if isinstance(function, partial) else function
+
+
+def _is_sklearn(function: Any) -> bool:
+    return str(_unwrap(function).__module__).startswith("sklearn.")
+
+
+def _labels_come_second(names: list[str]) -> bool:
+    return [name in LABEL_NAMES for name in names[:2]] == [False, True]
 
 
 @lru_cache(maxsize=256)
-def _made_of(function: Any) -> type[Metric]:
-    """Return a class whose only column has the function's name."""
-    inner = function.func if isinstance(function, partial) else function
-    filled = (*list(parameters(function))[:2], "logits")
-    kind: type[Metric] = class_calling(_Function, function, filled, columns=(inner.__name__,))
-    return kind
+def _wrap_function(function: Any) -> type[Metric]:
+    """Return a metric class whose only column is named after the function.
+
+    The name of the wrapper's base class is hashed into the run ID, so results computed from one
+    kind of input are never reused for another.
+    """
+    inner, names = _unwrap(function), [*parameters(function)]
+    base: type[_Function] = _Function
+    if _is_sklearn(function) and inner.__name__ in SKLEARN_SCORE_METRICS:
+        base = _SklearnScoreFunction
+    elif INPUTS.keys() & names[:2] or _labels_come_second(names):
+        base = _NamedInputFunction
+    declared = getattr(function, "greater_is_better", getattr(inner, "greater_is_better", None))
+    wrapper: type[Metric] = class_calling(
+        base,
+        function,
+        (*names[:2], "logits"),
+        columns=(inner.__name__,),
+        greater_is_better=declared,
+    )
+    return wrapper
 
 
 class _Function(Called, Metric):
+    """A metric function that takes labels and predictions."""
+
+    def check(self, run: RunSettings) -> None:
+        super().check(run)
+        (function,) = self.source
+        if _is_sklearn(function) and not {*LABEL_NAMES, "y1"} & {*[*parameters(function)][:1]}:
+            raise ValueError(
+                f"{self.columns[0]} does not compare labels with predictions; choose a metric "
+                "that does, such as sklearn.metrics:roc_auc_score"
+            )
+
+    def _arguments(self, labels: np.ndarray, logits: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        return labels, predictions(labels, logits)
+
     def measure(self, labels: np.ndarray, logits: np.ndarray) -> Mapping[str, float]:
         (function,) = self.source
-        asked = {"logits": logits} if "logits" in parameters(function) else {}
-        predicted = logits.argmax(1) if logits.shape[1] > 1 else logits[:, 0]
-        if labels.shape == logits.shape:  # several for each sample, true or not
-            predicted = (logits > 0).astype(labels.dtype)
-        return {self.columns[0]: function(labels, predicted, **asked, **self.options)}
+        extra = {
+            name: INPUTS[name](labels, logits)
+            for name, parameter in [*parameters(function).items()][2:]
+            if name == "logits" or (name in INPUTS and parameter.default is parameter.empty)
+        }
+        return {
+            self.columns[0]: function(*self._arguments(labels, logits), **extra, **self.options)
+        }
+
+
+class _NamedInputFunction(_Function):
+    """A metric function whose parameter names ask for scores, or put the labels second."""
+
+    def _arguments(self, labels: np.ndarray, logits: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        names = [*parameters(self.source[0])]
+        if names[0] in INPUTS or _labels_come_second(names):
+            return INPUTS.get(names[0], predictions)(labels, logits), labels
+        return labels, INPUTS[names[1]](labels, logits)
+
+
+class _SklearnScoreFunction(_Function):
+    """A scikit-learn metric that takes probabilities or decision values."""
+
+    def measure(self, labels: np.ndarray, logits: np.ndarray) -> Mapping[str, float]:
+        (function,), (name,) = self.source, self.columns
+        defaults = {key: value.default for key, value in [*parameters(function).items()][2:]}
+        return {name: call_sklearn(function, name, labels, logits, defaults | self.options)}

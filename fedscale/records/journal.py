@@ -51,9 +51,11 @@ def _checked(search: Mapping[str, Any]) -> dict[str, Any]:
     for kind, number, value in search["events"]:
         if kind == "ask" and number == asked and isinstance(value, dict):
             asked += 1
-        elif kind not in ("tell", "report", "prune") or number >= asked:
+        elif kind not in ("tell", "report", "prune", "fail") or number >= asked:
             raise ValueError(f"{kind} {number}")
-        elif not math.isfinite(value[1] + int(value[0]) if kind == "report" else value):
+        elif kind != "fail" and not math.isfinite(
+            value[1] + int(value[0]) if kind == "report" else value
+        ):
             raise ValueError(f"{kind} {number}: {value}")
     return {"about": dict(search["about"]), "events": search["events"]}
 
@@ -98,6 +100,8 @@ def _ended(search: Mapping[str, Any]) -> list[optuna.trial.FrozenTrial]:
             points.append({"params": value, "distributions": own, "intermediate_values": {}})
         elif kind == "report":
             points[number]["intermediate_values"][value[0]] = value[1]
+        elif kind == "fail":
+            points[number]["state"] = TrialState.FAIL
         else:
             state = TrialState.PRUNED if kind == "prune" else TrialState.COMPLETE
             points[number] |= {"state": state, "value": value}

@@ -52,7 +52,7 @@ SCHEMAS: dict[str, pa.Schema] = {
         (_FLOAT, "merge_objective merge_delta merge_bound gap gap_bound"),
         (_FLOAT, "cluster_gap cluster_gap_bound stationarity stationarity_bound"),
         (_FLOAT, "train_seconds merge_seconds measure_seconds"),
-        (_INT, "active_clients"),
+        (_INT, "active_clients evaluated_clients"),
     ),
     "clients": _schema(
         (_ID, "run_id!"),
@@ -107,6 +107,8 @@ def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
         ValueError: a field is missing, unknown or of the wrong type; names the field and value.
     """
     schema = SCHEMAS[table]
+    if table == "rounds":
+        rows = [{"evaluated_clients": None, **row} for row in rows]
     if "round" in ROW_KEYS[table]:
         for name in dict.fromkeys(name for row in rows for name in row if name not in schema.names):
             schema = schema.append(pa.field(name, _FLOAT))

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 import numpy as np
 from pydantic import Field
 
 from fedscale.part import Part, RunSettings
-from fedscale.tasks.measures import Measure, score
+from fedscale.tasks.measures import Measure, check_direction, score
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -32,6 +33,8 @@ class Task(Part):
     takes: ClassVar[Literal["classes", "numbers", "several"]] = "classes"
     """What labels it learns: the class of each sample, a number, or several that are true or not,
     (N, K) zeros and ones."""
+    greater_is_better: ClassVar[Mapping[str, bool] | None] = None
+    """Whether a search maximizes each secondary metric, by name. The score is always maximized."""
 
     measures: Annotated[str, Field(pattern=r"^[a-z][a-z0-9_]*( [a-z][a-z0-9_]*)*$")] = "score"
     """What records say of predictions, by the names of the columns: the score comes first."""
@@ -47,6 +50,14 @@ class Task(Part):
             raise ValueError(
                 f"{self.as_setting}: measures: {taken[0]!r} is another column; rename it"
             )
+        primary, *secondary = self.measures.split()
+        declared = self.greater_is_better
+        if (declared.get(primary) if isinstance(declared, Mapping) else declared) is False:
+            raise ValueError(
+                f"{self.as_setting}: the score {primary!r} is always maximized; return the negated "
+                "error from scores() instead of setting greater_is_better to False"
+            )
+        check_direction(declared, [primary, *secondary])
         kind = run.data.labels_are
         if kind is None or kind == self.takes:
             return

@@ -1,71 +1,128 @@
-"""What records say of how well a run did, by its recorded settings; no part's code is needed.
+"""Names, units and directions of the metrics in the results.
 
-score = measures.score(row)          # of `runs`, or of any table that `load` returns
-rounds[score.mean] * score.factor    # "accuracy_mean" in %, "r2_mean" as it is
+score = measures.score(row)          # a row of any table that `fedscale.load` returns
+rounds[score.mean] * score.factor    # "accuracy_mean" in percent, "r2_mean" unscaled
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
+
+Direction = Literal["max", "min"]
 
 
 @dataclass(frozen=True)
 class Measure:
-    """A number that says how good predictions are.
+    """How an evaluation metric is named and displayed.
 
-    Of a task's score `rounds` has the columns `NAME_mean`, `_min`, `_max`, `_std` over the clients,
-    `_own_mean` on samples like each client's own, `_averaged` of the mean of all models, and `_ci`;
-    `clients` has `NAME` and `NAME_own`. Of the measures beside it both have the column `NAME`.
+    For a task's primary metric (its score), `rounds` has `NAME_mean`, `_min`, `_max` and `_std`
+    over clients, `_own_mean` on local test data, `_averaged` for the averaged model, and `_ci`.
+    `clients` has `NAME` and `NAME_own`. Any other metric has one column, `NAME`, in both tables.
 
     Attributes:
-        name: how its columns begin.
-        title: for people.
-        percent: whether it is a share that people read in %.
-        best: whether the largest or the smallest value is best.
+        name: Prefix of the metric's result columns.
+        title: Name shown in tables and figures.
+        percent: Whether it is stored as a fraction and displayed as a percentage.
+        best: Whether the largest or the smallest value is best.
     """
 
     name: str
     title: str
     percent: bool = False
-    best: Literal["max", "min"] = "max"
+    best: Direction = "max"
 
     @property
     def mean(self) -> str:
-        """Column of `rounds` with the score's mean over the clients."""
+        """The column of `rounds` that holds the metric's mean over clients."""
         return f"{self.name}_mean"
 
     @property
     def factor(self) -> float:
-        """What recorded values are multiplied by for people."""
+        """The multiplier from stored to displayed values: 100 for percentages, otherwise 1."""
         return 100.0 if self.percent else 1.0
 
     @property
     def label(self) -> str:
-        """What stands beside an axis or above a column."""
+        """The title with its unit, for use as an axis label."""
         return f"{self.title} (%)" if self.percent else self.title
 
 
 KNOWN = {
-    each.name: each
-    for each in (
+    measure.name: measure
+    for measure in (
         Measure("accuracy", "accuracy", percent=True),
         Measure("r2", "R²"),
         Measure("rmse", "RMSE", best="min"),
-        Measure("right_tokens", "right tokens", percent=True),
+        Measure("right_tokens", "token accuracy", percent=True),
         Measure("perplexity", "perplexity", best="min"),
     )
 }
-"""Measures by name; of all others the largest value is best."""
+"""The metrics of the built-in tasks, by name."""
+
+_NAME_RULES: tuple[tuple[str, Direction], ...] = (
+    ("^(neg|negative)_log_likelihood|false_(positive|negative)s?|std$|ci$", "min"),
+    ("^(neg|negative|negated|minus|one_minus|inverse|d2)", "max"),
+    (
+        "(log)?loss|errors?|err|deviance|r?msl?e|mae|s?mape|nll|ece|brier|perplexity|cross_entropy|"
+        "fpr|fnr|seconds|bytes|disagreement|gap|stationarity|^rho$|^merge_(objective|delta|bound)$",
+        "min",
+    ),
+    ("accuracy|acc|r2|f1|auc|auroc|precision|recall|corrcoef|right_tokens|.+_score$", "max"),
+)
+"""Words in a metric's name that imply its direction. The first matching rule applies."""
+
+
+def direction(column: str, components: Iterable[Any] = ()) -> Direction | None:
+    """Return whether a result column should be maximized or minimized, or None if unknown.
+
+    A task's score is always maximized. For other columns, the `greater_is_better` attribute of the
+    component that records the column decides. Without it, conventional names decide, which cover
+    `sklearn.metrics`.
+
+    Args:
+        column: A column of `rounds`, such as "accuracy_mean", "rmse" or "log_loss".
+        components: The run's components, `RunConfig.parts`.
+    """
+    for component in components:
+        columns = [*component.columns]
+        if component.slot == "task":
+            primary, *secondary = component.measures.split()
+            if re.fullmatch(f"{primary}_(mean|min|max|own_mean|averaged)", column):
+                return "max"
+            columns += secondary
+        declared = getattr(component, "greater_is_better", None)
+        if isinstance(declared, Mapping):
+            declared = declared.get(column)
+        if column in columns and declared is not None:
+            return "max" if declared else "min"
+    for words, best in _NAME_RULES:
+        if re.search(f"(^|_)({words})(_|$)", column.lower()):
+            return best
+    return None
+
+
+def check_direction(declared: Any, columns: Iterable[str]) -> None:
+    """Raise ValueError unless `declared` is a valid `greater_is_better` for these columns."""
+    names = [*columns]
+    by_column = declared if isinstance(declared, Mapping) else dict.fromkeys(names, declared)
+    if any(
+        name not in names or value not in (True, False, None) for name, value in by_column.items()
+    ):
+        raise ValueError(
+            f"greater_is_better={declared!r}: use True, False, or a dict that maps column names "
+            f"({', '.join(names)}) to True or False"
+        )
 
 
 def of(settings: Mapping[str, Any]) -> tuple[Measure, ...]:
-    """Return a run's measures, its score first.
+    """Return the metrics of a run's task, with the primary metric first.
 
     Args:
-        settings: dotted key → value, as in a row of `runs`. Without `task.measures` it is a run
-            that learnt classes.
+        settings: Values by dotted key, as in a row of `runs`. A run without `task.measures` is a
+            classification run.
     """
     names = settings.get("task.measures")
     words = names.split() if isinstance(names, str) else ()
@@ -73,5 +130,5 @@ def of(settings: Mapping[str, Any]) -> tuple[Measure, ...]:
 
 
 def score(settings: Mapping[str, Any]) -> Measure:
-    """Return what tables, figures, searches and pruning follow; settings: as of `of`."""
+    """Return a run's primary metric, which reports, searches and pruning use by default."""
     return of(settings)[0]

@@ -1,0 +1,139 @@
+"""Convert model outputs to what a metric function expects: predictions, probabilities or logits.
+
+Throughout, `labels` has shape (B,), or (B, K) for multi-label data, and `logits` has shape (B, K).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+LABEL_NAMES = frozenset({"labels", "label", "y_true", "labels_true", "target", "targets"})
+"""Parameter names that ask for the true labels."""
+
+_THRESHOLD_CURVES = ("roc_auc_score", "average_precision_score")
+_LABEL_RANKINGS = (
+    "coverage_error",
+    "dcg_score",
+    "label_ranking_average_precision_score",
+    "label_ranking_loss",
+    "ndcg_score",
+)
+SKLEARN_SCORE_METRICS = (
+    *_THRESHOLD_CURVES,
+    *_LABEL_RANKINGS,
+    "brier_score_loss",
+    "d2_brier_score",
+    "d2_log_loss_score",
+    "hinge_loss",
+    "log_loss",
+    "top_k_accuracy_score",
+)
+"""The functions of `sklearn.metrics` that take continuous scores instead of predicted classes."""
+
+
+def _is_binary(labels: np.ndarray) -> bool:
+    return bool(np.isin(labels, (0, 1)).all())
+
+
+def predictions(labels: np.ndarray, logits: np.ndarray) -> np.ndarray:
+    """Return predicted classes, regression values, or 0/1 indicators for multi-label data."""
+    if labels.shape == logits.shape:
+        return (logits > 0).astype(labels.dtype) if _is_binary(labels) else logits
+    return logits.argmax(1) if logits.shape[1] > 1 else logits[:, 0]
+
+
+def probabilities(labels: np.ndarray, logits: np.ndarray) -> np.ndarray:
+    """Return (B, K) probabilities: a softmax over classes, or a sigmoid for each binary label."""
+    from scipy.special import expit, softmax
+
+    if labels.ndim == 1 and logits.shape[1] > 1:
+        return softmax(logits.astype(np.float64), axis=1)
+    if not _is_binary(labels):
+        raise ValueError(
+            "this metric needs class probabilities, but the task is regression; choose a "
+            "regression metric such as sklearn.metrics:mean_absolute_error"
+        )
+    return expit(logits.astype(np.float64))
+
+
+def class_scores(labels: np.ndarray, logits: np.ndarray) -> np.ndarray:
+    """Return scikit-learn's `y_score`: (B,) probabilities of class 1 if binary, otherwise (B, K).
+
+    For regression, return the predicted values.
+    """
+    if labels.ndim == 1 and logits.shape[1] == 1 and not _is_binary(labels):
+        return logits[:, 0]
+    values = probabilities(labels, logits)
+    return values[:, -1] if labels.ndim == 1 and values.shape[1] <= 2 else values
+
+
+INPUTS: dict[str, Callable[[np.ndarray, np.ndarray], np.ndarray]] = {
+    "logits": lambda labels, logits: logits,
+    **dict.fromkeys(("probabilities", "probs", "proba"), probabilities),
+    **dict.fromkeys(
+        ("scores", "y_score", "y_scores", "y_prob", "y_probs", "y_proba", "y_pred_proba"),
+        class_scores,
+    ),
+}
+"""Parameter name of a metric function → the function that computes its argument."""
+
+
+def call_sklearn(
+    function: Callable[..., float],
+    name: str,
+    labels: np.ndarray,
+    logits: np.ndarray,
+    options: dict[str, Any],
+) -> float:
+    """Call one of `SKLEARN_SCORE_METRICS` with scores in the form that it documents.
+
+    Args:
+        function: The metric, possibly wrapped in `functools.partial`.
+        name: Its name in `sklearn.metrics`.
+        labels, logits: One model's test labels and outputs.
+        options: All keyword arguments of the metric, including those left at their defaults.
+    """
+    scores, logits = probabilities(labels, logits), logits.astype(np.float64)
+    classes = np.arange(max(2, logits.shape[1]))
+    if name in _LABEL_RANKINGS:
+        relevant = labels if labels.ndim == 2 else labels[:, None] == classes
+        return function(relevant.astype(int), logits, **options)
+    if labels.ndim == 2:
+        if name in _THRESHOLD_CURVES:
+            return _one_vs_rest(function, labels == 1, logits, options)
+        if name == "top_k_accuracy_score":
+            raise ValueError("top-k accuracy needs one class per sample; choose another metric")
+        pairs = zip(labels.T, logits.T[:, :, None], strict=True)
+        return float(np.mean([call_sklearn(function, name, *pair, options) for pair in pairs]))
+    if len(classes) == 2:
+        margin = logits[:, -1] - (logits[:, 0] if logits.shape[1] == 2 else 0)
+        flipped = options.get("pos_label") == 0
+        if name == "hinge_loss":
+            # scikit-learn treats a lone class as negative, even if it is class 1.
+            return function(labels, -margin if labels.all() else margin, **options)
+        if name in _THRESHOLD_CURVES:  # Unlike probabilities, margins do not saturate into ties.
+            if labels.min() == labels.max():
+                return float("nan")
+            return function(labels, -margin if flipped else margin, **options)
+        scores = 1 - scores[:, -1] if flipped else scores[:, -1]
+    elif name in _THRESHOLD_CURVES and options.get("multi_class") != "ovo":
+        return _one_vs_rest(function, labels[:, None] == classes, scores, options)
+    if options.get("labels", classes) is None:  # The evaluated samples may lack some classes.
+        options = {**options, "labels": classes}
+    return function(labels, logits if name == "hinge_loss" else scores, **options)
+
+
+def _one_vs_rest(
+    function: Callable[..., float],
+    positive: np.ndarray,
+    scores: np.ndarray,
+    options: dict[str, Any],
+) -> float:
+    """Average a binary metric over the classes that have both positive and negative samples."""
+    if options["average"] in ("macro", "weighted"):
+        defined = positive.any(0) & ~positive.all(0)
+        positive, scores = positive[:, defined], scores[:, defined]
+    return function(positive.astype(int), scores, **options) if positive.size else float("nan")
