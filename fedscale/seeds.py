@@ -1,7 +1,7 @@
-"""Every random stream of a run, keyed by (seed, purpose, round, client).
+"""Random number streams, keyed by (seed, purpose, round, client).
 
-A draw depends on its key alone, never on how many draws came before it, so a client that is
-replayed after a crash, or hosted by another worker, sees the same numbers.
+A stream depends only on its key, so a client sees the same random numbers when it is resumed after
+a crash or moved to another worker.
 """
 
 from __future__ import annotations
@@ -32,38 +32,48 @@ PURPOSES = (
     "slopes",
     "dropout",
     "evaluation",
+    "evaluation_clients",
+    "synthetic",
 )
+"""Names of the built-in streams. A name's position is part of the key, so only append to this."""
+
+_PURPOSE_INDEX = {purpose: index for index, purpose in enumerate(PURPOSES)}
 
 
 def stream(seed: int, purpose: str, round: int = 0, client: int = 0) -> np.random.Generator:
-    """Return the generator of one key; equal keys give equal streams in every process.
+    """Return a new generator for a key; equal keys give equal streams in every process.
 
     Args:
         seed: the run's seed, at least 0.
         purpose: one of `PURPOSES`; streams of different purposes are independent.
         round: communication round, 0 for draws made before the first.
-        client: global client number, 0 for draws shared by all clients.
+        client: client ID, 0 for draws shared by all clients.
 
     Raises:
         ValueError: a negative key or an unknown purpose.
     """
-    if purpose not in PURPOSES:
-        raise ValueError(f"purpose={purpose!r} is unknown; allowed: {', '.join(PURPOSES)}")
+    if purpose not in _PURPOSE_INDEX:
+        raise ValueError(f"purpose={purpose!r} is unknown; choose from {', '.join(PURPOSES)}")
     if min(seed, round, client) < 0:
         raise ValueError(f"seed, round and client must be >= 0, got {seed}, {round}, {client}")
-    key = (PURPOSES.index(purpose), round, client)
-    return np.random.Generator(np.random.PCG64(np.random.SeedSequence(seed, spawn_key=key)))
+    key = (_PURPOSE_INDEX[purpose], round, client)
+    if max(seed, round, client) < 2**32:
+        # These are the words that SeedSequence assembles, more slowly, from a seed and a spawn key.
+        sequence = np.random.SeedSequence(np.array((seed, 0, 0, 0, *key), np.uint32))
+    else:
+        sequence = np.random.SeedSequence(seed, spawn_key=key)
+    return np.random.Generator(np.random.PCG64(sequence))
 
 
 def first_draws(
     seed: int, purpose: str, clients: Sequence[int], init: Literal["shared", "per_client"]
 ) -> list[np.random.Generator]:
-    """Return the generator of what each client holds before round 1; shared: all draw the same."""
+    """Return each client's generator for initialization; with "shared" they are all identical."""
     return [stream(seed, purpose, 0, 0 if init == "shared" else client) for client in clients]
 
 
 def own_stream(seed: int, name: str, round: int = 0, client: int = 0) -> np.random.Generator:
-    """Return the generator of a part of any name; arguments as of `stream`."""
+    """Return a generator keyed by a component's name; the other arguments match `stream`."""
     word = int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "big")
-    key = (2**32 + word, round, client)  # the purposes' keys are small
+    key = (2**32 + word, round, client)  # The offset avoids the indices of PURPOSES.
     return np.random.Generator(np.random.PCG64(np.random.SeedSequence(seed, spawn_key=key)))

@@ -1,4 +1,4 @@
-"""How images are shared out among clients: the partitions that are shipped."""
+"""Built-in schemes for partitioning a dataset among clients, IID and non-IID."""
 
 from __future__ import annotations
 
@@ -12,192 +12,261 @@ from pydantic import Field, model_validator
 from fedscale import seeds
 from fedscale.data import catalogue, partitioning
 from fedscale.data.component import Data, Rows
-from fedscale.part import Count, Part, Positive
+from fedscale.data.partitioning import Partition
+from fedscale.part import Count, NotNegative, Part, Positive
+
+__all__ = ["IID", "Data", "Dirichlet", "Extreme", "LabelsPerClient", "LogNormal", "Natural", "Rows"]
 
 REDRAWS = 100
+MAX_CLIENTS_TO_REDRAW = 20_000
+"""With more clients in a domain, redrawing a Dirichlet partition is slow and rarely helps."""
+MAX_CLIENTS_PER_SAMPLE = 10
+"""With `allow_empty`, a large population may exceed the number of samples by this factor."""
+LARGE_POPULATION = 20_000
 OWNED = 0.99
-"""Share of a class that goes to its owners under `extreme`."""
+"""Fraction of each class that `extreme` assigns to the clients that own the class."""
 
 log = logging.getLogger(__name__)
 
 
 class _MayBeEmpty(Data):
     allow_empty: bool = False
-    """Clients without any image are allowed."""
+    """Allow clients without any training samples."""
 
     @property
     def floor(self) -> int:
-        """Images that every client gets at least."""
+        """The minimum number of samples per client, which is 0 with `allow_empty`."""
         return 0 if self.allow_empty else self.least
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
-        """Leave out the sizes where clients may be empty."""
+        """Check that there are enough samples, taking `allow_empty` into account."""
         super().check_sizes(domains, [10**12] * len(sizes) if self.allow_empty else sizes)
+        self._check_mostly_empty(sum(sizes))
+
+    def _check_mostly_empty(self, samples: int) -> None:
+        limit = max(LARGE_POPULATION, MAX_CLIENTS_PER_SAMPLE * samples)
+        if self.clients > limit:
+            raise ValueError(
+                f"data.clients={self.clients}: with {samples:,} training samples, almost all "
+                f"clients would be empty; use at most {limit:,} clients, or a larger dataset such "
+                "as data.name=synthetic"
+            )
 
 
 class Dirichlet(_MayBeEmpty):
-    """Clients' profiles over the classes are drawn from Dir(α)."""
+    """Label skew: each client's class proportions are drawn from a Dirichlet distribution."""
 
     key: ClassVar[str] = "dirichlet"
 
     alpha: Positive = 0.1
-    """α, the concentration: small values give clients few classes."""
+    """Dirichlet concentration α. Smaller values give each client fewer classes (more non-IID)."""
     min_size: Annotated[int, Field(ge=0, le=10**9)] = 2
-    """Images that every client gets at least."""
+    """Minimum number of training samples per client."""
 
     @property
     def least(self) -> int:  # type: ignore[override]
-        """Images that every client needs."""
+        """The number of samples that every client needs."""
         return max(1, self.min_size)
 
-    def deal(self, labels: np.ndarray, clients: int, seed: int, domain: int) -> Rows:
-        """Share out a class in proportion to the clients' component of it.
+    def _partition_domain(
+        self, labels: np.ndarray, clients: int, seed: int, domain: int
+    ) -> Partition:
+        """Divide each class among the clients in proportion to their weights for it.
 
-        A draw that leaves a client with too few images is redrawn, 100 times at most. Then the draw
-        that lacked fewest is completed with single images of the largest clients.
+        If a client gets too few samples, the weights are redrawn up to 100 times. The best draw is
+        then completed with samples from the largest clients.
         """
-        images, rng = partitioning.shuffled(labels, clients, self.floor, seed, domain)
-        sizes = np.array([len(own) for own in images])
+        by_class, rng = partitioning.shuffled(labels, clients, self.floor, seed, domain)
+        sizes = np.array([len(rows) for rows in by_class])
         best = partitioning.dirichlet_counts(sizes, clients, self.alpha, rng)
-        lacking = partitioning.lacking(best, self.floor)
-        for _ in range(REDRAWS):
-            if not lacking:
+        deficit = partitioning.lacking(best, self.floor)
+        for _ in range(REDRAWS if clients <= MAX_CLIENTS_TO_REDRAW else 0):
+            if not deficit:
                 break
             drawn = partitioning.dirichlet_counts(sizes, clients, self.alpha, rng)
-            if partitioning.lacking(drawn, self.floor) < lacking:
-                best, lacking = drawn, partitioning.lacking(drawn, self.floor)
-        if lacking:
+            if partitioning.lacking(drawn, self.floor) < deficit:
+                best, deficit = drawn, partitioning.lacking(drawn, self.floor)
+        if deficit:
             log.warning(
-                "dirichlet, domain %d: %d redraws left clients below data.min_size=%d; moved %d of "
-                "%d samples from the largest clients",
-                domain, REDRAWS, self.floor, lacking, len(labels),
+                "data.partition=dirichlet: some clients of domain %d fell below data.min_size=%d; "
+                "moved %d of %d samples to them from the largest clients",
+                domain, self.floor, deficit, len(labels),
             )  # fmt: skip
-        return partitioning.fill(partitioning.top_up(best, self.floor), images)
+        return partitioning.fill(partitioning.top_up(best, self.floor), by_class)
 
 
 class Extreme(_MayBeEmpty):
-    """99 % of each class belong to one client, or to few."""
+    """Extreme label skew: 99 % of each class goes to one client or a few clients."""
 
     key: ClassVar[str] = "extreme"
 
-    def deal(self, labels: np.ndarray, clients: int, seed: int, domain: int) -> Rows:
-        """Give 99 % of each class to its owners and spread 1 % over the others by Dir(1).
+    def _partition_domain(
+        self, labels: np.ndarray, clients: int, seed: int, domain: int
+    ) -> Partition:
+        """Give 99 % of each class to its owners and spread 1 % over the other clients by Dir(1).
 
-        With as many clients as classes each owns one class; with more clients, several owners share
-        a class equally; with fewer, some own several. Who owns what depends on the seed.
+        Owners are chosen at random. With more clients than classes, several owners share a class
+        equally; with fewer, a client owns several classes.
         """
-        images, rng = partitioning.shuffled(labels, clients, self.floor, seed, domain)
-        everybody, classes = rng.permutation(clients), rng.permutation(len(images))
-        table = np.zeros((clients, len(images)), np.int64)
-        for place, column in enumerate(classes):
-            total = len(images[column])
-            # The longer of the two shuffled circles is dealt once around the shorter one.
-            first = place % clients
-            owners = (
-                everybody[first :: len(classes)] if clients > len(classes) else everybody[[first]]
-            )
-            rest = np.setdiff1d(everybody, owners)
+        by_class, rng = partitioning.shuffled(labels, clients, self.floor, seed, domain)
+        order, classes = rng.permutation(clients), rng.permutation(len(by_class))
+        table = np.zeros((clients, len(by_class)), np.int64)
+        for position, column in enumerate(classes):
+            total = len(by_class[column])
+            # Match the shuffled clients and classes round-robin.
+            first = position % clients
+            owners = order[first :: len(classes)] if clients > len(classes) else order[[first]]
+            rest = np.delete(np.arange(clients), owners)
             spread = round((1 - OWNED) * total) if len(rest) else 0
             table[owners, column] = partitioning.apportion(total - spread, np.ones(len(owners)))
             if len(rest):
                 table[rest, column] = partitioning.apportion(
                     spread, rng.dirichlet(np.ones(len(rest)))
                 )
-        if lacking := partitioning.lacking(table, self.floor):
+        if deficit := partitioning.lacking(table, self.floor):
             log.warning(
-                "extreme, domain %d: classes are smaller than their owners are many; moved %d of "
-                "%d samples from the largest clients",
-                domain, lacking, len(labels),
+                "data.partition=extreme: some classes of domain %d are too small for their clients; "
+                "moved %d of %d samples from the largest clients to the empty ones",
+                domain, deficit, len(labels),
             )  # fmt: skip
-        return partitioning.fill(partitioning.top_up(table, self.floor), images)
+        return partitioning.fill(partitioning.top_up(table, self.floor), by_class)
 
 
 class LabelsPerClient(Data):
-    """Every client has images of so many classes."""
+    """Pathological label skew: every client has samples of a fixed number of classes."""
 
     key: ClassVar[str] = "labels_per_client"
 
     labels_per_client: Count = 3
-    """Classes that each client has."""
+    """Number of classes per client."""
 
     def check_domain(self, domain: catalogue.Domain, clients: int) -> None:
-        """Refuse more labels than there are, and too few to cover all classes."""
+        """Check that the domain has enough classes and that the clients can cover all of them."""
         self._check_classes(domain.classes, clients)
 
     def _check_classes(self, classes: int, clients: int) -> None:
-        each = self.labels_per_client
-        if each > classes:
+        k = self.labels_per_client
+        if k > classes:
             raise ValueError(
-                f"data.labels_per_client={each}: must be from 1 to the {classes} classes of a "
-                "domain"
+                f"data.labels_per_client={k}: the domain has only {classes} classes; choose a "
+                f"value from 1 to {classes}"
             )
-        if clients * each < classes:
+        if clients * k < classes:
             raise ValueError(
-                f"data.labels_per_client={each}: {clients} clients (data.clients, of one domain) "
-                f"cover {clients * each} of {classes} classes; raise either"
+                f"data.labels_per_client={k}: the {clients} clients of a domain cover only "
+                f"{clients * k} of {classes} classes; raise this setting or data.clients"
             )
 
-    def deal(self, labels: np.ndarray, clients: int, seed: int, domain: int) -> Rows:
-        """Give each client shards of exactly k labels; shards of a class are equal to within one.
+    def _partition_domain(
+        self, labels: np.ndarray, clients: int, seed: int, domain: int
+    ) -> Partition:
+        """Give each client one shard from each of k different classes.
 
-        M·k shards are dealt to the classes in proportion to their sizes, at least one each and at
-        most one per client. Clients are equally large when classes are and M·k is a multiple of
-        their number; otherwise as nearly as whole shards allow.
+        The M·k shards are allotted to classes in proportion to class size, from 1 to M per class.
+        Shards of a class differ by at most one sample. Clients have equal sizes if the classes do
+        and the number of classes divides M·k.
         """
-        images, rng = partitioning.shuffled(labels, clients, 1, seed, domain)
-        sizes, each = np.array([len(own) for own in images]), self.labels_per_client
+        by_class, rng = partitioning.shuffled(labels, clients, 1, seed, domain)
+        sizes, k = np.array([len(rows) for rows in by_class]), self.labels_per_client
         self._check_classes(len(sizes), clients)
-        most = np.minimum(clients, sizes)
-        if most.sum() < clients * each:
+        limits = np.minimum(clients, sizes)
+        if limits.sum() < clients * k:
             raise ValueError(
-                f"data.labels_per_client={each}: {clients} clients need {clients * each} shards, "
-                f"the images of {len(sizes)} classes make {most.sum()}; give a larger "
-                "data.train_size or fewer data.clients"
+                f"data.labels_per_client={k}: {clients} clients need {clients * k} shards, "
+                f"but the {len(sizes)} classes yield only {limits.sum()}; raise data.train_size or "
+                "lower data.clients"
             )
-        shards = np.ones(len(sizes), np.int64)
-        for _ in range(clients * each - len(sizes)):
-            shards[np.argmax(np.where(shards < most, sizes / shards, -1.0))] += 1
-        # A client takes the k classes with most shards left (ties at random): never stuck, because
-        # no class has more shards left than there are clients to come.
-        left = shards.copy()
-        holders: list[list[int]] = [[] for _ in sizes]
-        for client in rng.permutation(clients):
-            order = np.lexsort((rng.random(len(sizes)), -left))
-            for column in order[:each]:
-                left[column] -= 1
-                holders[column].append(int(client))
+        shards = _allot_shards(sizes, limits, clients * k)
+        order = rng.permutation(clients)
+        classes = _choose_classes(shards, clients, k, rng)
         table = np.zeros((clients, len(sizes)), np.int64)
-        for column, chosen in enumerate(holders):
-            table[chosen, column] = partitioning.apportion(int(sizes[column]), np.ones(len(chosen)))
-        return partitioning.fill(table, images)
+        for column, slots in enumerate(partitioning.group_rows(classes)):
+            table[order[slots // k], column] = partitioning.apportion(
+                int(sizes[column]), np.ones(len(slots))
+            )
+        return partitioning.fill(table, by_class)
+
+
+def _allot_shards(sizes: np.ndarray, limits: np.ndarray, total: int) -> np.ndarray:
+    """Return the number of shards per class, from 1 to its limit, by the D'Hondt method."""
+    quotients = np.concatenate(
+        [size / np.arange(1, limit) for size, limit in zip(sizes, limits, strict=True)]
+    )
+    selected = partitioning.select_largest(quotients, total - len(sizes))
+    return np.array([1 + mask.sum() for mask in np.split(selected, np.cumsum(limits - 1)[:-1])])
+
+
+def _choose_classes(
+    shards: np.ndarray, clients: int, k: int, rng: np.random.Generator
+) -> np.ndarray:
+    """Let each client in turn take the k classes with the most shards left; return (clients · k,).
+
+    Ties are broken at random. This always succeeds, because no class ever has more shards left than
+    there are clients left.
+    """
+    remaining, chosen, batch = shards.tolist(), [], 256
+    for start in range(0, clients, batch):
+        noise = rng.random((min(batch, clients - start), len(shards)))
+        for classes in np.argsort(noise, axis=1, kind="stable").tolist():
+            classes.sort(key=remaining.__getitem__, reverse=True)
+            for label in classes[:k]:
+                remaining[label] -= 1
+                chosen.append(label)
+    return np.array(chosen)
 
 
 class IID(_MayBeEmpty):
-    """Shuffled images in equal parts, whatever their domain."""
+    """IID partition: the samples of all domains are shuffled and divided equally."""
 
     key: ClassVar[str] = "iid"
 
-    def rows(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Rows:
-        """Deal shuffled images to the clients, equal in number to within one."""
-        _, rng = partitioning.shuffled(labels, self.clients, self.floor, seed, 0)
-        order = rng.permutation(len(labels)).astype(np.int64)
-        return [np.sort(own) for own in np.array_split(order, self.clients)]
+    def _partition_samples(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Partition:
+        # The per-class shuffle is unused, but it advances the stream that defines the partition.
+        rng = partitioning.shuffled(labels, self.clients, self.floor, seed, 0)[1]
+        size, extra = divmod(len(labels), self.clients)
+        sizes = size + (np.arange(self.clients) < extra)
+        return partitioning.sort_rows(Partition.from_sizes(rng.permutation(len(labels)), sizes))
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
-        """Refuse more clients than images, unless they may be empty."""
+        """Check that there are enough samples, taking `allow_empty` into account."""
         if self.clients > sum(sizes) and not self.allow_empty:
             raise ValueError(
-                f"data.clients={self.clients}: more clients than the {sum(sizes)} training images"
+                f"data.clients={self.clients}: more clients than the {sum(sizes)} training "
+                "samples; lower data.clients or use more data"
             )
+        self._check_mostly_empty(sum(sizes))
+
+
+class LogNormal(Data):
+    """Quantity skew: client sizes are log-normal, and samples are assigned at random."""
+
+    key: ClassVar[str] = "lognormal"
+
+    sigma: NotNegative = 1.0
+    """Standard deviation of the logarithm of the client sizes; 0 gives equal sizes."""
+    min_size: Annotated[int, Field(ge=0, le=10**9)] = 1
+    """Number of samples that every client gets before the rest is divided log-normally."""
+
+    def _partition_samples(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Partition:
+        partitioning.check_enough_samples(len(labels), self.clients, self.min_size)
+        rng = seeds.stream(seed, "partition")
+        logs = self.sigma * rng.standard_normal(self.clients)
+        remaining = len(labels) - self.clients * self.min_size
+        sizes = self.min_size + partitioning.apportion(remaining, np.exp(logs - logs.max()))
+        return partitioning.sort_rows(Partition.from_sizes(rng.permutation(len(labels)), sizes))
+
+    def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
+        """Check that every client can get `min_size` samples."""
+        partitioning.check_enough_samples(sum(sizes), self.clients, max(1, self.min_size))
 
 
 class Natural(Data):
-    """Every client keeps the images that it came with: writers, users, hospitals."""
+    """Natural partition: clients are given by the data, such as writers, users or hospitals."""
 
     key: ClassVar[str] = "natural"
 
     clients: Annotated[int, Field(ge=0, le=10**6)] = 0
-    """0 = all that have training images; fewer are drawn by the run's seed."""
+    """Number of clients, sampled with the run's seed; 0 uses all that have training samples."""
 
     @model_validator(mode="after")
     def _count(self) -> Natural:
@@ -210,41 +279,41 @@ class Natural(Data):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Keep the number of clients as long as the data are the same."""
+        """Keep the number of clients unless the dataset changes."""
         found = super().inherit(old, found, new)
         if "name" not in new and isinstance(old, Natural):
             found = {**found, "clients": old.clients}
         return found
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
-        """Refuse data without clients, more clients than they have, and parts of them."""
+        """Check that the data has enough clients and that `train_size` is not set."""
         available = self.facts.clients if self.facts else 0
         if not available:
             raise ValueError(
-                f"data.partition=natural: data.name={self.name} came without clients; allowed: "
-                "data with a client of each image, or data.partition=dirichlet"
+                f"data.partition=natural: data.name={self.name} has no client IDs; add a client "
+                "column to the data, or use data.partition=dirichlet"
             )
         if self.clients > available:
             raise ValueError(
                 f"data.clients={self.clients}: {self.name} has {available} clients with training "
-                f"images; allowed: 0 (all) to {available}"
+                f"samples; choose a value from 0 (all) to {available}"
             )
         if self.train_size:
             raise ValueError(
-                f"data.train_size={self.train_size}: data.partition=natural takes all images of "
-                "its clients; allowed: 0, and fewer data.clients"
+                f"data.train_size={self.train_size}: data.partition=natural uses all samples of "
+                "each client; set data.train_size=0, and lower data.clients to use less data"
             )
 
-    def of(self, train: catalogue.Split, seed: int) -> Rows:
-        """Return the rows of all clients, or of some drawn by the seed."""
+    def _partition_split(self, train: catalogue.Split, seed: int) -> Partition:
         assert train.clients is not None
-        order = np.argsort(train.clients, kind="stable")
-        rows_of = np.split(
-            order, np.cumsum(np.bincount(train.clients, minlength=self.clients))[:-1]
-        )
-        if self.clients < len(rows_of):
-            rng = seeds.stream(seed, "partition")
-            rows_of = [
-                rows_of[c] for c in np.sort(rng.choice(len(rows_of), self.clients, replace=False))
-            ]
-        return rows_of
+        sizes = np.bincount(train.clients, minlength=self.clients)
+        # Sorting (client, row) as a single integer is much faster than a stable argsort.
+        keys = np.multiply(train.clients, len(train), dtype=np.int64)
+        keys += np.arange(len(train))
+        keys.sort()
+        keys %= len(train)
+        parts = Partition.from_sizes(keys, sizes)
+        if self.clients == len(parts):
+            return parts
+        rng = seeds.stream(seed, "partition")
+        return parts[np.sort(rng.choice(len(parts), self.clients, replace=False))]

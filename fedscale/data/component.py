@@ -9,9 +9,10 @@ import numpy as np
 from pydantic import BeforeValidator, Field, model_validator
 
 from fedscale import seeds
-from fedscale.data import catalogue
+from fedscale.data import catalogue, partitioning
 from fedscale.data.custom import loading
 from fedscale.data.custom.values import FLAT
+from fedscale.data.partitioning import Partition
 from fedscale.part import Part, RunSettings
 
 Rows = list[np.ndarray]
@@ -169,66 +170,87 @@ class Data(Part):
         return found.standardised() if self.scale == "standard" else found
 
     def share(self, labels: np.ndarray, clients: int, rng: np.random.Generator) -> Rows:
-        """Return the positions in `labels` that each client gets; none twice.
+        """Partition one domain: return disjoint positions in `labels`, one array per client.
 
         Args:
-            labels: (N,) of one domain's training images.
-            clients: how many share them.
-            rng: of the draw.
+            labels: (N,) the labels of the domain's training samples.
+            clients: the number of clients assigned to the domain.
+            rng: the generator to use for all random choices.
         """
-        raise NotImplementedError(f"{type(self).__name__} has no share")
+        raise NotImplementedError(f"{type(self).__name__} must implement share()")
 
-    def of(self, train: catalogue.Split, seed: int) -> Rows:
-        """Return every client's rows of the training images; see `rows`."""
-        return self.rows(train.labels, train.domains, seed)
+    # `of`, `rows` and `deal` return lists, and custom subclasses may override them. Built-in
+    # schemes implement the `_partition_*` counterparts, which create no Python object per client.
 
-    def rows(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Rows:
-        """Return every client's rows of the training images.
-
-        Clients are spread over the domains in contiguous blocks, as equally as possible: with 10
-        clients and 4 domains the blocks hold 3, 3, 2 and 2.
-
-        Args:
-            labels: (N,) integers.
-            domains: (N,) the domain of each image.
-            seed: the run's.
+    def partition_of(self, split: catalogue.Split, seed: int) -> Partition:
+        """Partition a training split among the clients.
 
         Raises:
-            ValueError: the images cannot be shared out so; names the key.
+            ValueError: the settings cannot be satisfied with these samples.
         """
-        present = np.unique(domains)
-        if self.clients < len(present):
-            raise ValueError(
-                f"data.clients={self.clients} is fewer than the {len(present)} domains, of which "
-                "each needs a client (data.partition=iid does not)"
-            )
-        blocks = np.array_split(np.arange(self.clients), len(present))
-        found: Rows = []
-        for domain, block in zip(present, blocks, strict=True):
-            own = np.flatnonzero(domains == domain).astype(np.int64)
-            found += [own[rows] for rows in self.deal(labels[own], len(block), seed, int(domain))]
-        return found
+        method = self._partition_split if type(self).of is Data.of else self.of
+        return Partition.of(method(split, seed))
+
+    def of(self, train: catalogue.Split, seed: int) -> Rows:
+        """Partition a training split and return a list with each client's sample indices."""
+        return list(self._partition_split(train, seed))
+
+    def rows(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Rows:
+        """Return each client's sample indices, given the label and domain of every sample.
+
+        Clients are assigned to domains in contiguous blocks of nearly equal size: 10 clients and 4
+        domains give blocks of 3, 3, 2 and 2.
+
+        Raises:
+            ValueError: the settings cannot be satisfied with these samples.
+        """
+        return list(self._partition_samples(labels, domains, seed))
 
     def deal(self, labels: np.ndarray, clients: int, seed: int, domain: int) -> Rows:
-        """Call `share` for a domain, and check what it returns."""
+        """Partition one domain; by default, call `share` and validate its result."""
+        return list(self._partition_domain(labels, clients, seed, domain))
+
+    def _partition_split(self, train: catalogue.Split, seed: int) -> Partition:
+        method = self._partition_samples if type(self).rows is Data.rows else self.rows
+        return Partition.of(method(train.labels, train.domains, seed))
+
+    def _partition_samples(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Partition:
+        method = self._partition_domain if type(self).deal is Data.deal else self.deal
+        if domains.min() == domains.max():
+            labels = labels.copy() if self.origin else labels  # Custom code may modify its input.
+            return Partition.of(method(labels, self.clients, seed, int(domains[0])))
+        by_domain = partitioning.group_rows(domains)
+        if self.clients < len(by_domain):
+            raise ValueError(
+                f"data.clients={self.clients} is fewer than the {len(by_domain)} domains, and each "
+                "domain needs a client; raise data.clients or use data.partition=iid"
+            )
+        blocks = np.array_split(np.arange(self.clients), len(by_domain))
+        indices, sizes = [], []
+        for rows, block in zip(by_domain, blocks, strict=True):
+            parts = Partition.of(method(labels[rows], len(block), seed, int(domains[rows[0]])))
+            indices.append(rows[parts.indices])
+            sizes.append(parts.sizes)
+        return Partition.from_sizes(np.concatenate(indices), np.concatenate(sizes))
+
+    def _partition_domain(
+        self, labels: np.ndarray, clients: int, seed: int, domain: int
+    ) -> Partition:
         rng = seeds.own_stream(seed, type(self).__name__, 0, domain)
-        found = [np.asarray(rows) for rows in self.share(labels, clients, rng)]
-        if len(found) != clients:
+        arrays = [np.asarray(rows) for rows in self.share(labels, clients, rng)]
+        hook = f"{self.display_name}: share()"
+        if len(arrays) != clients:
+            raise ValueError(f"{hook} returned {len(arrays)} clients, not {clients}")
+        if any(rows.ndim != 1 or (len(rows) and rows.dtype.kind not in "iu") for rows in arrays):
+            raise ValueError(f"{hook} must return one 1-D array of integer positions per client")
+        parts = Partition.of(arrays)
+        if len(parts.indices) and not 0 <= parts.indices.min() <= parts.indices.max() < len(labels):
+            raise ValueError(f"{hook} returned positions outside 0 … {len(labels) - 1}")
+        if np.bincount(parts.indices).max(initial=0) > 1:
             raise ValueError(
-                f"{self.display_name}: share returned {len(found)} clients, not {clients}"
+                f"{hook} returned overlapping partitions; assign each sample to at most one client"
             )
-        if any(rows.ndim != 1 or (len(rows) and rows.dtype.kind not in "iu") for rows in found):
-            raise ValueError(
-                f"{self.display_name}: share must return one row of positions per client"
-            )
-        taken = np.concatenate(found).astype(np.int64)
-        if len(taken) and not 0 <= taken.min() <= taken.max() < len(labels):
-            raise ValueError(
-                f"{self.display_name}: share returned positions outside 0 … {len(labels) - 1}"
-            )
-        if len(np.unique(taken)) < len(taken):
-            raise ValueError(f"{self.display_name}: share gave an image to two clients")
-        return [np.sort(rows).astype(np.int64) for rows in found]
+        return partitioning.sort_rows(parts)
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
         """Runs may be scored on other images."""

@@ -1,129 +1,279 @@
-"""How many images of each class every client has, as a table (clients, classes), and which."""
+"""The `Partition` container and the array operations from which partitions are built.
+
+Most schemes first draw a count table (clients, classes) and then assign samples to match it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
+from itertools import pairwise
+from typing import Any, overload
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from fedscale import seeds
 
 Indices = NDArray[np.int64]
 Table = NDArray[np.int64]
 
+_CHUNK = 1 << 20
+"""Number of elements processed at a time, which bounds the size of temporary arrays."""
+
+
+class Partition(Sequence[np.ndarray]):
+    """The sample indices of every client, in compressed sparse row (CSR) layout.
+
+    An integer index returns a view of one client's indices. A slice, an integer array or a boolean
+    mask returns a `Partition` of the selected clients.
+
+    Attributes:
+        indices: (N,) the sample indices of all clients, concatenated.
+        offsets: (M + 1,) client c holds `indices[offsets[c]:offsets[c + 1]]`.
+    """
+
+    def __init__(self, indices: ArrayLike, offsets: ArrayLike) -> None:
+        """Wrap the arrays, without copying them if they are int64."""
+        self.indices: Indices = np.asarray(indices, dtype=np.int64)
+        self.offsets: Indices = np.asarray(offsets, dtype=np.int64)
+        if not len(self.offsets) or self.offsets[0] or self.offsets[-1] != len(self.indices):
+            raise ValueError(f"offsets must start at 0 and end at {len(self.indices)}")
+
+    @staticmethod
+    def of(parts: Iterable[Any]) -> Partition:
+        """Pack one index array per client; a `Partition` is returned unchanged."""
+        if isinstance(parts, Partition):
+            return parts
+        arrays = [np.asarray(rows, dtype=np.int64) for rows in parts]
+        indices = np.concatenate(arrays) if arrays else ()
+        return Partition.from_sizes(indices, [len(rows) for rows in arrays])
+
+    @staticmethod
+    def from_sizes(indices: ArrayLike, sizes: ArrayLike) -> Partition:
+        """Split `indices` into consecutive segments of the given sizes."""
+        return Partition(indices, np.concatenate([[0], np.cumsum(sizes, dtype=np.int64)]))
+
+    @cached_property
+    def sizes(self) -> Indices:
+        """The number of samples of each client, (M,)."""
+        return np.diff(self.offsets)
+
+    def __len__(self) -> int:
+        return len(self.offsets) - 1
+
+    def __iter__(self) -> Iterator[np.ndarray]:
+        return (self.indices[start:stop] for start, stop in pairwise(self.offsets))
+
+    def __repr__(self) -> str:
+        return f"Partition({len(self):,} clients, {len(self.indices):,} samples)"
+
+    @overload
+    def __getitem__(self, key: int | np.integer) -> np.ndarray: ...
+
+    @overload
+    def __getitem__(self, key: slice | Sequence[int] | np.ndarray) -> Partition: ...
+
+    def __getitem__(self, key: Any) -> np.ndarray | Partition:
+        if isinstance(key, slice):
+            key = range(len(self))[key]
+            if key.step == 1:
+                offsets = self.offsets[key.start : key.start + len(key) + 1]
+                return Partition(self.indices[offsets[0] : offsets[-1]], offsets - offsets[0])
+        elif isinstance(key, int | np.integer) or np.ndim(key) == 0:
+            client = range(len(self))[key]
+            return self.indices[self.offsets[client] : self.offsets[client + 1]]
+        clients = np.asarray(key, dtype=None if len(key) else np.int64)
+        starts = self.offsets[:-1][clients]
+        sizes = self.offsets[1:][clients] - starts
+        return Partition.from_sizes(self.indices[_ranges(starts, sizes)], sizes)
+
+
+def _ranges(starts: Indices, sizes: Indices) -> Indices:
+    """Concatenate `arange(start, start + size)` for all pairs of start and size."""
+    values = np.repeat(starts - (np.cumsum(sizes) - sizes), sizes)
+    values += np.arange(len(values))
+    return values
+
+
+def _chunks(parts: Partition, width: int = 1) -> Iterator[tuple[slice, Partition]]:
+    """Yield consecutive groups of clients with few samples and a small (clients, width) table."""
+    start = 0
+    while start < len(parts):
+        stop = int(np.searchsorted(parts.offsets, parts.offsets[start] + _CHUNK, "right")) - 1
+        stop = max(start + 1, min(stop, start + _CHUNK // width))
+        yield slice(start, stop), parts[start:stop]
+        start = stop
+
+
+def sort_rows(parts: Partition) -> Partition:
+    """Sort each client's (non-negative) indices in place and return the partition."""
+    span = int(parts.indices.max(initial=0)) + 1
+    for _, chunk in _chunks(parts):
+        shift = np.repeat(np.arange(len(chunk)) * span, chunk.sizes)
+        chunk.indices += shift
+        chunk.indices.sort()
+        chunk.indices -= shift
+    return parts
+
+
+def group_rows(values: NDArray[np.integer]) -> list[Indices]:
+    """Return the sorted positions of each distinct value, in ascending order of value."""
+    if not len(values):
+        return []
+    if values.dtype.kind in "iu" and values.min() >= 0 and values.max() < 2**16:
+        values = values.astype(np.uint16)  # NumPy sorts 16-bit integers in linear time.
+    order = np.argsort(values, kind="stable")
+    ordered = values[order]
+    return np.split(order, np.flatnonzero(ordered[1:] != ordered[:-1]) + 1)
+
+
+def check_enough_samples(samples: int, clients: int, floor: int) -> None:
+    """Raise a ValueError if there are fewer than `floor` samples per client."""
+    if samples < clients and floor:
+        raise ValueError(
+            f"data.clients: {clients} clients cannot share {samples} samples; lower data.clients"
+        )
+    if samples < clients * floor:
+        raise ValueError(
+            f"data.min_size={floor}: {clients} clients need {clients * floor} samples, but there "
+            f"are only {samples}; lower data.min_size or data.clients"
+        )
+
 
 def shuffled(
     labels: NDArray[np.integer], clients: int, floor: int, seed: int, domain: int
 ) -> tuple[list[Indices], np.random.Generator]:
-    """Return each class's images, shuffled, and random numbers for who gets how many of them.
+    """Return the shuffled sample indices of each class and the generator for further draws.
 
     Raises:
-        ValueError: too few for `floor` images per client.
+        ValueError: there are fewer than `floor` samples per client.
     """
-    if len(labels) < clients and floor:
-        raise ValueError(
-            f"data.clients: {clients} clients cannot share {len(labels)} samples; "
-            f"lower data.clients"
-        )
-    if len(labels) < clients * floor:
-        raise ValueError(
-            f"data.min_size={floor}: {clients} clients (data.clients) need "
-            f"{clients * floor} samples, there are {len(labels)}"
-        )
+    check_enough_samples(len(labels), clients, floor)
     rng = seeds.stream(seed, "partition", client=domain)
-    return [rng.permutation(np.flatnonzero(labels == c)) for c in np.unique(labels)], rng
+    by_class = group_rows(labels)
+    for rows in by_class:
+        rng.shuffle(rows)
+    return by_class, rng
 
 
 def balanced(labels: NDArray[np.integer], size: int) -> Indices:
-    """Return sorted indices of a balanced subset: size // K of each of the K classes.
+    """Return the sorted indices of a subset with size // K samples of each of the K classes.
 
-    They are the first of each class after a shuffle of its own that depends on nothing but
-    the class (seed 0), so a smaller subset lies inside a larger one. A class with fewer images
-    gives all it has.
+    Each class is shuffled with a fixed seed, so smaller subsets are nested in larger ones. A class
+    with too few samples contributes all of them.
     """
-    classes = np.unique(labels)
-    chosen = []
-    for number, label in enumerate(classes):
-        mine = np.flatnonzero(labels == label)
-        seeds.stream(0, "images", client=number).shuffle(mine)
-        chosen.append(mine[: size // len(classes)])
-    return np.sort(np.concatenate(chosen))
+    by_class = group_rows(labels)
+    for number, rows in enumerate(by_class):
+        seeds.stream(0, "images", client=number).shuffle(rows)
+    return np.sort(np.concatenate([rows[: size // len(by_class)] for rows in by_class]))
 
 
 def held_out(labels: NDArray[np.integer], many: Callable[[int], int]) -> NDArray[np.bool_]:
-    """Return which samples are held out, (N,): many(n) of the n of each class, drawn once for all.
+    """Return a stratified holdout mask (N,) that selects `many(n)` of a class's n samples.
 
-    By place they would follow the order of the data: all of one client's, maybe.
+    The selection is random with a fixed seed, because the data may be sorted by client.
     """
-    chosen, rng = np.zeros(len(labels), dtype=bool), np.random.default_rng(0)
-    for label in np.unique(labels):
-        rows = np.flatnonzero(labels == label)
-        chosen[rng.permutation(rows)[: many(len(rows))]] = True
-    return chosen
+    mask, rng = np.zeros(len(labels), dtype=bool), np.random.default_rng(0)
+    for rows in group_rows(labels):
+        mask[rng.permutation(rows)[: many(len(rows))]] = True
+    return mask
 
 
 def dirichlet_counts(
     sizes: NDArray[np.int64], num_clients: int, alpha: float, rng: np.random.Generator
 ) -> Table:
-    """Draw p_u ~ Dir(alpha · 1) for M clients; share class sizes (K,) in proportion: (M, K)."""
-    # Gamma draws of small shape underflow to 0 and would make 0/0, so all is done in logarithms,
-    # by Gamma(a) = Gamma(a + 1) · U^(1/a).
+    """Return a count table (M, K) that divides each class in proportion to p_u ~ Dir(alpha)."""
+    # Gamma draws with a small shape underflow to 0, so work in log space, using
+    # Gamma(a) = Gamma(a + 1) · U^(1/a) with U uniform in (0, 1].
     shape = (num_clients, len(sizes))
-    uniform = 1.0 - rng.random(shape)  # in (0, 1]
-    power = np.maximum(np.log(uniform) / max(alpha, 1e-300), -1e300)
-    logs = np.log(rng.standard_gamma(alpha + 1, shape)) + power
+    logs = np.maximum(np.log(1.0 - rng.random(shape)) / max(alpha, 1e-300), -1e300)
+    logs += np.log(rng.standard_gamma(alpha + 1, shape))
     logs -= np.logaddexp.reduce(logs, axis=1, keepdims=True)
-    weights = np.exp(logs - logs.max(axis=0))
+    logs -= logs.max(axis=0)
+    weights = np.exp(logs, out=logs)
     return np.stack([apportion(int(n), w) for n, w in zip(sizes, weights.T, strict=True)], axis=1)
 
 
+def select_largest(values: NDArray[np.floating], count: int) -> NDArray[np.bool_]:
+    """Return a mask of the `count` largest values in linear time; earlier positions win ties."""
+    if not count:
+        return np.zeros(len(values), dtype=bool)
+    threshold = np.partition(values, -count)[-count]
+    mask: NDArray[np.bool_] = values > threshold
+    mask[np.flatnonzero(values == threshold)[: count - np.count_nonzero(mask)]] = True
+    return mask
+
+
 def apportion(total: int, weights: NDArray[np.floating]) -> NDArray[np.int64]:
-    """Share out a whole number in proportion to weights by largest remainders."""
+    """Divide an integer in proportion to `weights` by the largest remainder method."""
     quotas = total * (weights / weights.sum())
-    shares = np.floor(quotas).astype(np.int64)
-    remainders = np.argsort(shares - quotas, kind="stable")
-    shares[remainders[: total - int(shares.sum())]] += 1
+    shares: Indices = np.floor(quotas).astype(np.int64)
+    shares += select_largest(quotas - shares, total - int(shares.sum()))
     return shares
 
 
 def lacking(table: Table, floor: int) -> int:
-    """Return how many samples the clients lack to have `floor` each."""
+    """Return the number of samples needed to bring every client up to `floor`."""
     return int(np.maximum(floor - table.sum(axis=1), 0).sum())
 
 
 def top_up(table: Table, floor: int) -> Table:
-    """Move single samples, of its commonest class, from the largest client to those below."""
+    """Return a count table in which every client has at least `floor` samples.
+
+    The result equals repeatedly moving one sample of the largest client's most frequent class to
+    the smallest client. The table must hold at least `floor` samples per client on average.
+    """
     table = table.copy()
     sizes = table.sum(axis=1)
-    for _ in range(lacking(table, floor)):
-        giver, taker = int(np.argmax(sizes)), int(np.argmin(sizes))
-        column = int(np.argmax(table[giver]))
-        table[giver, column] -= 1
-        table[taker, column] += 1
-        sizes[giver] -= 1
-        sizes[taker] += 1
+    deficits = np.maximum(floor - sizes, 0)
+    if not deficits.any():
+        return table
+    receivers = np.repeat(np.arange(len(table)), deficits)
+    receivers = receivers[np.argsort(_ranges(sizes, deficits), kind="stable")]
+    by_size = np.argsort(sizes)
+    ascending, level = sizes[by_size], sizes.max()
+    while len(receivers):  # All clients that are tied for the largest size give one sample each.
+        donors = np.sort(by_size[np.searchsorted(ascending, level) :])[: len(receivers)]
+        classes = table[donors].argmax(axis=1)
+        table[donors, classes] -= 1
+        np.add.at(table, (receivers[: len(donors)], classes), 1)
+        receivers, level = receivers[len(donors) :], level - 1
     return table
 
 
-def fill(table: Table, samples: list[Indices]) -> list[Indices]:
-    """Turn a table into sorted indices per client, given each class's shuffled indices."""
-    pieces = [
-        np.split(mine, np.cumsum(column)[:-1])
-        for mine, column in zip(samples, table.T, strict=True)
-    ]
-    return [np.sort(np.concatenate(mine)) for mine in zip(*pieces, strict=True)]
+def fill(table: Table, samples: list[Indices]) -> Partition:
+    """Assign each class's shuffled sample indices to clients according to a count table."""
+    sizes = table.sum(axis=1)
+    parts = Partition.from_sizes(np.empty(sizes.sum(), np.int64), sizes)
+    cursor = parts.offsets[:-1].copy()
+    for rows, column in zip(samples, table.T, strict=True):
+        parts.indices[_ranges(cursor, column)] = rows
+        cursor += column
+    return sort_rows(parts)
+
+
+def _histograms(values: NDArray[np.integer], chunk: Partition, width: int) -> Table:
+    cells = np.repeat(np.arange(len(chunk)) * width, chunk.sizes) + values[chunk.indices]
+    return np.bincount(cells, minlength=len(chunk) * width).reshape(len(chunk), width)
 
 
 def home_domains(parts: Sequence[Indices], domains: NDArray[np.integer]) -> NDArray[np.int64]:
-    """Return per client the domain of most of its samples, -1 for a client without samples."""
-    return np.array(
-        [np.argmax(np.bincount(domains[rows])) if len(rows) else -1 for rows in parts], np.int64
-    )
+    """Return the most frequent domain of each client, or -1 for a client without samples."""
+    packed, width = Partition.of(parts), int(domains.max(initial=0)) + 1
+    homes = np.zeros(len(packed), np.int64)
+    if width > 1:
+        for clients, chunk in _chunks(packed, width):
+            homes[clients] = _histograms(domains, chunk, width).argmax(axis=1)
+    homes[packed.sizes == 0] = -1
+    return homes
 
 
 def counts(
     labels: NDArray[np.integer], parts: Sequence[Indices], classes: int
 ) -> NDArray[np.int64]:
-    """Return how many samples of each class every client has, (clients, classes)."""
-    return np.stack([np.bincount(labels[rows], minlength=classes) for rows in parts])
+    """Return the number of samples per client and class, (clients, classes)."""
+    table = np.empty((len(parts), classes), np.int64)
+    for clients, chunk in _chunks(Partition.of(parts), classes):
+        table[clients] = _histograms(labels, chunk, classes)
+    return table

@@ -2,46 +2,114 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import numpy as np
 
+from fedscale.graphs.topology import EdgeList
 from fedscale.lazy import nx
 
+if TYPE_CHECKING:
+    from scipy.sparse import csr_array, sparray
 
-def metropolis(graph: nx.Graph, lazy: bool = False) -> np.ndarray:
-    """Metropolis weights: W_uv = 1 / (1 + max(deg u, deg v)) on edges, the rest on the diagonal.
+DENSE_LIMIT = 512
+"""Largest number of clients for which a sparse matrix is temporarily converted to a dense one."""
+LANCZOS_STEPS = 48
+"""Number of iterations used to estimate the mixing factor of a large sparse matrix."""
 
-    Symmetric and doubly stochastic on every undirected graph, isolated nodes included (their
-    W_uu is 1). Uniform weights over closed neighbourhoods are so on regular graphs only.
+
+def metropolis(graph: nx.Graph | EdgeList, lazy: bool = False) -> np.ndarray:
+    """Return the Metropolis mixing matrix of a graph as a dense (M, M) float64 array.
+
+    An edge has weight 1 / (1 + max(deg u, deg v)), and the diagonal completes each row to 1. The
+    matrix is symmetric and doubly stochastic on every undirected graph, whereas uniform weights are
+    so only on regular graphs. Use `sparse_metropolis` for many clients.
 
     Args:
-        graph: nodes 0 … M−1; self-loops are ignored.
-        lazy: return (I + W) / 2, whose eigenvalues are never negative.
-
-    Returns:
-        (M, M) float64.
+        graph: a graph on the nodes 0 … M−1; self-loops and edge weights are ignored.
+        lazy: return (I + W) / 2, which has no negative eigenvalues.
 
     Raises:
-        ValueError: a directed graph, or nodes that are not 0 … M−1.
+        ValueError: the graph is directed, or its nodes are not 0 … M−1.
+
+    Example:
+        >>> import networkx as nx
+        >>> import fedscale as fs
+        >>> fs.metropolis(nx.path_graph(2)).tolist()
+        [[0.5, 0.5], [0.5, 0.5]]
     """
-    if graph.is_directed() or set(graph) != set(range(len(graph))):
-        raise ValueError(f"graph={graph}: allowed are undirected graphs on the nodes 0 … M-1")
-    linked = nx.to_numpy_array(graph, nodelist=range(len(graph)), weight=None) > 0
-    np.fill_diagonal(linked, False)
-    degree = linked.sum(axis=1)
-    weights = np.where(linked, 1.0 / (1.0 + np.maximum.outer(degree, degree)), 0.0)
+    edges = EdgeList.of(graph)
+    u, v = edges.pairs.T
+    weights = np.zeros((edges.nodes, edges.nodes))
+    weights[u, v] = weights[v, u] = _edge_weights(edges)
     np.fill_diagonal(weights, 1.0 - weights.sum(axis=1))
-    return (np.eye(len(graph)) + weights) / 2 if lazy else weights
+    return (np.eye(edges.nodes) + weights) / 2 if lazy else weights
 
 
-def mixing_factor(W: np.ndarray) -> float:
-    """ρ = ‖W − 11ᵀW/M‖₂: how much of the clients' disagreement one mixing step can leave.
+def sparse_metropolis(graph: nx.Graph | EdgeList, lazy: bool = False) -> csr_array:
+    """Return the Metropolis mixing matrix in CSR format, with sorted indices and no stored zeros.
 
-    0 on the complete graph and with a server, 1 whenever the graph is disconnected, so also when a
-    client is idle. Where W is symmetric, 1ᵀW = 1ᵀ.
+    Up to 512 clients the values equal those of `metropolis` bit for bit. Above that, the diagonal
+    is summed in a different order and agrees to rounding.
+    """
+    from scipy import sparse
+
+    edges = EdgeList.of(graph)
+    if edges.nodes <= DENSE_LIMIT:
+        return sparse.csr_array(metropolis(edges, lazy))
+    weights = edges.adjacency(_edge_weights(edges) / (2 if lazy else 1))
+    weights = weights + sparse.diags_array(1.0 - weights.sum(axis=1), format="csr")
+    weights.sort_indices()
+    return weights
+
+
+def _edge_weights(edges: EdgeList) -> np.ndarray:
+    degree = np.bincount(edges.pairs.ravel(), minlength=edges.nodes)
+    u, v = edges.pairs.T
+    return np.asarray(1.0 / (1.0 + np.maximum(degree[u], degree[v])))
+
+
+def mixing_factor(W: np.ndarray | sparray) -> float:
+    """Return ρ = ‖W − 11ᵀW/M‖₂, the worst-case fraction of disagreement left after one mixing step.
+
+    ρ is 0 for a complete graph or a server. It is 1 for a disconnected graph, which includes any
+    gossip round with an idle client.
+
+    The result is exact for dense input and up to 512 clients. For a larger sparse matrix it is a
+    deterministic Lanczos estimate that costs O(M + E). The estimate is a lower bound, typically
+    within 0.001 of ρ, so it does not resolve a smaller spectral gap 1 − ρ, such as a long ring's.
 
     Args:
-        W: (M, M), rows summing to 1.
+        W: an (M, M) mixing matrix whose rows sum to 1.
     """
-    if np.array_equal(W, W.T):
-        return float(np.abs(np.linalg.eigvalsh(W - 1.0 / len(W))).max())
-    return float(np.linalg.norm(W - W.mean(axis=0), 2))
+    if hasattr(W, "tocsr") and W.shape[0] > DENSE_LIMIT:
+        return _estimate_mixing_factor(W.tocsr())
+    dense = W.toarray() if hasattr(W, "toarray") else W
+    if np.array_equal(dense, dense.T):
+        return float(np.abs(np.linalg.eigvalsh(dense - 1.0 / len(dense))).max())
+    return float(np.linalg.norm(dense - dense.mean(axis=0), 2))
+
+
+def _estimate_mixing_factor(W: csr_array) -> float:
+    """Estimate the norm of A = W − 11ᵀW/M by Lanczos iteration on AᵀA from a fixed start."""
+    from scipy.linalg import eigvalsh_tridiagonal
+    from scipy.sparse.csgraph import connected_components
+
+    # Inner products avoid BLAS, whose rounding depends on the number of threads.
+    vector = np.random.default_rng(0).standard_normal(W.shape[0])
+    vector /= np.sqrt(np.square(vector).sum())
+    transposed, previous = W.T, np.zeros_like(vector)
+    diagonal, norms = [], [0.0]
+    for _ in range(LANCZOS_STEPS):
+        mixed = W @ vector
+        mixed -= mixed.mean()
+        diagonal.append(np.square(mixed).sum())
+        residual = transposed @ mixed - diagonal[-1] * vector - norms[-1] * previous
+        norms.append(np.sqrt(np.square(residual).sum()))
+        if norms[-1] < 1e-12:
+            break
+        previous, vector = vector, residual / norms[-1]
+    estimate = float(np.sqrt(eigvalsh_tridiagonal(diagonal, norms[1:-1])[-1]))
+    if 0.99 < estimate < 1 + 1e-9 and connected_components(W != 0, directed=False)[0] > 1:
+        return 1.0
+    return estimate

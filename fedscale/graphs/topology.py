@@ -1,47 +1,122 @@
-"""What is done to networkx graphs on the clients 0 … n−1."""
+"""Operations on undirected graphs whose nodes are the clients 0 … n−1."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import pairwise
+from dataclasses import dataclass
+from itertools import chain, pairwise
+from typing import TYPE_CHECKING
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from fedscale.lazy import nx
 
+if TYPE_CHECKING:
+    from scipy.sparse import csr_array
+
 
 class NotConnected(ValueError):
-    """No draw of a random graph was connected."""
+    """Repeated sampling of a random graph never produced a connected one."""
+
+
+@dataclass(frozen=True, eq=False)
+class EdgeList:
+    """An undirected graph stored in one array, without a Python object per node or edge.
+
+    Attributes:
+        nodes: the number of nodes.
+        pairs: (E, 2) int64, the distinct edges (u, v) with u < v in sorted order. Random draws per
+            edge therefore do not depend on the order in which a graph was built.
+    """
+
+    nodes: int
+    pairs: np.ndarray
+
+    @staticmethod
+    def from_pairs(nodes: int, pairs: ArrayLike) -> EdgeList:
+        """Build a graph from node pairs in any order, dropping duplicates and self-loops."""
+        u, v = np.asarray(pairs, dtype=np.int64).reshape(-1, 2).T
+        keys = np.sort((np.minimum(u, v) * nodes + np.maximum(u, v))[u != v])
+        keys = keys[np.diff(keys, prepend=-1) > 0]
+        return EdgeList(nodes, np.stack(np.divmod(keys, nodes), axis=1))
+
+    @staticmethod
+    def of(graph: nx.Graph | EdgeList) -> EdgeList:
+        """Convert a NetworkX graph; an `EdgeList` is returned unchanged.
+
+        Raises:
+            ValueError: the graph is directed, or its nodes are not 0 … n−1.
+        """
+        if isinstance(graph, EdgeList):
+            return graph
+        if graph.is_directed() or set(graph) != set(range(len(graph))):
+            raise ValueError(
+                f"graph={graph}: only undirected graphs on the nodes 0 … M-1 are supported"
+            )
+        endpoints = np.fromiter(chain.from_iterable(graph.edges()), np.int64)
+        return EdgeList.from_pairs(len(graph), endpoints)
+
+    def to_networkx(self) -> nx.Graph:
+        """Return the equivalent NetworkX graph."""
+        graph = nx.empty_graph(self.nodes)
+        graph.add_edges_from(zip(*self.pairs.T.tolist(), strict=True))
+        return graph
+
+    def adjacency(self, weights: np.ndarray | None = None) -> csr_array:
+        """Return the symmetric adjacency matrix, optionally with one weight per edge."""
+        from scipy.sparse import csr_array
+
+        u, v = self.pairs.T
+        values = np.tile(np.ones(len(u)) if weights is None else weights, 2)
+        positions = np.concatenate([v, u]), np.concatenate([u, v])
+        return csr_array((values, positions), shape=(self.nodes, self.nodes))
+
+    def components(self) -> list[np.ndarray]:
+        """Return the sorted nodes of each connected component, ordered by their first node."""
+        from scipy.sparse.csgraph import connected_components
+
+        labels = connected_components(self.adjacency(), directed=False)[1]
+        groups = np.split(np.argsort(labels, kind="stable"), np.cumsum(np.bincount(labels))[:-1])
+        return sorted(groups, key=lambda nodes: nodes[0])
+
+    def bridged(self, rng: np.random.Generator) -> EdgeList:
+        """Connect the graph with the fewest edges by chaining its components in random order."""
+        components = self.components()
+        if len(components) < 2:
+            return self
+        order = [components[i] for i in rng.permutation(len(components))]
+        bridges = [(rng.choice(first), rng.choice(second)) for first, second in pairwise(order)]
+        return EdgeList.from_pairs(self.nodes, np.concatenate([self.pairs, bridges]))
+
+    def drop_links(self, probability: float, rng: np.random.Generator) -> EdgeList:
+        """Remove each edge independently with the given probability."""
+        return EdgeList(self.nodes, self.pairs[rng.random(len(self.pairs)) >= probability])
+
+    def induced(self, active: np.ndarray) -> EdgeList:
+        """Keep the edges between the nodes of the mask `active`; other nodes become isolated."""
+        return EdgeList(self.nodes, self.pairs[np.asarray(active)[self.pairs].all(axis=1)])
+
+    def relabelled(self, labels: np.ndarray, nodes: int) -> EdgeList:
+        """Rename node u to `labels[u]` in a graph with the given number of nodes."""
+        return EdgeList.from_pairs(nodes, labels[self.pairs])
 
 
 def graph_of(n: int, edges: Iterable[tuple[int, int]]) -> nx.Graph:
-    """Return the graph on n nodes with these edges, whatever their order; without self-loops."""
-    graph = nx.empty_graph(n)
-    graph.add_edges_from(sorted((min(u, v), max(u, v)) for u, v in edges if u != v))
-    return graph
+    """Build a NetworkX graph on n nodes, with sorted edges and without self-loops."""
+    return EdgeList.from_pairs(n, list(edges)).to_networkx()
 
 
 def bridged(graph: nx.Graph, rng: np.random.Generator) -> nx.Graph:
-    """Join the parts of a graph by the fewest edges: parts in random order, each to the one before.
-
-    A connected graph is returned as it is.
-    """
-    parts = sorted(sorted(part) for part in nx.connected_components(graph))
-    if len(parts) < 2:
-        return graph
-    order = [parts[i] for i in rng.permutation(len(parts))]
-    joins = [(int(rng.choice(one)), int(rng.choice(other))) for one, other in pairwise(order)]
-    return graph_of(len(graph), [*graph.edges, *joins])
+    """Connect a NetworkX graph with the fewest edges; a connected one is returned unchanged."""
+    return graph if nx.is_connected(graph) else EdgeList.of(graph).bridged(rng).to_networkx()
 
 
 def drop_links(graph: nx.Graph, probability: float, seed: np.random.Generator) -> nx.Graph:
-    """Remove each edge independently with the given probability; every node stays."""
-    # Sorted, so that the draw belongs to the edge and not to the order of its construction.
-    edges = sorted(tuple(sorted(edge)) for edge in graph.edges)
-    kept = seed.random(len(edges)) >= probability
-    return graph_of(len(graph), (edge for edge, keep in zip(edges, kept, strict=True) if keep))
+    """Remove each edge of a NetworkX graph independently with the given probability."""
+    return EdgeList.of(graph).drop_links(probability, seed).to_networkx()
 
 
 def induced(graph: nx.Graph, active: np.ndarray) -> nx.Graph:
-    """Keep the edges between active clients ((n,) bool); the others stay as isolated nodes."""
-    return graph_of(len(graph), ((u, v) for u, v in graph.edges if active[u] and active[v]))
+    """Keep the edges of a NetworkX graph between the nodes of the boolean mask `active`."""
+    return EdgeList.of(graph).induced(active).to_networkx()
