@@ -1,21 +1,22 @@
-"""What a worker must know and do of its device: "cpu", or "cuda" with what Ray gave it."""
+"""Device setup and queries for a worker, which runs on "cpu" or on the GPU assigned by Ray."""
 
 from __future__ import annotations
 
 import ctypes
 import platform
+import sys
 
 import torch
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
 KEPT_BLOCK = 2**30
-"""Smaller blocks are served and kept by a process, larger ones come from the system."""
+"""Freed memory blocks below this size in bytes are reused instead of returned to the system."""
 
 
 def settle() -> None:
-    """Let a process keep the memory that it frees, and GPUs compute convolutions exactly.
+    """Configure the process to reuse freed memory and to run deterministic float32 convolutions.
 
-    By default GPUs round the numbers that they multiply to 10 bits, and add them up in any order.
+    By default, cuDNN uses TF32 (a 10-bit mantissa) and sums in a nondeterministic order.
     """
     keep_freed_memory()
     torch.backends.cudnn.allow_tf32 = False
@@ -23,35 +24,47 @@ def settle() -> None:
 
 
 def keep_freed_memory() -> bool:
-    """Tell glibc to keep what is freed: at every step the same large blocks are asked for again.
+    """Tell glibc to keep freed memory, because every step allocates the same large blocks.
 
-    By default it maps large blocks afresh and returns them to the system, which costs a page fault
-    for every 4 KiB of every large tensor at every step. Applies to the whole process.
+    By default, glibc returns large blocks to the system, which costs one page fault per 4 KiB at
+    every step. The setting applies to the whole process.
 
     Returns:
-        Whether the setting was taken; anywhere but on Linux with glibc nothing happens.
+        Whether the setting was applied. It has no effect without glibc.
     """
     if platform.libc_ver()[0] != "glibc":
         return False
     mallopt = ctypes.CDLL(None).mallopt
-    # Older versions take no mapping threshold above half a heap, 32 MiB.
+    # Older versions reject an mmap threshold above half a heap, 32 MiB.
     mapping = mallopt(M_MMAP_THRESHOLD, KEPT_BLOCK) or mallopt(M_MMAP_THRESHOLD, 2**25)
     return bool(mapping and mallopt(M_TRIM_THRESHOLD, KEPT_BLOCK))
 
 
 def name_of(device: str) -> str:
-    """Return how records call a device."""
+    """Return the device name that is stored in the results."""
     return torch.cuda.get_device_name(device) if device.startswith("cuda") else device
 
 
+def reserved_share(device: str) -> float:
+    """Return the fraction of its GPU that Ray reserved for this process; 1 outside Ray workers."""
+    ray = sys.modules.get("ray")
+    if not device.startswith("cuda") or ray is None or not ray.is_initialized():
+        return 1.0
+    try:
+        resources = ray.get_runtime_context().get_assigned_resources()
+    except AssertionError:  # Ray raises this in the driver, which has no reservation.
+        return 1.0
+    return min(1.0, float(resources.get("GPU") or 1))
+
+
 def free(device: str) -> None:
-    """Give a GPU's unused memory back: other workers may share the card."""
+    """Release cached GPU memory for other workers on the same card."""
     if device.startswith("cuda"):
         torch.cuda.empty_cache()
 
 
 def answers(device: str) -> bool:
-    """Return whether a device can still be used; some errors of a GPU end it for the process."""
+    """Return whether the device is still usable; some CUDA errors disable it for the process."""
     if device.startswith("cuda"):
         try:
             torch.cuda.synchronize()

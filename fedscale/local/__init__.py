@@ -1,1 +1,1 @@
-"""What clients do between two exchanges: train their payload on their own data."""
+"""Local training: how clients update their models between communication steps."""

@@ -1,9 +1,8 @@
-"""The only training loop: the mini-batches of all clients of a worker as one batch.
+"""The local training loop, which trains a cohort of clients together.
 
-Every trainable tensor carries a leading client axis, so clients cannot touch each other's
-gradients, and the result is exactly that of one run per client. Cohorts are ragged: clients are
-sorted by their number of steps and a prefix of them takes each step. What is trained (prompts on a
-frozen backbone, a CNN) is a `Learner`.
+Every trainable tensor has a leading client dimension, so the result equals training each client
+separately. Clients are sorted by their number of steps, so those still training always form a
+prefix. A `Learner` computes the gradients.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from torch import Tensor
 from fedscale import seeds
 from fedscale.local import custom_loss
 from fedscale.local.base import Local
+from fedscale.local.batching import BatchSchedule, client_streams
 from fedscale.local.custom_loss import OwnLoss
 from fedscale.local.ondemand import OnDemand
 from fedscale.local.optimizers import Optimizer
@@ -30,12 +30,12 @@ from fedscale.payload import BUFFERS, DRAWS, Payload
 
 @dataclass(frozen=True)
 class CohortData:
-    """Training samples of a block of clients, each image once.
+    """The training samples of a cohort, each stored once.
 
     Attributes:
-        inputs: (N, …) from the learner.
-        labels: (N,) int64.
-        rows: per client, the positions of its samples in inputs and labels.
+        inputs: (N, …) samples, preprocessed by the learner.
+        labels: (N, …) targets.
+        rows: for each client, the indices of its samples in `inputs` and `labels`.
     """
 
     inputs: Tensor | OnDemand
@@ -44,26 +44,26 @@ class CohortData:
 
 
 Correct = Callable[..., Mapping[str, Tensor]]
-"""(gradients, params, **aligned) → gradients of every mini-batch, changed."""
+"""A gradient correction applied at every step: (grads, params, **aligned) → new gradients."""
 
 
 Ask = Callable[..., tuple[Payload, Tensor]]
-"""(payload, inputs, labels, counts) → gradients and losses."""
+"""A gradient function: (payload, inputs, labels, counts) → gradients and per-client losses."""
 
 
 @dataclass(frozen=True)
 class Fit:
-    """What the training loop returns, of C clients.
+    """The result of local training for C clients.
 
     Attributes:
-        params: what was trained.
-        loss: (C,) mean over the client's steps of the loss before each step; NaN without steps.
-        steps: (C,) int64 steps taken.
-        moments: of the optimizer, and `steps` taken with them.
-        buffers: what the network counted meanwhile, `sent.buffers.*`.
-        start: the entries of `params` before.
-        rates: learning rate of each entry.
-        reach: (C,) how many rates the steps move along a constant gradient.
+        params: the parameters after training.
+        loss: (C,) mean mini-batch loss; NaN for a client that took no steps.
+        steps: (C,) int64 number of steps taken.
+        moments: the optimizer state; its entry `steps` is the cumulative step count.
+        buffers: the updated buffers (`sent.buffers.*`), such as BatchNorm statistics.
+        start: the parameters before training.
+        rates: the learning rate of each parameter.
+        reach: (C,) effective number of steps, accounting for momentum.
     """
 
     params: Payload
@@ -77,10 +77,10 @@ class Fit:
 
     @property
     def slope(self) -> Payload:
-        """(start − params) / (reach · rate), 0 without steps.
+        """The average update direction, (start − params) / (reach · learning rate).
 
-        With SGD it is the mean gradient as it was followed, `correct` included. Momentum follows
-        the first ones longest, and they weigh more.
+        With SGD this is the mean gradient after `correct`; with momentum, early gradients weigh
+        more. It is 0 for a client that took no steps.
         """
         moved = (self.start - self.params) / self.reach
         return Payload({name: value / self.rates[name] for name, value in moved.items()})
@@ -96,10 +96,10 @@ def batches(
     client: int,
     limit: int = 0,
 ) -> list[np.ndarray]:
-    """Return one client's mini-batches of a round.
+    """Return the sample indices of one client's mini-batches in a round.
 
-    Every epoch is the next permutation of the stream (seed, "batches", round, client), cut into
-    batches of batch_size and a smaller last one. limit: at most so many batches; 0 for all.
+    Each epoch is a new permutation from the random stream (seed, "batches", round, client), and its
+    last batch may be smaller. `limit` caps the number of batches; 0 means no limit.
     """
     rng = seeds.stream(seed, "batches", round, client)
     cuts: list[np.ndarray] = []
@@ -128,127 +128,137 @@ def train(
     me: Clients | None = None,
     chunk: int | None = None,
 ) -> Fit:
-    """Train every active client on its own samples.
+    """Train every active client on its own samples. A non-finite loss is returned, not raised.
 
     Args:
-        learner: what is trained.
-        payload: C clients' entries on the learner's device; left as it is.
-        data: their samples.
-        local, optimizer: rates, epochs, batch size (prompts move with prompt_lr), and the rule.
-        seed, round: of the run and the step; with the client the key of the batches.
-        clients: C global client numbers.
-        active: (C,) bool; the others keep their payload and take no step.
-        names: entries that move; None = all that are trained.
-        correct: changes every mini-batch's gradients; given `aligned` by name, cut like these.
-        loss: in place of the learner's.
-        memory: the moments of an earlier call, to go on from; None starts anew.
-        me: what the optimizer may ask of the clients.
-        chunk: images per pass, see `Learner.gradients`.
-
-    A loss that is not finite is reported, not raised.
+        learner: computes the gradients.
+        payload: the state of C clients on the learner's device; it is not modified.
+        data: the clients' training samples.
+        local: learning rates, epochs and batch size.
+        optimizer: the update rule.
+        seed, round: together with the client ID, these determine shuffling and dropout.
+        clients: the C client IDs.
+        active: (C,) bool; inactive clients take no steps.
+        names: the parameters to update; None updates all trainable ones.
+        correct: modifies the gradients at every step.
+        aligned: per-client keyword arguments of `correct`, reordered to match the gradients.
+        loss: a custom loss that replaces the learner's.
+        memory: optimizer state to continue from; None starts from scratch.
+        me: the client context passed to `optimizer.init`.
+        chunk: samples per forward pass; see `Learner.gradients`.
     """
     payload = Payload(payload)
     names = list(payload.trained) if names is None else names
     start = Payload({name: payload[name] for name in names})
     rates = {name: local.rate(name, (me and me.step.cycle) or round) for name in names}
-    how = {"batch_size": local.batch_size, "limit": local.steps, "seed": seed, "round": round}
-    plans = [
-        batches(rows, client=int(client), epochs=local.epochs if on else 0, **how)
-        for rows, client, on in zip(data.rows, clients, active, strict=True)
-    ]
-    width = min(local.batch_size, max((len(rows) for rows in data.rows), default=0))
-    ask: Ask = partial(learner.gradients, pad=width, chunk=chunk)
+    streams = client_streams(seed, "batches", round, clients)
+    schedule = BatchSchedule(data.rows, active, local, streams)
+    width = min(local.batch_size, schedule.largest)
+    if me is not None and width < local.batch_size:  # Padding must not depend on the cohort.
+        width = min(local.batch_size, int(me.facts["samples"].max(initial=width)))
+    grad_fn: Ask = partial(learner.gradients, pad=width, chunk=chunk)
     if loss is not None:
         payload |= loss.beside()
-        ask = partial(custom_loss.gradients, learner, loss)
+        grad_fn = partial(custom_loss.gradients, learner, loss)
     moments = memory or optimizer.init(start, me)
     if getattr(learner, "random", False):
-        keys = [seeds.stream(seed, "dropout", round, int(c)).integers(2**62) for c in clients]
+        keys = [rng.integers(2**62) for rng in client_streams(seed, "dropout", round, clients)]
         payload[DRAWS] = torch.tensor(np.array(keys))
-    results = _walk(ask, payload, data, plans, optimizer, moments, rates, correct, aligned or {})
-    return Fit(*results, start, rates, optimizer.reach(results[2].clamp(min=1)))
+    aligned = aligned or {}
+    result = _run_steps(
+        grad_fn, payload, data, schedule, optimizer, moments, rates, correct, aligned
+    )
+    return Fit(*result, start, rates, optimizer.reach(result[2].clamp(min=1)))
 
 
-def _of(value: Payload | Tensor, clients: Any) -> Payload | Tensor:
-    """Return the part of some clients."""
-    return value.at(clients) if isinstance(value, Payload) else value[clients]
+def _select(value: Any, clients: Tensor | slice | None) -> Any:
+    """Index the client dimension of a payload, tensor or array; None copies all clients."""
+    if isinstance(value, Payload):
+        return Payload({name: _select(entry, clients) for name, entry in value.items()})
+    if clients is not None:
+        return value[clients]
+    if isinstance(value, Tensor):
+        return value.clone(memory_format=torch.contiguous_format)
+    return np.array(value)
 
 
 def _write_back(*pairs: tuple[Payload, Payload]) -> None:
-    """Take over what an optimizer put in the place of entries instead of changing them.
+    """Copy back tensors that a custom optimizer reassigned instead of updating in place.
 
     Args:
-        pairs: views of the entries, and the payload that the optimizer had.
+        pairs: views of the training state, and the payload that was passed to the optimizer.
 
     Raises:
-        ValueError: an entry that is not held.
+        ValueError: the optimizer added a new entry.
     """
     assigned = []
     for entries, updated in pairs:
         for name, value in updated.items():
             if name not in entries:
-                raise ValueError(f"update: {name} is new; `init` must return all moments")
+                raise ValueError(f"update() added the optimizer state {name}; create it in init()")
             if value is not entries[name]:
                 assigned.append((entries[name], value.clone()))  # it may be a view of another entry
     for entry, value in assigned:
         entry.copy_(value)
 
 
-def _walk(
-    ask: Ask,
+def _batch_gradients(
+    grad_fn: Ask, optimizer: Optimizer, state: Payload, params: Payload, batch: tuple[Any, ...]
+) -> tuple[Payload, Tensor]:
+    """Return one step's gradients and losses, with a second pass if the optimizer perturbs."""
+    snapshot = {}
+    if writes(optimizer, "perturb"):  # The second pass reuses the dropout masks and buffers.
+        snapshot = {k: v.clone() for k, v in state.items() if k == DRAWS or k.startswith(BUFFERS)}
+    grads, loss = grad_fn(state, *batch)
+    grads = Payload({name: grads[name] for name in params})
+    if (perturbed := optimizer.perturb(params, grads)) is not None:
+        grads, _ = grad_fn(state | perturbed | snapshot, *batch)
+    return Payload({name: grads[name] for name in params}), loss
+
+
+def _run_steps(
+    grad_fn: Ask,
     payload: Payload,
     data: CohortData,
-    plans: Sequence[list[np.ndarray]],
+    schedule: BatchSchedule,
     optimizer: Optimizer,
     moments: Payload,
     rates: Mapping[str, float],
     correct: Correct | None,
     aligned: Mapping[str, Payload | Tensor],
 ) -> tuple[Payload, Tensor, Tensor, Payload, Payload]:
-    """Take the steps of all plans; return the first five of `Fit`."""
+    """Run all steps on a copy of the payload; return the first five fields of `Fit`."""
     device = next(iter(payload.values())).device
-    taken = np.array([len(plan) for plan in plans])
-    order = np.argsort(-taken, kind="stable")
-    index = torch.from_numpy(order)
-    moments = moments.at(index)
-    before = moments.pop("steps", torch.zeros(len(plans), dtype=torch.int64)).cpu()
-    state = payload.at(index)
-    beside = {key: _of(value, index) for key, value in aligned.items()}
-    losses = torch.zeros(len(plans), device=device)
-    carried, again = bool(before.any()), writes(optimizer, "perturb")
-    for step in range(int(taken.max(initial=0))):
-        live = int((taken > step).sum())
-        picked = [plans[client][step] for client in order[:live]]
-        flat = torch.from_numpy(np.concatenate(picked)).to(data.inputs.device, non_blocking=True)
-        own = state.at(slice(live))
-        batch = (
-            data.inputs[flat].to(device),
-            data.labels[flat.to(data.labels.device)].to(device),
-            [len(part) for part in picked],
-        )
-        # What the network counts and draws, for a second look at the same batch.
-        kept = (k for k in own if again and (k == DRAWS or k.startswith(BUFFERS)))
-        same = {name: own[name].clone() for name in kept}
-        every, loss = ask(own, *batch)
-        moving = Payload({name: own[name] for name in rates})
-        grads = Payload({name: every[name] for name in rates})
-        perturbed = optimizer.perturb(moving, grads)
-        if perturbed is not None:
-            every, _ = ask(own | perturbed | same, *batch)
-            grads = Payload({name: every[name] for name in rates})
+    steps = torch.from_numpy(schedule.steps)
+    order = None if (np.diff(schedule.order) > 0).all() else torch.from_numpy(schedule.order)
+    state, moments = _select(payload, order), _select(moments, order)
+    aligned = {key: _select(value, order) for key, value in aligned.items()}
+    previous_steps = moments.pop("steps", torch.zeros_like(steps)).cpu()
+    continued = bool(previous_steps.any())
+    losses = torch.zeros(len(steps), device=device)
+    for step, (rows, counts) in enumerate(schedule, 1):
+        live = slice(len(counts))
+        batch = _load(data.inputs, rows, device), _load(data.labels, rows, device), counts
+        live_state, live_moments = state.at(live), moments.at(live)
+        params = Payload({name: live_state[name] for name in rates})
+        grads, loss = _batch_gradients(grad_fn, optimizer, live_state, params, batch)
         if correct is not None:
-            here = {key: _of(value, slice(live)) for key, value in beside.items()}
-            grads = Payload(correct(grads, moving, **here))
-        grads = optimizer.decayed(moving, grads)
-        count = before[:live] + step + 1 if carried else step + 1
-        mine = moments.at(slice(live))
-        params, own_moments = Payload(moving), Payload(mine)
-        optimizer.update(params, grads, own_moments, rates, count)
-        _write_back((moving, params), (mine, own_moments))
-        losses[:live] += loss
-    back, steps = torch.from_numpy(np.argsort(order)), torch.from_numpy(taken)
-    moments = moments.at(back)
-    moments["steps"] = before[back] + steps
-    params = Payload({name: state[name][back] for name in rates})
-    buffers = Payload({k: value[back] for k, value in state.items() if k.startswith(BUFFERS)})
-    return params, losses.cpu()[back] / steps, steps, moments, buffers
+            arguments = {key: _select(value, live) for key, value in aligned.items()}
+            grads = Payload(correct(grads, params, **arguments))
+        grads = optimizer.decayed(params, grads)
+        count = previous_steps[live] + step if continued else step
+        new_params, new_moments = Payload(params), Payload(live_moments)
+        optimizer.update(new_params, grads, new_moments, rates, count)
+        _write_back((params, new_params), (live_moments, new_moments))
+        losses[live] += loss
+        del grads  # Free the memory for the next step's gradients.
+    unsort = slice(None) if order is None else order.argsort()
+    moments = moments.at(unsort) | {"steps": previous_steps[unsort] + steps}
+    params = Payload({name: state[name][unsort] for name in rates})
+    buffers = Payload({k: value[unsort] for k, value in state.items() if k.startswith(BUFFERS)})
+    return params, losses.cpu()[unsort] / steps, steps, moments, buffers
+
+
+def _load(source: Tensor | OnDemand, rows: np.ndarray, device: torch.device) -> Tensor:
+    """Return the given rows of the inputs or labels on the training device."""
+    return source[torch.from_numpy(rows).to(source.device, non_blocking=True)].to(device)

@@ -1,4 +1,4 @@
-"""A loss of one's own: of what a model makes of a batch, beside what other models make of it."""
+"""Gradients of custom losses, which may use the outputs of reference models such as a teacher."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from fedscale.models.passes import TOGETHER, adjoining
 from fedscale.payload import DRAWS, KEPT, Outputs, Payload
 
 Loss = Callable[..., Tensor]
-"""(own: Outputs, labels (n,), **others: Outputs) → the loss of each of n samples, (n,)."""
+"""A custom loss: (outputs, labels (n,), **outputs of reference models) → per-sample losses (n,)."""
 
 MODELS = f"{KEPT}models"
-"""`kept.models.NAME.*`: another model's entries, during a training loop."""
+"""Prefix under which the payload stores reference models during local training."""
 
 
 @dataclass(frozen=True)
 class OwnLoss:
-    """A loss in place of the learner's, and the models that it is given beside, by name."""
+    """A custom loss function and the named reference models whose outputs it receives."""
 
     function: Loss
     models: Mapping[str, Payload]
 
     def beside(self) -> Payload:
-        """Return the models' entries as a payload holds them while it is trained."""
+        """Return the reference models' tensors as payload entries, `kept.models.NAME.*`."""
         entries = Payload()
         for name, model in self.models.items():
             entries |= model.under(f"{MODELS}.{name}")
@@ -43,50 +43,54 @@ def gradients(
     labels: Tensor,
     counts: Sequence[int],
 ) -> tuple[Payload, Tensor]:
-    """Return the gradients of every client's mean loss on its own batch, and losses (C,).
+    """Return the gradients of each client's mean custom loss, and the losses (C,).
 
     Args:
-        learner: what computes the models.
-        loss: of samples of one client or several, side by side.
-        payload: with what `OwnLoss.beside` returns, cut to these clients.
-        inputs, labels, counts: as of `Learner.gradients`.
+        learner: runs the models.
+        loss: the custom loss; one call may receive the samples of several clients.
+        payload: the clients' state, including the reference models.
+        inputs, labels, counts: see `Learner.gradients`.
 
     Raises:
-        ValueError: the loss is not one number per sample.
+        ValueError: the loss does not return one value per sample.
     """
     trained = payload.trained
     other_models = {name: payload.inside(f"{MODELS}.{name}") for name in loss.models}
     grads = Payload({name: torch.zeros_like(value) for name, value in trained.items()})
     losses = torch.zeros(len(counts), device=labels.device)
+    sharing = TOGETHER
+    if isinstance(learner, Learner):
+        sharing = learner.clients_per_pass(len(counts), inputs[: max(counts)])
 
-    def called() -> Iterator[tuple[slice, Payload, Tensor]]:
-        for mine, part, size in adjoining(counts, TOGETHER * max(counts)):
-            x, y = inputs[part].unflatten(0, (-1, size)), labels[part]
-            own = Payload({k: v[mine].detach().requires_grad_() for k, v in trained.items()})
-            seen = learner.outputs(payload.at(mine) | own, x, training=True)
+    def forward_passes() -> Iterator[tuple[slice, Payload, Tensor]]:
+        for group, rows, size in adjoining(counts, sharing * max(counts)):
+            x, y = inputs[rows].unflatten(0, (-1, size)), labels[rows]
+            params = Payload({k: v[group].detach().requires_grad_() for k, v in trained.items()})
+            outputs = learner.outputs(payload.at(group) | params, x, training=True)
             with torch.no_grad():
-                answers = {
-                    k: _flat(learner.outputs(p.at(mine), x)) for k, p in other_models.items()
+                references = {
+                    k: _flatten_clients(learner.outputs(p.at(group), x))
+                    for k, p in other_models.items()
                 }
-            losses_of_samples = loss.function(_flat(seen), y, **answers)
-            if not isinstance(losses_of_samples, Tensor) or losses_of_samples.shape != y.shape:
-                got = (
-                    tuple(losses_of_samples.shape)
-                    if isinstance(losses_of_samples, Tensor)
-                    else type(losses_of_samples).__name__
+            sample_losses = loss.function(_flatten_clients(outputs), y, **references)
+            if not isinstance(sample_losses, Tensor) or sample_losses.shape != y.shape:
+                got = type(sample_losses).__name__
+                if isinstance(sample_losses, Tensor):
+                    got = str(tuple(sample_losses.shape))
+                raise ValueError(
+                    f"loss returns {got} for {len(y)} samples; return one value per sample, a "
+                    f"tensor of shape {tuple(y.shape)}"
                 )
-                allowed = tuple(y.shape)
-                raise ValueError(f"loss returns {got} for {len(y)} samples; allowed: {allowed}")
-            yield mine, own, losses_of_samples.view(-1, size).mean(1)
+            yield group, params, sample_losses.view(-1, size).mean(1)
 
-    for mine, part_grads, mean in passes.gradients(called(), labels.device):
+    for group, part_grads, mean in passes.gradients(forward_passes(), labels.device):
         for name, g in part_grads.items():
-            grads[name][mine] = g
-        losses[mine] = mean
+            grads[name][group] = g
+        losses[group] = mean
     if DRAWS in payload:
         payload[DRAWS] += 1
     return grads, losses
 
 
-def _flat(seen: Outputs) -> Outputs:
-    return Outputs(*(value.flatten(0, 1) for value in seen))
+def _flatten_clients(outputs: Outputs) -> Outputs:
+    return Outputs(*(value.flatten(0, 1) for value in outputs))

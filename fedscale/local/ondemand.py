@@ -1,11 +1,12 @@
-"""Inputs of data that are too large to keep as the network takes them.
+"""Cache preprocessed inputs, or compute them per mini-batch if they are too large.
 
-A picture of 224 × 224 is 150 kB as it lies in its file's cache and 600 kB as floats. Past a limit
-the inputs are made anew for every mini-batch, from images that all processes of a machine share.
+A 224 × 224 image takes 150 kB as bytes and 600 kB as floats. Above a size limit, inputs are
+computed on demand from the raw samples, which all processes on a machine share.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
@@ -14,25 +15,26 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedscale import machine
 from fedscale.data.catalogue import Split
 from fedscale.models.learner import Learner
 from fedscale.models.passes import collected
 from fedscale.payload import Payload
 
 KEPT_BYTES = 2**30
-"""Workers keep the inputs of a dataset if its images, or the inputs, take no more."""
+"""CPU workers cache a split's inputs if these, or its raw samples, fit in this many bytes."""
 PART = 128
-"""Samples whose inputs are there at once when all are gone through."""
+"""Number of samples preprocessed at once when iterating over on-demand inputs."""
 
 
 @dataclass(frozen=True)
 class OnDemand:
-    """Stands for the inputs (n, …) of some rows of a split; what is cut out of it is a tensor.
+    """Lazily preprocessed inputs (n, …) of a dataset split; indexing returns a tensor.
 
     Attributes:
-        split: the images.
-        rows: (n,) which of them.
-        prepare: images → inputs, of the learner.
+        split: the raw samples.
+        rows: (n,) indices into the split.
+        prepare: the learner's preprocessing function.
     """
 
     split: Split
@@ -40,20 +42,33 @@ class OnDemand:
     prepare: Callable[[np.ndarray], Tensor]
 
     device = torch.device("cpu")
-    """Of the indices that it takes."""
+    """The device on which index tensors must be."""
 
     def __len__(self) -> int:
-        """Return n."""
+        """Return the number of samples."""
         return len(self.rows)
 
     def __getitem__(self, index: Tensor | slice) -> Tensor:
-        """Return the inputs of some rows."""
+        """Preprocess and return the selected samples."""
         rows = self.rows[index if isinstance(index, slice) else index.numpy()]
         return prepared(self.split, rows, self.prepare)
 
 
+@dataclass(frozen=True)
+class HostCache(OnDemand):
+    """Inputs cached in host memory and copied to the GPU per batch; `rows` indexes the cache."""
+
+    cache: Tensor
+    gpu: torch.device
+
+    def __getitem__(self, index: Tensor | slice) -> Tensor:
+        """Return the selected inputs on the GPU."""
+        rows = self.rows[index if isinstance(index, slice) else index.numpy()]
+        return self.cache[torch.from_numpy(rows)].to(self.gpu, non_blocking=True)
+
+
 def prepared(split: Split, rows: np.ndarray, prepare: Callable[[np.ndarray], Tensor]) -> Tensor:
-    """Return the inputs (len(rows), …) of images, of which there is one at least."""
+    """Preprocess the given rows of a split; `rows` must not be empty."""
     inputs: Tensor | None = None
     for positions, images in split.groups(rows):
         part = prepare(images)
@@ -65,31 +80,57 @@ def prepared(split: Split, rows: np.ndarray, prepare: Callable[[np.ndarray], Ten
 
 
 def inputs_of(
-    split: Split, rows: np.ndarray, prepare: Callable[[np.ndarray], Tensor]
+    split: Split,
+    rows: np.ndarray,
+    prepare: Callable[[np.ndarray], Tensor],
+    gpu_share: float = 1.0,
+    warn: Callable[[str], None] = warnings.warn,
 ) -> Tensor | OnDemand:
-    """Return the inputs of images, computed once for each, or on demand if these are many."""
-    on_demand = OnDemand(split, rows, prepare)
-    first = on_demand[:1]
-    if first.is_cuda and first.nbytes * len(rows) > torch.cuda.mem_get_info(first.device)[0] // 4:
-        return on_demand
-    if sum(images.nbytes for images in split.images) <= KEPT_BYTES:
-        return prepared(split, rows, prepare)
-    if first.nbytes * len(split) > KEPT_BYTES:
-        return on_demand
-    return torch.cat(
-        [on_demand[part] for part in parts(on_demand)]
-    )  # of what a frozen network reads
+    """Return preprocessed inputs: cached if they fit in memory, otherwise computed on demand.
+
+    Args:
+        split, rows, prepare: see `OnDemand`.
+        gpu_share: the fraction of its GPU that this worker reserved. A cache may use a quarter of
+            that memory. Free memory is no guide, because workers fill their caches concurrently.
+        warn: called if a GPU worker can cache the inputs neither on the GPU nor on the host.
+    """
+    inputs = OnDemand(split, rows, prepare)
+    first = inputs[:1]
+    if not first.is_cuda:
+        if sum(images.nbytes for images in split.images) <= KEPT_BYTES:
+            return prepared(split, rows, prepare)
+        return inputs if first.nbytes * len(split) > KEPT_BYTES else _fill_cache(inputs, first)
+    size, card = first.nbytes * len(rows), torch.cuda.mem_get_info(first.device)[1]
+    if size <= gpu_share * card / 4:
+        return _fill_cache(inputs, first)
+    # The second limit leaves host memory for the workers of the machine's other GPUs.
+    if size <= gpu_share * min(machine.total_memory() / 3, card / 2):
+        cache = _fill_cache(inputs, first.cpu())
+        return HostCache(split, np.arange(len(rows)), prepare, cache, first.device)
+    warn(
+        "the preprocessed inputs do not fit in a worker's share of GPU or host memory, so they are "
+        "recomputed for every batch, which is slower; use more GPUs or fewer samples"
+    )
+    return inputs
+
+
+def _fill_cache(inputs: OnDemand, like: Tensor) -> Tensor:
+    """Preprocess all inputs, batch by batch, into one tensor on the device of `like`."""
+    cache = like.new_empty((len(inputs), *like.shape[1:]))
+    for part in parts(inputs):
+        cache[part].copy_(inputs[part])
+    return cache
 
 
 def some(inputs: Tensor | OnDemand, index: Tensor) -> Tensor | OnDemand:
-    """Return the inputs of some rows, still on demand if they were."""
+    """Select rows of the inputs; on-demand inputs stay lazy."""
     if isinstance(inputs, Tensor):
         return inputs[index.to(inputs.device)]
     return replace(inputs, rows=inputs.rows[index.numpy()])
 
 
 def parts(inputs: Tensor | OnDemand) -> Iterator[slice]:
-    """Yield the parts of inputs that may be there at once: all, if they are kept."""
+    """Yield slices small enough to load at once; a tensor needs only one slice."""
     step = PART if isinstance(inputs, OnDemand) else max(1, len(inputs))
     for start in range(0, len(inputs), step):
         yield slice(start, min(start + step, len(inputs)))
@@ -102,20 +143,20 @@ def evaluate(
     labels: Tensor,
     keep: Tensor | None = None,
 ) -> tuple[Tensor, Tensor]:
-    """Return what `Learner.evaluate` does, part by part where inputs are made on demand."""
+    """Call `Learner.evaluate`, batch by batch if the inputs are computed on demand."""
     if isinstance(inputs, Tensor):
-        return learner.evaluate(payload, inputs, labels, **_kept(keep))
+        return learner.evaluate(payload, inputs, labels, **_keep_argument(keep))
     clients = len(next(iter(payload.values())))
 
-    def found() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
+    def batch_results() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
         for part in parts(inputs):
-            own = _kept(None if keep is None else keep[:, part])
-            scores, loss = learner.evaluate(payload, inputs[part], labels[part], **own)
+            options = _keep_argument(None if keep is None else keep[:, part])
+            scores, loss = learner.evaluate(payload, inputs[part], labels[part], **options)
             yield part, slice(None), scores, loss * len(labels[part])
 
-    return collected(found(), clients, len(labels), inputs.device)
+    return collected(batch_results(), clients, len(labels), inputs.device)
 
 
-def _kept(keep: Tensor | None) -> dict[str, Any]:
-    """Return what a learner is asked for beside the scores: only a metric needs the logits."""
+def _keep_argument(keep: Tensor | None) -> dict[str, Any]:
+    """Return the `keep` keyword argument, which is passed only if a metric needs the logits."""
     return {} if keep is None else {"keep": keep}

@@ -1,4 +1,4 @@
-"""Learner: what is trained, whatever it is: prompts on a frozen network, or whole networks."""
+"""The interface between the training loop and a model, for prompt tuning or full training."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from fedscale.tasks.base import Task
 
 
 class Learner:
-    """Gradients and scores of many clients at once; the payload has a leading axis of C clients.
+    """Computes gradients and scores for C clients at once; payloads have a leading dimension C.
 
     Attributes:
-        task: what is learnt.
-        device: where payloads and gradients live.
-        random: whether random numbers are drawn in training.
-        sharing: clients that are scored in one pass.
-        ahead: as of `passes.side_by_side`, for scoring.
-        dtype: of mean losses.
+        task: defines the loss and the score.
+        device: the device of payloads and gradients.
+        random: whether training draws random numbers, for example for dropout.
+        sharing: default number of clients per evaluation pass.
+        ahead: how many evaluation passes may run ahead in parallel; 0 runs them serially.
+        dtype: the dtype of mean losses.
     """
 
     task: Task
@@ -31,7 +31,7 @@ class Learner:
     ahead: ClassVar[int] = MANY
     dtype: torch.dtype = torch.float32
 
-    if TYPE_CHECKING:  # some have their own, others that of a network which they hold
+    if TYPE_CHECKING:  # Subclasses define this as an attribute or a property.
 
         @property
         def device(self) -> torch.device: ...  # noqa: D102
@@ -46,35 +46,35 @@ class Learner:
         pad: int | None = None,
         chunk: int | None = None,
     ) -> tuple[Payload, Tensor]:
-        """Return the gradients of every client's mean loss on its own batch, and losses (C,).
+        """Return the gradients of each client's mean loss on its batch, and the losses (C,).
 
         Args:
-            payload: what they train.
-            inputs: (B, …), the clients' batches one after the other.
-            labels: (B,) int64.
-            counts: images per client, C positive numbers that sum to B.
-            pad: largest count there can be; a constant keeps the rounding of a client's gradients
-                independent of the others' counts.
-            chunk: images per pass; None: as many as suit the device.
+            payload: the clients' parameters and buffers.
+            inputs: (B, …) the clients' batches, concatenated.
+            labels: (B, …) the targets.
+            counts: C positive batch sizes that sum to B.
+            pad: the largest possible batch size. Padding to a constant makes a client's rounding
+                independent of the other clients' batch sizes.
+            chunk: samples per forward pass; None uses the device's default.
         """
         raise NotImplementedError
 
     def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
-        """Return what every client's model makes of samples of its own, differentiable.
+        """Return each client's differentiable logits and features for its own samples.
 
         Args:
-            payload: what they train.
-            inputs: (C, B, …).
-            training: as while it is trained, with dropout and with what batch norms count.
+            payload: the clients' parameters and buffers.
+            inputs: (C, B, …) one batch per client.
+            training: apply dropout and update BatchNorm statistics.
         """
         raise NotImplementedError
 
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Return every client's logits (C, B, K) of the same samples (B, …)."""
+        """Return every client's logits (C, B, K) for the same samples (B, …)."""
         raise NotImplementedError
 
     def one(self, payload: Payload) -> torch.nn.Module | None:
-        """Return the plain network of one client (C = 1); None: it is none of the user's."""
+        """Return a single client's model as a torch.nn.Module, or None if unsupported."""
         return None
 
     def normalization_entries(self) -> tuple[str, ...]:
@@ -82,24 +82,28 @@ class Learner:
         return ()
 
     def fixed(self) -> dict[str, Tensor]:
-        """Return what all clients share and a saved model has to hold."""
+        """Return the frozen tensors that all clients share and a saved model must include."""
         return {}
 
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
-        """Take what `fixed` returned in another process.
+        """Load the frozen tensors of a saved model, as returned by `fixed`.
 
         Raises:
-            ValueError: it is another network's, or what clients hold is.
+            ValueError: the tensors or the payload belong to a different architecture.
         """
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
-        """Return the samples of a pass that suit the device."""
+        """Return the evaluation batch size for this device."""
         raise NotImplementedError
 
+    def clients_per_pass(self, clients: int, batch: Tensor) -> int:
+        """Return how many of the clients share a forward pass on batches of this shape."""
+        return self.sharing
+
     def total(self, logits: Tensor, labels: Tensor) -> Tensor:
-        """Return the sum of each client's losses, (C,), of logits (C, B, K) and labels (C, B)."""
+        """Return each client's summed loss (C,), given logits (C, B, K) and labels (C, B)."""
         pairs = zip(logits, labels, strict=True)
-        return torch.stack([self.task.total(own, y) for own, y in pairs])
+        return torch.stack([self.task.total(outputs, y) for outputs, y in pairs])
 
     def evaluate(
         self,
@@ -110,13 +114,14 @@ class Learner:
         chunk: int | None = None,
         keep: Tensor | None = None,
     ) -> tuple[Tensor, Tensor]:
-        """Score every client on the same samples; keep: (C, B, K), takes the logits.
+        """Evaluate every client on the same samples, writing the logits to `keep` if given.
 
         Returns:
-            The task's score of each sample, (C, B), and mean losses (C,); both on the CPU.
+            Per-sample scores (C, B) and mean losses (C,), both on the CPU.
         """
         size = chunk or self.scored_at_once(payload, inputs)
+        sharing = self.clients_per_pass(len(next(iter(payload.values()))), inputs[: max(1, size)])
         scores, loss = score(
-            self, self.total, payload, inputs, labels, size, self.ahead, keep, self.sharing
+            self, self.total, payload, inputs, labels, size, self.ahead, keep, sharing
         )
         return scores, loss.to(self.dtype)

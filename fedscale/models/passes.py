@@ -1,14 +1,14 @@
-"""Passes: which clients share one, and the threads that compute several side by side."""
+"""Split clients and samples into forward passes, and run those passes on a thread pool."""
 
 from __future__ import annotations
 
 import os
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import lru_cache
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -19,18 +19,18 @@ from fedscale.payload import Payload
 from fedscale.tasks.base import no_label
 
 TOGETHER = 4
-"""Clients that share a pass when all score the same samples."""
+"""Default number of clients evaluated in one forward pass."""
 MANY = 1024
-"""Passes, more than are ever begun."""
+"""A value for `ahead` that limits parallel passes only by the number of threads."""
 
 Item = TypeVar("Item")
 Found = TypeVar("Found")
-_NAME = "fedscale-pass"
+_THREAD_PREFIX = "fedscale-pass"
 _threads = 1
 
 
 def use_threads(count: int) -> None:
-    """Compute so many passes side by side from now on, in this process."""
+    """Set how many passes this process runs in parallel, each on one thread."""
     global _threads
     torch.set_num_threads(1)
     _threads = count
@@ -39,68 +39,67 @@ def use_threads(count: int) -> None:
 def side_by_side(
     work: Callable[[Item], Found], items: Iterable[Item], device: torch.device, ahead: int = MANY
 ) -> Iterator[Found]:
-    """Yield what `work` returns for each pass, in order.
+    """Apply `work` to the items on the thread pool and yield the results in order.
 
-    One thread computes a pass, so numbers do not depend on how many threads there are. (Torch's own
-    threads share a sum, and round otherwise for each number of them.)
+    Each item runs on one thread, so results do not depend on the thread count. PyTorch's intra-op
+    threads would split sums and round differently for each count.
 
     Args:
-        work: what is done for each item.
-        items: one for each pass.
-        device: where it is done; side by side on CPUs alone.
-        ahead: passes that may be begun beside the one that is waited for; 0 = one after the other.
+        work: the function to apply.
+        items: one item per pass.
+        device: where the work runs; threads are used only for the CPU.
+        ahead: how many items may start before the current one finishes; 0 runs them serially.
     """
-    inside = threading.current_thread().name.startswith(_NAME)
-    if _threads == 1 or not ahead or inside or device.type != "cpu":
+    nested = threading.current_thread().name.startswith(_THREAD_PREFIX)
+    if _threads == 1 or not ahead or nested or device.type != "cpu":
         yield from map(work, items)
         return
-    grad, begun = torch.is_grad_enabled(), deque[Future[Found]]()
+    grad, pending = torch.is_grad_enabled(), deque[Future[Found]]()
 
     def with_grad_mode(item: Item) -> Found:
         with torch.set_grad_enabled(grad):
             return work(item)
 
     def oldest() -> Found:
-        begun[0].result()  # it stays there until it is over, whatever interrupts
-        return begun.popleft().result()
+        pending[0].result()  # Keep it queued until it finishes, in case of an interrupt.
+        return pending.popleft().result()
 
     try:
         for item in items:
-            begun.append(_pool(os.getpid(), _threads).submit(with_grad_mode, item))
-            if len(begun) > min(ahead, _threads):
+            pending.append(_pool(os.getpid(), _threads).submit(with_grad_mode, item))
+            if len(pending) > min(ahead, _threads):
                 yield oldest()
-        while begun:
+        while pending:
             yield oldest()
-    finally:  # after an error nothing goes on behind the caller's back
-        wait([future for future in begun if not future.cancel()])
+    finally:  # Leave no work running after an error.
+        wait([future for future in pending if not future.cancel()])
 
 
 def gradients(
     called: Iterable[tuple[Any, Payload, Tensor]], device: torch.device
 ) -> Iterator[tuple[Any, Payload, Tensor]]:
-    """Yield whose they are, gradients and losses, of passes that went forward.
+    """Run the backward pass of each forward pass; yield (clients, gradients, losses).
 
-    Gradients are taken side by side, while `called` goes on in the caller's thread: networks and
-    losses of a user's are called in one order, whatever they keep or draw. (Not so the `backward`
-    of an autograd.Function of theirs.)
+    Backward passes run in parallel. Forward passes stay on the calling thread, so stateful or
+    random user code runs in a fixed order (except `backward` of a custom autograd.Function).
 
     Args:
-        called: (whose, entries that are trained, losses) of each pass.
-        device: where they are.
+        called: yields (clients, parameters, losses) for each forward pass.
+        device: the device of the parameters.
     """
 
     def backward(item: tuple[Any, Payload, Tensor]) -> tuple[Any, Payload, Tensor]:
-        whose, own, losses = item
-        grads = torch.autograd.grad(losses.sum(), list(own.values()), materialize_grads=True)
-        return whose, Payload(zip(own, grads, strict=True)), losses.detach()
+        clients, params, losses = item
+        grads = torch.autograd.grad(losses.sum(), list(params.values()), materialize_grads=True)
+        return clients, Payload(zip(params, grads, strict=True)), losses.detach()
 
-    return side_by_side(backward, called, device, ahead=2)  # going backward takes twice as long
+    return side_by_side(backward, called, device, ahead=2)  # Backward takes twice as long.
 
 
 @lru_cache(maxsize=1)
 def _pool(process: int, threads: int) -> ThreadPoolExecutor:
-    """Return the threads; a process that was forked has none of its parent's."""
-    return ThreadPoolExecutor(threads, _NAME, torch.set_num_threads, (1,))
+    """Return the thread pool, cached per process ID because threads do not survive a fork."""
+    return ThreadPoolExecutor(threads, _THREAD_PREFIX, torch.set_num_threads, (1,))
 
 
 @torch.no_grad()
@@ -115,31 +114,28 @@ def score(
     keep: Tensor | None = None,
     sharing: int = TOGETHER,
 ) -> tuple[Tensor, Tensor]:
-    """Score every client on the same samples, `chunk` at a time.
+    """Evaluate C clients on the same B samples; return scores (C, B) and mean losses (C,).
 
     Args:
-        learner: has `logits`, a task and a device.
-        losses: (logits (C, B, K), labels (C, B)) → the sum of every client's losses, (C,).
-        payload: C clients' trainables.
-        inputs, labels: B samples.
-        chunk: samples of a pass.
-        ahead: as of `side_by_side`; 0 = one thread calls the learner.
-        keep: (C, B, K), takes the logits.
-        sharing: clients of a pass.
-
-    Returns:
-        As of `collected`.
+        learner: provides `logits`, `task` and `device`.
+        losses: maps logits (C, B, K) and labels (C, B) to each client's summed loss (C,).
+        payload: the clients' parameters and buffers.
+        inputs, labels: the samples.
+        chunk: samples per forward pass.
+        ahead: how many passes may run ahead in parallel; 0 runs them serially.
+        keep: an optional output tensor (C, B, K) for the logits.
+        sharing: clients per forward pass.
     """
     payload, clients = Payload(payload), len(next(iter(payload.values())))
 
     def score_piece(piece: tuple[slice, slice]) -> tuple[slice, slice, Tensor, Tensor]:
-        part, mine = piece
-        y = labels[part].to(learner.device)
-        logits = learner.logits(payload.at(mine), inputs[part].to(learner.device))
+        rows, group = piece
+        y = labels[rows].to(learner.device)
+        logits = learner.logits(payload.at(group), inputs[rows].to(learner.device))
         if keep is not None:
-            keep[mine, part] = logits.to(keep)
+            keep[group, rows] = logits.to(keep)
         y = y.expand(len(logits), *y.shape)
-        return part, mine, learner.task.scores(logits, y), losses(logits, y)
+        return rows, group, learner.task.scores(logits, y), losses(logits, y)
 
     pieces = blocks(len(labels), chunk, clients, sharing)
     scored = side_by_side(score_piece, pieces, learner.device, ahead)
@@ -152,37 +148,36 @@ def collected(
     samples: int,
     device: torch.device,
 ) -> tuple[Tensor, Tensor]:
-    """Return the scores (C, B) and mean losses (C,) of all passes, on the CPU; NaN for B = 0.
+    """Combine evaluation passes into scores (C, B) and mean losses (C,) on the CPU.
 
     Args:
-        scored: which samples, which clients, their scores and the sums of their losses; of these
-            two the results have the types.
-        clients, samples: C and B.
-        device: where they were found.
+        scored: (sample slice, client slice, scores, summed losses) of each pass. The results keep
+            the dtypes of these tensors.
+        clients, samples: C and B. The losses are NaN if B is 0.
+        device: the device on which the passes ran.
     """
-    # In one place: small results that are kept would lie between the large blocks that are freed,
-    # and the process would grow with every pass.
+    # Preallocate: keeping many small results would fragment the heap and grow the process.
     scores = torch.zeros(clients, samples, dtype=torch.bool, device=device)
     loss = torch.zeros(clients, device=device)
-    for part, mine, each, sums in scored:
-        scores, loss = scores.to(each.dtype), loss.to(sums.dtype)
-        scores[mine, part] = each
-        loss[mine] += sums
+    for rows, group, pass_scores, sums in scored:
+        scores, loss = scores.to(pass_scores.dtype), loss.to(sums.dtype)
+        scores[group, rows] = pass_scores
+        loss[group] += sums
     return scores.cpu(), (loss / samples).cpu()
 
 
 def blocks(
     samples: int, chunk: int, clients: int, sharing: int = TOGETHER
 ) -> Iterator[tuple[slice, slice]]:
-    """Cut clients that all see the same samples into passes: the samples, the clients."""
+    """Yield the (sample slice, client slice) of each evaluation pass."""
     for start in range(0, samples, max(1, chunk)):
         for first in range(0, clients, sharing):
-            part = slice(start, min(start + max(1, chunk), samples))
-            yield part, slice(first, min(first + sharing, clients))
+            rows = slice(start, min(start + max(1, chunk), samples))
+            yield rows, slice(first, min(first + sharing, clients))
 
 
 class Piece(NamedTuple):
-    """Rows of the inputs that a client has in a pass; `before`: its own rows before them."""
+    """A range of input rows of one client; `before` is its offset in that client's batch."""
 
     client: int
     start: int
@@ -191,54 +186,65 @@ class Piece(NamedTuple):
 
     @property
     def size(self) -> int:
-        """Their number."""
+        """The number of rows."""
         return self.stop - self.start
 
 
 def passes(counts: Sequence[int], chunk: int, whole: bool) -> Iterator[list[Piece]]:
-    """Cut the clients' batches into passes, the largest first.
+    """Group the clients' batches into forward passes, largest batches first.
 
     Args:
-        counts: samples of each client.
-        chunk: samples of a pass.
-        whole: only equal batches share a pass, and none is cut.
+        counts: each client's batch size.
+        chunk: maximum samples per pass, including padding.
+        whole: never split or pad a batch, so that only batches of equal size share a pass.
     """
-    starts = np.cumsum([0, *counts]).tolist()
-    pieces = []
-    for client, (a, b) in enumerate(pairwise(starts)):
-        step = b - a if whole else chunk
-        pieces += [Piece(client, at, min(at + step, b), at - a) for at in range(a, b, step)]
-    pieces.sort(key=lambda piece: -piece.size)
+    by_size: defaultdict[int, list[Piece]] = defaultdict(list)
+    for client, (start, stop) in enumerate(pairwise(accumulate(counts, initial=0))):
+        at = start
+        while not whole and stop - at > chunk:
+            by_size[chunk].append(Piece(client, at, at + chunk, at - start))
+            at += chunk
+        if at < stop:
+            by_size[stop - at].append(Piece(client, at, stop, at - start))
     group: list[Piece] = []
-    for piece in pieces:
-        largest = group[0].size if group else piece.size
-        fits = piece.size == largest if whole else 2 * piece.size > largest
-        if group and (not fits or (len(group) + 1) * largest > chunk):
-            yield group
-            group = []
-        group.append(piece)
+    width = 0
+    for size in sorted(by_size, reverse=True):
+        for piece in by_size[size]:
+            fits = size == width if whole else 2 * size > width
+            if group and (not fits or (len(group) + 1) * width > chunk):
+                yield group
+                group = []
+            if not group:
+                width = size
+            group.append(piece)
     if group:
         yield group
 
 
 def gathered(inputs: Tensor, labels: Tensor, group: Sequence[Piece]) -> tuple[Tensor, Tensor]:
-    """Return the samples (C, B, …) and labels (C, B) of a pass.
+    """Return the padded samples (C, B, …) and labels (C, B, …) of a forward pass.
 
-    Shorter batches repeat their last sample, with a label that losses leave out. What is
-    left out is computed all the same: of samples that are nothing but zeros a network may make NaN,
-    and NaN · 0 is NaN.
+    Short batches repeat their last sample with a label that the loss ignores. Zero padding would
+    be unsafe: a model may turn an all-zero sample into NaN, and NaN · 0 is NaN.
     """
-    most = group[0].size
-    rows = torch.stack([torch.arange(p.start, p.start + most).clamp(max=p.stop - 1) for p in group])
-    beyond = torch.arange(most) >= torch.tensor([[piece.size] for piece in group])
-    x = inputs[rows.view(-1).to(inputs.device)].unflatten(0, (-1, most))
-    y = labels[rows.to(labels.device)]
-    beyond = beyond.view(*beyond.shape, *[1] * (labels.ndim - 1))
-    return x, y.masked_fill(beyond.to(y.device), no_label(y))
+    rows = np.array([piece.start for piece in group])[:, None] + np.arange(group[0].size)
+    last = np.array([piece.stop - 1 for piece in group])[:, None]
+    index = np.minimum(rows, last).ravel()
+    x, y = (
+        values.index_select(0, to_device(index, values.device)).unflatten(0, rows.shape)
+        for values in (inputs, labels)
+    )
+    padding = (rows > last).reshape(*rows.shape, *[1] * (labels.ndim - 1))
+    return x, y.masked_fill(to_device(padding, y.device), no_label(y))
+
+
+def to_device(values: Sequence[float] | np.ndarray, device: torch.device) -> Tensor:
+    """Return the values as a tensor on the device, without waiting for queued GPU work."""
+    return torch.from_numpy(np.asarray(values)).to(device, non_blocking=True)
 
 
 def adjoining(counts: Sequence[int], chunk: int) -> Iterator[tuple[slice, slice, int]]:
-    """Cut the clients' batches into passes: the clients, their images, images of each."""
+    """Group adjacent equal-sized batches; yield (client slice, sample slice, batch size)."""
     first, start = 0, 0
     while first < len(counts):
         count, last = counts[first], first + 1
@@ -248,6 +254,6 @@ def adjoining(counts: Sequence[int], chunk: int) -> Iterator[tuple[slice, slice,
         step = total if last - first > 1 else min(count, chunk)
         for done in range(0, total, step):
             rest = min(step, total - done)
-            part = slice(start + done, start + done + rest)
-            yield slice(first, last), part, rest // (last - first)
+            rows = slice(start + done, start + done + rest)
+            yield slice(first, last), rows, rest // (last - first)
         first, start = last, start + total

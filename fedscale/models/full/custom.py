@@ -1,6 +1,6 @@
-"""Networks that a user brings: a function or a class that makes one, an object.
+"""Backbone components for custom models, given as a factory function, a class or an instance.
 
-Clients train them whole, by their head, or by LoRA; `stacked` does it for many at once.
+Clients train the full model, only its head, or LoRA adapters; `stacked` implements the training.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import numpy as np
 from fedscale.lazy import torch
 from fedscale.models.base import Backbone, Weights
 from fedscale.models.factories import Called, class_calling, class_for, parameters
+from fedscale.models.full.errors import Unfit
 from fedscale.models.problem import Problem
 from fedscale.part import Clients, Count, RunSettings
 from fedscale.payload import Payload
@@ -24,177 +25,178 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-class Unfit(ValueError):
-    """A network that cannot be trained so; says why."""
-
-
 class Own(Backbone):
     """A torch.nn.Module that returns logits (B, K) for a batch (B, …).
 
-    An own loss is an optional method or attribute `loss(logits, labels)` of it, for one batch.
+    The module may define a custom batch loss as a method or attribute `loss(logits, labels)`.
     """
 
     source: ClassVar[tuple[Any, ...]] = ()
-    """What the user brought, alone in a tuple."""
+    """The user's function, class or module, wrapped in a tuple."""
     coloured: ClassVar[bool] = False
-    """Whether grey pictures too have three channels."""
+    """Whether grayscale images are expanded to three channels."""
     pure: ClassVar[bool] = False
-    """Whether several threads may call the network: it keeps nothing of a call."""
+    """Whether the forward pass is stateless, so that several threads may run it."""
     alone: ClassVar[bool] = False
-    """Whether clients are better computed one by one."""
+    """Whether to run one client at a time without trying vmap."""
 
     train: Literal["all", "head", "lora"] = "all"
-    """What clients train: everything; the last layer; or it, and low-rank changes of the others."""
+    """Which parameters to train: all of them, the output layer, or that layer and LoRA adapters."""
     rank: Count = 4
-    """Of LoRA's matrices, with train=lora."""
+    """Rank of the LoRA adapters; requires train=lora."""
 
     @property
     def frozen(self) -> bool:
-        """With train=head."""
+        """Whether the feature extractor is frozen, which is the case with train=head."""
         return self.train == "head"
 
     @property
     def offers(self) -> Set[str]:
-        """Matrices of LoRA, with train=lora."""
+        """The capability "lora" if LoRA adapters are trained."""
         return {"lora"} if self.train == "lora" else frozenset()
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Prompts need a frozen transformer."""
+        """Exclude the prompts component, which needs a frozen transformer."""
         return ("prompts",)
 
     def check(self, run: RunSettings) -> None:
-        """Refuse a rank without LoRA."""
+        """Reject `rank` unless LoRA is enabled."""
         if self.train != "lora" and self.rank != type(self).model_fields["rank"].default:
-            raise ValueError(f"backbone.rank={self.rank}: belongs to backbone.train=lora")
+            raise ValueError(
+                f"backbone.rank={self.rank}: applies only to LoRA; set backbone.train=lora"
+            )
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
-        """Return the network, its weights drawn from torch's random numbers where they are new.
+        """Build the model, initializing new weights from PyTorch's global generator.
 
         Args:
-            shape: of one sample as the network is given it: (c, H, W) of a picture.
-            classes: K.
-            weights: of `arrays`; empty where only the shapes matter.
+            shape: the shape of one input sample; (c, H, W) for images.
+            classes: the number of outputs.
+            weights: pretrained weights from `arrays`; empty if only the architecture is needed.
         """
         raise NotImplementedError
 
     def drawn(self, x: Tensor, classes: int, weights: Weights, rng: np.random.Generator) -> Any:
-        """Return the network that `build` makes for samples x (B, …) and random numbers of rng.
+        """Build the model for samples like x (B, …), seeding its initialization from `rng`.
 
         Raises:
-            Unfit: it is no network, or has no parameters or such without a size.
+            UnsupportedModelError: the result is not a module, has no trainable parameters, or has
+                uninitialized lazy layers.
         """
         from fedscale.models.full.plain import sized, unwrapped
 
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(int(rng.integers(2**63)))
-            found = self.build(tuple(x.shape[1:]), classes, weights)
-            if not isinstance(found, torch.nn.Module):
-                raise Unfit(f"returns {_kind(found)}; it must return a torch.nn.Module")
-            found = sized(unwrapped(found).float(), x.cpu())
-        if not any(value.requires_grad for value in found.parameters()):
-            raise Unfit("has no parameters that can be trained")
-        return found
+            module = self.build(tuple(x.shape[1:]), classes, weights)
+            if not isinstance(module, torch.nn.Module):
+                raise Unfit(
+                    f"the function returns {_describe(module)}; it must return a torch.nn.Module"
+                )
+            module = sized(unwrapped(module).float(), x.cpu())
+        if not any(value.requires_grad for value in module.parameters()):
+            raise Unfit("the model has no trainable parameters; add or unfreeze a layer")
+        return module
 
     def prepare(self) -> dict[str, Any]:
-        """Return how pictures are given to it: `size`, `mean` and `std`, if not as they are."""
+        """Return overrides for image preprocessing: `size`, `mean` and `std`."""
         return {}
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """The frozen part is drawn with the run's seed."""
+        """Return the learner's cache key; it includes the seed, which determines frozen weights."""
         needs = run.merge.head, run.head.from_statistics
         return self.origin, tuple(self.model_dump().items()), run.seed, *needs
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
-        """Return the learner of many clients' networks."""
+        """Build the `Stacked` learner that trains this model for many clients."""
         from fedscale.models.full.stacked import Stacked
 
         half = precision == "bfloat16"
         return Stacked(self, run, problem.dataset, problem.grey, problem.weights, device, half)
 
     def check_data(self, run: RunSettings, problem: Problem) -> None:
-        """Try the network on a few samples, before anything starts."""
+        """Test the model on a few samples before any worker starts."""
         threads = torch.get_num_threads()
-        torch.set_num_threads(1)  # as workers do: more only wait for each other beside other runs
+        torch.set_num_threads(1)  # As in workers; more threads would compete with other runs.
         try:
             self.learner(run, problem, run.precision, "cpu")
         finally:
             torch.set_num_threads(threads)
 
     def initial(self, me: Clients) -> Payload:
-        """Draw the weights."""
+        """Return the clients' initial weights."""
         return Payload(me.model.initial(list(me.ids), init=getattr(self, "init", "shared")))
 
 
 class Made(Called, Own):
-    """What a function returns, or a class makes."""
+    """A model built by calling a factory function or a torch.nn.Module subclass."""
 
     init: Literal["shared", "per_client"] = "shared"
-    """One draw of the weights for all clients, or one each."""
+    """Whether all clients start from the same random weights or each from its own."""
 
     def check(self, run: RunSettings) -> None:
-        """Refuse frozen weights that differ by client."""
+        """Reject per-client initialization when part of the model is frozen."""
         super().check(run)
         if self.init == "per_client" and self.train != "all":
             raise ValueError(
                 f"backbone.init=per_client: with backbone.train={self.train} all clients share "
-                "what is not trained; allowed: shared"
+                "the frozen weights; use backbone.init=shared"
             )
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
-        """Call it with its settings, and with `shape`, `num_classes`, both or none.
+        """Call the factory with its settings, plus `shape` and `num_classes` if it accepts them.
 
         Raises:
-            Unfit: it asks for something else.
+            UnsupportedModelError: the factory has another required argument.
         """
-        make, given = self.source[0], self.options
+        factory, arguments = self.source[0], self.options
         known = {"shape": shape, "num_classes": classes}
-        for name, asked in parameters(make).items():
+        for name, parameter in parameters(factory).items():
             if name in known:
-                given[name] = known[name]
-            elif asked.kind is asked.VAR_KEYWORD:
-                given["num_classes"] = classes  # torchvision's functions pass it on
-            elif asked.default is asked.empty and asked.kind is not asked.VAR_POSITIONAL:
+                arguments[name] = known[name]
+            elif parameter.kind is parameter.VAR_KEYWORD:
+                arguments["num_classes"] = classes  # torchvision's functions pass it on
+            elif (
+                parameter.default is parameter.empty
+                and parameter.kind is not parameter.VAR_POSITIONAL
+            ):
                 raise Unfit(
-                    f"asks for {name}; allowed are the parameters num_classes and shape, and "
-                    "others with a default"
+                    f"the model requires the argument {name}, but fedscale supplies only "
+                    "num_classes and shape; give it a default value"
                 )
-        return make(**given)
+        return factory(**arguments)
 
 
 class Given(Own):
-    """An object; all clients start from the weights that it has."""
+    """A model given as a torch.nn.Module instance; all clients start from its weights."""
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
-        """Return a copy."""
+        """Return a copy of the user's module."""
         from fedscale.models.full.plain import copied
 
         return copied(self.source[0])
 
 
 def part_of(found: Any) -> type[Own] | None:
-    """Return the class of parts for a network or for what makes one.
-
-    None: it is none of these.
-    """
+    """Return the backbone class that wraps a module or model factory; None for other objects."""
     if isinstance(found, FunctionType | type | partial):
-        return _made_of(found)
+        return _factory_component(found)
     if "torch" in sys.modules and isinstance(found, torch.nn.Module):
-        # A copy: whoever goes on training theirs does not change this run.
+        # Copy the module so that later changes by the user do not affect this run.
         from fedscale.models.full.plain import copied, unwrapped
 
-        own = unwrapped(copied(found))
-        return class_for(Given, own, type(own).__qualname__, type(own).__module__)
+        module = unwrapped(copied(found))
+        return class_for(Given, module, type(module).__qualname__, type(module).__module__)
     return None
 
 
 @lru_cache(maxsize=256)
-def _made_of(found: Any) -> type[Own] | None:
-    inner: Any = found.func if isinstance(found, partial) else found
-    network = "torch" in sys.modules and isinstance(inner, type)
-    if isinstance(inner, FunctionType) or (network and issubclass(inner, torch.nn.Module)):
-        return class_calling(Made, found, ("num_classes", "shape"))
+def _factory_component(factory: Any) -> type[Own] | None:
+    inner: Any = factory.func if isinstance(factory, partial) else factory
+    may_be_module = "torch" in sys.modules and isinstance(inner, type)
+    if isinstance(inner, FunctionType) or (may_be_module and issubclass(inner, torch.nn.Module)):
+        return class_calling(Made, factory, ("num_classes", "shape"))
     return None
 
 
-def _kind(found: Any) -> str:
-    return "nothing" if found is None else f"an object of {type(found).__name__}"
+def _describe(value: Any) -> str:
+    return "None" if value is None else f"an object of type {type(value).__name__}"

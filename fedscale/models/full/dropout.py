@@ -1,4 +1,4 @@
-"""Dropout of which every client draws its masks from a stream of its own."""
+"""Control of dropout: reproducible per-client masks in training, and none in evaluation."""
 
 from __future__ import annotations
 
@@ -12,47 +12,84 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-_KINDS = (F.dropout, F.dropout1d, F.dropout2d, F.dropout3d)
-_STEP = 0x9E3779B1
-"""Between the keys of a client's calls; its next batch has the next key."""
+_DROPOUTS = (F.dropout, F.dropout1d, F.dropout2d, F.dropout3d)
+_SEED_STRIDE = 0x9E3779B1
+"""Seed offset between dropout calls in one forward pass; successive batches differ by 1."""
+
+_SWITCHES: dict[Any, tuple[int, str, float]] = {
+    **dict.fromkeys((*_DROPOUTS, F.alpha_dropout, F.feature_alpha_dropout), (2, "training", False)),
+    **{
+        getattr(torch, f"{kind}dropout{in_place}"): (2, "train", False)
+        for kind in ("", "alpha_", "feature_", "feature_alpha_")
+        for in_place in ("", "_")
+    },
+    F.scaled_dot_product_attention: (4, "dropout_p", 0.0),
+    F.multi_head_attention_forward: (13, "training", False),
+}
+"""For each function with dropout, the position, name and value of the argument that disables it."""
 
 
 def own_draws(device: torch.device, needed: bool = True) -> AbstractContextManager[None]:
-    """Leave torch's own random numbers as they are, whatever is drawn inside.
+    """Return a context that restores PyTorch's random state on exit.
 
-    Without a list of devices `fork_rng` would begin to use all GPUs.
+    The device is passed explicitly because `fork_rng` would otherwise initialize every GPU.
     """
     return torch.random.fork_rng([device] * (device.type == "cuda"), needed)
 
 
-class Masks(TorchFunctionMode):
-    """Takes the place of torch's dropout while clients are computed, together or one by one.
+def rng_state(device: torch.device) -> bytes:
+    """Return the state of PyTorch's global generators for the CPU and the given device."""
+    states = [torch.get_rng_state()]
+    if device.type == "cuda":
+        states.append(torch.cuda.get_rng_state(device))
+    return b"".join(state.numpy().tobytes() for state in states)
 
-    Masks depend on the client's key and on the number of the call alone, not on who else is
-    computed. Rows behind a client's batch do not change those before.
+
+class NoDropout(TorchFunctionMode):
+    """Disables dropout calls that ignore eval mode, such as `F.dropout(x)` without `training`."""
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        """Call the function with its dropout switched off, if it has any."""
+        args, kwargs = list(args), dict(kwargs or {})
+        if func in _SWITCHES:
+            position, name, off = _SWITCHES[func]
+            if position < len(args):
+                args[position] = off
+            else:
+                kwargs[name] = off
+        return func(*args, **kwargs)
+
+
+class Masks(TorchFunctionMode):
+    """Replaces PyTorch's dropout with masks that are seeded per client, with or without vmap.
+
+    A mask depends only on the client's seed and the number of earlier dropout calls, not on the
+    other clients or on padding at the end of the batch.
     """
 
     def __init__(self, keys: Sequence[int], place: Tensor) -> None:
-        """Take keys of C clients, and which of them is computed: a scalar, under vmap one each."""
+        """Store the C clients' seeds and the current client's index (batched under vmap)."""
         super().__init__()
         self.keys, self.place, self.calls = keys, place, 0
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        """Replace calls of dropout, pass on all others."""
-        if func not in _KINDS:
+        """Apply the client's mask in dropout calls and run all other functions unchanged."""
+        if func not in _DROPOUTS:
             return func(*args, **(kwargs or {}))
         call = inspect.signature(func).bind(*args, **(kwargs or {}))
         call.apply_defaults()
         x, p = call.arguments["input"], call.arguments["p"]
         if not call.arguments["training"] or not p:
             return x
-        whole = x.shape if func is F.dropout else (*x.shape[:2], *[1] * (x.ndim - 2))
+        shape = x.shape if func is F.dropout else (*x.shape[:2], *[1] * (x.ndim - 2))
         self.calls += 1
-        drawn = []
+        noise = []
         for key in self.keys:
-            rng = torch.Generator(x.device).manual_seed((key + self.calls * _STEP) % 2**63)
-            drawn.append(torch.rand(whole, generator=rng, device=x.device))
-        keep = torch.stack(drawn).index_select(0, self.place.view(1))[0] >= p
+            rng = torch.Generator(x.device).manual_seed((key + self.calls * _SEED_STRIDE) % 2**63)
+            noise.append(torch.rand(shape, generator=rng, device=x.device))
+        keep = torch.stack(noise).index_select(0, self.place.view(1))[0] >= p
         return x * keep / max(1 - p, 1e-30)

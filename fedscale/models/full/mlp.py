@@ -1,4 +1,4 @@
-"""The perceptron of NTK-DFL and of many small studies."""
+"""Small built-in models for samples of any shape: a linear model and a two-layer perceptron."""
 
 from __future__ import annotations
 
@@ -18,25 +18,38 @@ class MLP(Made):
     key: ClassVar[str] = "mlp"
 
     width: Count = 100
-    """Units of the hidden layer."""
+    """Number of hidden units."""
 
     @property
     def offers(self) -> Set[str]:
-        """A kernel that is known in closed form, where all layers are trained."""
+        """The capability "perceptron" (a closed-form tangent kernel) if all layers are trained."""
         return {"perceptron"} if self.train == "all" else super().offers
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
-        """Return it with torch's own draw of the weights."""
-
-        class Flat(torch.nn.Flatten):
-            """One row of numbers per sample; tokens are whole ones."""
-
-            def forward(self, x: Any) -> Any:
-                return super().forward(x).float()
-
+        """Build the MLP with PyTorch's default initialization."""
         return torch.nn.Sequential(
-            Flat(),
+            _flatten_layer(),
             torch.nn.Linear(math.prod(shape), self.width),
             torch.nn.ReLU(),
             torch.nn.Linear(self.width, classes),
         )
+
+
+class Linear(Made):
+    """One linear layer: logistic regression, or linear regression for a regression task."""
+
+    key: ClassVar[str] = "linear"
+
+    def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
+        """Build the linear model with PyTorch's default initialization."""
+        return torch.nn.Sequential(_flatten_layer(), torch.nn.Linear(math.prod(shape), classes))
+
+
+def _flatten_layer() -> Any:
+    class Flat(torch.nn.Flatten):  # Defined here so that importing this file does not load torch.
+        """Flattens each sample and converts integer inputs to float."""
+
+        def forward(self, x: Any) -> Any:
+            return super().forward(x).float()
+
+    return Flat()

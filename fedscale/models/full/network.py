@@ -1,21 +1,21 @@
-"""A torch.nn.Module taken apart: what clients hold of it, what all share, how it is called.
+"""Split a torch.nn.Module into per-client and shared tensors, and call it functionally.
 
-Entries of a payload:
+The payload contains:
 
-- `head.NAME`: of the layer that makes the output; `body.NAME`: of all others
+- `head.NAME`: parameters of the output layer; `body.NAME`: parameters of all other layers.
 - `lora.NAME.a` (r, …) and `lora.NAME.b` (out, r): a frozen weight W is used as W + b·a (Hu et al.
-  2021, arXiv:2106.09685); a is drawn, b starts at 0
-- `sent.buffers.NAME`: buffers that change while the network is trained
-- `sent.buffers.lora.NAME`, or `sent.buffers.alike.lora.NAME` where all have the same: what a merge
-  has added to a frozen weight
+  2021, arXiv:2106.09685). a starts random and b starts at 0.
+- `sent.buffers.NAME`: buffers that change during training.
+- `sent.buffers.lora.NAME`: the residual that aggregation added to a frozen weight. It is named
+  `sent.buffers.alike.lora.NAME` if it is the same for all clients.
 
-All other tensors stay in the module, one for all clients.
+All other tensors stay in the module and are shared by all clients.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from threading import get_ident
 from typing import Any
@@ -28,18 +28,19 @@ from torch.func import functional_call
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from fedscale.models.full.custom import Unfit
+from fedscale.models.full.dropout import NoDropout, own_draws, rng_state
+from fedscale.models.full.errors import Unfit
 from fedscale.payload import BUFFERS, Outputs, Payload
 from fedscale.tasks.base import Task
 
 Tensors = dict[str, Tensor]
 WIDEST = 4096
-"""Numbers of a sample that are kept, at most, of what the last layer reads."""
+"""Largest feature size per sample that is cached when only the head is trained."""
 
-_NOT_ANEW = (
-    "torch.utils.checkpoint and other hooks of saved tensors are not possible; turn them off"
+_NO_CHECKPOINTING = (
+    "torch.utils.checkpoint and other saved-tensor hooks are not supported; turn them off"
 )
-"""They would compute with the module's own weights when gradients are taken."""
+"""Error for activation checkpointing, which would recompute without the client's weights."""
 
 
 def _check_logits(logits: Any, shape: tuple[int, int], when: str = "") -> None:
@@ -48,27 +49,29 @@ def _check_logits(logits: Any, shape: tuple[int, int], when: str = "") -> None:
         if shape[1] == 1:
             if got == shape[:1]:
                 return
-            raise Unfit(f"returns {got}{when}; it must return a number for each of {shape[0]}")
-        two = shape[1] == 2 and got in ((shape[0],), (shape[0], 1))
+            raise Unfit(
+                f"the model returns {got}{when}; it must return a number for each sample"
+            )
+        binary = shape[1] == 2 and got in ((shape[0],), (shape[0], 1))
         raise Unfit(
-            f"returns {got}{when} for {shape[0]} samples of {shape[1]} classes; it must return "
-            f"logits {shape}{', one for each of two classes' * two}"
+            f"the model returns {got}{when} for {shape[0]} samples of {shape[1]} classes; it must "
+            f"return logits {shape}{', one for each of two classes' * binary}"
         )
 
 
 def _is_layer(module: nn.Module) -> bool:
-    """Whether a module has parameters, and they are all its own."""
+    """Return whether a module has parameters and none of its children do."""
     parts = [each for each in module.children() if any(True for _ in each.parameters())]
     return not parts and any(True for _ in module.parameters())
 
 
-def _learns(module: nn.Module) -> bool:
-    """Whether a module has no parameters, or one at least that can be trained."""
+def _is_trainable(module: nn.Module) -> bool:
+    """Return False if a module has parameters and all of them are frozen."""
     return any(p.requires_grad for p in module.parameters()) or not [*module.parameters()]
 
 
-def _places(module: nn.Module, shared: Mapping[str, str]) -> dict[str, str]:
-    """Return one name of each place that holds a parameter → the first name of the parameter."""
+def _parameter_slots(module: nn.Module, shared: Mapping[str, str]) -> dict[str, str]:
+    """Map each attribute that holds a parameter to the parameter's first (canonical) name."""
     return {
         name: shared[name]
         for start, each in module.named_modules()
@@ -79,7 +82,7 @@ def _places(module: nn.Module, shared: Mapping[str, str]) -> dict[str, str]:
 
 @contextmanager
 def plain_attention() -> Iterator[None]:
-    """Compute attention by operations that can be stacked; the faster kernels cannot."""
+    """Use the math attention kernel, because vmap cannot batch the fused kernels."""
     before = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)
     try:
@@ -90,71 +93,85 @@ def plain_attention() -> Iterator[None]:
 
 
 class Network:
-    """A module whose tensors are replaced at every call.
+    """Calls a module with one client's parameters and buffers in place of its own.
 
     Attributes:
-        module: the network; what is not trained lies there.
-        entries: name in the payload → name of the parameter.
-        low: name of a frozen weight → its name in the payload, `lora.NAME`.
-        buffers: name in the payload → name of the buffer.
-        added: name in the payload of what a merge adds to a frozen weight → the weight's in `low`.
-        shared: each name of a parameter → its first: layers may share one.
-        head: name of the layer that makes the output; None = there is none.
-        values: numbers that the layers put out for one sample.
-        half: whether it computes in bfloat16 what torch's autocast does.
-        task: what is learnt.
-        loss: the module's own, or None.
-        deep: whether it is called with what its last layer reads, in place of samples.
-        batch_norms: its batch norms, and whether each counts while the network is trained.
-        spoils: whether it changes the samples that it is given, in place.
+        module: the model, which holds the frozen tensors.
+        entries: maps payload names to parameter names.
+        low: maps each LoRA-adapted weight to its payload prefix, `lora.NAME`.
+        buffers: maps payload names to buffer names.
+        added: maps the payload name of each LoRA residual to its `lora.NAME` prefix.
+        shared: maps every parameter name to its canonical name, which differs for tied weights.
+        head: the name of the output layer, or None if there is none.
+        values: the number of activations per sample.
+        half: whether to use bfloat16 autocast.
+        task: defines the default loss.
+        loss: the module's custom loss, or None.
+        deep: whether inputs are cached features, so that only the head runs.
+        batch_norms: maps each BatchNorm layer to whether training updates its statistics.
+        spoils: whether the module modifies its input in place.
+        dropout_in_eval: whether the module applies dropout even in eval mode.
+        random_in_eval: whether it draws other random numbers from PyTorch in eval mode.
     """
 
     def __init__(
         self, module: nn.Module, train: str, rank: int, x: Tensor, classes: int, task: Task
     ) -> None:
-        """Take a module apart, after a look at how it treats samples x (B, …).
+        """Analyze the module by running it on a few samples x (B, …).
 
         Raises:
-            Unfit: it cannot be trained so.
+            UnsupportedModelError: the module does not support this kind of training.
         """
         self.module, self.train, self.rank, self.task = module, train, rank, task
         self.loss = getattr(module, "loss", None)
-        norms = [each for each in module.modules() if isinstance(each, _BatchNorm)]
-        if any(each.running_mean is None for each in norms):
-            raise Unfit("has batch norm without running statistics; allowed: with, or GroupNorm")
-        self.batch_norms = {each: _learns(each) for each in norms}
+        norms = [layer for layer in module.modules() if isinstance(layer, _BatchNorm)]
+        if any(layer.running_mean is None for layer in norms):
+            raise Unfit(
+                "BatchNorm without running statistics is not supported; set "
+                "track_running_stats=True or use GroupNorm"
+            )
+        self.batch_norms = {layer: _is_trainable(layer) for layer in norms}
         self.mode: tuple[bool, bool] | None = None
         self.half, self.deep = False, False
-        self.head, self.values = self._look(x, classes)
+        with own_draws(x.device):
+            before = rng_state(x.device)
+            self.head, self.values = self._trace_layers(x, classes)
+            after = rng_state(x.device)
+        without_dropout = before if after == before else self._rng_state_without_dropout(x)
+        self.dropout_in_eval = without_dropout != after
+        self.random_in_eval = without_dropout != before
         if self.head is None and train != "all":
-            raise Unfit(f"backbone.train={train}: no layer makes the output; allowed: all")
+            raise Unfit(
+                f"backbone.train={train}: the model has no identifiable output layer; end it with "
+                "nn.Linear or use backbone.train=all"
+            )
         first = {id(value): name for name, value in reversed([*module.named_parameters()])}
         everywhere = module.named_parameters(remove_duplicate=False)
         self.shared = {name: first[id(value)] for name, value in everywhere}
-        self.places = _places(module, self.shared)
-        own = {name: p for name, p in module.named_parameters() if p.requires_grad}
-        start = f"{self.head}." if self.head else ""
-        heads = [name for name in own if self.head is not None and name.startswith(start)]
-        self.entries = {f"head.{name.removeprefix(start)}": name for name in heads}
+        self.places = _parameter_slots(module, self.shared)
+        trainable = {name: p for name, p in module.named_parameters() if p.requires_grad}
+        prefix = f"{self.head}." if self.head else ""
+        heads = [name for name in trainable if self.head is not None and name.startswith(prefix)]
+        self.entries = {f"head.{name.removeprefix(prefix)}": name for name in heads}
         self.low: dict[str, str] = {}
         if train == "all":
-            self.entries = {f"body.{k}": k for k in own if k not in heads} | self.entries
+            self.entries = {f"body.{k}": k for k in trainable if k not in heads} | self.entries
         elif train == "lora":
             self.low = {
                 name: f"lora.{name}"
-                for name, value in own.items()
+                for name, value in trainable.items()
                 if name not in heads and value.ndim > 1 and name.endswith("weight")
             }
-        starts = f"{BUFFERS}.", f"{BUFFERS}.alike."
-        self.added = {f"{start}{low}": low for start in starts for low in self.low.values()}
+        prefixes = f"{BUFFERS}.", f"{BUFFERS}.alike."
+        self.added = {f"{prefix}{low}": low for prefix in prefixes for low in self.low.values()}
         module.requires_grad_(False)
-        self.buffers = self._changing(x, classes)
+        self.buffers = self._mutable_buffers(x, classes)
 
-    def _look(self, x: Tensor, classes: int) -> tuple[str | None, int]:
-        """Return the layer that makes the output, and how many numbers a sample makes in all."""
-        seen: list[tuple[str, Any]] = []
+    def _trace_layers(self, x: Tensor, classes: int) -> tuple[str | None, int]:
+        """Return the name of the output layer and the number of activations per sample."""
+        outputs: list[tuple[str, Any]] = []
         hooks = [
-            each.register_forward_hook(lambda _m, _i, out, name=name: seen.append((name, out)))
+            each.register_forward_hook(lambda _m, _i, out, name=name: outputs.append((name, out)))
             for name, each in self.module.named_modules()
             if name and _is_layer(each)
         ]
@@ -169,18 +186,35 @@ class Network:
         self.spoils = not torch.equal(copied, x)
         _check_logits(out, (len(x), classes))
         if not out.isfinite().all():
-            raise Unfit("its output is not finite")
-        name, last = seen[-1] if seen else ("", None)
+            raise Unfit("the model's output is not finite; check its initialization and the data")
+        name, last = outputs[-1] if outputs else ("", None)
         is_head = isinstance(last, Tensor) and last.shape == out.shape
-        total = sum(each.numel() for _, each in seen if isinstance(each, Tensor))
+        total = sum(each.numel() for _, each in outputs if isinstance(each, Tensor))
         return name if is_head else None, max(1, total // len(x))
 
-    def _changing(self, x: Tensor, classes: int) -> dict[str, str]:
-        """Return the buffers that a pass in training changes."""
+    @torch.no_grad()
+    def _rng_state_without_dropout(self, x: Tensor) -> bytes:
+        """Return PyTorch's random state after a forward pass with all dropout disabled."""
+        with own_draws(x.device), NoDropout():
+            self.module(x.clone())
+            return rng_state(x.device)
+
+    @contextmanager
+    def controlled_randomness(self, device: torch.device, training: bool = False) -> Iterator[None]:
+        """Make evaluation repeatable: disable dropout and seed any other random numbers."""
+        disable = self.dropout_in_eval and (not training or self.train == "head")
+        seed = self.random_in_eval and not training
+        with NoDropout() if disable else nullcontext(), own_draws(device, seed):
+            if seed:
+                torch.manual_seed(0)
+            yield
+
+    def _mutable_buffers(self, x: Tensor, classes: int) -> dict[str, str]:
+        """Return the buffers that a forward pass in training mode modifies."""
         before = {name: value.clone() for name, value in self.module.named_buffers()}
         self.set_mode(True, len(x))
         with torch.no_grad():
-            _check_logits(self.module(x.clone()), (len(x), classes), " while it is trained")
+            _check_logits(self.module(x.clone()), (len(x), classes), " in training mode")
         changed = {}
         for name, value in self.module.named_buffers():
             if not torch.equal(before[name], value):
@@ -189,21 +223,20 @@ class Network:
         return changed
 
     def set_mode(self, training: bool, batch: int) -> None:
-        """Set dropout and batch norm.
+        """Switch between training and eval mode for a batch of the given size.
 
-        What is frozen stays as in evaluation; one sample alone is normalised by the running
-        statistics, having none of its own.
+        Frozen layers stay in eval mode. BatchNorm uses its running statistics for a single sample.
         """
-        counts = training and self.train == "all" and batch > 1
-        if self.mode == (training, counts):
+        update_stats = training and self.train == "all" and batch > 1
+        if self.mode == (training, update_stats):
             return
         self.module.train(training and self.train != "head")
-        for each, learns in self.batch_norms.items():
-            each.train(counts and learns and each.training)  # its owner may have frozen it
-        self.mode = training, counts
+        for norm, trainable in self.batch_norms.items():
+            norm.train(update_stats and trainable and norm.training)  # The model may freeze it.
+        self.mode = training, update_stats
 
     def held(self, module: nn.Module, rng: np.random.Generator) -> dict[str, np.ndarray]:
-        """Return what one client holds of a module like this one, by names of the payload."""
+        """Return a client's initial payload from a module of the same architecture."""
         parameters = dict(module.named_parameters())
         entries = {}
         for weight, low in self.low.items():
@@ -218,16 +251,15 @@ class Network:
         return entries
 
     def call(self, own: Mapping[str, Tensor], buffers: Mapping[str, Tensor], x: Tensor) -> Outputs:
-        """Return the logits (B, K) of one client, and what its last layer reads.
+        """Return one client's logits (B, K) and the input features of its head.
 
         Args:
-            own: its entries that are trained.
-            buffers: its buffers, by name of the buffer, changed in place; beside them what was
-                added to frozen weights.
-            x: (B, …); if `deep`, as `features` returns them.
+            own: the client's trainable parameters, by payload name.
+            buffers: its buffers, which are updated in place, and its LoRA residuals.
+            x: (B, …) samples, or cached features if `deep` is set.
         """
         if self.deep:
-            return self._from(own, x)
+            return self._call_head(own, x)
         tensors = {k: own[name] for name, k in self.entries.items()}
         for weight, low in self.low.items():
             a, b = own[f"{low}.a"], own[f"{low}.b"]
@@ -238,69 +270,75 @@ class Network:
         tensors = {name: tensors[k] for name, k in self.places.items() if k in tensors}
         state = {**tensors, **buffers}
         with (
-            self._reading() as read,
+            self._record_features() as read,
             torch.autocast(x.device.type, torch.bfloat16, self.half),
-            disable_saved_tensors_hooks(_NOT_ANEW),
+            disable_saved_tensors_hooks(_NO_CHECKPOINTING),
+            self.controlled_randomness(x.device, training=bool(self.mode and self.mode[0])),
         ):
             x = x.clone() if self.spoils else x
             logits: Tensor = functional_call(self.module, state, (x,), tie_weights=False)
         for name, value in buffers.items():
-            if state[name] is not value:  # the network put another tensor in its place
+            if state[name] is not value:  # The model reassigned the buffer.
                 value.copy_(state[name].detach())
-        logits = logits.view(len(x), -1).float()  # it may have squeezed a single sample
+        logits = logits.view(len(x), -1).float()  # The model may squeeze a batch of one.
         return Outputs(logits, read[-1] if read else logits)
 
-    def _from(self, own: Mapping[str, Tensor], read: Tensor) -> Outputs:
-        """Do what `call` does, by the last layer alone, of what it reads."""
-        last = {k.removeprefix(f"{self.head}."): own[name] for name, k in self.entries.items()}
+    def _call_head(self, params: Mapping[str, Tensor], read: Tensor) -> Outputs:
+        """Apply only the head to cached features."""
+        head = {k.removeprefix(f"{self.head}."): params[name] for name, k in self.entries.items()}
         with torch.autocast(read.device.type, torch.bfloat16, self.half):
-            return Outputs(functional_call(self._last, last, (read,)).float(), read)
+            return Outputs(functional_call(self._head_module, head, (read,)).float(), read)
 
     @contextmanager
-    def _reading(self) -> Iterator[list[Tensor]]:
-        """Collect what the last layer reads inside; nothing where no layer makes the output."""
+    def _record_features(self) -> Iterator[list[Tensor]]:
+        """Record the inputs of the head, if there is one, while the context is active."""
         read: list[Tensor] = []
         if self.head is None:
             yield read
             return
-        mine = get_ident()  # other threads may call the module now
+        thread = get_ident()  # other threads may call the module now
 
-        def note(_: nn.Module, inputs: Any) -> None:
-            read.extend(x for x in inputs[:1] if isinstance(x, Tensor) and get_ident() == mine)
+        def record(_: nn.Module, inputs: Any) -> None:
+            read.extend(x for x in inputs[:1] if isinstance(x, Tensor) and get_ident() == thread)
 
-        hook = self._last.register_forward_pre_hook(note)
+        hook = self._head_module.register_forward_pre_hook(record)
         try:
             yield read
         finally:
             hook.remove()
 
     @property
-    def _last(self) -> nn.Module:
+    def _head_module(self) -> nn.Module:
         return self.module.get_submodule(self.head or "")
 
     def deepen(self, x: Tensor) -> Tensor | None:
-        """Become `deep` if clients train the last layer alone, and what it reads never changes.
+        """Switch to cached features if only the head is trained and its inputs are constant.
 
         Args:
-            x: (B, …), a few samples, with which this is tried.
+            x: (B, …) a few samples, used to check that caching preserves the output.
 
         Returns:
-            What it reads of them; None where it stays as it is.
+            The features of x, or None if features cannot be cached.
         """
         trained = {*self.entries.values()}
         places = [place for place, first in self.places.items() if first in trained]
         if self.train != "head" or not all(p.startswith(f"{self.head}.") for p in places):
             return None
-        # Weights large enough to show whatever follows the last layer.
-        own = {}
+        if self.random_in_eval:
+            return None
+        # Large weights reveal any operation that follows the head.
+        params = {}
         for name, k in self.entries.items():
             v = self.module.get_parameter(k).detach()
-            own[name] = 3 * torch.arange(v.numel()).to(v).sin().view(v.shape)
+            params[name] = 3 * torch.arange(v.numel()).to(v).sin().view(v.shape)
         try:
             with torch.no_grad():
                 features, again, alone = map(self.read, (x, x, x[:1]))
-                whole, last = self.call(own, {}, x).logits, self._from(own, features).logits
-        except Exception:  # a layer that is called in another way, which is no fault
+                whole, last = (
+                    self.call(params, {}, x).logits,
+                    self._call_head(params, features).logits,
+                )
+        except Exception:  # The head cannot run alone, for example if called by keyword.
             return None
         close = partial(torch.allclose, rtol=1e-3, atol=1e-4)
         if not (
@@ -316,54 +354,60 @@ class Network:
 
     @property
     def width(self) -> int:
-        """Size d of what a linear last layer reads.
+        """The input size of the linear head.
 
         Raises:
-            Unfit: the last layer is another, which no classifier in closed form can replace.
+            UnsupportedModelError: the head is not linear, so it cannot be fitted in closed form.
         """
-        last = self._last if self.head else None
+        last = self._head_module if self.head else None
         if not isinstance(last, nn.Linear) or last.bias is None:
             kind = type(last).__name__ if self.head else "unknown"
-            raise Unfit(f"its last layer is {kind}; it must be a torch.nn.Linear with a bias")
+            raise Unfit(
+                f"the model's last layer is {kind}; it must be a torch.nn.Linear with a bias"
+            )
         return last.in_features
 
     def features(self, x: Tensor) -> Tensor:
-        """Return what the last layer reads of samples x, (B, d), as in use."""
+        """Return the head's input features (B, d), computing them unless x is already cached."""
         return x if self.deep else self.read(x)
 
     @torch.no_grad()
     def read(self, x: Tensor) -> Tensor:
-        """Compute what the last layer reads of samples x."""
+        """Run the model in eval mode and return the head's input features."""
         self.set_mode(False, len(x))
-        with self._reading() as read, torch.autocast(x.device.type, torch.bfloat16, self.half):
+        with (
+            self._record_features() as read,
+            torch.autocast(x.device.type, torch.bfloat16, self.half),
+            self.controlled_randomness(x.device),
+        ):
             self.module(x.clone() if self.spoils else x)
         return read[-1].float()
 
     def losses(self, logits: Tensor, labels: Tensor, sizes: Sequence[int] = ()) -> Tensor:
-        """Return the sums of the losses of each client's first samples, (C,); (): of all."""
+        """Return each client's summed loss (C,); `sizes` gives the batch sizes without padding."""
         if self.loss is None:
-            each = self.task.padded(logits.flatten(0, 1), labels.flatten(0, 1))
-            return each.view(len(labels), -1).sum(1)
+            loss = self.task.padded(logits.flatten(0, 1), labels.flatten(0, 1))
+            return loss.view(len(labels), -1).sum(1)
         sizes = sizes or [labels.shape[1]] * len(labels)
         losses = [self.loss(z[:n], y[:n]) for z, y, n in zip(logits, labels, sizes, strict=True)]
-        for each in losses:
-            if not isinstance(each, Tensor) or not each.is_floating_point():
-                raise Unfit(f"loss returns {type(each).__name__}, not a tensor of numbers")
-        return torch.stack([each.mean() * n for each, n in zip(losses, sizes, strict=True)])
+        for loss in losses:
+            if not isinstance(loss, Tensor) or not loss.is_floating_point():
+                raise Unfit(f"loss returns {type(loss).__name__}; return a float tensor")
+        return torch.stack([loss.mean() * n for loss, n in zip(losses, sizes, strict=True)])
 
     def state(self, payload: Payload) -> Tensors:
-        """Return the state dict of one client's network; payload: with a leading axis of 1."""
-        own = {name: value[0] for name, value in payload.items()}
+        """Return the module's state dict for a payload that contains a single client."""
+        entries = {name: value[0] for name, value in payload.items()}
         state = dict(self.module.state_dict())
-        state |= {k: own[name] for name, k in self.entries.items()}
+        state |= {k: entries[name] for name, k in self.entries.items()}
         for weight, low in self.low.items():
-            change = own[f"{low}.b"] @ own[f"{low}.a"].flatten(1)
+            change = entries[f"{low}.b"] @ entries[f"{low}.a"].flatten(1)
             state[weight] = state[weight] + change.view(state[weight].shape)
         for name, low in self.added.items():
-            if name in own:
+            if name in entries:
                 weight = low.removeprefix("lora.")
-                state[weight] = state[weight] + own[name]
+                state[weight] = state[weight] + entries[name]
         for name, k in self.buffers.items():
-            if name in own and k in state:
-                state[k] = own[name].to(state[k].dtype)
+            if name in entries and k in state:
+                state[k] = entries[name].to(state[k].dtype)
         return state | {name: state[k] for name, k in self.shared.items()}

@@ -1,7 +1,4 @@
-"""A user's torch.nn.Module as it is computed here: without what spreads or compiles it, with sizes.
-
-Lazy layers (`LazyLinear`, `LazyConv2d`, …) get theirs from one look at a few samples.
-"""
+"""Prepare a user's torch.nn.Module: copy it, remove wrappers and initialize lazy layers."""
 
 from __future__ import annotations
 
@@ -15,32 +12,32 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import UninitializedBuffer, is_lazy
 
-from fedscale.models.full.custom import Unfit
+from fedscale.models.full.errors import Unfit
 from fedscale.part import ConfigError
 
 
 def copied(module: nn.Module) -> nn.Module:
-    """Return a copy of a network, whose lazy layers may have no sizes yet.
+    """Return a deep copy of a module, which may have uninitialized lazy layers.
 
     Raises:
-        ConfigError: it holds something that cannot be copied, and so sent to workers.
+        ConfigError: an attribute cannot be copied, so the module cannot be sent to workers.
     """
-    lazy = [each for each in module.buffers() if is_lazy(each)]  # which torch cannot copy
+    lazy = [each for each in module.buffers() if is_lazy(each)]  # PyTorch cannot copy these.
     empty: Any = UninitializedBuffer
     memo = {id(each): empty(False, each.device, each.dtype) for each in lazy}
     try:
         return copy.deepcopy(module, memo)
-    except Exception as error:  # whatever an object raises
-        names = [f"self.{n}.{k}" for n, each in module.named_modules() for k in _fixed(each)]
+    except Exception as error:  # User objects can raise anything.
+        names = [f"self.{n}.{k}" for n, each in module.named_modules() for k in _uncopyable(each)]
         what = f"{names[0].replace('..', '.')} in " if names else ""
         raise ConfigError(
-            f"backbone={type(module).__qualname__}: {what}the network cannot be copied ({error}); "
-            "give the function or class that makes it, or take that out"
+            f"backbone={type(module).__qualname__}: {what}the model cannot be copied ({error}); "
+            "pass the function or class that builds the model, or remove that attribute"
         ) from None
 
 
-def _fixed(module: nn.Module) -> Iterator[str]:
-    """Yield the names of what a layer holds, beside other layers, that cannot be copied."""
+def _uncopyable(module: nn.Module) -> Iterator[str]:
+    """Yield the names of a module's attributes that cannot be copied, excluding submodules."""
     for name, value in vars(module).items():
         if name != "_modules":
             try:
@@ -50,9 +47,9 @@ def _fixed(module: nn.Module) -> Iterator[str]:
 
 
 def unwrapped(module: nn.Module) -> nn.Module:
-    """Return a network without DataParallel and torch.compile around it or its layers."""
+    """Remove DataParallel and torch.compile wrappers from a module and its submodules."""
     while not isinstance(module, torch.jit.ScriptModule):
-        inner: Any = module._modules.get("_orig_mod")  # of torch.compile
+        inner: Any = module._modules.get("_orig_mod")  # Set by torch.compile
         if isinstance(module, nn.DataParallel | DistributedDataParallel):
             inner = module.module
         if inner is None:
@@ -62,7 +59,7 @@ def unwrapped(module: nn.Module) -> nn.Module:
         module = inner
     else:
         return module
-    if getattr(module, "_compiled_call_impl", None) is not None:  # of module.compile()
+    if getattr(module, "_compiled_call_impl", None) is not None:  # Set by module.compile()
         module._compiled_call_impl = None
     for name, layer in module._modules.items():
         if layer is not None:
@@ -71,16 +68,14 @@ def unwrapped(module: nn.Module) -> nn.Module:
 
 
 def sized(module: nn.Module, x: Tensor) -> nn.Module:
-    """Give lazy layers the sizes that samples x (B, …) need, and weights drawn by torch.
-
-    Running statistics stay as they are.
+    """Initialize lazy layers by running samples x (B, …), leaving running statistics unchanged.
 
     Raises:
-        Unfit: a layer is never called, or was compiled for good.
+        UnsupportedModelError: a lazy layer is never called, or the model uses TorchScript.
     """
     if any(isinstance(each, torch.jit.ScriptModule) for each in module.modules()):
-        raise Unfit("is compiled by torch.jit; give the network as it was before")
-    if not _unsized(module):
+        raise Unfit("models compiled by torch.jit are not supported; pass the original module")
+    if not _uninitialized(module):
         return module
     modes = {each: each.training for each in module.modules()}
     module.eval()
@@ -88,33 +83,33 @@ def sized(module: nn.Module, x: Tensor) -> nn.Module:
         module(x.clone())
     for each, training in modes.items():
         each.training = training
-    if left := _unsized(module):
-        raise Unfit(f"has a layer without sizes that is never called: {left[0]}")
+    if left := _uninitialized(module):
+        raise Unfit(f"{left[0]} belongs to a lazy layer that is never called; remove the layer")
     return module
 
 
 def check_fit(own: Mapping[str, Any], other: Mapping[str, Any]) -> None:
-    """Refuse weights of another network.
+    """Check that saved weights have the names and shapes that the model expects.
 
     Args:
-        own: arrays or tensors of a network, by name.
-        other: what is to take their place.
+        own: the model's arrays or tensors, by name.
+        other: the weights to load.
 
     Raises:
-        ValueError: how many do not fit, and the first of them.
+        ValueError: gives the number of mismatches and one example.
     """
-    wrong = [f"it has no {name}" for name in own if name not in other]
-    wrong += [f"{name} is none of the network's" for name in other if name not in own]
+    mismatches = [f"{name} is missing" for name in own if name not in other]
+    mismatches += [f"{name} is not in the model" for name in other if name not in own]
     for name in own.keys() & other.keys():
-        here, there = (tuple(each[name].shape) for each in (own, other))
-        if here != there:
-            wrong.append(f"{name} is {there}, the network's {here}")
-    if wrong:
+        expected, actual = (tuple(each[name].shape) for each in (own, other))
+        if expected != actual:
+            mismatches.append(f"{name} has shape {actual}, but the model expects {expected}")
+    if mismatches:
         count = len({*own, *other})
-        raise ValueError(f"{len(wrong)} of {count} arrays do not fit: {min(wrong)}")
+        raise ValueError(f"{len(mismatches)} of {count} tensors do not match: {min(mismatches)}")
 
 
-def _unsized(module: nn.Module) -> list[str]:
-    """Return the names of parameters and buffers without a size."""
-    held = chain(module.named_parameters(), module.named_buffers())
-    return [name for name, value in held if is_lazy(value)]
+def _uninitialized(module: nn.Module) -> list[str]:
+    """Return the names of uninitialized lazy parameters and buffers."""
+    tensors = chain(module.named_parameters(), module.named_buffers())
+    return [name for name, value in tensors if is_lazy(value)]

@@ -1,4 +1,4 @@
-"""How samples are given to a network of a user's own."""
+"""Input preprocessing for custom models."""
 
 from __future__ import annotations
 
@@ -11,24 +11,26 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from fedscale.models.passes import to_device
+
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
 
 MIXED = (32, 32)
-"""Size of pictures where a dataset has several."""
+"""The size to which images are resized if a dataset has several sizes."""
 
 
 @dataclass(frozen=True)
 class View:
-    """Pictures become float (N, c, H, W) in −1 … 1, all other arrays are passed as they are.
+    """Converts images to normalized float tensors (N, c, H, W); other arrays keep their values.
 
     Attributes:
-        shape: of one sample: (c, H, W) of a picture, c = 1 if all are grey.
-        pictures: whether the samples are pictures.
-        mixed: whether they have several sizes.
-        size: (H, W) that pictures are resized to before each pass; None = as they are.
-        mean, std: of every channel on the scale 0 … 1; −1 … 1 is 0.5 and 0.5.
-        learned: width of the pictures from which the network's weights come; 0 = it has none.
+        shape: the shape of one sample; (c, H, W) for images, with c = 1 for grayscale data.
+        pictures: whether the samples are images.
+        mixed: whether the images differ in size.
+        size: (H, W) to resize images to before each forward pass; None keeps their size.
+        mean, std: per-channel normalization of values in [0, 1]; the defaults give [−1, 1].
+        learned: the image width used in pretraining; 0 if the model is not pretrained.
     """
 
     shape: tuple[int, ...]
@@ -41,10 +43,10 @@ class View:
 
     @staticmethod
     def of(dataset: Dataset, grey: bool) -> View:
-        """Return the view of a dataset's samples.
+        """Return the preprocessing for a dataset.
 
         Raises:
-            ValueError: its domains have samples of different shapes, and they are no pictures.
+            ValueError: samples other than images differ in shape.
         """
         arrays = (*dataset.train.images, *dataset.test.images)
         shapes = sorted({array.shape[1:] for array in arrays})
@@ -53,14 +55,14 @@ class View:
             return View((1 if grey else 3, *size), True, len(shapes) > 1)
         if len(shapes) > 1:
             raise ValueError(
-                f"{dataset.name}: samples of the shapes {shapes}; allowed is one shape"
+                f"{dataset.name}: samples have different shapes {shapes}; pad them to one shape"
             )
         return View(shapes[0], False)
 
     def inputs(self, array: np.ndarray, device: torch.device) -> Tensor:
-        """Return samples as they are kept: pictures as (N, c, H, W) on the scale 0 … 255.
+        """Convert samples to tensors for caching.
 
-        Pictures of another size than the dataset's are resized.
+        Images become (N, c, H, W) with values in [0, 255] and are resized to the dataset's size.
         """
         if not self.pictures:
             kind = torch.float32 if array.dtype.kind == "f" else torch.int64
@@ -71,21 +73,24 @@ class View:
         return _resized(x.float(), size) if self.mixed or x.shape[-2:] != size else x
 
     def ready(self, x: Tensor) -> Tensor:
-        """Return kept samples (…, c, H, W) as the network is given them."""
+        """Resize and normalize cached images (…, c, H, W); return other samples unchanged."""
         if not self.pictures:
             return x
         x = x.float()
         x = _resized(x, self.size) if self.size else x
-        mean, std = (x.new_tensor(values).view(-1, 1, 1) * 255 for values in (self.mean, self.std))
+        mean, std = (
+            to_device(values, x.device).float().view(-1, 1, 1) * 255
+            for values in (self.mean, self.std)
+        )
         return x / std - mean / std
 
     def remarks(self, network: str, width: int) -> tuple[str, ...]:
-        """Say whether a network learned from much wider pictures than it is given."""
+        """Return a warning if the images are at most half as wide as those used in pretraining."""
         if not self.pictures or 2 * width > self.learned:
             return ()
         return (
-            f"{network} learned from pictures {self.learned} pixels wide and is given {width}: "
-            f"backbone.image_size={self.learned} takes longer and may be far more accurate",
+            f"{network} was pretrained on images {self.learned} pixels wide and is given {width}: "
+            f"backbone.image_size={self.learned} is slower but may be far more accurate",
         )
 
 

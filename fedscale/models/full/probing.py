@@ -1,198 +1,220 @@
-"""How a network of a user's may be computed: found out once, on a few samples, before a run."""
+"""Test a custom model on a few samples to choose how to batch it and to detect common mistakes."""
 
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from fedscale import seeds
-from fedscale.models.full.custom import Unfit
-from fedscale.models.full.dropout import Masks, own_draws
+from fedscale.models.full.dropout import Masks, own_draws, rng_state
+from fedscale.models.full.errors import Unfit
+from fedscale.models.full.network import Network
 from fedscale.models.side_effects import remembers, unheld
 from fedscale.payload import DRAWS, Payload
 
-if TYPE_CHECKING:
-    from fedscale.models.full.stacked import Stacked
+_close = partial(torch.allclose, rtol=1e-3, atol=1e-4)
 
 
-def tried(learner: Stacked, kept: Tensor, x: Tensor) -> None:
-    """Set `alone`, `whole` and `random` of a learner, by two clients with the same few samples.
+def tried(learner: Any, kept: Tensor, x: Tensor) -> None:
+    """Probe a learner's model; shorthand for `ModelProbe(learner, kept, x).run()`."""
+    ModelProbe(learner, kept, x).run()
 
-    Args:
-        learner: with its network.
-        kept: (B, …) from `inputs`.
-        x: the same, as the network is given them.
 
-    Raises:
-        Unfit: the network cannot be trained.
-    """
-    network, count = learner.network, len(x)
-    held = network.held(network.module, seeds.stream(0, "weights"))
-    arrays = {k: np.stack([v, v * np.float32(0.99)]) for k, v in held.items()}
-    payload = Payload({k: torch.tensor(v, device=learner.device) for k, v in arrays.items()})
-    if network.half:  # it works; what follows compares exact numbers
-        _seeded(learner, payload, x, 0)
-        network.half = False
-    first = _seeded(learner, payload, x, 0)
-    others = torch.cat([x[:1], x[:1].expand_as(x[1:])])
-    alike = torch.allclose(first[0], _seeded(learner, payload, others, 0)[0], atol=1e-5)
-    learner.uncut_batches = not alike or bool(network.buffers) or network.loss is not None
-    lasting = [] if learner.part.pure else _look(learner, payload, x)
-    draws = _draws_beside_dropout(learner, payload, x)
-    learner.random = draws or not torch.equal(first, _seeded(learner, payload, x, 1))
-    y = torch.arange(2 * count, device=learner.device) % learner.classes
-    if learner.labels.ndim > 1 or learner.labels.is_floating_point():
-        y = torch.cat([learner.labels, learner.labels.flip(0)])
-    batch = torch.cat([kept, kept.flip(0)]), y, [count, count]
-    found = []
-    for learner.one_by_one in (True, False):
-        own = payload | {DRAWS: torch.tensor([1, 2]), **payload.at(torch.arange(2))}
-        try:
-            grads, losses = learner.gradients(own, *batch)
-            learner.evaluate(own, kept, y[:count])
-        except Exception as error:
-            if learner.one_by_one:
-                raise
-            _slow(learner, str(error).strip().partition("\n")[0])
-            return
-        found.append({**grads, **{name: own[name] for name in network.buffers}})
+class ModelProbe:
+    """Runs a model for two trial clients and configures its learner from the results."""
+
+    def __init__(self, learner: Any, cached: Tensor, x: Tensor) -> None:
+        """Create two trial clients with slightly different weights.
+
+        Args:
+            learner: the `Stacked` learner to configure.
+            cached: (B, …) a few samples, as returned by `learner.inputs`.
+            x: the same samples after preprocessing.
+        """
+        self.learner, self.cached, self.x = learner, cached, x
+        self.network: Network = learner.network
+        self.device: torch.device = learner.device
+        self.payload = Payload()
+        rng = seeds.stream(0, "weights")
+        for name, array in self.network.held(self.network.module, rng).items():
+            value = torch.as_tensor(array, device=self.device)
+            self.payload[name] = torch.stack([value, value * 0.99])
+
+    def run(self) -> None:
+        """Set the learner's execution flags, such as `one_by_one`, and add its warnings.
+
+        Raises:
+            UnsupportedModelError: the model cannot be trained.
+        """
+        learner, network, x = self.learner, self.network, self.x
+        half = network.half
+        if half:  # Check that bfloat16 works; the comparisons below need float32.
+            self._seeded_logits(x)
+            network.half = False
+        logits = self._seeded_logits(x)
+        learner.mutates_weights = any(value._version for value in self.payload.trained.values())
+        repeated = torch.cat([x[:1], x[:1].expand_as(x[1:])])
+        independent = torch.allclose(logits[0], self._seeded_logits(repeated)[0], atol=1e-5)
+        learner.uncut_batches = not independent or bool(network.buffers) or network.loss is not None
+        stateful = not learner.part.pure and self._check_common_mistakes()
+        uses_rng = self._uses_global_rng()
+        learner.random = uses_rng or not torch.equal(logits, self._seeded_logits(x, seed=1))
+        expected = self._trial_step(one_by_one=True)
+        if not learner.part.alone:
+            if uses_rng or stateful:
+                reason = f"the model {'draws random numbers' if uses_rng else 'is stateful'}"
+            else:
+                reason = self._vmap_failure(expected)
+            learner.one_by_one = bool(reason)
+            if reason:
+                self._warn(f"the model runs for one client at a time, which is slower ({reason})")
+        network.half = half
+
+    def _trial_step(self, one_by_one: bool) -> Payload:
+        """Run one training step and an evaluation; return the gradients and updated buffers."""
+        learner, cached, count = self.learner, self.cached, len(self.x)
+        learner.one_by_one = one_by_one
+        y = torch.arange(2 * count, device=self.device) % learner.classes
+        if learner.labels.ndim > 1 or learner.labels.is_floating_point():
+            y = torch.cat([learner.labels, learner.labels.flip(0)])
+        buffers = {name: self.payload[name].clone() for name in self.network.buffers}
+        payload = self.payload | buffers | {DRAWS: torch.tensor([1, 2])}
+        inputs = torch.cat([cached, cached.flip(0)])
+        grads, losses = learner.gradients(payload, inputs, y, [count, count])
+        learner.evaluate(payload, cached, y[:count])
         if not losses.isfinite().all():
-            raise Unfit("its loss is not finite")
-        if learner.part.alone:
-            return
-        if draws or lasting:
-            _slow(learner, "it draws random numbers" if draws else "it keeps values")
-            return
-    for name, value in found[0].items():
-        if (value - found[1][name]).norm() > 1e-2 * value.norm() + 1e-5:
-            _slow(learner, "together their results are others")
-            return
+            raise Unfit("the loss is not finite before training; check the loss and the data")
+        return Payload(grads) | buffers
 
+    def _vmap_failure(self, expected: Payload) -> str:
+        """Return why vmap cannot reproduce the per-client results, or "" if it can."""
+        try:
+            batched = self._trial_step(one_by_one=False)
+        except Exception as error:
+            # Later sentences ask the user to file an issue with PyTorch.
+            sentence = str(error).strip().partition("\n")[0].partition(". ")[0]
+            return sentence[:150] or type(error).__name__
+        for name, value in expected.items():
+            if (value - batched[name]).norm() > 1e-2 * value.norm() + 1e-5:
+                return "batching clients with vmap changes the gradients"
+        return ""
 
-def _look(learner: Stacked, payload: Payload, x: Tensor) -> list[str]:
-    """Note what gives plausible but wrong results; return what is kept from batch to batch."""
-    network = learner.network
-    if kept := remembers(network.module, partial(_seeded, learner, payload, seed=0), x):
-        _note(
-            learner,
-            f"{', '.join(kept[:3])} changes from batch to batch, so results may depend on the "
-            "number of workers; make it a buffer: self.register_buffer(NAME, tensor)",
-        )
-    if lost := unheld(network.module):
-        _note(
-            learner,
-            f"{', '.join(lost[:3])} is never trained, as torch does not find its weights there; "
-            "use nn.ModuleList, nn.ModuleDict or nn.Parameter",
-        )
-    if idle := _idle(learner, payload, x):
-        _note(
-            learner,
-            f"{', '.join(idle[:3])}{' and others' * (len(idle) > 3)} is never trained: its output "
-            "is not used, or computed under torch.no_grad() or detach()",
-        )
-    if network.loss is None and (like := _after_last(learner, payload, x)):
-        numbers = learner.task.takes == "numbers"
-        takes = "labels are standardised" if numbers else "the loss takes logits"
-        _note(learner, f"its outputs {like}; {takes}, so leave that layer out")
-    if not kept and _mixes(learner, payload, x):
-        _note(
-            learner,
-            "what it answers for a sample depends on the others in its batch, also when it is "
-            "tested; the first axis is that of samples (recurrent layers: batch_first=True)",
-        )
-    return kept
+    def _check_common_mistakes(self) -> bool:
+        """Warn about code that gives plausible but wrong results; return whether it is stateful."""
+        module = self.network.module
+        if state := remembers(module, self._seeded_logits, self.x):
+            self._warn(
+                f"{_abbreviate(state)} changes from batch to batch, so results may depend on the "
+                "number of workers; make it a buffer: self.register_buffer(NAME, tensor)"
+            )
+        if unregistered := unheld(module):
+            self._warn(
+                f"{_abbreviate(unregistered)} is never trained because it is not registered with "
+                "the module; use nn.ModuleList, nn.ModuleDict or nn.Parameter"
+            )
+        if unused := self._layers_without_gradient():
+            self._warn(
+                f"{_abbreviate(unused)} is never trained: its output is not used, is detached or "
+                "is computed under torch.no_grad()"
+            )
+        if self.network.loss is None and (symptom := self._final_activation()):
+            regression = self.learner.task.takes == "numbers"
+            reason = "labels are standardised" if regression else "the loss takes logits"
+            self._warn(f"the model's outputs {symptom}; {reason}, so remove the final activation")
+        if self.network.dropout_in_eval:
+            self._warn(
+                "the model applies dropout in eval mode, so fedscale disables it during "
+                "evaluation; make it depend on the mode, as in F.dropout(x, p, self.training)"
+            )
+        if not state:
+            self._check_evaluation()
+        return bool(state)
 
+    def _check_evaluation(self) -> None:
+        """Warn if a prediction in eval mode is random or depends on the rest of the batch."""
+        params = self._params()
+        logits, repeated = self._eval_logits(self.x, params), self._eval_logits(self.x, params)
+        if self.network.random_in_eval or not _close(logits, repeated):
+            self._warn(
+                "the model draws random numbers in eval mode, which adds noise to test scores; "
+                "put noise and data augmentation under `if self.training:`"
+            )
+        elif not _close(logits[1:], self._eval_logits(self.x[1:], params)):
+            self._warn(
+                "the prediction for a sample depends on the others in its batch, even in eval "
+                "mode; treat dimension 0 as the batch (for recurrent layers, set batch_first=True)"
+            )
 
-def _note(learner: Stacked, text: str) -> None:
-    learner.notes += (f"{learner.part.as_setting}: {text}",)
+    def _final_activation(self) -> str:
+        """Describe how the outputs are bounded when the head's weights are huge; "" if not."""
+        params = self._params()
+        head = [name for name in params if name.startswith("head.")] or [*params]
+        outputs = []
+        for scale in (1e3, -1e3):
+            for name in head:
+                large = scale * torch.arange(1, params[name].numel() + 1).sin()
+                params[name] = large.to(params[name]).view(params[name].shape)
+            outputs.append(self._eval_logits(self.x, params))
+        low, high = (float(bound) for bound in torch.cat(outputs).aminmax())
+        if high - low > 0.5 and max(-low, high) <= 1:
+            return "always lie between -1 and 1, as after softmax or sigmoid"
+        return "are never negative, as after ReLU" if low >= 0 and high > 1 else ""
 
+    def _layers_without_gradient(self) -> list[str]:
+        """Return the names of trainable layers that receive no gradient."""
+        params, entries = self._params(), self.network.entries
+        with own_draws(self.device), torch.enable_grad():
+            loss = self._train_logits(self.x, params).square().sum()
+            grads = torch.autograd.grad(loss, [*params.values()], allow_unused=True)
+        names = [k for k, grad in zip(params, grads, strict=True) if grad is None and k in entries]
+        return list(dict.fromkeys(f"self.{entries[k].rpartition('.')[0]}" for k in names))
 
-def _after_last(learner: Stacked, payload: Payload, x: Tensor) -> str:
-    """Say what follows the last layer, by outputs for very large weights of it, of both signs."""
-    own = {name: value[0] for name, value in payload.trained.items()}
-    last = [name for name in own if name.startswith("head.")] or [*own]
-    found = []
-    for size in (1e3, -1e3):
-        for name in last:
-            large = size * torch.arange(1, own[name].numel() + 1).sin()
-            own[name] = large.to(own[name]).view(own[name].shape)
-        found.append(_tested(learner, payload, x, own))
-    least, most = (float(end) for end in torch.cat(found).aminmax())
-    if most - least > 0.5 and max(-least, most) <= 1:
-        return "lie between -1 and 1 whatever its weights are, as after softmax or sigmoid"
-    return "are never negative, as after ReLU" if least >= 0 and most > 1 else ""
+    def _uses_global_rng(self) -> bool:
+        """Return whether training draws random numbers for anything other than dropout.
 
+        Comparing outputs would miss rare events, such as a layer that is occasionally skipped.
+        """
+        with own_draws(self.device), Masks([0], torch.tensor(0, device=self.device)):
+            before = rng_state(self.device)
+            self._train_logits(self.x, self._params())
+            return rng_state(self.device) != before
 
-def _idle(learner: Stacked, payload: Payload, x: Tensor) -> list[str]:
-    """Return the layers that clients hold but no gradient reaches."""
-    network = learner.network
-    own = {name: value[0].detach().clone() for name, value in payload.trained.items()}
-    buffers = {k: v[0].clone() for k, v in learner.buffers(payload, torch.tensor([0])).items()}
-    network.set_mode(True, len(x))
-    with own_draws(learner.device), torch.enable_grad():
-        values = [value.requires_grad_() for value in own.values()]
-        found = network.call(own, buffers, x).logits.square().sum()
-        grads = torch.autograd.grad(found, values, allow_unused=True)
-    names = [k for k, grad in zip(own, grads, strict=True) if grad is None and k in network.entries]
-    return list(dict.fromkeys(f"self.{network.entries[k].rpartition('.')[0]}" for k in names))
+    def _seeded_logits(self, x: Tensor, seed: int = 0) -> Tensor:
+        """Return the first client's logits (B, K) in training mode, with a fixed random seed."""
+        with own_draws(self.device):
+            torch.manual_seed(seed)
+            return self._train_logits(x, self._params()).detach()
 
-
-def _mixes(learner: Stacked, payload: Payload, x: Tensor) -> bool:
-    """Whether samples see each other when the network is tested."""
-    own = {name: value[0] for name, value in payload.trained.items()}
-    whole, again = (_tested(learner, payload, x, own) for _ in "12")
-    rest = _tested(learner, payload, x[1:], own)
-    close = partial(torch.allclose, rtol=1e-3, atol=1e-4)
-    return close(whole, again) and not close(whole[1:], rest)
-
-
-def _tested(learner: Stacked, payload: Payload, x: Tensor, own: dict[str, Tensor]) -> Tensor:
-    """Return the logits (B, K) for some weights in evaluation."""
-    buffers = {k: v[0] for k, v in learner.buffers(payload, torch.tensor([0])).items()}
-    learner.network.set_mode(False, len(x))
-    with torch.no_grad():
-        return learner.network.call(own, buffers, x).logits
-
-
-def _slow(learner: Stacked, reason: str) -> None:
-    learner.one_by_one = True
-    _note(learner, f"computed for one client at a time, which is slower ({reason[:150]})")
-
-
-def _draws_beside_dropout(learner: Stacked, payload: Payload, x: Tensor) -> bool:
-    """Return whether a pass in training takes numbers from torch's own generators.
-
-    Rare events (a layer that is left out now and then) may not show in what one pass returns.
-    """
-    states = [torch.get_rng_state]
-    if learner.device.type == "cuda":
-        states.append(lambda: torch.cuda.get_rng_state(learner.device))
-    with own_draws(learner.device), Masks([0], torch.tensor(0, device=learner.device)):
-        before = [state() for state in states]
-        _trained(learner, payload, x)
-        return not all(map(torch.equal, before, (state() for state in states)))
-
-
-def _seeded(learner: Stacked, payload: Payload, x: Tensor, seed: int) -> Tensor:
-    """Return what `_trained` does for random numbers of a seed."""
-    with own_draws(learner.device):
-        torch.manual_seed(seed)
-        return _trained(learner, payload, x)
-
-
-def _trained(learner: Stacked, payload: Payload, x: Tensor) -> Tensor:
-    """Return the first client's logits (B, K) while it is trained."""
-    learner.network.set_mode(True, len(x))
-    own = {name: value[0] for name, value in payload.trained.items()}
-    buffers = {k: v[0] for k, v in learner.buffers(payload, torch.tensor([0])).items()}
-    with torch.enable_grad():
-        for value in own.values():
+    @torch.enable_grad()
+    def _train_logits(self, x: Tensor, params: dict[str, Tensor]) -> Tensor:
+        self.network.set_mode(True, len(x))
+        for value in params.values():
             value.requires_grad_()
-        found = learner.network.call(own, buffers, x).logits
-    if not found.requires_grad:
-        raise Unfit("its output does not depend on what is trained")
-    return found.detach()
+        logits = self.network.call(params, self._buffers(), x).logits
+        if not logits.requires_grad:
+            raise Unfit(
+                "the model's output does not depend on any trainable parameter; remove detach() "
+                "or torch.no_grad() from forward()"
+            )
+        return logits
+
+    @torch.no_grad()
+    def _eval_logits(self, x: Tensor, params: dict[str, Tensor]) -> Tensor:
+        self.network.set_mode(False, len(x))
+        return self.network.call(params, self._buffers(), x).logits
+
+    def _params(self) -> dict[str, Tensor]:
+        return {name: value[0].detach() for name, value in self.payload.trained.items()}
+
+    def _buffers(self) -> dict[str, Tensor]:
+        return {k: v[0] for k, v in self.learner.buffers(self.payload, torch.tensor([0])).items()}
+
+    def _warn(self, text: str) -> None:
+        self.learner.notes += (f"{self.learner.part.as_setting}: {text}",)
+
+
+def _abbreviate(names: list[str]) -> str:
+    return ", ".join(names[:3]) + " and others" * (len(names) > 3)

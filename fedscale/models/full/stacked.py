@@ -1,8 +1,8 @@
-"""Networks of a user's own, those of many clients in one pass by torch.func.vmap.
+"""Train any torch.nn.Module for many clients in one forward pass, using torch.func.vmap.
 
-Batches of different sizes are padded where samples do not see each other; where they do (batch
-norm), clients with equally many samples share a pass. What vmap cannot do (control flow that
-depends on data, say) is computed client by client: the learner tries it once, on a few samples.
+Batches of different sizes are padded if samples are independent. Otherwise, as with BatchNorm, only
+batches of equal size share a pass. Models that vmap does not support, such as those with
+data-dependent control flow, run one client at a time. `ModelProbe` decides which case applies.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import copy
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import numpy as np
 import torch
@@ -20,45 +20,70 @@ from torch.func import vmap
 
 from fedscale import seeds
 from fedscale.models import passes
-from fedscale.models.full.custom import Own, Unfit
 from fedscale.models.full.dropout import Masks, own_draws
+from fedscale.models.full.errors import Unfit
 from fedscale.models.full.network import Network, plain_attention
 from fedscale.models.full.plain import check_fit
 from fedscale.models.full.preprocessing import View
-from fedscale.models.full.probing import tried
+from fedscale.models.full.probing import ModelProbe
 from fedscale.models.learner import Learner
-from fedscale.models.passes import MANY, TOGETHER, gathered
+from fedscale.models.passes import MANY, TOGETHER, Piece, gathered, to_device
 from fedscale.part import RunSettings
 from fedscale.payload import DRAWS, Outputs, Payload
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
-    from fedscale.models.base import Weights
+    from fedscale.models.specs import Weights
 
 CHUNK_VALUES = {"cpu": 2**22, "cuda": 2**28}
-"""Numbers that the layers put out per pass: bounds the memory of a pass (16 MB, 1 GB)."""
+"""Maximum activations per forward pass: 16 MB on a CPU and 1 GB on a GPU."""
 
 TRIED = 4
-"""Samples with which a network is tried."""
+"""Number of samples used to probe a model."""
+
+SMALL_COHORT = 64
+"""Up to this many clients, evaluation passes have a fixed size, which keeps rounding stable."""
+
+
+class ModelSource(Protocol):
+    """The members of a backbone component (`custom.Own`) that `Stacked` uses."""
+
+    # ruff: noqa: D102
+    @property
+    def train(self) -> str: ...
+    @property
+    def rank(self) -> int: ...
+    @property
+    def coloured(self) -> bool: ...
+    @property
+    def pure(self) -> bool: ...
+    @property
+    def display_name(self) -> str: ...
+    @property
+    def as_setting(self) -> str: ...
+    def prepare(self) -> dict[str, Any]: ...
+    def drawn(self, x: Tensor, classes: int, weights: Weights, rng: np.random.Generator) -> Any: ...
 
 
 class Stacked(Learner):
-    """The `Learner` of any torch.nn.Module; its entries are told in `whole.network`.
+    """The `Learner` for any torch.nn.Module; `full.network` describes its payload entries.
 
     Attributes:
-        task: what is learnt.
-        notes: what the run's warnings say.
-        one_by_one: whether clients are computed one by one.
-        uncut_batches: whether batches are neither cut nor padded: their samples see each other.
-        random: whether the network draws random numbers while it is trained.
+        task: defines the loss and the score.
+        notes: warnings about the model, which are stored with the run.
+        one_by_one: whether clients run in a loop instead of under vmap.
+        uncut_batches: whether samples interact, so that batches cannot be split or padded.
+        mutates_weights: whether the forward pass modifies parameters in place.
+        random: whether the model draws random numbers during training.
     """
 
     device: torch.device
-    ahead = 0  # a user's network is called in one order, whatever it keeps
+    ahead = 0  # Custom models may be stateful, so they are evaluated serially.
+    mutates_weights = False
 
     def __init__(
         self,
-        part: Own,
+        part: ModelSource,
         run: RunSettings,
         dataset: Dataset,
         grey: bool,
@@ -66,10 +91,10 @@ class Stacked(Learner):
         device: str,
         half: bool = False,
     ) -> None:
-        """Build the network and try it; half: see `Network`.
+        """Build and probe the model; `half` enables bfloat16 autocast.
 
         Raises:
-            ValueError: it does not suit the data; its cause is what the network raised, if it did.
+            ValueError: the model does not work on the data. Its own exception is chained.
         """
         self.device, self.seed, self.task = torch.device(device), run.seed, run.task
         self.classes = run.task.outputs(dataset)
@@ -77,41 +102,43 @@ class Stacked(Learner):
         self.part, self.weights = part, weights
         self.one_by_one, self.uncut_batches, self.random = False, False, False
         array = dataset.train.images[0]
-        few = np.linspace(0, len(array) - 1, TRIED).astype(int)
-        kept = self.view.inputs(dataset.train.given(array[few]), self.device)
-        self.few = self.view.ready(kept)
-        some = dataset.train.at(np.resize(np.arange(len(dataset.train)), len(few)))
-        self.labels = torch.as_tensor(run.task.targets(some, dataset), device=self.device)
-        doing = "fails while it is made"
+        rows = np.linspace(0, len(array) - 1, TRIED).astype(int)
+        cached = self.view.inputs(dataset.train.given(array[rows]), self.device)
+        self.few = self.view.ready(cached)
+        subset = dataset.train.at(np.resize(np.arange(len(dataset.train)), len(rows)))
+        self.labels = torch.as_tensor(run.task.targets(subset, dataset), device=self.device)
+        failure = "building the model failed"
         try:
-            module = self._draw(0).to(self.device)
+            module = self._build_module(0).to(self.device)
             self.view = replace(self.view, **part.prepare())
-            x = self.view.ready(kept)
+            x = self.view.ready(cached)
             self.notes = self.view.remarks(part.display_name, x.shape[-1])
-            kind = str(x.dtype).removeprefix("torch.")
-            doing = f"fails on a batch of {kind} {tuple(x.shape)}"
+            dtype = str(x.dtype).removeprefix("torch.")
+            failure = f"the model fails on a batch of {dtype} {tuple(x.shape)}"
             self.network = Network(module, part.train, part.rank, x, self.classes, self.task)
-            self.body = self._chunk()
+            self.body = self._samples_per_pass()
             if (features := self.network.deepen(x)) is not None:
-                kept, x = features, features
+                cached, x = features, features
             self.network.half = half
-            tried(self, kept, x)
-            self.network.half = half
+            ModelProbe(self, cached, x).run()
             if run.head.from_statistics:
                 self.width = self.network.width
         except Unfit as error:
             raise ValueError(f"{part.as_setting}: {error}") from None
         except Exception as error:
-            raise ValueError(f"{part.as_setting}: {doing}") from error
+            raise ValueError(f"{part.as_setting}: {failure}") from error
         if run.merge.head == "local" and self.network.head is None:
-            raise ValueError(f"merge.head=local: no layer of {part.display_name} makes its output")
+            raise ValueError(
+                f"merge.head=local: {part.display_name} has no identifiable output layer; end the "
+                "model with nn.Linear"
+            )
 
-    def _draw(self, client: int) -> torch.nn.Module:
+    def _build_module(self, client: int) -> torch.nn.Module:
         rng = seeds.stream(self.seed, "weights", 0, client)
         return self.part.drawn(self.few, self.classes, self.weights, rng)
 
     def inputs(self, images: np.ndarray) -> Tensor:
-        """Return samples as they are kept: pictures as bytes, or what the last layer reads."""
+        """Convert samples to their cached form: raw tensors, or features for a frozen body."""
         x = self.view.inputs(images, self.device)
         if not self.network.deep:
             return x
@@ -119,19 +146,19 @@ class Stacked(Learner):
         return torch.cat([*passes.side_by_side(self.network.read, ready, self.device, ahead)])
 
     def ready(self, x: Tensor) -> Tensor:
-        """Return kept samples as the network is called with them."""
+        """Preprocess cached samples for the forward pass."""
         return x if self.network.deep else self.view.ready(x)
 
     def initial(self, clients: Sequence[int], *, init: Literal["shared", "per_client"]) -> Payload:
-        """Return what clients hold before round 1; per_client: weights drawn for each."""
+        """Return the clients' initial payload; `per_client` gives each its own random weights."""
         keys = [0 if init == "shared" else client for client in clients]
         held = {}
         for key in dict.fromkeys(keys):
             rng = seeds.stream(self.seed, "weights", 1, key)
-            held[key] = self.network.held(self._draw(key), rng)
+            held[key] = self.network.held(self._build_module(key), rng)
         return Payload(
             {
-                name: torch.tensor(np.stack([held[key][name] for key in keys]), device=self.device)
+                name: torch.from_numpy(np.stack([held[key][name] for key in keys])).to(self.device)
                 for name in held[keys[0]]
             }
         )
@@ -146,27 +173,27 @@ class Stacked(Learner):
         )
 
     def fixed(self) -> dict[str, Tensor]:
-        """Return what all clients share of the network's state."""
+        """Return the frozen tensors of the state dict, which all clients share."""
         held = {*self.network.entries.values(), *self.network.buffers.values()}
         state = self.network.module.state_dict()
         return {name: value for name, value in state.items() if name not in held}
 
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
-        """Take what `fixed` returned in another process.
+        """Load the frozen tensors of a saved model, as returned by `fixed`.
 
         Raises:
-            ValueError: it is another network's, or what clients hold is.
+            ValueError: the tensors or the payload belong to a different architecture.
         """
-        own = self.network.held(self.network.module, seeds.stream(0, "weights"))
+        expected = self.network.held(self.network.module, seeds.stream(0, "weights"))
         added = self.network.added
-        check_fit(own, {k: value[0] for k, value in payload.items() if k not in added})
+        check_fit(expected, {k: value[0] for k, value in payload.items() if k not in added})
         check_fit(self.fixed(), fixed)
         state = self.network.module.state_dict()
         for name, value in fixed.items():
             state[name].copy_(value)
 
     def one(self, payload: Payload) -> torch.nn.Module:
-        """Return the plain network of one client; payload: with a leading axis of 1."""
+        """Return a copy of the module with the weights of the payload's single client."""
         module = copy.deepcopy(self.network.module)
         module.load_state_dict(self.network.state(payload))
         return module.eval()
@@ -181,51 +208,82 @@ class Stacked(Learner):
         pad: int | None = None,
         chunk: int | None = None,
     ) -> tuple[Payload, Tensor]:
-        """Gradients of every client's mean loss on its own batch, and losses (C,); see `Learner`.
+        """Return the gradients of each client's mean loss on its batch, and the losses (C,).
 
-        Running statistics and the keys of random draws move on in `payload`.
+        Running statistics and dropout seeds are updated in `payload`. See `Learner.gradients`.
         """
-        trained = payload.trained
-        grads = Payload({name: torch.zeros_like(value) for name, value in trained.items()})
-        losses = torch.zeros(len(counts), device=self.device)
-        keys = payload[DRAWS].tolist() if DRAWS in payload else [0] * len(counts)
-
-        def called() -> Iterator[tuple[Tensor, Payload, Tensor]]:
-            for group in passes.passes(counts, chunk or self._chunk(), self.uncut_batches):
-                who = torch.tensor([piece.client for piece in group], device=self.device)
-                own = Payload({name: v[who].requires_grad_() for name, v in trained.items()})
-                buffers = self.buffers(payload, who)
-                x, y = gathered(inputs, labels, group)
-                self.network.set_mode(True, group[0].size)
-                drawn = [keys[piece.client] + piece.before for piece in group] * self.random
-                logits = self._outputs(own, buffers, self.ready(x), drawn).logits
-                each = self.network.losses(logits, y, [piece.size for piece in group])
-                for name, k in self.network.buffers.items():
-                    if name in payload:
-                        payload[name][who] = buffers[k].to(payload[name].dtype)
-                sizes = [counts[piece.client] for piece in group]
-                yield who, own, each / torch.tensor(sizes, device=self.device)
-
+        groups = list(passes.passes(counts, chunk or self._samples_per_pass(), self.uncut_batches))
+        # If one pass holds all clients in order, nothing needs to be gathered or scattered.
+        direct = len(groups) == 1 and [p.client for p in groups[0]] == [*range(len(counts))]
+        forward = (self._forward(payload, inputs, labels, counts, g, direct) for g in groups)
         with own_draws(self.device, self.random):
-            for who, part_grads, loss in passes.gradients(called(), self.device):
-                for name, g in part_grads.items():
-                    grads[name].index_add_(0, who, g)
-                losses.index_add_(0, who, loss)
+            results = passes.gradients(forward, self.device)
+            if direct:
+                ((_, grads, losses),) = results
+                grads = _writable(grads)
+            else:
+                grads = Payload({k: v.new_zeros(v.shape) for k, v in payload.trained.items()})
+                losses = torch.zeros(len(counts), device=self.device)
+                for index, pass_grads, loss in results:
+                    for name, grad in pass_grads.items():
+                        grads[name].index_add_(0, index, grad)
+                    losses.index_add_(0, index, loss)
         if DRAWS in payload:
             payload[DRAWS] += 1
         return grads, losses
 
+    def _forward(
+        self,
+        payload: Payload,
+        inputs: Tensor,
+        labels: Tensor,
+        counts: Sequence[int],
+        group: list[Piece],
+        all_clients: bool,
+    ) -> tuple[Tensor, Payload, Tensor]:
+        """Run one training forward pass; return its client indices, parameters and losses."""
+        clients = [piece.client for piece in group]
+        index = to_device(clients, self.device)
+        params = payload.trained
+        # A model that vmap rejects may also write to its weights undetected, through `.data`.
+        if not all_clients or self.mutates_weights or self.one_by_one:
+            params = params.at(index)
+        params = Payload({k: v.detach().contiguous().requires_grad_() for k, v in params.items()})
+        buffers = self.buffers(payload, index)
+        x, y = gathered(inputs, labels, group)
+        self.network.set_mode(True, group[0].size)
+        keys = []
+        if self.random:
+            keys = payload[DRAWS][clients].tolist() if DRAWS in payload else [0] * len(group)
+            keys = [key + piece.before for key, piece in zip(keys, group, strict=True)]
+        logits = self._outputs(params, buffers, self.ready(x), keys).logits
+        sums = self.network.losses(logits, y, [piece.size for piece in group])
+        for name, k in self.network.buffers.items():
+            if name in payload:
+                payload[name][index] = buffers[k].to(payload[name].dtype)
+        return index, params, sums / to_device([counts[c] for c in clients], self.device)
+
     def total(self, logits: Tensor, labels: Tensor) -> Tensor:
-        """Return the sum of each client's losses, (C,); see `Learner`."""
+        """Return each client's summed loss (C,)."""
         return self.network.losses(logits, labels).double()
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
-        """Return the samples of a pass; see `Learner`."""
-        return self._chunk() // TOGETHER
+        """Return the evaluation batch size for this device."""
+        return self._samples_per_pass() // TOGETHER
+
+    def clients_per_pass(self, clients: int, batch: Tensor) -> int:
+        """Return how many clients share a forward pass; large cohorts fill the memory budget."""
+        if clients <= SMALL_COHORT:
+            return self.sharing
+        network = self.network
+        weights = (*network.entries.values(), *network.low)
+        size = sum(network.module.get_parameter(name).numel() for name in weights)
+        size += batch.numel() + len(batch) * network.values
+        return max(self.sharing, self._samples_per_pass() * network.values // size)
 
     @torch.no_grad()
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Return every client's logits (C, B, K) of the same samples, as in use."""
+        """Return every client's logits (C, B, K) for the same samples, in eval mode."""
         self.network.set_mode(False, len(inputs))
         count, x = len(next(iter(payload.values()))), self.ready(inputs)
         buffers = self.buffers(payload, torch.arange(count, device=self.device))
@@ -237,61 +295,79 @@ class Stacked(Learner):
         buffers = self.buffers(payload, torch.arange(len(inputs), device=self.device))
         keys = payload[DRAWS].tolist() if training and self.random else []
         with own_draws(self.device, self.random):
-            seen = self._outputs(payload.trained, buffers, self.ready(inputs), keys)
+            outputs = self._outputs(payload.trained, buffers, self.ready(inputs), keys)
         for name, k in self.network.buffers.items():
             if training and name in payload:
                 payload[name].copy_(buffers[k])
-        return Outputs(seen.logits, seen.features.flatten(2).float())
+        return Outputs(outputs.logits, outputs.features.flatten(2).float())
 
     def features(
         self, payload: Payload, inputs: Tensor, client: int
     ) -> Iterator[tuple[slice, Tensor]]:
-        """Yield (rows of inputs, what the last layer reads of them (b, d)) in chunks."""
-        for start in range(0, len(inputs), self._chunk()):
-            part = slice(start, start + self._chunk())
+        """Yield (slice of the inputs, the head's input features (b, d)) batch by batch."""
+        for start in range(0, len(inputs), self._samples_per_pass()):
+            part = slice(start, start + self._samples_per_pass())
             yield part, self.network.features(self.ready(inputs[part].to(self.device)))
 
     def buffers(self, payload: Payload, who: Tensor) -> dict[str, Tensor]:
-        """Return what `Network.call` takes as the clients' buffers, as copies."""
+        """Return copies of the buffers and LoRA residuals of the clients at the indices `who`."""
         added = self.network.added
         buffers = {low: payload[name][who] for name, low in added.items() if name in payload}
         for name, k in self.network.buffers.items():
-            own = self.network.module.get_buffer(k)
-            held = payload[name][who] if name in payload else own.expand(len(who), *own.shape)
-            buffers[k] = held.to(own.dtype, copy=True)
+            default = self.network.module.get_buffer(k)
+            value = (
+                payload[name][who] if name in payload else default.expand(len(who), *default.shape)
+            )
+            buffers[k] = value.to(default.dtype, copy=True)
         return buffers
 
     def _outputs(
         self,
-        own: Mapping[str, Tensor],
+        params: Mapping[str, Tensor],
         buffers: Mapping[str, Tensor],
         x: Tensor,
         keys: Sequence[int],
         shared: bool = False,
     ) -> Outputs:
-        """Return what all make of x: (C, B, …), or (B, …) if it is shared."""
+        """Run every client's model on x, which is (C, B, …), or (B, …) if `shared`."""
 
-        def one(own: Any, buffers: Any, x: Tensor, place: Tensor) -> Outputs:
-            with Masks(keys, place) if keys else nullcontext():
-                return self.network.call(own, buffers, x)
+        def forward(params: Any, buffers: Any, x: Tensor, position: Tensor) -> Outputs:
+            with Masks(keys, position) if keys else nullcontext():
+                return self.network.call(params, buffers, x)
 
-        count = len(next(iter(own.values())))
-        places = torch.arange(count, device=x.device)
+        count = len(next(iter(params.values())))
+        positions = torch.arange(count, device=x.device)
         if not self.one_by_one and count > 1:
             axes = (0, 0, None if shared else 0, 0)
             with plain_attention():
-                together: Outputs = vmap(one, axes, randomness="same")(
-                    dict(own), dict(buffers), x, places
+                batched: Outputs = vmap(forward, axes, randomness="same")(
+                    dict(params), dict(buffers), x, positions
                 )
-            return together
+            return batched
+        # The backward pass of `v[c]` would allocate a gradient for all clients, once per client.
+        unbound = {k: v.unbind() if count > 1 else [v.squeeze(0)] for k, v in params.items()}
         rows = []
         for c in range(count):
             if keys:
-                torch.manual_seed(keys[c])  # of all that draws, dropout has its masks
-            mine, counted = ({k: v[c] for k, v in each.items()} for each in (own, buffers))
-            rows.append(one(mine, counted, x if shared else x[c], places[c]))
+                torch.manual_seed(keys[c])  # For random operations other than dropout.
+            weights = {
+                k: params[k][c] if self.mutates_weights else v[c] for k, v in unbound.items()
+            }
+            state = {k: v[c] for k, v in buffers.items()}
+            rows.append(forward(weights, state, x if shared else x[c], positions[c]))
         return Outputs(*map(torch.stack, zip(*rows, strict=True)))
 
-    def _chunk(self) -> int:
+    def _samples_per_pass(self) -> int:
         values = CHUNK_VALUES.get(self.device.type, CHUNK_VALUES["cuda"])
         return max(1, values // self.network.values)
+
+
+def _writable(grads: Payload) -> Payload:
+    """Return contiguous gradients that share no memory, so that hooks can modify them in place."""
+    result, addresses = Payload(), set()
+    for name, grad in grads.items():
+        dense = grad.detach().contiguous()
+        address = dense.untyped_storage().data_ptr()
+        result[name] = dense.clone() if address in addresses else dense
+        addresses.add(address)
+    return result

@@ -1,0 +1,101 @@
+"""Mini-batch schedules for a whole cohort, computed with array operations."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.random.bit_generator import ISeedSequence
+
+from fedscale import seeds
+from fedscale.local.base import Local
+
+# Constants of NumPy's SeedSequence (numpy/random/bit_generator.pyx).
+_INPUT_HASH = 0x43B0D7E5, 0x931E8875
+_OUTPUT_HASH = 0x8B51F9DD, 0x58F38DED
+_MIX_LEFT, _MIX_RIGHT = np.uint32(0xCA01F9DD), np.uint32(0x4973F715)
+
+
+class BatchSchedule:
+    """The mini-batches of C clients in one round, equal to those of `cohort.batches`.
+
+    Attributes:
+        steps: (C,) number of mini-batches per client; 0 for inactive and empty clients.
+        order: (C,) client positions, sorted by decreasing number of steps.
+        largest: number of samples of the largest client.
+    """
+
+    def __init__(
+        self,
+        rows: Sequence[np.ndarray],
+        active: np.ndarray,
+        local: Local,
+        generators: Iterator[np.random.Generator],
+    ) -> None:
+        """Shuffle each client's sample indices once per epoch, using its own generator."""
+        rows = list(rows)
+        sizes = np.fromiter(map(len, rows), np.int64, len(rows))
+        per_epoch = -(-sizes // local.batch_size)
+        steps = np.where(active, per_epoch * local.epochs, 0)
+        self.steps = np.minimum(steps, local.steps) if local.steps else steps
+        self.order = np.argsort(-self.steps, kind="stable")
+        self.largest = int(sizes.max(initial=0))
+        epochs = -(-self.steps // per_epoch.clip(min=1))
+        lengths = epochs * sizes
+        self._shuffled, start = np.empty(lengths.sum(), np.int64), 0
+        for indices, count, rng in zip(rows, epochs.tolist(), generators, strict=True):
+            for _ in range(count):
+                epoch = self._shuffled[start : start + len(indices)]
+                epoch[:] = indices
+                rng.shuffle(epoch)
+                start += len(indices)
+        self._batch_size = local.batch_size
+        self._layout = np.stack([lengths.cumsum() - lengths, sizes, per_epoch])[:, self.order]
+
+    def __iter__(self) -> Iterator[tuple[np.ndarray, list[int]]]:
+        """Yield each step's concatenated sample indices and batch sizes, clients in `order`."""
+        for step in range(self.steps.max(initial=0)):
+            offsets, sizes, per_epoch = self._layout[:, : np.count_nonzero(self.steps > step)]
+            epoch, batch = np.divmod(step, per_epoch)
+            consumed = batch * self._batch_size
+            counts = np.minimum(self._batch_size, sizes - consumed)
+            shifts = offsets + epoch * sizes + consumed - (counts.cumsum() - counts)
+            yield self._shuffled[np.arange(counts.sum()) + shifts.repeat(counts)], counts.tolist()
+
+
+def client_streams(
+    seed: int, purpose: str, round: int, clients: Sequence[int]
+) -> Iterator[np.random.Generator]:
+    """Yield `seeds.stream(seed, purpose, round, client)` for each client, but faster.
+
+    Building one SeedSequence per client takes longer than training a small model. The client ID is
+    the last word of the key, so NumPy hashes the common prefix once, and only the remaining steps
+    of its algorithm are repeated here, for all clients at once.
+    """
+    prefix = np.random.SeedSequence(seed, spawn_key=(seeds.PURPOSES.index(purpose), round))
+    prefix_words = max(4, -(-int(seed).bit_length() // 32)) + 2
+    ids = np.asarray(clients, dtype=np.uint32)[:, None].repeat(4, axis=1)
+    pool = _MIX_LEFT * prefix.pool - _MIX_RIGHT * _hash(ids, *_INPUT_HASH, skip=4 * prefix_words)
+    words = _hash(np.tile(pool ^ (pool >> 16), 2), *_OUTPUT_HASH, skip=0)
+    for state in words.astype("<u4").view("<u8").astype(np.uint64):
+        sequence: Any = _PrecomputedSeed(state)
+        yield np.random.Generator(np.random.PCG64(sequence))
+
+
+def _hash(words: np.ndarray, initial: int, multiplier: int, skip: int) -> np.ndarray:
+    """Apply SeedSequence's hash to each column, as if `skip` words had been hashed before."""
+    powers = range(skip, skip + words.shape[1] + 1)
+    constants = np.array([initial * multiplier**n % 2**32 for n in powers], np.uint32)
+    mixed = (words ^ constants[:-1]) * constants[1:]
+    return mixed ^ (mixed >> 16)
+
+
+class _PrecomputedSeed(ISeedSequence):
+    """A seed sequence that returns the four precomputed 64-bit words that PCG64 requests."""
+
+    def __init__(self, state: np.ndarray) -> None:
+        self.state = state
+
+    def generate_state(self, n_words: int, dtype: Any = np.uint32) -> np.ndarray:
+        return self.state
