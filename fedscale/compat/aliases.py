@@ -1,103 +1,24 @@
-"""From what earlier versions had to what there is today, by names."""
+"""An import hook that resolves the module paths and names of older releases.
+
+The tables here cover releases before ad9028a. Their targets are looked up in `renames`, so they
+need no editing when a definition moves again.
+"""
 
 from __future__ import annotations
 
-import functools
 import sys
-import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
-from types import CodeType, FrameType, ModuleType
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from operator import attrgetter
+from types import CodeType, ModuleType
 from typing import Any
 
-PACKAGE = __name__.partition(".")[0]
-_PASSED = (PACKAGE, "analysis", "pandas", "importlib", "pydantic")
-"""Packages whose lines are not those of a user."""
-
-RENAMED_MODULES = {
-    "config.faults": "config.user_errors",
-    "config.typed": "config.overrides",
-    "data.own": "data.custom",
-    "data.own.arrays": "data.custom.arrays",
-    "data.own.brought": "data.custom.loading",
-    "data.own.cached": "data.custom.cached",
-    "data.own.columns": "data.custom.columns",
-    "data.own.decoding": "data.custom.decoding",
-    "data.own.delimited": "data.custom.delimited",
-    "data.own.doubts": "data.custom.validation",
-    "data.own.facts": "data.custom.metadata",
-    "data.own.frame": "data.custom.frame",
-    "data.own.hashing": "data.custom.hashing",
-    "data.own.hub": "data.custom.hub",
-    "data.own.labels": "data.custom.labels",
-    "data.own.leaf": "data.custom.leaf",
-    "data.own.listing": "data.custom.listing",
-    "data.own.making": "data.custom.conversion",
-    "data.own.mapped": "data.custom.mapped",
-    "data.own.objects": "data.custom.objects",
-    "data.own.pictured": "data.custom.image_folders",
-    "data.own.plays": "data.custom.plays",
-    "data.own.readers": "data.custom.readers",
-    "data.own.table": "data.custom.table",
-    "data.own.text_files": "data.custom.text_files",
-    "data.own.texts": "data.custom.texts",
-    "data.own.values": "data.custom.values",
-    "data.own.written": "data.custom.parsing",
-    "data.part": "data.component",
-    "data.shares": "data.partitioning",
-    "earlier": "compat",
-    "earlier.backbones": "compat.backbones",
-    "earlier.calls": "compat.calls",
-    "earlier.clusters": "compat.clusters",
-    "earlier.doors": "compat.aliases",
-    "earlier.frames": "compat.frames",
-    "earlier.members": "compat.members",
-    "earlier.records": "compat.records",
-    "earlier.settings": "compat.settings",
-    "engine.asking": "engine.hooks",
-    "engine.crew": "engine.worker_group",
-    "engine.measuring": "engine.evaluation",
-    "identity.beside": "identity.shadowing",
-    "identity.carried": "identity.portable",
-    "identity.naming": "identity.fingerprint",
-    "identity.travel": "identity.serialization",
-    "local.own_loss": "local.custom_loss",
-    "models.keeping": "models.side_effects",
-    "models.language.part": "models.language.component",
-    "models.language.reading": "models.language.tokenization",
-    "models.language.using": "models.language.inference",
-    "models.language.whole": "models.language.full",
-    "models.made": "models.factories",
-    "models.networks": "models.registry",
-    "models.prompted.joining": "models.prompted.dispatch",
-    "models.whole": "models.full",
-    "models.whole.augment": "models.full.augment",
-    "models.whole.cnn": "models.full.cnn",
-    "models.whole.dropout": "models.full.dropout",
-    "models.whole.lstm": "models.full.lstm",
-    "models.whole.mlp": "models.full.mlp",
-    "models.whole.network": "models.full.network",
-    "models.whole.own": "models.full.custom",
-    "models.whole.pictures": "models.full.preprocessing",
-    "models.whole.plain": "models.full.plain",
-    "models.whole.probing": "models.full.probing",
-    "models.whole.stacked": "models.full.stacked",
-    "placement.room": "placement.capacity",
-    "records.claim": "records.lock",
-    "records.newest": "records.loading",
-    "records.taken": "records.reuse",
-    "report.deciding": "report.sequential",
-    "report.page": "report.html_report",
-    "sweep.suggesting": "sweep.suggestions",
-    "sweep.tuning": "sweep.tune_runner",
-    "sweep.until": "sweep.adaptive_seeds",
-    "tasks.classes": "tasks.classification",
-    "tasks.numbers": "tasks.regression",
-    "tasks.tokens": "tasks.causal_lm",
-}
-"""Module path in release ad9028a → its current path."""
+from fedscale.compat.decorators import PACKAGE, backward_compatible, warn_once
+from fedscale.compat.locations import Location, current_location, parse_location, successors
+from fedscale.compat.renames import RENAMED_MODULES
 
 MODULES = {
     **RENAMED_MODULES,
@@ -173,7 +94,7 @@ MODULES = {
     "tuning": "sweep.tune_runner",
     "worker": "engine.errors engine.worker",
 }
-"""Module that is gone → where its names are today: the first of these modules that has one."""
+"""Removed module → the modules that are searched, in order, for its names."""
 
 NAMES = {
     "checkpoint.read": "compat.calls:read_state",
@@ -221,35 +142,40 @@ NAMES = {
     "records.claim.held": "records.lock:is_locked",
     "records.claim.locked": "compat.calls:locked",
     "records.files.settled": "records.files:absolute_path",
+    "records.store.Place": "records.files:Place",
+    "records.store.check_writable": "records.files:check_writable",
+    "records.store.write_bytes": "records.files:write_bytes",
+    "records.store.SCHEMAS": "records.schemas:SCHEMAS",
+    "records.store.STATUSES": "records.schemas:STATUSES",
+    "records.store.completed": "records.reading:completed",
+    "records.store.reaches": "records.reading:reaches",
+    "records.store.tables": "records.reading:tables",
+    "regimes.gossip.draw": "compat.functional.topologies:draw",
+    "regimes.gossip.steps": "compat.functional.schedules:gossip_steps",
+    "regimes.server.steps": "compat.functional.schedules:server_steps",
+    "server.fedcgs.message_bytes": "compat.functional.analytic:fedcgs_message_bytes",
     "server.fedpft.mixtures": "heads.mixtures:fit",
     "store.load": "records.loading:load",
 }
-"""Function or class that is gone from its module → MODULE:NAME today."""
+"""Old dotted name → "module:name" of its replacement."""
 
-GONE = {
-    "data.partition": ("dirichlet extreme labels_per_client iid", "fedscale.data.base"),
-    "heads": ("GRAM deploy describe_data head_error learn", "fs.Head, fedscale.heads.sums"),
-    "merge.ot": ("SCHEDULES", "fs.preset(…, **{'merge.schedule': …})"),
-    "metrics": ("barycenter wasserstein2_squared", "ot.lp and ot.emd2 of the library POT"),
-    "local.cohort": ("Devices Memory Settings", "fs.Optimizer, fedscale.local.optimizers"),
-    "local.optimizers": ("NAMES Moments adam build sgd", "its classes Adam, SGD, SAM and Mixed"),
-    "records.store": (
-        "Place SCHEMAS STATUSES check_writable completed reaches tables write_bytes",
-        "fedscale.load, and fedscale.records.files, reading and schemas",
-    ),
-    "regimes.gossip": ("steps", "its class Gossip"),
-    "regimes.server": ("steps", "its class Server"),
-    "server.analytic": (
-        "Message afl_aggregate afl_join afl_message message_bytes",
-        "fedscale.heads.sums",
-    ),
-    "server.fedcgs": ("message_bytes", "the column bytes_sent"),
-    "graphs.topology": (
-        "TOPOLOGIES build check connect permuted small_world",
-        "fs.Graph, with connect='bridge', and the classes of fedscale.graphs.base",
-    ),
+RESTORED = {
+    "data.partition": ("partitions", "dirichlet extreme labels_per_client iid"),
+    "graphs.topology": ("topologies", "TOPOLOGIES build check connect permuted small_world"),
+    "heads": ("heads", "COUNTS GRAM SUMS deploy describe_data head_error learn"),
+    "local.cohort": ("optimizers", "Devices Memory Settings"),
+    "local.optimizers": ("optimizers", "NAMES Moments adam build sam sgd"),
+    "merge.ot": ("transport", "SCHEDULES"),
+    "metrics": ("transport", "barycenter wasserstein2_squared"),
+    "server.analytic": ("analytic", "Message afl_aggregate afl_join afl_message message_bytes"),
 }
-"""Module → names that it has lost, and what to use in their place."""
+"""Module of release a9610d0 → its wrapper module in `compat.functional`, and the names there."""
+
+NAMES |= {
+    f"{module}.{name}": f"compat.functional.{wrappers}:{name}"
+    for module, (wrappers, names) in RESTORED.items()
+    for name in names.split()
+}
 
 CALLS = {
     "graphs.conductance:conductance": "conductance",
@@ -265,140 +191,138 @@ CALLS = {
     "sweep.sweep:Sweep.__init__": "sweep",
     "sweep.sweep:Sweep.run": "run_sweep",
 }
-"""MODULE:FUNCTION of today → the function of `earlier.calls`, or of another module here, that is
-called in its place, with it as the first argument."""
 
 
 def open_doors() -> None:
-    """Let imports find what earlier versions had; nothing is loaded before somebody asks."""
+    """Install the import hook. An alias imports its target only when it is used."""
     if not any(isinstance(finder, Doors) for finder in sys.meta_path):
         sys.meta_path.insert(0, Doors())
 
 
-class Doors(MetaPathFinder, Loader):
-    """Finds modules that are gone, and adds to others what they have lost."""
-
-    def __init__(self) -> None:
-        places = [name.rpartition(".")[0] for name in NAMES]
-        places += [place.partition(":")[0] for place in CALLS]
-        self.mended = {*places, *GONE, "part"} - MODULES.keys()
+class Doors(MetaPathFinder):
+    """Import hook that creates alias modules and lets existing modules resolve old names."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return how a module is loaded that this has to do with, else None."""
+        """Return the import spec of a current or removed fedscale module, or None for others."""
         package, _, name = fullname.partition(".")
-        if package != PACKAGE or not (name in self.mended or name in MODULES):
+        if package != PACKAGE or not name:
             return None
-        others = (finder for finder in sys.meta_path if finder is not self)
-        specs = (finder.find_spec(fullname, path, target) for finder in others)
-        found = next((spec for spec in specs if spec is not None), None)
-        if found is None:
-            folder = any(other.startswith(f"{name}.") for other in MODULES)
-            return ModuleSpec(fullname, self, is_package=folder) if name in MODULES else None
-        if found.loader is not None and name in self.mended:
-            load = found.loader.exec_module
-            vars(found.loader)["exec_module"] = functools.partial(mend, name, load)
-        return found
+        spec = PathFinder.find_spec(fullname, path, target)
+        # A spec without an origin is a directory such as an old package's leftover __pycache__.
+        if spec is not None and spec.origin:
+            if type(spec.loader) is SourceFileLoader:
+                spec.loader = _SourceLoader(fullname, spec.origin)
+            return spec
+        if name not in MODULES and not _moved_from(name):
+            return None
+        is_package = any(other.startswith(f"{name}.") for other in MODULES)
+        return ModuleSpec(fullname, _AliasLoader(), is_package=is_package)
 
-    def create_module(self, spec: ModuleSpec) -> None:
-        """Leave it to Python."""
 
-    def get_code(self, fullname: str) -> CodeType:
-        """Return what `python -m` runs: the module at its place of today."""
-        place = MODULES[fullname.partition(".")[2]].split()[0]
-        call = f"run_module('{PACKAGE}.{place}', run_name='__main__', alter_sys=True)"
-        return compile(f"import runpy\nrunpy.{call}", fullname, "exec")
+def _new_module(spec: ModuleSpec) -> ModuleType:
+    module = ModuleType(spec.name)
+    vars(module)["__getattr__"] = partial(attribute, spec.name.partition(".")[2])
+    return module
+
+
+class _SourceLoader(SourceFileLoader):
+    """Loads a current module, with a fallback `__getattr__` for the names it used to have."""
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return _new_module(spec)
 
     def exec_module(self, module: ModuleType) -> None:
-        """Make a module of which every name leads on."""
-        name = module.__name__.partition(".")[2]
-        vars(module)["__getattr__"] = functools.partial(attribute, name)
+        super().exec_module(module)
+        if module.__name__ == "fedscale.part" and "called" not in vars(module.Part):
+            import_module("fedscale.compat.members").legacy_members(module.Part)
+        for place, adapter in CALLS.items():
+            home, _, path = place.partition(":")
+            if module.__name__ == f"{PACKAGE}.{home}":
+                cls, _, name = path.rpartition(".")
+                owner = getattr(module, cls, None) if cls else module
+                original = getattr(owner, name, None)
+                if original and not original.__code__.co_filename.endswith("ators.py"):
+                    adapter = adapter if "." in adapter else f"calls.{adapter}"
+                    setattr(owner, name, backward_compatible(adapter)(original))
+
+
+class _AliasLoader(Loader):
+    """Creates an empty module that forwards every name to its current location."""
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return _new_module(spec)
+
+    def exec_module(self, module: ModuleType) -> None:
+        pass
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Return code that makes `python -m OLD_PATH` run the current module."""
+        current = _replacements(fullname.partition(".")[2])[0]
+        call = f"run_module('{PACKAGE}.{current}', run_name='__main__', alter_sys=True)"
+        return compile(f"import runpy\nrunpy.{call}", fullname, "exec")
 
 
 def attribute(module: str, name: str) -> Any:
-    """Return what an earlier version had in a module under a name.
+    """Return the object that an older release offered as `fedscale.<module>.<name>`.
 
     Raises:
-        ImportError: it is gone; says what to use.
-        AttributeError: there was no such name.
+        ImportError: the module was split up and none of its replacements has the name.
+        AttributeError: any other module does not have the name.
     """
-    before = f"{module}.{name}"
-    if before in MODULES:
-        return import_module(f"{PACKAGE}.{before}")
-    place, _, now = NAMES.get(before, "").partition(":")
-    if place:
-        return getattr(_home(place, before, now), now)
-    lost, instead = GONE.get(module, ("", ""))
-    if name not in lost.split() and (name[:2] == "__" or module not in MODULES):
-        raise AttributeError(f"module '{PACKAGE}.{module}' has no attribute {name!r}")
-    for place in MODULES.get(module, "").split():
-        if name in vars(import_module(f"{PACKAGE}.{place}")):
-            return getattr(_home(place, before, name), name)
-    instead = instead or " and ".join(f"{PACKAGE}.{p}" for p in MODULES[module].split())
-    raise ImportError(f"{PACKAGE}.{before} is gone; there is {instead}")
+    old_path = f"{module}.{name}"
+    if name == "__all__" and _is_alias(module):
+        return _public_names(module)
+    if not name.startswith("__"):
+        if old_path in MODULES or _moved_from(old_path):
+            return _import(old_path)
+        for home, current_name in _candidates(module, name):
+            if not home.startswith("compat."):
+                warn_once(f"{PACKAGE}.{old_path} is now {PACKAGE}.{home}.{current_name}")
+            return attrgetter(current_name)(_import(home))
+        if module in MODULES and module not in RENAMED_MODULES and _is_alias(module):
+            homes = " and ".join(f"{PACKAGE}.{home}" for home in _replacements(module))
+            raise ImportError(f"{PACKAGE}.{old_path} no longer exists; see {homes}")
+    raise AttributeError(f"module '{PACKAGE}.{module}' has no attribute {name!r}")
 
 
-def _home(place: str, before: str, now: str) -> ModuleType:
-    if not place.startswith("compat."):
-        say(f"{PACKAGE}.{before} is now {PACKAGE}.{place}.{now}")
-    return import_module(f"{PACKAGE}.{place}")
+def _candidates(module: str, name: str) -> Iterator[Location]:
+    """Yield the current locations of an old name, most specific first."""
+    if target := NAMES.get(f"{module}.{name}"):
+        yield current_location(*parse_location(target))
+    for home in (module, *_replacements(module)):
+        if (home, name) in successors():
+            yield current_location(home, name)
+        namespace = vars(_import(home))
+        if name in namespace:
+            yield home, name
+        for location in (current_location(*old) for old in successors() if old[1] == name):
+            # The module re-exports a definition that was renamed elsewhere.
+            source = getattr(sys.modules.get(f"{PACKAGE}.{location[0]}"), "__dict__", {})
+            if location[1] in namespace and source.get(location[1]) is namespace[location[1]]:
+                yield location
 
 
-def mend(name: str, load: Any, module: ModuleType) -> None:
-    """Load a module; let it take what it once took, and lead on to what it has lost."""
-    load(module)
-    kind = {"part": "Part"}.get(name)
-    if kind and "called" not in vars(getattr(module, kind)):
-        import_module(f"{PACKAGE}.compat.members").legacy_members(getattr(module, kind))
-    if name in GONE or any(before.rpartition(".")[0] == name for before in NAMES):
-        vars(module).setdefault("__getattr__", functools.partial(attribute, name))
-    for place, also in CALLS.items():
-        home, _, path = place.partition(":")
-        if home == name:
-            *owners, function = path.split(".")
-            owner = functools.reduce(getattr, owners, module)
-            original = getattr(owner, function, _no_attribute)
-            if original is _no_attribute and function != "__getattr__":
-                continue
-            if not getattr(original, "__code__", mend.__code__).co_filename.endswith("ators.py"):
-                setattr(owner, function, _taking(original, also))
+def _public_names(module: str) -> list[str]:
+    """Return the names that `from OLD_PATH import *` imports."""
+    homes = (module, *_replacements(module))
+    names = {name for home in homes for name in (*vars(_import(home)), *_moved_from(home))}
+    names |= {path.rpartition(".")[2] for path in NAMES if path.rpartition(".")[0] == module}
+    return sorted(name for name in names if not name.startswith("_"))
 
 
-def _no_attribute(owner: Any, name: str) -> Any:
-    raise AttributeError(f"{type(owner).__name__!r} object has no attribute {name!r}")
+def _replacements(module: str) -> list[str]:
+    return [RENAMED_MODULES.get(home, home) for home in MODULES.get(module, "").split()]
 
 
-def _taking(original: Any, also: str) -> Any:
-    """Return a function that takes today's arguments, and those of earlier versions."""
-    home, _, name = also.rpartition(".")
-    home = home or "calls"
-
-    @functools.wraps(original)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        return getattr(import_module(f"{PACKAGE}.compat.{home}"), name)(original, *args, **kwargs)
-
-    return call
+def _moved_from(module: str) -> list[str]:
+    return [name for home, name in successors() if home == module]
 
 
-_SAID = set[str]()
+def _is_alias(module: str) -> bool:
+    return isinstance(_import(module).__loader__, _AliasLoader)
 
 
-def asked_inside() -> bool:
-    """Whether a function of `calls` answers to this package, not to a user's program."""
-    return _package(sys._getframe(3)) == PACKAGE
-
-
-def _package(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__", "")).partition(".")[0]
-
-
-def say(text: str) -> None:
-    """Tell once what something is called now, as a warning about the line that asks for it."""
-    if text in _SAID:
-        return
-    _SAID.add(text)
-    level, frame = 2, sys._getframe(1)
-    while frame.f_back and _package(frame) in _PASSED:
-        level, frame = level + 1, frame.f_back
-    warnings.warn(text, FutureWarning, stacklevel=level)
+def _import(module: str) -> ModuleType:
+    return import_module(f"{PACKAGE}.{module}")

@@ -5,13 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fedscale.compat import clusters, settings
-from fedscale.compat.aliases import asked_inside, say
+from fedscale.compat.decorators import called_by_package, warn_once
 from fedscale.part import ConfigError
 
 if TYPE_CHECKING:
@@ -50,7 +49,7 @@ def preset(
         changes = _today(changes, run)
     try:
         with_parts = not changes.keys().isdisjoint(settings.EVERY)  # the first version took none
-        return _made(make, changes, spare, with_parts or asked_inside())
+        return _made(make, changes, spare, with_parts or called_by_package())
     except ConfigError as error:
         before = {key: settings.replaced(key) for key in overrides or ()}
         notes = [f"{key} is now {now}" for key, now in before.items() if key != now]
@@ -119,7 +118,7 @@ def _made(
     if not all(settings.had_by_all(key) for key in lacking):
         raise refused from None
     if spare is None:
-        say(f"{run.method} has no use for {', '.join(lacking)}: left out")
+        warn_once(f"{run.method} has no use for {', '.join(lacking)}: left out")
     else:
         spare += lacking
     return run
@@ -185,23 +184,6 @@ def part_attribute(original: Any, part: Any, name: str) -> Any:
     return original(part, name)
 
 
-ATTRIBUTES = {
-    "Axis.grid": "values",
-    "RunConfig.analytic": "head.from_statistics",
-    "RunConfig.cycles": "regime.cycles",
-    "Sweep.paper_overrides": "paper",
-    "Sweep.space": "axes",
-}
-"""Attribute that is gone → where its value is today."""
-
-
-def attribute(original: Any, owner: Any, name: str) -> Any:
-    """Return an attribute by its earlier name."""
-    if now := ATTRIBUTES.get(f"{type(owner).__name__}.{name}"):
-        return attrgetter(now)(owner)
-    return original(owner, name)
-
-
 def axis(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
     """Take `Axis(grid=…)`."""
     if "grid" in kwargs:
@@ -228,13 +210,13 @@ def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
     if not (sure or maybe):
         return original(self, *args, **kwargs)
     if not sure:
-        say(
+        warn_once(
             "overrides= beside name= and methods= counts at the offline scale only, and is called "
             "offline= now; Sweep(METHODS, overrides=…) counts at every scale"
         )
     methods = args[0] if args else kwargs.pop("methods")
     for method in {*methods, *kwargs.get("references", {}).values()} & settings.ANOTHER.keys():
-        say(f"{method} is {settings.ANOTHER[method]}")
+        warn_once(f"{method} is {settings.ANOTHER[method]}")
     axes = {settings.replaced(key): axis for key, axis in kwargs.pop("space", {}).items()}
     scales = {"offline": kwargs.pop("overrides", {}), "paper": kwargs.pop("paper_overrides", {})}
     original(self, methods, grid=axes, **scales, **kwargs)

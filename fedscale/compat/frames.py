@@ -9,7 +9,7 @@ from typing import Any
 import pandas as pd
 
 from fedscale.compat import clusters, settings
-from fedscale.compat.aliases import say
+from fedscale.compat.decorators import warn_once
 
 KEPT = {f"regime.{name}" for name in clusters.NOW}
 
@@ -39,7 +39,7 @@ def _with(frame: pd.DataFrame, asked: Iterable[Any]) -> pd.DataFrame:
             values = settings.before(name, frame[now])
         else:
             continue
-        say(f"{name} is now {now}")
+        warn_once(f"{name} is now {now}")
         frame = frame.assign(**{name: values})
     return frame
 

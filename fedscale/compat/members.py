@@ -1,10 +1,20 @@
-"""Members of classes that have another name today: users' parts define them, programs read them."""
+"""Keep custom components working when their base classes rename or gain members."""
 
 from __future__ import annotations
 
+import inspect
+import sys
+from types import CodeType
 from typing import Any
 
-from fedscale.compat.decorators import PACKAGE, Definition, backward_compatible, warn_once
+from fedscale.compat.decorators import (
+    PACKAGE,
+    Definition,
+    backward_compatible,
+    package_of,
+    warn_once,
+)
+from fedscale.records.keys import ALWAYS_OMITTED, LATER, OPTIONAL_SLOTS
 
 RENAMED = {
     "Part": {
@@ -21,57 +31,148 @@ RENAMED = {
     "Regime": {"surveys": "needs_survey", "watches": "survey_each_step"},
     "RunConfig": {"idle": "ignored_settings"},
 }
-"""Class → earlier name → name of today, also of its subclasses."""
+"""Renamed members of each base class and its subclasses, as old name → current name."""
+
+_MISSING = object()
 
 
-class Member:
-    """A member of a class of the package, or what a user's subclass has under its earlier name."""
+def legacy_members(cls: Definition) -> Definition:
+    """Decorate a pydantic base class so that subclasses written for older releases still work.
 
-    def __init__(self, owner: type, before: str, now: str) -> None:
-        self.owner, self.before, self.now, self.value = owner, before, now, vars(owner)[now]
+    Members listed in `RENAMED` can be read and overridden under either name, and a custom field
+    that collides with a built-in member is kept separate from it (see `CustomField`).
+    """
+    base: Any = cls
+    _link_renamed_members(base)
+    existing_hook = vars(base).get("__pydantic_init_subclass__")
 
-    def __get__(self, item: Any, kind: type) -> Any:
-        value = self.value
-        if not is_ours(kind):
-            kinds = kind.__mro__
-            # A class of the package that asks `super()` means the package's.
-            if next(each for each in kinds if self.now in vars(each)) is self.owner:
-                users = (vars(each) for each in kinds[: kinds.index(self.owner)])
-                value = next((own[self.before] for own in users if self.before in own), value)
-        return value.__get__(item, kind) if hasattr(value, "__get__") else value
+    def on_subclass(subclass: Any, **options: Any) -> None:
+        if existing_hook is not None:
+            existing_hook.__func__(subclass, **options)
+        _link_renamed_members(subclass)
+        if not is_ours(subclass):
+            _separate_custom_fields(subclass)
+
+    base.__pydantic_init_subclass__ = classmethod(on_subclass)
+    if hasattr(base, "slot"):
+        base.__getattr__ = backward_compatible("calls.part_attribute")(base.__getattr__)
+    return cls
 
 
 def is_ours(kind: type) -> bool:
-    """Whether a class is the package's."""
+    """Return whether a class is defined in fedscale."""
     return kind.__module__.partition(".")[0] == PACKAGE
 
 
-def legacy_members(kind: Definition) -> Definition:
-    """Give a class and its later subclasses the earlier names of what they define."""
-    lead_on(kind)
-    make = vars(kind).get("__pydantic_init_subclass__")
+def is_neutral_addition(model: Any, name: str) -> bool:
+    """Return whether a field is a built-in one added after ad9028a and left at its old behaviour.
 
-    def made(subclass: Any, **options: Any) -> None:
-        if make is not None:
-            make.__func__(subclass, **options)
-        lead_on(subclass)
-
-    vars_of: Any = kind
-    vars_of.__pydantic_init_subclass__ = classmethod(made)
-    if hasattr(kind, "slot"):
-        vars_of.__getattr__ = backward_compatible("calls.part_attribute")(vars_of.__getattr__)
-    return kind
+    Such fields are left out of run IDs. A custom field of the same name is not.
+    """
+    slot = getattr(type(model), "slot", "")
+    key, value = f"{slot}.{name}" if slot else name, vars(model)[name]
+    if key in ALWAYS_OMITTED or not (key in LATER or key in OPTIONAL_SLOTS):
+        return False
+    owner = next(base for base in type(model).__mro__ if name in inspect.get_annotations(base))
+    return is_ours(owner) and bool(value == LATER.get(key))
 
 
-def lead_on(kind: type) -> None:
-    """Let both names of a member lead to it; tell a user who defines an earlier one."""
-    names = {b: n for each in kind.__mro__ for b, n in RENAMED.get(each.__name__, {}).items()}
-    for before, now in names.items():
-        if not is_ours(kind):
-            if before in vars(kind):
-                warn_once(f"{kind.__name__}.{before} is now called {now}")
-        elif now in vars(kind):
-            setattr(kind, before, vars(kind)[now])
-            if now in (variables := vars(kind).get("__class_vars__", set())):
-                variables.add(before)  # else pydantic asks subclasses for a type
-            setattr(kind, now, Member(kind, before, now))
+class Member:
+    """Descriptor for a renamed member. It prefers a custom override that uses the old name."""
+
+    def __init__(self, owner: type, old_name: str, name: str) -> None:
+        self.owner, self.old_name, self.name, self.value = owner, old_name, name, vars(owner)[name]
+
+    def __get__(self, instance: Any, cls: type) -> Any:
+        # A look-up through super() in a built-in class must reach the built-in member.
+        if not is_ours(cls) and next(b for b in cls.__mro__ if self.name in vars(b)) is self.owner:
+            for base in cls.__mro__[: cls.__mro__.index(self.owner)]:
+                override = vars(base).get(self.old_name, _MISSING)
+                if override is not _MISSING and not isinstance(override, CustomField):
+                    return _bind(override, instance, cls)
+        return _bind(self.value, instance, cls)
+
+
+def _bind(member: Any, instance: Any, cls: type) -> Any:
+    return member.__get__(instance, cls) if hasattr(member, "__get__") else member
+
+
+def _link_renamed_members(cls: type) -> None:
+    """Give a built-in class its members' old names, or warn if a custom class defines one."""
+    for base in cls.__mro__:
+        for old_name, name in RENAMED.get(base.__name__, {}).items():
+            if not is_ours(cls):
+                if old_name in vars(cls):
+                    warn_once(f"{cls.__name__}.{old_name} is now called {name}")
+            elif name in vars(cls):
+                setattr(cls, old_name, vars(cls)[name])
+                if name in (class_vars := vars(cls).get("__class_vars__", set())):
+                    class_vars.add(old_name)  # otherwise pydantic demands an annotation
+                setattr(cls, name, Member(cls, old_name, name))
+
+
+class CustomField:
+    """Descriptor for a custom field that has the name of an unrelated built-in member.
+
+    The user's code reads the field and fedscale's code reads the built-in member, much as if both
+    names were private. Where fedscale needs the field's value, it reads `vars(component)`.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def __get__(self, instance: Any, cls: Any) -> Any:
+        if package_of(sys._getframe(1)) == PACKAGE:
+            member = _builtin_member(cls, self.name)
+            if member is _MISSING:
+                return LATER[f"{cls.slot}.{self.name}"]
+            return _bind(member, instance, cls)
+        if instance is None or self.name not in vars(instance):
+            raise AttributeError(self.name)  # pydantic would take a class attribute as the default
+        return vars(instance)[self.name]
+
+    def __set__(self, instance: Any, value: Any) -> None:
+        vars(instance)[self.name] = value
+
+
+def _builtin_member(cls: type, name: str) -> Any:
+    members = (vars(base)[name] for base in cls.__mro__ if is_ours(base) and name in vars(base))
+    member = next(members, _MISSING)
+    return member.value if isinstance(member, Member) else member
+
+
+def _separate_custom_fields(cls: Any) -> None:
+    for name in cls.model_fields.keys() & inspect.get_annotations(cls).keys():
+        if _collides(cls, name):
+            setattr(cls, name, CustomField(name))
+
+
+def _collides(cls: Any, name: str) -> bool:
+    """Return whether a field shares a built-in member's name without being an override of it."""
+    field, member = cls.model_fields[name], _builtin_member(cls, name)
+    if member is not _MISSING:
+        return hasattr(member, "__get__") or not _has_type_of(field, member)
+    key = f"{getattr(cls, 'slot', '')}.{name}"
+    bases = filter(is_ours, cls.__mro__)
+    if key not in LATER or not any(name in inspect.get_annotations(base) for base in bases):
+        return False
+    # A class that never reads the field can only mean to change the built-in default.
+    implements_it = key not in ALWAYS_OMITTED and name in _names_used(cls)
+    return implements_it or not _has_type_of(field, LATER[key])
+
+
+def _has_type_of(field: Any, value: Any) -> bool:
+    types = {field.annotation if field.is_required() else type(field.default), type(value)}
+    return len(types) == 1 or types == {int, float}
+
+
+def _names_used(cls: type) -> set[str]:
+    """Return the attribute and global names that a class's methods and properties refer to."""
+    functions = (getattr(member, "fget", member) for member in vars(cls).values())
+    pending = [inspect.unwrap(each).__code__ for each in functions if inspect.isfunction(each)]
+    names: set[str] = set()
+    while pending:
+        code = pending.pop()
+        names.update(code.co_names)
+        pending += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+    return names

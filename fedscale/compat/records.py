@@ -14,8 +14,8 @@ import pyarrow.parquet as pq
 from pyarrow import fs
 
 from fedscale.compat import clusters, settings
-from fedscale.compat.aliases import say
 from fedscale.compat.calls import configuration
+from fedscale.compat.decorators import warn_once
 from fedscale.part import ConfigError
 from fedscale.records import checkpoint, files, journal, packs
 from fedscale.records.listing import (
@@ -52,7 +52,9 @@ def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
         for before, now in settings.METHODS.items():
             there = pc.and_(first, pc.equal(rows["method"], before))
             if pc.any(there).as_py():
-                say(f"{before} of these records is called {now} now: {settings.ANOTHER[before]}")
+                warn_once(
+                    f"{before} of these records is called {now} now: {settings.ANOTHER[before]}"
+                )
                 rows = _with(rows, "method", pc.if_else(there, now, rows["method"]))
     for before in (name for name in (*settings.RENAMED, *settings.CHOSEN) if name in names):
         values, now = rows[before], settings.replaced(before)

@@ -17,6 +17,7 @@ from typing import Any
 
 from fedscale.config.user_errors import where
 from fedscale.identity import modules
+from fedscale.identity.source_hash import remember_source
 from fedscale.part import ConfigError, Origin, Part
 
 # In a notebook Ray and tqdm tell, as they are imported, which widgets are not installed.
@@ -32,6 +33,7 @@ class _File:
 
     module: types.ModuleType
     beside: dict[str, types.ModuleType] = field(default_factory=dict)
+    imported_at_load: tuple[types.ModuleType, ...] = ()
 
     @property
     def changed(self) -> bool:
@@ -76,6 +78,8 @@ def load(text: str, base: type[Part]) -> type[Part]:
     if "origin" not in vars(kind):
         check_used(kind)
         kind.origin = Origin(f"{Path(place).name}:{name}")
+        file = _files.get(vars(module).get("__file__", "")) if place.endswith(".py") else None
+        remember_source(kind, module, *(file.imported_at_load if file else ()))
     return kind
 
 
@@ -134,6 +138,7 @@ def _from_file(place: str) -> types.ModuleType:
         raise ConfigError(where(error, str(path)) or f"{place}: {error}") from None
     finally:
         sys.modules.pop(module.__name__, None)
+    file.imported_at_load = tuple(file.beside.values())
     _files[str(path)] = file
     return module
 

@@ -16,6 +16,8 @@ from fedscale.compat.decorators import backward_compatible
 from fedscale.config.run import RunConfig
 from fedscale.config.settings import ConfigError, choices, make, one_line
 from fedscale.config.slots import BASES, DEFAULTS, given
+from fedscale.identity.fingerprint import FORMER_LENGTH
+from fedscale.identity.source_hash import source_hash
 from fedscale.part import CORRECTED, Part
 from fedscale.records.keys import LATER, filled
 
@@ -80,3 +82,21 @@ def from_json(text: str, **own: Any) -> RunConfig:
         raise ConfigError(one_line(error)) from None
     except ValueError as error:
         raise ConfigError(str(error)) from None
+
+
+def changed_components(config: RunConfig, stored: str) -> list[str]:
+    """Return the slots whose code differs from the code with which a run was stored.
+
+    Args:
+        config: the configuration, rebuilt with the current code.
+        stored: the run's `config` column (JSON), from this or an older release.
+    """
+    tree, settings, slots = json.loads(stored), config.flat(), []
+    for component in config.parts:
+        old_code = tree.get(component.slot, {}).get("code", "")
+        code = settings.get(f"{component.slot}.code", "")
+        if config.code(component.slot) and len(old_code) == FORMER_LENGTH:
+            code = source_hash(type(component)).code
+        if code != old_code:
+            slots.append(component.slot)
+    return slots

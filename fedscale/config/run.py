@@ -20,7 +20,7 @@ from pydantic import ConfigDict, Field, SkipValidation, ValidationError, model_v
 
 from fedscale import seeds
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
-from fedscale.compat.members import is_ours, legacy_members
+from fedscale.compat.members import is_neutral_addition, legacy_members
 from fedscale.config.settings import (
     ConfigError,
     Leaf,
@@ -51,7 +51,7 @@ from fedscale.local.base import Local
 from fedscale.local.optimizers import Optimizer
 from fedscale.merge.base import Merge
 from fedscale.models.base import Backbone, Prompts
-from fedscale.part import Part, owner_of
+from fedscale.part import Part
 from fedscale.records.keys import ALWAYS_OMITTED, IN_ONE_PIECE, LATER, LAYOUT_KEYS
 from fedscale.regimes.base import Regime
 from fedscale.tasks.base import Task
@@ -281,16 +281,12 @@ class RunConfig(Carried):
         slot, _, name = key.partition(".")
         if not name or key in ALWAYS_OMITTED or not getattr(self, slot).origin:
             return True
-        kind = type(getattr(self, slot))
-        owner = owner_of(kind, name)
-        # A class generated from a model function has that function's arguments as its fields.
-        return is_ours(owner) and "__made__" not in vars(owner) if owner else False
+        return is_neutral_addition(getattr(self, slot), name)
 
     @cached_property
     def run_id(self) -> str:
         """Name of the run: method, seed and a hash of its content."""
-        text = json.dumps(self.content(), sort_keys=True, separators=(",", ":"))
-        return f"{self.method}-s{self.seed}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+        return run_id_of(self.content())
 
     @backward_compatible("calls.replace")
     def replace(self, overrides: Mapping[str, Any], spare: list[str] | None = None) -> RunConfig:
@@ -301,6 +297,13 @@ class RunConfig(Carried):
         """
         found = ((key, getattr(self, key)) for key in type(self).model_fields)
         return build({k: value for k, value in found if value is not None}, overrides, spare)
+
+
+def run_id_of(content: Mapping[str, Leaf]) -> str:
+    """Return the run ID for the settings returned by `RunConfig.content`."""
+    text = json.dumps(content, sort_keys=True, separators=(",", ":"))
+    digest = hashlib.sha256(text.encode()).hexdigest()[:12]
+    return f"{content['method']}-s{content['seed']}-{digest}"
 
 
 @backward_compatible("calls.check_key")

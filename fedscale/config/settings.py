@@ -20,6 +20,7 @@ from fedscale import methods
 from fedscale.config import loading
 from fedscale.models.factories import denial, is_open
 from fedscale.part import CORRECTED, ConfigError, Part, base_of, owner_of
+from fedscale.records.keys import SPELLINGS
 
 Leaf = int | float | str | bool
 
@@ -27,6 +28,13 @@ Leaf = int | float | str | bool
 def choices(base: type[Part]) -> dict[str, type[Part]]:
     """Return the package's classes for a slot, by name; base: the slot's, e.g. Merge."""
     return dict(_choices(base))
+
+
+def documented_choices(base: type[Part]) -> dict[str, type[Part]]:
+    """Return a slot's built-in components under the names that docs and messages use."""
+    spellings = SPELLINGS.get(f"{base.slot}.{base.selector}", {})
+    documented = {stored: name for name, stored in spellings.items()}
+    return {documented.get(name, name): cls for name, cls in _choices(base)}
 
 
 @functools.cache
@@ -51,6 +59,7 @@ def find(base: type[Part], name: Any) -> type[Part]:
         return name
     key = f"{base.slot}.{base.selector}={name}"
     known = choices(base)
+    known |= documented_choices(base)
     if name in known:
         return known[name]
     if isinstance(name, str) and ":" in name:
@@ -58,6 +67,7 @@ def find(base: type[Part], name: Any) -> type[Part]:
             return base.class_for(name) or loading.load(name, base)
         except ConfigError as error:
             raise ConfigError(f"{key}: {error}") from None
+    known = documented_choices(base)
     near = difflib.get_close_matches(str(name), known, n=1)
     hint = f"did you mean {near[0]}? " if near else ""
     raise ConfigError(
@@ -118,8 +128,8 @@ def leaves(part: Part) -> Iterator[tuple[str, Any]]:
     """Yield the settings of a part, by name, and what names its code if it was put right."""
     for name in type(part).model_fields:
         if not is_open(part, name):
-            yield name, getattr(part, name)
-    if part.correction and not part.origin:
+            yield name, vars(part)[name]
+    if not part.origin and part.correction:
         yield "code", CORRECTED + part.correction
 
 
@@ -132,7 +142,7 @@ def inherited(old: Part, kind: type[Part], new: Mapping[str, Any]) -> dict[str, 
         new: the settings that are given beside them.
     """
     shared = {
-        name: getattr(old, name)
+        name: vars(old)[name]
         for name in old.model_fields_set.difference(old.derived)
         if name in kind.model_fields and owner_of(type(old), name) is owner_of(kind, name)
     }
@@ -143,7 +153,7 @@ def combine(old: Part | None, new: Part) -> Part:
     """Return `new` with the settings of `old` that it leaves open and that both have."""
     if old is None:
         return new
-    own = {name: getattr(new, name) for name in new.model_fields_set}
+    own = {name: vars(new)[name] for name in new.model_fields_set}
     return make(type(new), {**inherited(old, type(new), own), **own})
 
 

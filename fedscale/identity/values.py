@@ -22,6 +22,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pydantic
 
+from fedscale.compat.locations import stable_name
+from fedscale.compat.members import is_neutral_addition
 from fedscale.identity.modules import installed
 
 QUIET = ("tqdm", "rich", "logging", "wandb", "mlflow", "tensorboard", "tensorboardX", "weakref")
@@ -152,7 +154,8 @@ def _of_field(value: dataclasses.Field[Any]) -> Shown:
 
 
 def _of_model(value: pydantic.BaseModel) -> Shown:
-    fields = [(f".{name}", getattr(value, name)) for name in sorted(type(value).model_fields)]
+    names = [name for name in type(value).model_fields if not is_neutral_addition(value, name)]
+    fields = [(f".{name}", vars(value)[name]) for name in sorted(names)]
     if not installed({"__name__": type(value).__module__}):  # ours keep in private who they are
         fields += [("", value.__pydantic_private__), ("", value.__pydantic_extra__)]
     return Shown("model", [("its class", type(value)), *fields])
@@ -191,7 +194,7 @@ def _pickled(value: Any) -> Shown:
     except Exception:  # whatever a class raises that cannot be pickled
         raise Unnameable(f"an object of {kind.__qualname__}") from None
     if isinstance(reduced, str):
-        return Shown(f"installed {kind.__module__}.{reduced}")
+        return Shown(f"installed {stable_name(kind.__module__, reduced)}")
     make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
     parts = [("its class", make), ("its arguments", arguments), *_attributes(state)]
     parts += [("an element", each) for each in items or ()]
@@ -220,7 +223,7 @@ def _home(value: Any) -> str:
     if top == "builtins" or not installed(_space(top)):
         return ""
     module, _, name = _objects(top, len(sys.modules)).get(id(value), "").rpartition(":")
-    return f"{module}.{name}" if name and _space(module).get(name) is value else ""
+    return stable_name(module, name) if name and _space(module).get(name) is value else ""
 
 
 _STREAMS = ("stdout", "stderr", "__stdout__", "__stderr__")

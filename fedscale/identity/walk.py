@@ -20,6 +20,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from fedscale.compat.locations import stable_module, stable_name
+from fedscale.compat.members import CustomField
 from fedscale.identity import code, modules, tensors, values
 from fedscale.identity.code import Read
 from fedscale.identity.values import Name, Shown, Unnameable
@@ -143,7 +145,7 @@ class Walk:
 
     def _module(self, module: types.ModuleType) -> Shown:
         if modules.installed(vars(module)):
-            return Shown(f"installed {module.__name__}")
+            return Shown(f"installed {stable_module(module.__name__)}")
         self._use(module, "*")
         names = sorted(name for name in vars(module) if not name.startswith("__"))
         parts = [(name, _Global(id(vars(module)), vars(module)[name])) for name in names]
@@ -157,7 +159,7 @@ class Walk:
         space = function.__globals__
         is_installed = modules.installed(space)
         if _is_installed(function):
-            return Shown(f"installed {function.__module__}.{function.__qualname__}")
+            return Shown(f"installed {stable_name(function.__module__, function.__qualname__)}")
         if hasattr(function, "registry") and space.get("__name__") == "functools":
             return Shown("by type", [("", dict(function.registry))])
         body = code.read(function.__code__)
@@ -210,7 +212,7 @@ class Walk:
 
     def _class(self, kind: type) -> Shown:
         if _is_installed(kind):
-            return Shown(f"installed {kind.__module__}.{kind.__qualname__}")
+            return Shown(f"installed {stable_name(kind.__module__, kind.__qualname__)}")
         self.homes.add(kind.__module__)
         parts: list[tuple[str, Any]] = [("a base", each) for each in kind.__bases__]
         if "__made__" in vars(kind):  # of a function or an object that a user gave for a part
@@ -220,7 +222,9 @@ class Walk:
         own = {
             name: value
             for name, value in vars(kind).items()
-            if name not in by_pydantic and not name.startswith("__pydantic_")
+            if name not in by_pydantic
+            and not name.startswith("__pydantic_")
+            and not isinstance(value, CustomField)
         }
         parts += sorted(own.items())
         return Shown(f"class {kind.__name__} {sorted(own)}", parts)

@@ -45,7 +45,15 @@ ONLY_FOR: dict[str, tuple[str, ...]] = {
 }
 """For keys of `LATER` that only some components of a slot have: the names of those components."""
 
-NOT_ALWAYS = "optimizer", "prompts", "local", "merge", "graph", "head", "metric", "server"
+OPTIONAL_SLOTS = ("server",)
+"""Slots that stay empty unless a method or the user fills them."""
+
+SPELLINGS = {
+    "task.name": {"classification": "classes", "regression": "numbers", "causal_lm": "tokens"}
+}
+"""Documented values of a key → the equivalent values that results and run IDs store."""
+
+NOT_ALWAYS = "optimizer", "prompts", "local", "merge", "graph", "head", "metric", *OPTIONAL_SLOTS
 """Slots that are empty in some runs."""
 
 IN_ONE_PIECE = ("barabasi_albert", "complete", "grid", "ring")

@@ -1,0 +1,67 @@
+"""Look-ups in the rename tables: forwards for old imports, backwards for stable run IDs.
+
+Run IDs of custom components hash the qualified names of the fedscale classes and functions they
+use. Those names are hashed as release ad9028a spelled them, so moving or renaming a definition
+changes no run ID as long as `renames` lists it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+
+from fedscale.compat.decorators import PACKAGE
+from fedscale.compat.renames import RENAMED_MODULES, RENAMED_NAMES
+
+Location = tuple[str, str]
+"""A module path below the package, and a qualified name in that module."""
+
+_RELEASED_MODULES = {current: old for old, current in reversed(RENAMED_MODULES.items())}
+
+
+def parse_location(text: str) -> Location:
+    """Split "module:name" and replace an old module path with the current one."""
+    module, _, name = text.partition(":")
+    return RENAMED_MODULES.get(module, module), name
+
+
+@cache
+def successors() -> dict[Location, Location]:
+    """Return `RENAMED_NAMES` with current module paths on both sides."""
+    return {parse_location(old): parse_location(new) for old, new in RENAMED_NAMES.items()}
+
+
+@cache
+def _predecessors() -> dict[Location, Location]:
+    return {new: old for old, new in reversed(successors().items())}
+
+
+def _follow(links: Mapping[Location, Location], location: Location) -> Location:
+    visited = set()
+    while location in links and location not in visited:
+        visited.add(location)
+        location = links[location]
+    return location
+
+
+def current_location(module: str, name: str) -> Location:
+    """Return where a name is defined now, following any chain of moves and renames."""
+    return _follow(successors(), (RENAMED_MODULES.get(module, module), name))
+
+
+def stable_module(module: str) -> str:
+    """Return the path under which a module is hashed. Other packages' paths are unchanged."""
+    package, _, path = module.partition(".")
+    is_renamed = package == PACKAGE and path in _RELEASED_MODULES
+    return f"{PACKAGE}.{_RELEASED_MODULES[path]}" if is_renamed else module
+
+
+def stable_name(module: str, qualname: str) -> str:
+    """Return the full dotted name under which a class, function, method or constant is hashed."""
+    package, _, path = module.partition(".")
+    if package != PACKAGE or not path:
+        return f"{module}.{qualname}"
+    is_listed = (path, qualname) in _predecessors()
+    name, dot, member = (qualname, "", "") if is_listed else qualname.partition(".")
+    path, name = _follow(_predecessors(), (path, name))
+    return f"{stable_module(f'{PACKAGE}.{path}')}.{name}{dot}{member}"

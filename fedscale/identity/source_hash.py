@@ -1,0 +1,203 @@
+"""The source-text hashes with which release ff312ef identified custom components.
+
+Recomputing them shows whether a component is unchanged since that release stored a run. The text
+that is hashed here must therefore never change.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import sys
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import numpy as np
+
+from fedscale.identity import modules
+from fedscale.identity.fingerprint import FORMER_LENGTH, identify
+from fedscale.part import Part
+from fedscale.records.keys import LATER
+
+
+class SourceHash(NamedTuple):
+    """A component's hash in ff312ef, and whether it covers all custom code the component uses."""
+
+    code: str
+    is_complete: bool
+
+
+_loaded_from: WeakKeyDictionary[type, tuple[ModuleType, ...]] = WeakKeyDictionary()
+
+
+def remember_source(cls: type[Part], *sources: ModuleType) -> None:
+    """Record the module that a component was loaded from, then the files imported with it."""
+    _loaded_from[cls] = sources
+
+
+def source_hash(cls: type[Part]) -> SourceHash:
+    """Return the hash that release ff312ef would compute for a custom component."""
+    hasher = _Hasher()
+    code, identity = hasher.component(cls), identify(cls)
+    used = {name.partition(".")[0] for name in (*identity.homes, *identity.read, *identity.late)}
+    unseen = {name for name in used - hasher.packages if not _is_library(name)}
+    return SourceHash(code, not unseen and not hasher.skipped_values)
+
+
+class _Hasher:
+    """Computes one hash, and tracks which packages and values it covers."""
+
+    def __init__(self) -> None:
+        self.packages: set[str] = set()
+        self.skipped_values = False
+
+    def component(self, cls: type[Part]) -> str:
+        if sources := _loaded_from.get(cls):
+            if modules.HASH not in vars(sources[0]):
+                return self._package(sources[0].__name__)
+            self.packages |= {module.__name__.partition(".")[0] for module in sources}
+            return _combine(filter(None, (vars(module)[modules.HASH] for module in sources)))
+        if "__made__" in vars(cls):
+            items = _describe_model(vars(cls)["source"][0])
+            texts = {item if isinstance(item, str) else self._definition(item) for item in items}
+            return _hash_lines(sorted(texts))
+        if _is_script(cls):
+            return _hash_lines(self._script(cls))
+        code = self._package(cls.__module__)
+        return _hash_lines([code, *self._script(cls)]) if "<locals>" in cls.__qualname__ else code
+
+    def _definition(self, item: Any) -> str:
+        if _is_script(item):
+            return "\n".join(self._script(item))
+        if _is_library(item.__module__):
+            return f"{item.__module__}.{item.__qualname__}"
+        return self._package(item.__module__)
+
+    def _package(self, module: str) -> str:
+        top = module.partition(".")[0]
+        self.packages.add(top)
+        files = (getattr(sys.modules.get(name), "__file__", None) for name in (top, module))
+        file = Path(next(filter(None, files), ""))
+        paths = file.parent.rglob("*.py") if file.name == "__init__.py" else [file]
+        return _combine(modules.digest(str(path)) for path in paths)
+
+    def _script(self, root: Any) -> list[str]:
+        """Return the source texts and constants that a definition uses within its script."""
+        self.packages.add(root.__module__)
+        texts, pending, visited = set[str](), [root], set[int]()
+        while pending:
+            item = pending.pop()
+            if id(item) in visited:
+                continue
+            visited.add(id(item))
+            if isinstance(item, type) and item.__module__ == root.__module__:
+                texts.add(f"{item.__qualname__} {_fields(item)}")
+                pending += [*vars(item).values(), *item.__bases__]
+            elif isinstance(item, staticmethod | classmethod):
+                pending.append(item.__func__)
+            elif isinstance(item, property):
+                pending.append(item.fget)
+            elif isinstance(item, FunctionType) and item.__module__ == root.__module__:
+                texts |= {_source(item), *_bound_values(item)}
+                for value in map(item.__globals__.get, _names(item.__code__)):
+                    if isinstance(value, list | tuple | dict | set):
+                        texts.add(_text(value))
+                    elif isinstance(value, _HASHED_GLOBALS):
+                        pending.append(value)
+                    elif value is not None:
+                        self.skipped_values = True
+                pending += [cell.cell_contents for cell in item.__closure__ or ()]
+            elif isinstance(item, bool | int | float | str):
+                texts.add(repr(item))
+        return sorted(texts)
+
+
+_HASHED_GLOBALS = (type, FunctionType, BuiltinFunctionType, ModuleType, int, float, str)
+
+
+def _is_script(item: Any) -> bool:
+    return item.__module__ == "__main__" or item.__module__ not in sys.modules
+
+
+def _is_library(module: str) -> bool:
+    return module in sys.modules and modules.installed(vars(sys.modules[module]))
+
+
+def _hash_lines(lines: Iterable[str]) -> str:
+    return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:FORMER_LENGTH]
+
+
+def _combine(digests: Iterable[str]) -> str:
+    ordered = sorted(digests)
+    return ordered[0][:FORMER_LENGTH] if len(ordered) == 1 else _hash_lines(["".join(ordered)])
+
+
+def _fields(cls: Any) -> list[tuple[str, str]]:
+    return [
+        (name, repr(field))
+        for name, field in getattr(cls, "model_fields", {}).items()
+        if name in inspect.get_annotations(cls) or f"{getattr(cls, 'slot', '')}.{name}" not in LATER
+    ]
+
+
+def _describe_model(model: Any) -> Iterator[Any]:
+    """Yield a model function or class, or a module's classes, attributes and weight hashes."""
+    if isinstance(model, str | FunctionType | type):
+        yield model
+        yield from _bound_values(model) if isinstance(model, FunctionType) else ()
+    elif hasattr(model, "named_modules"):
+        for name, layer in model.named_modules():
+            plain = {
+                k: v for k, v in vars(layer).items() if isinstance(v, int | float | str | tuple)
+            }
+            yield type(layer)
+            yield f"{name} {type(layer).__qualname__} {sorted((plain | {'training': 0}).items())}"
+            for key, value in vars(layer).items():
+                if isinstance(value, FunctionType | BuiltinFunctionType):
+                    yield f"{name} {key}={_text(value)}"
+        for name, value in model.state_dict().items():
+            array = value.detach().cpu().contiguous().numpy()
+            yield f"{name} {array.dtype} {hashlib.sha256(array.tobytes()).hexdigest()}"
+
+
+def _source(function: FunctionType) -> str:
+    try:
+        return inspect.getsource(function)
+    except (OSError, TypeError):
+        return repr((function.__code__.co_code, function.__code__.co_consts))
+
+
+def _names(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names(constant)
+
+
+def _bound_values(function: FunctionType) -> list[str]:
+    """Describe a function's default arguments and closure variables."""
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    values = [
+        *enumerate(function.__defaults__ or ()),
+        *(function.__kwdefaults__ or {}).items(),
+        *((name, cell.cell_contents) for name, cell in cells if name != "__class__"),
+    ]
+    return [f"{name}={_text(value)}" for name, value in values]
+
+
+def _text(value: Any) -> str:
+    """Describe a value without memory addresses, so that every process gets the same text."""
+    if isinstance(value, set | frozenset):
+        return f"{{{', '.join(sorted(map(_text, value)))}}}"
+    if isinstance(value, list | tuple):
+        return f"({', '.join(map(_text, value))})"
+    if isinstance(value, dict):
+        return f"{{{', '.join(f'{_text(k)}: {_text(v)}' for k, v in value.items())}}}"
+    if hasattr(value, "__array__") and hasattr(value, "dtype"):
+        array = np.ascontiguousarray(value.detach().cpu() if hasattr(value, "detach") else value)
+        return f"{array.dtype}{array.shape} {hashlib.sha256(array.tobytes()).hexdigest()}"
+    text = repr(value)
+    return getattr(value, "__qualname__", type(value).__qualname__ if " at 0x" in text else text)
