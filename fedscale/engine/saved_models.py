@@ -1,8 +1,8 @@
-"""Taking a model home: one client's network as a module that predicts, from a run or from a file.
+"""Save trained models and load one client's model for inference.
 
-The file is safetensors: `NAME` (U, …) of the U different models, `clients` (M,), which of them each
-client has, and `fixed.NAME`, what all share. Beside them lie the run's configuration and the shape
-of its samples, as JSON.
+A model file is in safetensors format. `NAME` (U, …) holds the U distinct models, `clients` (M,)
+gives each client's model index, and `fixed.NAME` holds shared frozen tensors. The metadata contains
+the run configuration and a description of the samples, both as JSON.
 """
 
 from __future__ import annotations
@@ -39,25 +39,24 @@ from fedscale.records import files
 from fedscale.regimes.server import Server
 
 BATCH = 256
-"""Samples that a model is given at once."""
+"""Batch size for inference."""
 
 
 class Model(nn.Module):
-    """One client's network in use.
+    """One client's trained model together with its input preprocessing.
 
     Attributes:
-        network: the plain torch.nn.Module with the client's weights, of a network of your own or of
-            timm; None for those of the package.
-        classes: their names, in the order of the logits; where numbers are predicted, ranges.
-        backbone: the network's name.
-        trained: what the client trained, by name: `prompts` (n, d), `head.weight`, `head.bias`.
-        pictures: with prompts, what pictures the frozen transformer gets: image_size, mean, std.
+        network: the underlying torch.nn.Module; None for prompt tuning and the built-in CNN.
+        classes: class names in logit order; for regression, the label ranges.
+        backbone: the name of the model.
+        trained: the client's tensors by name, such as `prompts` (n, d) and `head.weight`.
+        pictures: for prompt tuning, the transformer's `image_size`, `mean` and `std`.
     """
 
     def __init__(
         self, learner: Any, payload: Payload, samples: Mapping[str, Any], run: RunConfig
     ) -> None:
-        """Take what a client holds, with a leading axis of 1; samples: `problems.described`."""
+        """Wrap a single client's payload; `samples` describes the training data's format."""
         super().__init__()
         self.backbone, self.task = run.backbone.display_name, run.task
         self.part = run.backbone
@@ -79,51 +78,53 @@ class Model(nn.Module):
                 self.register_buffer(f"held{number}", value)
 
     def generate(self, text: str, **how: Any) -> str:
-        """Return a text and how a causal model goes on with it.
+        """Return `text` followed by the continuation that a causal language model generates.
 
         Args:
-            text: the beginning.
-            how: as of `generate` of transformers: max_new_tokens, do_sample, temperature, …
+            text: the prompt.
+            how: options of transformers' `generate`, such as max_new_tokens and temperature.
 
         Raises:
-            BadData: the network writes no texts.
+            ValueError: the model is not a causal language model.
         """
         inner = self.network or getattr(self.learner, "model", None)
         return self.part.written(inner, self.trained.get("prompts"), text, **how)
 
     @torch.no_grad()
     def forward(self, samples: np.ndarray | Tensor | Sequence[str]) -> Tensor:
-        """Return logits (N, K), or the numbers (N,) that are predicted, in the labels' own unit.
+        """Return logits (N, K), or regression predictions (N,) in the labels' original unit.
 
         Args:
-            samples: (N, …), in the form in which data are given to a run: a list of texts, say.
+            samples: a batch in the same form as the training data, for example a list of texts.
 
         Raises:
-            BadData: the network was trained on pictures, and these are none.
+            ValueError: the samples do not match the format of the training data.
         """
         if self.part.texts and not isinstance(samples, np.ndarray | Tensor):
             samples = self.part.encoded(samples)
         array = np.asarray(samples)
         single = array.ndim == len(self.shape)
-        if self.kind == np.uint8 and single:  # or grey ones
+        if self.kind == np.uint8 and single:  # Three dimensions may also be a grayscale batch.
             single = array.shape[2] in (1, 3, 4) or array.shape[0] == 3
         if single or array.ndim < 2:
             raise BadData(
-                f"is {array.shape}: a single sample? Give several, or model(sample[None])"
+                f"input of shape {array.shape} looks like a single sample; pass a batch, for "
+                "example model(sample[None])"
             )
         array = as_trained(array, self.kind, self.shape, self.black_white)
         array = array if self.scale is None else self.scale(array)
         parts = [array[at : at + BATCH] for at in range(0, len(array), BATCH)]
-        found = torch.cat([self._logits(part) for part in parts])
-        return found if self.unit is None else self.task.in_unit(found[:, 0], self.unit)
+        outputs = torch.cat([self._logits(part) for part in parts])
+        return outputs if self.unit is None else self.task.in_unit(outputs[:, 0], self.unit)
 
     def _logits(self, samples: np.ndarray) -> Tensor:
         if self.network is not None:
-            view = self.learner.view
-            found: Tensor = self.network(view.ready(view.inputs(samples, self.learner.device)))
-            return found.view(len(samples), -1)  # it may have squeezed a single sample
-        held = {name: self.get_buffer(f"held{n}") for n, name in enumerate(self.names)}
-        logits: Tensor = self.learner.logits(Payload(held), self.learner.inputs(samples))
+            view, device = self.learner.view, self.learner.device
+            with self.learner.network.controlled_randomness(device, self.network.training):
+                outputs: Tensor = self.network(view.ready(view.inputs(samples, device)))
+            return outputs.view(len(samples), -1)  # The model may squeeze a batch of one.
+        entries = {name: self.get_buffer(f"held{n}") for n, name in enumerate(self.names)}
+        logits: Tensor = self.learner.logits(Payload(entries), self.learner.inputs(samples))
         return logits[0]
 
 
@@ -131,71 +132,95 @@ class Model(nn.Module):
 def load_model(
     source: Run | str | Path, client: int = 0, backbone: Any = None, device: str = "cpu"
 ) -> Model:
-    """Return the model of a client after the last round, as it was evaluated.
+    """Load a client's model as it was evaluated after the final round.
 
     Args:
-        source: what `fedscale.run` returned, or a file of `--save-model`.
-        client: its number; all are equal after a round with a server.
-        backbone: for a file, the network if it is your own: FILE.py:function, a function, a class
-            or an object. Files hold no code.
-        device: where it computes.
+        source: the result of `fedscale.run`, or a file written by `save_model` or `--save-model`.
+        client: the client ID; it matters for decentralized and personalized methods.
+        backbone: the custom model of a file, because files contain no code: "FILE.py:function", a
+            function, a class or a module.
+        device: the device to load the model on.
 
     Raises:
-        ConfigError: no such file or client, or a network of your own that is missing or another.
+        ConfigError: the file or client does not exist, or the custom model is missing or differs.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> import numpy as np
+        >>> x = np.random.default_rng(0).normal(size=(200, 4))
+        >>> keys = {"backbone.name": "linear", "data.clients": 2, "rounds": 1}
+        >>> run = fs.run(fs.preset("fedavg", data=(x, x.argmax(1)), **keys))
+        >>> fs.load_model(run)(x[:5]).shape
+        torch.Size([5, 4])
     """
     if isinstance(source, Run):
-        run, (tensors, notes) = source.config, packed(source)
+        run, (tensors, metadata) = source.config, packed(source)
     else:
-        tensors, notes = _read(Path(source))
-        numbers = json.loads(notes["samples"]).get("unit") is not None
-        run = _configured(json.loads(notes["config"]), backbone, numbers)
-    where, samples = tensors.pop("clients"), json.loads(notes["samples"])
-    if not 0 <= client < len(where):
-        raise ConfigError(f"client={client}: allowed are 0 to {len(where) - 1}")
-    # The file has all weights of networks that are not the package's.
-    whole = isinstance(run.backbone, Own) and run.backbone.train != "prompts"
-    worker = _worker(run, samples, device, {}, {} if whole else None)
-    row, own, fixed = where[client], Payload(), {}
+        tensors, metadata = _read(Path(source))
+        regression = json.loads(metadata["samples"]).get("unit") is not None
+        run = _inference_config(json.loads(metadata["config"]), backbone, regression)
+    model_index, samples = tensors.pop("clients"), json.loads(metadata["samples"])
+    if not 0 <= client < len(model_index):
+        raise ConfigError(
+            f"client={client}: no such client; use an ID from 0 to {len(model_index) - 1}"
+        )
+    # Except with prompt tuning, the file includes the frozen weights of a custom model.
+    complete = isinstance(run.backbone, Own) and run.backbone.train != "prompts"
+    worker = _worker(run, samples, device, {}, {} if complete else None)
+    row, payload, fixed = model_index[client], Payload(), {}
     for name, value in tensors.items():
         if name.startswith("fixed."):
             fixed[name.removeprefix("fixed.")] = torch.tensor(value)
         else:
-            own[name] = torch.tensor(value[row : row + 1], device=device)
+            payload[name] = torch.tensor(value[row : row + 1], device=device)
     try:
-        worker.learner.fix(fixed, own)
+        worker.learner.fix(fixed, payload)
     except (RuntimeError, LookupError, ValueError) as error:
         text = str(error).partition("\n")[0]
         raise ConfigError(
-            f"backbone={run.backbone.display_name}: not the network that was saved: {text}"
+            f"backbone={run.backbone.display_name}: differs from the saved model: {text}"
         ) from None
-    return Model(worker.learner, own, samples, run).eval()
+    return Model(worker.learner, payload, samples, run).eval()
 
 
 def save_model(run: Run, path: str | Path) -> None:
-    """Write the models of all clients after the last round; equal ones are written once.
+    """Save all clients' final models to a safetensors file, storing identical models once.
 
     Raises:
         ConfigError: the file cannot be written.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> import numpy as np
+        >>> x = np.random.default_rng(0).normal(size=(200, 4))
+        >>> keys = {"backbone.name": "linear", "data.clients": 2, "rounds": 1}
+        >>> run = fs.run(fs.preset("fedavg", data=(x, x.argmax(1)), **keys))
+        >>> fs.save_model(run, "model.safetensors")
+        >>> fs.load_model("model.safetensors").backbone
+        'linear'
     """
-    tensors, notes = packed(run)
+    tensors, metadata = packed(run)
     file = Path(path).absolute()
     try:
-        files.write_bytes(file.parent, file.name, save(tensors, notes))
+        files.write_bytes(file.parent, file.name, save(tensors, metadata))
     except files.StoreError as error:
         raise ConfigError(f"save-model={path}: {error}") from None
 
 
 def check_path(path: str) -> None:
-    """Refuse a file that cannot be written when the run is over.
+    """Check before training that the model file can be written.
 
     Raises:
-        ConfigError: says why.
+        ConfigError: the path has the wrong suffix or is not writable.
     """
     file = Path(path)
     if file.suffix != ".safetensors":
-        raise ConfigError(f"save-model={path}: allowed is a name that ends in .safetensors")
+        raise ConfigError(f"save-model={path}: use a file name that ends in .safetensors")
     if not file.absolute().parent.is_dir() or file.is_dir():
-        raise ConfigError(f"save-model={path}: its folder does not exist, or it is one")
+        raise ConfigError(
+            f"save-model={path}: the path is a folder or its parent does not exist; choose a file "
+            "in an existing folder"
+        )
     try:
         files.check_writable(file.absolute().parent)
     except files.StoreError as error:
@@ -203,30 +228,30 @@ def check_path(path: str) -> None:
 
 
 def packed(run: Run) -> tuple[dict[str, np.ndarray], dict[str, str]]:
-    """Return what a file holds: arrays by name, and texts."""
+    """Return the tensors and metadata of a run's model file."""
     worker = _worker(run.config, run.samples, "cpu", run.facts)
     models = model_entries({**run.payload, **deployed(worker, run.payload)})
-    first, where = distinct(models)
+    first, model_index = distinct(models)
     tensors = {name: np.ascontiguousarray(value[first]) for name, value in models.items()}
     for name, value in worker.learner.fixed().items():
         tensors[f"fixed.{name}"] = value.cpu().contiguous().numpy()
-    notes = {"config": run.config.json_text(), "samples": json.dumps(run.samples)}
-    return {**tensors, "clients": where}, notes
+    metadata = {"config": run.config.json_text(), "samples": json.dumps(run.samples)}
+    return {**tensors, "clients": model_index}, metadata
 
 
 def _worker(
     run: RunConfig, samples: Any, device: str, facts: Facts, weights: Weights | None = None
 ) -> ClientWorker:
-    """Return a worker of a run whose data are two random samples of each domain.
+    """Build a worker for a run from placeholder data: two random samples per domain.
 
-    weights: of the frozen network; None loads them.
+    `weights` are the backbone's pretrained weights; None loads them.
     """
     rng, images = np.random.default_rng(0), []
     for kind, shape in samples["kinds"]:
-        drawn = (
+        noise = (
             rng.normal(size=(2, *shape)) if kind[0] == "f" else rng.integers(2, size=(2, *shape))
         )
-        images.append(drawn.astype(kind))
+        images.append(noise.astype(kind))
     count = 2 * len(images)
     targets = None
     if "targets" in samples and run.task.takes != "classes":
@@ -249,25 +274,25 @@ def _worker(
 def _read(path: Path) -> tuple[dict[str, np.ndarray], dict[str, str]]:
     try:
         with safe_open(path, framework="np") as file:
-            notes = file.metadata() or {}
+            metadata = file.metadata() or {}
             tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
     except (OSError, SafetensorError) as error:
         raise ConfigError(f"{path}: {str(error).partition(chr(10))[0]}") from None
-    if "clients" not in tensors or not {"config", "samples"} <= notes.keys():
-        raise ConfigError(f"{path}: no file of --save-model")
-    return tensors, notes
+    if "clients" not in tensors or not {"config", "samples"} <= metadata.keys():
+        raise ConfigError(f"{path}: not a fedscale model file; create one with --save-model")
+    return tensors, metadata
 
 
-def _configured(settings: dict[str, Any], backbone: Any, numbers: bool) -> RunConfig:
-    """Return a run that has a file's network and task, and nothing else of its own."""
+def _inference_config(settings: dict[str, Any], backbone: Any, regression: bool) -> RunConfig:
+    """Build a minimal run configuration from the model and task settings of a saved file."""
     values = {"backbone": recorded.part("backbone", settings["backbone"], backbone)}
     if "prompts" in settings:
         values["prompts"] = recorded.part("prompts", settings["prompts"])
     values["head"] = Trained(normalise=settings["head"]["normalise"])
     task = settings.get("task", {"name": "classes"})
-    if task.get("code"):  # a loss of one's own is of no use here
-        task = {"name": "numbers" if numbers else "classes"}
-    elsewhere = Dirichlet(name="samples", sha256="0" * 64)  # data that nobody looks at
-    base = {"merge": Mean(), "regime": Server(), "seed": settings["seed"], "data": elsewhere}
+    if task.get("code"):  # Inference does not need a custom task's loss.
+        task = {"name": "numbers" if regression else "classes"}
+    placeholder = Dirichlet(name="samples", sha256="0" * 64)  # Never loaded.
+    base = {"merge": Mean(), "regime": Server(), "seed": settings["seed"], "data": placeholder}
     base["task"] = recorded.part("task", task)
     return build({**base, "precision": settings["precision"]}, values)

@@ -1,7 +1,7 @@
-"""Optimizers: how parameters move along gradients, of many clients at once.
+"""Client optimizers that update many clients at once.
 
-Every row of the leading axis is one client. `init` and `update` act on each client alone, so any
-leading rows of params, gradients and moments move exactly as those clients would alone.
+The leading dimension of every tensor indexes clients. `init` and `update` treat clients
+independently, so updating only the first rows equals training those clients alone.
 """
 
 from __future__ import annotations
@@ -24,59 +24,72 @@ from fedscale.payload import Payload, per_client
 
 PROXIMAL = (5e-5, 1e-4)
 MOMENTUM = (0.8, 0.85)
-"""What a device of `Mixed` draws its μ or ρ from (SSD-FL, section VI)."""
+"""The values from which `Mixed` samples each client's μ or ρ (SSD-FL, section VI)."""
 
 Tensors = Mapping[str, "torch.Tensor"]
 Rates = Mapping[str, float]
 Steps = Union[int, "torch.Tensor"]
-"""Taken by all clients, or (C,) by each."""
+"""A step count: one int for all clients, or a tensor (C,) with one count per client."""
 
 
 class Optimizer(Part):
-    """One rule for all trained entries."""
+    """Base class of client optimizers. Subclasses implement `update`, and `init` if stateful.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> import torch
+        >>> class SignSGD(fs.Optimizer):
+        ...     def update(self, params, grads, moments, rates, step):
+        ...         for name, p in params.items():
+        ...             p -= rates[name] * grads[name].sign()
+        >>> params, grads = {"w": torch.zeros(1, 2)}, {"w": torch.tensor([[3.0, -0.1]])}
+        >>> SignSGD().update(params, grads, fs.Payload(), {"w": 0.5}, step=1)
+        >>> params["w"].tolist()
+        [[-0.5, 0.5]]
+    """
 
     slot: ClassVar[str] = "optimizer"
 
     carry: bool = False
-    """Keep the moments from round to round instead of starting anew."""
+    """Keep the optimizer state across rounds instead of resetting it."""
     weight_decay: NotNegative = 0.0
-    """So many times an entry is added to its gradient, as in `torch.optim.SGD` and `Adam`."""
+    """L2 penalty coefficient, applied as in `torch.optim.SGD` and `Adam`."""
 
     def decayed(self, params: Payload, grads: Payload) -> Payload:
-        """Return gradients with `weight_decay`; a class that sets one of its own applies it."""
+        """Add weight decay to the gradients, unless a subclass redefines `weight_decay`."""
         if not self.weight_decay or owner_of(type(self), "weight_decay") is not Optimizer:
             return grads
         return grads + params * self.weight_decay
 
     def init(self, params: Tensors, me: Clients | None = None) -> Payload:
-        """Return the moments, each with a leading axis of clients.
+        """Return the initial optimizer state; every tensor has a leading client dimension.
 
         Args:
-            params: what will be trained.
-            me: the clients; None where a server trains.
+            params: the parameters to train.
+            me: the client context, or None for server-side training.
         """
         return Payload()
 
     def update(
         self, params: Tensors, grads: Tensors, moments: Payload, rates: Rates, step: Steps
     ) -> None:
-        """Move params and moments in place.
+        """Take one step, updating the parameters and the optimizer state in place.
 
         Args:
-            params: what is trained, by name.
-            grads: gradients of the same names.
-            moments: of `init`.
-            rates: learning rate of every name.
-            step: steps taken with these moments, this one included: one number, or one per client.
+            params: the parameters, by name.
+            grads: their gradients.
+            moments: the optimizer state created by `init`.
+            rates: the learning rate of each parameter.
+            step: the number of this step since `init`, from 1; an int or one value per client.
         """
-        raise NotImplementedError(f"{type(self).__name__} has no update")
+        raise NotImplementedError(f"{type(self).__name__} has no update method; implement update()")
 
     def perturb(self, params: Payload, grads: Payload) -> Payload | None:
-        """Return where the gradients are taken a second time on the same batch; None = nowhere."""
+        """Return perturbed parameters at which to recompute the gradient, as in SAM, or None."""
         return None
 
     def reach(self, steps: torch.Tensor) -> torch.Tensor:
-        """Return how many rates so many steps (C,) move along a constant gradient."""
+        """Return the distance that `steps` (C,) cover with a gradient and learning rate of 1."""
         return steps
 
 
@@ -91,14 +104,14 @@ class Adam(Optimizer):
     """Decay of the second moment."""
 
     def init(self, params: Tensors, me: Clients | None = None) -> Payload:
-        """Return both moments, zeros."""
+        """Initialize the first and second moments to zero."""
         zeros = Payload({name: torch.zeros_like(p) for name, p in params.items()})
         return zeros.under("m") | Payload({k: v.clone() for k, v in zeros.under("v").items()})
 
     def update(
         self, params: Tensors, grads: Tensors, moments: Payload, rates: Rates, step: Steps
     ) -> None:
-        """Move along m̂ / (√v̂ + ε)."""
+        """Take a step in the direction −m̂ / (√v̂ + ε)."""
         beta1, beta2 = self.beta1, self.beta2
         for name, p in params.items():
             m, v, g = moments[f"m.{name}"], moments[f"v.{name}"], grads[name]
@@ -113,27 +126,27 @@ class Adam(Optimizer):
 
 
 class SGD(Optimizer):
-    """Gradient descent with a heavy ball: b = momentum·b + g, p = p − lr·b; no dampening."""
+    """SGD with heavy-ball momentum and no dampening: b = momentum·b + g, p = p − lr·b."""
 
     key: ClassVar[str] = "sgd"
 
     momentum: Probability = 0.0
-    """Share of the last step that is added to the next."""
+    """Momentum factor; 0 disables momentum."""
 
     @property
     def offers(self) -> Set[str]:
-        """Whether a step is the gradient times the rate, and whether `Fit.slope` is their mean."""
+        """Capabilities: "plain steps" (no momentum) and "mean gradients" (valid `Fit.slope`)."""
         if not self.momentum:
             return {"plain steps", "mean gradients"}
         return frozenset() if self.carry else {"mean gradients"}
 
     def reach(self, steps: torch.Tensor) -> torch.Tensor:
-        """Add up how far each step's gradient goes: 1 + m + m² + … until the last step."""
+        """Return the effective step count: with momentum m, a gradient counts 1 + m + m² + …."""
         m = self.momentum
         return (steps - m * (1 - m**steps) / (1 - m)) / (1 - m) if m else steps
 
     def init(self, params: Tensors, me: Clients | None = None) -> Payload:
-        """Return b, zeros; nothing without momentum."""
+        """Initialize the momentum buffers to zero, if momentum is enabled."""
         if not self.momentum:
             return Payload()
         return Payload({f"b.{name}": torch.zeros_like(p) for name, p in params.items()})
@@ -141,7 +154,7 @@ class SGD(Optimizer):
     def update(
         self, params: Tensors, grads: Tensors, moments: Payload, rates: Rates, step: Steps
     ) -> None:
-        """Move along b, or along the gradient."""
+        """Take one SGD step."""
         for name, p in params.items():
             d = grads[name]
             if self.momentum:
@@ -159,15 +172,15 @@ class SAM(SGD):
     key: ClassVar[str] = "sam"
 
     rho: Positive = 0.01
-    """ρ, how far the gradient is taken from where the weights are."""
+    """Radius ρ of the weight perturbation."""
 
     @property
     def offers(self) -> Set[str]:
-        """The gradients are those of another place."""
+        """No capabilities, because gradients are computed at perturbed weights."""
         return frozenset()
 
     def perturb(self, params: Payload, grads: Payload) -> Payload:
-        """Return p + e."""
+        """Return the adversarially perturbed parameters p + e."""
         squares = [(p.abs() * grads[k]).flatten(1).square().sum(1) for k, p in params.items()]
         scale = self.rho / (torch.stack(squares).sum(0).sqrt() + 1e-12)
         return Payload(
@@ -176,34 +189,35 @@ class SAM(SGD):
 
 
 class Mixed(Optimizer):
-    """Devices that differ (SSD-FL, equation 10): each draws SGD, proximal SGD or momentum SGD.
+    """Each client is randomly assigned SGD, proximal SGD or momentum SGD (SSD-FL, equation 10).
 
-    b = ρ_u·b + g + μ_u·(p − p₀), p = p − lr·b, with p₀ where the device started with these moments.
-    Over the steps of one regime b is g_q + Σ_{p<q} ρ^{q−p} g_p, equation (9).
+    b = ρ_u·b + g + μ_u·(p − p₀) and p = p − lr·b, where p₀ holds the parameters at the last reset
+    of the optimizer. Within one SSD-FL phase, b = g_q + Σ_{p<q} ρ^{q−p} g_p (equation 9).
     """
 
     key: ClassVar[str] = "mixed"
 
     def check(self, run: RunSettings) -> None:
-        """Refuse moments that outlive a regime."""
+        """Reject `carry`, because SSD-FL resets the optimizer state in every phase."""
         if self.carry:
             raise ValueError(
-                "optimizer.carry=True: optimizer.name=mixed starts anew; must be False"
+                "optimizer.carry=True: optimizer.name=mixed resets its state in every phase; set "
+                "optimizer.carry=False"
             )
 
     def init(self, params: Tensors, me: Clients | None = None) -> Payload:
-        """Return b, ρ, μ and p₀."""
-        assert me is not None, "devices differ, servers do not"
-        drawn = kinds(me.run.seed, me.ids)
+        """Return each client's momentum buffer, ρ, μ and starting parameters."""
+        assert me is not None, "the mixed optimizer is for clients only"
+        assigned = kinds(me.run.seed, me.ids)
         moments = Payload({f"b.{name}": torch.zeros_like(p) for name, p in params.items()})
-        moments["rho"] = torch.tensor([rho for _, _, rho in drawn], dtype=torch.float64)
-        moments["mu"] = torch.tensor([mu for _, mu, _ in drawn], dtype=torch.float64)
+        moments["rho"] = torch.tensor([rho for _, _, rho in assigned], dtype=torch.float64)
+        moments["mu"] = torch.tensor([mu for _, mu, _ in assigned], dtype=torch.float64)
         return moments | {f"start.{name}": p.clone() for name, p in params.items()}
 
     def update(
         self, params: Tensors, grads: Tensors, moments: Payload, rates: Rates, step: Steps
     ) -> None:
-        """Move along b."""
+        """Take one step with each client's own momentum and proximal term."""
         for name, p in params.items():
             d = grads[name] + per_client(moments["mu"], p) * (p - moments[f"start.{name}"])
             b = moments[f"b.{name}"].mul_(per_client(moments["rho"], p)).add_(d)
@@ -211,7 +225,7 @@ class Mixed(Optimizer):
 
 
 def kinds(seed: int, clients: Sequence[int]) -> list[tuple[str, float, float]]:
-    """Return (kind, μ, ρ) of every device of `Mixed`, each from its own stream."""
+    """Return the (optimizer name, μ, ρ) that `Mixed` assigns to each client."""
     devices = []
     for client in clients:
         rng = seeds.stream(seed, "devices", 0, client)

@@ -1,8 +1,8 @@
-"""Sufficient statistics of features: what clients send instead of gradients (FedOPAL, AFL).
+"""Sufficient statistics of features, which clients send instead of gradients (FedOPAL, AFL).
 
-R_k = Σ h hᵀ and C_k = Σ h yᵀ, equations (3) and (7) of FedOPAL, arXiv 2607.08368. Sums over the
-parts of any partition add up to the sums over all samples; M times the clients' mean is their
-sum, so gossip recovers it without a server.
+R_k = Σ h hᵀ and C_k = Σ h yᵀ are equations (3) and (7) of FedOPAL, arXiv:2607.08368. For any
+partition, the clients' sums add up to the sums over the pooled data. That total is M times the
+clients' mean, so gossip averaging recovers it without a server.
 """
 
 from __future__ import annotations
@@ -41,14 +41,15 @@ def sufficient_statistics(h: Tensor, y: Tensor, num_classes: int) -> tuple[Tenso
     Raises:
         ValueError: features that are not finite or whose squares overflow.
     """
-    wide = h.detach().double()
-    gram = wide.T @ wide
+    features = h.detach().double()
+    gram = features.T @ features
     if not gram.diagonal().isfinite().all():
-        bad = (~wide.isfinite().all(dim=1)).nonzero()
+        bad = (~features.isfinite().all(dim=1)).nonzero()
         if len(bad):
-            raise ValueError(f"features[{int(bad[0])}]: allowed are finite values")
-        raise ValueError(f"features={float(wide.abs().max()):.3g}: allowed are up to about 1e150")
-    return gram, wide.T @ F.one_hot(y.long(), num_classes).double()
+            raise ValueError(f"features[{int(bad[0])}]: contains NaN or infinity; check the data")
+        largest = float(features.abs().max())
+        raise ValueError(f"features={largest:.3g}: too large to square; scale them below 1e150")
+    return gram, features.T @ F.one_hot(y.long(), num_classes).double()
 
 
 def client_statistics(
@@ -65,7 +66,7 @@ def client_statistics(
         Statistics on the CPU.
 
     Raises:
-        ValueError: as `sufficient_statistics`.
+        ValueError: the features are not finite or their squares overflow.
     """
     totals = Statistics(
         torch.zeros(packed_size(width), dtype=torch.float64),
@@ -81,7 +82,7 @@ def client_statistics(
 
 
 def packed_size(width: int) -> int:
-    """Numbers in a packed symmetric (d, d) matrix: d(d+1)/2."""
+    """Return the length of a packed symmetric (d, d) matrix, d(d+1)/2."""
     return width * (width + 1) // 2
 
 

@@ -1,1 +1,1 @@
-"""Networks that clients train: their own, by their head, or by LoRA."""
+"""Models whose weights are trained: in full, only the head, or through LoRA adapters."""

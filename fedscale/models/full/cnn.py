@@ -1,13 +1,12 @@
-"""The CNN of SSD-FL, the networks of many clients trained as one by grouped convolutions.
+"""The CNN of SSD-FL, trained for many clients at once with grouped convolutions.
 
-3×3 convolutions (32, 64, 128, 128, 256 channels; padding 1) with ReLU, 2×2 max pooling after a
-convolution as long as it leaves a side of at least 2, and one linear layer on what is left:
-28 → 14 → 7 → 3, then 3×3 maps to the end; 32 → 16 → 8 → 4 → 2, then 2×2. Down to one pixel
-the last convolution would see nothing but padding with eight of its nine weights.
+It has 3×3 convolutions (32, 64, 128, 128 and 256 channels, padding 1) with ReLU, and a linear head.
+Each convolution is followed by 2×2 max pooling while that leaves at least 2×2 pixels:
+28 → 14 → 7 → 3 and 32 → 16 → 8 → 4 → 2. On a single pixel, eight of a kernel's nine weights would
+see only padding.
 
-The clients' channels lie side by side, one group each, in channels-last layout: PyTorch's pooling
-on CPUs is vectorised only there. benchmarks/cnn_cohort.py measures this against torch.func.vmap
-and a loop over clients.
+Each client is one convolution group. The layout is channels-last, the only one for which PyTorch
+vectorizes pooling on CPUs. benchmarks/cnn_cohort.py compares this with vmap and a loop.
 """
 
 from __future__ import annotations
@@ -29,27 +28,29 @@ from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
 
 CHUNK_VALUES = {"cpu": 2**20, "cuda": 2**28}
-"""Values of the first convolution's output per pass. CPU: measured, see benchmarks/cnn_cohort.py;
-CUDA: bounds the memory of a pass's activations (a few GB)."""
+"""Maximum activations of the first convolution per forward pass.
+
+The CPU value was tuned with benchmarks/cnn_cohort.py; the CUDA value limits a pass to a few GB.
+"""
 
 
 @dataclass(frozen=True)
 class Cnn(Learner):
-    """The network and where it is computed; parameters are a payload, apart from it.
+    """The learner of the built-in CNN. It is stateless: parameters are passed in as a payload.
 
     Payload: conv1.weight (C, w₁, c, 3, 3), conv1.bias (C, w₁), conv2.weight (C, w₂, w₁, 3, 3), …,
     head.weight (C, K, f), head.bias (C, K), with f = last width · side², channels first. No part
     of a client's results depends on another client's parameters or images.
 
     Attributes:
-        num_classes: K.
-        image_size: side S that images are resized to.
-        channels: c, 3 or 1; with 1 an image's three channels are averaged.
-        widths: channels of the convolutions, one after the other.
-        device: where payloads, gradients and computations live.
-        dtype: of payloads and images, float32 or float64.
-        half: whether convolutions are computed in bfloat16; all that is added up stays in `dtype`.
-        task: what is learnt.
+        num_classes: the number of outputs K.
+        image_size: the side length S to which images are resized.
+        channels: input channels c, 3 or 1; with 1, the RGB channels are averaged.
+        widths: the output channels of each convolution.
+        device: the device of payloads and gradients.
+        dtype: the dtype of payloads and images, float32 or float64.
+        half: whether convolutions run in bfloat16; parameters and sums stay in `dtype`.
+        task: defines the loss and the score.
     """
 
     num_classes: int
@@ -63,7 +64,7 @@ class Cnn(Learner):
 
     @property
     def sides(self) -> tuple[int, ...]:
-        """Side of the map after each convolution and its pooling."""
+        """The side length of the feature map after each convolution and its pooling."""
         sides = [self.image_size]
         for _ in self.widths:
             sides.append(sides[-1] // 2 if sides[-1] >= 4 else sides[-1])
@@ -73,12 +74,12 @@ class Cnn(Learner):
     def shapes(self) -> dict[str, tuple[int, ...]]:
         """Shape of every parameter of one client, in the payload's order."""
         shapes: dict[str, tuple[int, ...]] = {}
-        before = self.channels
+        in_channels = self.channels
         for layer, width in enumerate(self.widths, 1):
-            shapes[f"conv{layer}.weight"] = (width, before, 3, 3)
+            shapes[f"conv{layer}.weight"] = (width, in_channels, 3, 3)
             shapes[f"conv{layer}.bias"] = (width,)
-            before = width
-        shapes["head.weight"] = (self.num_classes, before * self.sides[-1] ** 2)
+            in_channels = width
+        shapes["head.weight"] = (self.num_classes, in_channels * self.sides[-1] ** 2)
         shapes["head.bias"] = (self.num_classes,)
         return shapes
 
@@ -104,19 +105,20 @@ class Cnn(Learner):
     def initial(
         self, clients: Sequence[int], *, seed: int, init: Literal["shared", "per_client"] = "shared"
     ) -> Payload:
-        """Weights and biases drawn from U(−v, v), v = 1 / √(inputs of a unit), as torch's layers.
+        """Initialize weights and biases from U(−v, v) with v = 1 / √fan_in, as PyTorch does.
 
-        clients are global numbers; the leading axis of the payload follows them. "shared" gives
-        every client the same draw, "per_client" each its own.
+        The payload has one row per ID in `clients`. With init="shared" all rows are equal.
         """
-        draws = [self._draw(rng) for rng in seeds.first_draws(seed, "weights", clients, init)]
+        draws = [
+            self._random_weights(rng) for rng in seeds.first_draws(seed, "weights", clients, init)
+        ]
         payload = Payload()
         for name, shape in self.shapes.items():
             stacked = np.array([draw[name] for draw in draws]).reshape(len(draws), *shape)
             payload[name] = torch.tensor(stacked, dtype=self.dtype, device=self.device)
         return payload
 
-    def _draw(self, rng: np.random.Generator) -> dict[str, np.ndarray]:
+    def _random_weights(self, rng: np.random.Generator) -> dict[str, np.ndarray]:
         draw: dict[str, np.ndarray] = {}
         for name, shape in self.shapes.items():
             if name.endswith("weight"):
@@ -125,7 +127,7 @@ class Cnn(Learner):
         return draw
 
     def logits(self, payload: Mapping[str, Tensor], images: Tensor) -> Tensor:
-        """Return every client's logits (C, B, K); arguments as of `outputs`."""
+        """Return every client's logits (C, B, K); see `outputs` for the arguments."""
         return self.outputs(payload, images).logits
 
     def outputs(
@@ -137,8 +139,8 @@ class Cnn(Learner):
 
         Args:
             payload: C clients' parameters.
-            images: (C, B, c, S, S), B of each client, or (B, c, S, S), the same for all.
-            training: changes nothing here.
+            images: (C, B, c, S, S), one batch per client, or a shared batch (B, c, S, S).
+            training: ignored; the model has no dropout or BatchNorm.
         """
         clients = len(payload["head.bias"])
         if images.ndim == 4:
@@ -150,12 +152,12 @@ class Cnn(Learner):
             weight = payload[f"conv{layer}.weight"].flatten(0, 1).to(x.dtype)
             bias = payload[f"conv{layer}.bias"].flatten().to(x.dtype)
             if layer == 1 and clients == 1 and x.device.type == "cpu" and not self.half:
-                x = _LoneConv.apply(x, weight, bias)
+                x = _SingleClientConv.apply(x, weight, bias)
             else:
                 x = _conv(x, weight, bias, clients)
-            # Images of one channel have no layout of their own: the slow one may come out of them.
+            # Single-channel inputs have an ambiguous layout and may yield channels-first output.
             x = x.contiguous(memory_format=torch.channels_last)
-            # Pooling first is the same and leaves ReLU a quarter of the work.
+            # Pooling first gives the same result and leaves ReLU a quarter of the work.
             x = F.relu(F.max_pool2d(x, 2) if side != x.shape[2] else x)
         features = x.to(self.dtype).unflatten(1, (clients, -1)).transpose(0, 1).flatten(2)
         heads = payload["head.weight"].transpose(1, 2)
@@ -171,35 +173,28 @@ class Cnn(Learner):
         pad: int | None = None,
         chunk: int | None = None,
     ) -> tuple[Payload, Tensor]:
-        """Gradients of every client's mean loss on its own batch, and losses (C,).
+        """Return the gradients of each client's mean loss on its batch, and the losses (C,).
 
-        Clients that follow each other with equally many images share a pass; nothing is padded.
-
-        Args:
-            payload: C clients' parameters.
-            inputs: (B, c, S, S), the clients' images one after the other.
-            labels: (B,) int64.
-            counts: images per client, C positive numbers that sum to B.
-            pad: not needed here.
-            chunk: images per pass; only a batch larger than it is cut. None: as suits the device.
+        Adjacent clients with equal batch sizes share a pass, so `pad` is ignored. A batch is split
+        only if it exceeds `chunk`. See `Learner.gradients` for the arguments.
         """
         grads = Payload({name: torch.zeros_like(value) for name, value in payload.items()})
         losses = torch.zeros(len(counts), dtype=self.dtype, device=inputs.device)
 
         def backward(piece: tuple[slice, slice, int]) -> tuple[slice, Payload, Tensor]:
-            mine, part, size = piece
-            own = Payload({k: v[mine].detach().requires_grad_() for k, v in payload.items()})
-            logits = self.logits(own, inputs[part].unflatten(0, (-1, size)))
-            sample_losses = self.task.losses(logits.flatten(0, 1), labels[part])
-            loss = sample_losses.view(-1, size).sum(1) / counts[mine.start]
-            part_grads = torch.autograd.grad(loss.sum(), list(own.values()))
-            return mine, Payload(zip(own, part_grads, strict=True)), loss.detach()
+            group, rows, size = piece
+            params = Payload({k: v[group].detach().requires_grad_() for k, v in payload.items()})
+            logits = self.logits(params, inputs[rows].unflatten(0, (-1, size)))
+            sample_losses = self.task.losses(logits.flatten(0, 1), labels[rows])
+            loss = sample_losses.view(-1, size).sum(1) / counts[group.start]
+            part_grads = torch.autograd.grad(loss.sum(), list(params.values()))
+            return group, Payload(zip(params, part_grads, strict=True)), loss.detach()
 
-        pieces = adjoining(counts, chunk or self._chunk())
-        for mine, part_grads, loss in side_by_side(backward, pieces, self.device):
+        pieces = adjoining(counts, chunk or self._samples_per_pass())
+        for group, part_grads, loss in side_by_side(backward, pieces, self.device):
             for name, g in part_grads.items():
-                grads[name][mine] += g
-            losses[mine] += loss
+                grads[name][group] += g
+            losses[group] += loss
         return grads, losses
 
     def total(self, logits: Tensor, labels: Tensor) -> Tensor:
@@ -207,12 +202,12 @@ class Cnn(Learner):
         return self.task.losses(logits, labels).double().sum(1)
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
-        """Return the images of a pass; see `Learner`."""
-        return self._chunk() // TOGETHER
+        """Return the evaluation batch size for this device."""
+        return self._samples_per_pass() // TOGETHER
 
-    def _chunk(self) -> int:
+    def _samples_per_pass(self) -> int:
         values = CHUNK_VALUES.get(self.device.type, CHUNK_VALUES["cuda"])
-        # As many bytes, whatever a value has.
+        # Twice as many bfloat16 values fit in the same memory.
         return max(1, (1 + self.half) * values // (self.widths[0] * self.image_size**2))
 
 
@@ -221,11 +216,11 @@ def _conv(x: Tensor, weight: Tensor, bias: Tensor, groups: int) -> Tensor:
     return F.conv2d(x, weight, bias, padding=1, groups=groups)
 
 
-class _LoneConv(torch.autograd.Function):
-    """The first convolution of one client, with gradients that round as those of several.
+class _SingleClientConv(torch.autograd.Function):
+    """The first convolution for a single client, with gradients rounded as for several clients.
 
-    oneDNN takes the weights' gradient of a convolution of few channels by another kernel where
-    there is one group; a client's results would then depend on whether anyone shares its pass.
+    With few channels and one group, oneDNN uses a different kernel for the weight gradient. A
+    client's result would then depend on whether other clients share its pass.
     """
 
     @staticmethod
@@ -241,11 +236,11 @@ class _LoneConv(torch.autograd.Function):
         g, x = (t.contiguous(memory_format=torch.channels_last) for t in (g, x))
         twice, ones, needs = weight.repeat(2, 1, 1, 1), [1, 1], list(ctx.needs_input_grad)
         # Stride, padding and dilation are 1; two groups.
-        grads_of_all = torch.ops.aten.convolution_backward(
+        doubled = torch.ops.aten.convolution_backward(
             g, x, twice, [2 * width], ones, ones, ones, False, [0, 0], 2, needs
         )
-        of_x, *others = grads_of_all
+        input_grad, *others = doubled
         return (
-            None if of_x is None else of_x[:, :channels],
+            None if input_grad is None else input_grad[:, :channels],
             *(None if g is None else g[:width] for g in others),
         )

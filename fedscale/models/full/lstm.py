@@ -1,4 +1,4 @@
-"""A small language model that reads characters, as the federated benchmark LEAF has it."""
+"""The character-level LSTM language model of the LEAF benchmark."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
 
 SIGNS = 256
-"""Values of a byte: texts are read in UTF-8, where letters of English have one."""
+"""Vocabulary size: tokens are the bytes of UTF-8 text."""
 END = ord("\n")
-"""Stands between texts."""
+"""The token that separates texts."""
 
 
 class LSTM(Made):
-    """Two layers of LSTM on embedded characters (bytes); predicts the next one."""
+    """A two-layer LSTM that predicts the next character (byte)."""
 
     key: ClassVar[str] = "lstm"
     texts: ClassVar[bool] = True
@@ -33,42 +33,42 @@ class LSTM(Made):
     alone: ClassVar[bool] = True
 
     train: Literal["all"] = "all"
-    """What clients train."""
+    """Which parameters to train; the LSTM is always trained in full."""
     width: Count = 256
-    """Units of each layer."""
+    """Hidden units per layer."""
     length: Annotated[int, Field(ge=2, le=1_000_000)] = 81
-    """Characters of a piece of text."""
+    """Sequence length in characters."""
 
     def check(self, run: RunSettings) -> None:
-        """Refuse classes."""
+        """Reject tasks other than next-token prediction."""
         super().check(run)
         if run.task.key != "tokens":
             raise ValueError(
-                f"{run.task.as_setting}: {self.display_name} predicts the next character; allowed: "
-                "task.name=tokens"
+                f"{run.task.as_setting}: {self.display_name} predicts the next character; use "
+                "task.name=causal_lm"
             )
 
     def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """The length of pieces."""
+        """Return the cache key of the tokenized dataset, which is the sequence length."""
         return (self.length,)
 
     def read(self, run: RunSettings, data: Dataset) -> tuple[Dataset, str]:
-        """Return texts as pieces of characters."""
+        """Split the dataset's texts into fixed-length byte sequences."""
         texts: Any = data.train.images[0]
-        found = tokenization.Tokens(texts.content, texts.ends)
-        return tokenization.continued(data, found, END, SIGNS, self.length)
+        tokens = tokenization.Tokens(texts.content, texts.ends)
+        return tokenization.continued(data, tokens, END, SIGNS, self.length)
 
     def encoded(self, texts: Sequence[str]) -> np.ndarray:
-        """Return the characters of each text."""
-        found = Texts.of(texts)
-        return tokenization.rows(tokenization.Tokens(found.content, found.ends), self.length, END)
+        """Encode each text as one row of byte tokens."""
+        tokens = Texts.of(texts)
+        return tokenization.rows(tokenization.Tokens(tokens.content, tokens.ends), self.length, END)
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
-        """Return it with torch's own draw of the weights; it begins by forgetting little."""
+        """Build the LSTM with PyTorch's default initialization and a forget-gate bias of 1."""
         from fedscale.models.language.full import Row
 
         class Characters(torch.nn.Module):
-            """Logits of each character but the first, (B, (T − 1)·V), of characters (B, T)."""
+            """Maps tokens (B, T) to flattened next-token logits (B, (T − 1)·V)."""
 
             def __init__(self, width: int) -> None:
                 super().__init__()
@@ -85,21 +85,21 @@ class LSTM(Made):
         return Characters(self.width)
 
     def written(self, network: Any, prompts: Any, text: str, **how: Any) -> str:
-        """Return a text and how the network goes on with it; how: as of `_drawn`."""
-        return (text.encode() + bytes(_drawn(network, text or "\n", **how))).decode(
+        """Return `text` plus its generated continuation; `how` holds the options of `_generate`."""
+        return (text.encode() + bytes(_generate(network, text or "\n", **how))).decode(
             errors="replace"
         )
 
 
-def _drawn(
+def _generate(
     network: Any,
     text: str,
     max_new_tokens: int = 50,
     do_sample: bool = False,
     temperature: float = 1.0,
 ) -> list[int]:
-    """Return the characters that follow: the likeliest ones, or drawn by torch's random numbers."""
-    found: list[int] = []
+    """Generate the bytes that follow a text, greedily or by sampling."""
+    tokens: list[int] = []
     x, state = torch.tensor([[*text.encode()]]), None
     with torch.no_grad():
         for _ in range(max_new_tokens):
@@ -108,5 +108,5 @@ def _drawn(
             x = logits.argmax(1, keepdim=True)
             if do_sample:
                 x = torch.multinomial((logits / temperature).softmax(1), 1)
-            found.append(int(x))
-    return found
+            tokens.append(int(x))
+    return tokens
