@@ -1,4 +1,4 @@
-"""What pyproject.toml cannot say: the folder sweeps/ is installed as fedscale/scripts."""
+"""Discover the packages, and install the sweeps/ folder as fedscale/scripts."""
 
 from setuptools import find_namespace_packages, setup
 

@@ -1,9 +1,9 @@
-"""What all tests share."""
+"""Fixtures and process-wide settings for all tests."""
 
 import os
 
-os.environ["OMP_NUM_THREADS"] = "1"  # before numpy and torch read it: threads of tests beside
-# each other wait for one another, and small tensors then cost ten times as much
+# Set before NumPy and PyTorch load: thread contention makes parallel tests ten times slower.
+os.environ["OMP_NUM_THREADS"] = "1"
 
 import pytest
 from safetensors.numpy import save_file
@@ -14,14 +14,13 @@ from fedscale.models import registry, weights
 from fedscale.models.registry import Network
 from fedscale.sweep import duration
 
+pytest_plugins = ["tests.support.selection"]
+
 
 def pytest_configure(config):
-    """Give a run one CPU where each has a process of its own that runs tests.
-
-    A dry run tries no rounds, and no address of a cloud is asked for keys to an object store.
-    """
+    """Disable cloud credential look-ups, fsync and timed dry runs; use one CPU per xdist worker."""
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
-    os.fsync = lambda handle: None  # waits for the disk, and no test cuts the power
+    os.fsync = lambda handle: None  # slow, and no test simulates a power failure
     duration.BUDGET = 0.0
     if hasattr(config, "workerinput"):  # pytest -n
         api.MOST_CPUS = 1
@@ -29,8 +28,8 @@ def pytest_configure(config):
 
 @pytest.fixture(scope="module")
 def small_transformers(tmp_path_factory):
-    """Have the shipped transformers be of two narrow blocks, drawn at random, in this process."""
-    from fedscale.models.prompted.shipped import Shipped  # and torch, which takes seconds
+    """Replace the bundled transformers with small, randomly initialized ones in this process."""
+    from fedscale.models.prompted.shipped import Shipped  # imports torch, which takes seconds
 
     file = tmp_path_factory.mktemp("small") / "weights.safetensors"
 
@@ -47,9 +46,9 @@ def small_transformers(tmp_path_factory):
 
 @pytest.fixture
 def cache(monkeypatch, tmp_path):
-    """Give users' data a cache of the test's own, which is returned; the test is in its folder."""
+    """Return an empty cache folder for custom datasets, and run the test in `tmp_path`."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
-    for name, nothing in (("held", {}), ("_looked", {}), ("_said", set())):
-        monkeypatch.setattr(loading, name, nothing)
+    for name, empty in (("held", {}), ("_looked", {}), ("_said", set())):
+        monkeypatch.setattr(loading, name, empty)
     return tmp_path / "cache"
