@@ -1,4 +1,4 @@
-"""Annealing the entropy weight within a merge (paper: figure 13)."""
+"""D-FROST with a fixed or an annealed entropy weight ε (paper: figure 13)."""
 
 from fedscale.sweep import Axis, Sweep
 

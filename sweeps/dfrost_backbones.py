@@ -1,4 +1,4 @@
-"""D-FROST over frozen backbones (paper: figure 11)."""
+"""D-FROST with different frozen backbones (paper: figure 11)."""
 
 from fedscale.sweep import Sweep
 

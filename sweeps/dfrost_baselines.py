@@ -1,4 +1,4 @@
-"""D-FROST and its baselines over label skew (paper: table 2, figures 1 and 7).
+"""D-FROST and its baselines under label skew (paper: table 2, figures 1 and 7).
 
 Table 1: with `--scale paper data.name=four data.clients=40 graph.degree=4`.
 """
@@ -7,7 +7,7 @@ from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="dfrost_baselines",
-    about="Compare D-FROST with its baselines over label skew.",
+    about="Compare D-FROST with its baselines under label skew.",
     methods=("dfrost", "davg_adam_pt", "dfedavgm_pt", "dfedsam_pt", "dpsgd_pt"),
     cases={
         "alpha 0.5": {"data.partition": "dirichlet", "data.alpha": 0.5},

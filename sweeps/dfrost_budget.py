@@ -1,4 +1,4 @@
-"""D-FROST over the number of prompts (paper: figure 10)."""
+"""D-FROST with different numbers of prompts (paper: figure 10)."""
 
 from fedscale.sweep import Sweep
 

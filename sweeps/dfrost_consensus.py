@@ -1,10 +1,10 @@
-"""Consensus error over rounds and graphs (paper: figures 2 and 8)."""
+"""D-FROST's consensus error per round on sparse topologies (paper: figures 2 and 8)."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="dfrost_consensus",
-    about="Follow the consensus error over rounds on sparse graphs.",
+    about="Track the consensus error on sparse topologies.",
     methods="dfrost",
     cases={
         "ring, links drop 0.2": {"graph.name": "ring", "graph.link_drop": 0.2},

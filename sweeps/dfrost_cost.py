@@ -1,10 +1,10 @@
-"""Seconds and bytes per client and round (paper: table 4, figure 9)."""
+"""Time and communication per client and round (paper: table 4, figure 9)."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="dfrost_cost",
-    about="Measure what a round costs each method.",
+    about="Measure each method's time and communication per round.",
     methods=("dfrost", "davg_adam_pt", "dfedavgm_pt", "dfedsam_pt", "dpsgd_pt"),
     offline={"rounds": 4, "eval_every": 4, "data.test_size": 25},
     seeds=(0, 1),

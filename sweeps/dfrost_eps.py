@@ -1,10 +1,10 @@
-"""D-FROST's entropy weight ε: what it does to accuracy and to consensus (paper, section 4.3)."""
+"""Effect of D-FROST's entropy weight ε on accuracy and consensus (paper: section 4.3)."""
 
 from fedscale.sweep import Axis, Sweep
 
 SWEEP = Sweep(
     name="dfrost_eps",
-    about="Sweep the entropy weight ε of D-FROST's optimal-transport merge.",
+    about="Sweep the entropy weight ε of D-FROST's optimal-transport aggregation.",
     methods="dfrost",
     grid={"merge.epsilon": Axis((0.01, 0.1, 0.5), low=1e-3, high=10, log=True)},
     references={"index-wise mean": "davg_adam_pt"},

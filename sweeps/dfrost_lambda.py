@@ -1,10 +1,10 @@
-"""D-FROST's regularization weight λ: how much a merge shrinks the prompts (paper, equation 9)."""
+"""Effect of D-FROST's regularization weight λ, which shrinks prompts (paper: equation 9)."""
 
 from fedscale.sweep import Axis, Sweep
 
 SWEEP = Sweep(
     name="dfrost_lambda",
-    about="Sweep the regularization weight λ of D-FROST's optimal-transport merge.",
+    about="Sweep the regularization weight λ of D-FROST's optimal-transport aggregation.",
     methods="dfrost",
     grid={"merge.lam": Axis((1e-4, 1e-3, 1e-2, 0.1, 1.0), low=1e-4, high=1.0, log=True)},
     references={"index-wise mean": "davg_adam_pt"},

@@ -1,14 +1,14 @@
-"""Optimal transport or the mean, over the length of local training between two exchanges.
+"""Optimal transport versus averaging for different numbers of local steps per round.
 
-All runs train equally many steps, and their rates fall alike over these steps. The longer clients
-train alone, the fewer exchanges they have.
+All runs have the same total number of steps and the same overall learning rate decay, so more
+local steps mean fewer rounds.
 """
 
 from fedscale.sweep import Sweep
 
 
 def lengths(total: int, end: float, *steps: int) -> dict[str, dict[str, float]]:
-    """Return a case for each length; `end`: the share of the learning rates that is left."""
+    """Return one case per number of local steps; learning rates decay to the fraction `end`."""
     return {
         f"{length} steps, {total // length} times": {
             "local.steps": length,
@@ -21,7 +21,7 @@ def lengths(total: int, end: float, *steps: int) -> dict[str, dict[str, float]]:
 
 SWEEP = Sweep(
     name="dfrost_local",
-    about="Compare the merges over the length of local training.",
+    about="Compare optimal transport with averaging for different numbers of local steps.",
     methods=("dfrost", "davg_adam_pt"),
     cases=lengths(624, 1 / 12, 12, 48, 156, 312),  # 312: five epochs
     paper_cases=lengths(25_000, 1, 25, 125, 625),

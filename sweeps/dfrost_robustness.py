@@ -1,10 +1,10 @@
-"""D-FROST under failing links, more clients and fewer participants (paper: figure 4)."""
+"""D-FROST with link failures, more clients and partial participation (paper: figure 4)."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="dfrost_robustness",
-    about="Stress the network: failing links, more clients, fewer participants.",
+    about="Test robustness to link failures, more clients and partial participation.",
     methods=("dfrost", "dfedavgm_pt"),
     cases={
         "undisturbed": {},

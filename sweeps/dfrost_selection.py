@@ -4,7 +4,7 @@ from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="dfrost_selection",
-    about="Give every method a pool of prompts that images select from.",
+    about="Compare the methods when each image selects its prompts from a pool.",
     methods=("dfrost_pp", "davg_adam_pp", "dfedavgm_pp", "dfedsam_pp", "dpsgd_pp"),
     paper={"data.partition": "extreme"},
     offline={"prompts.pool": 8, "prompts.count": 4},

@@ -1,10 +1,10 @@
-"""D-FROST over communication graphs (paper: table 3, figure 3)."""
+"""D-FROST on different communication topologies (paper: table 3, figure 3)."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="dfrost_topology",
-    about="Compare graphs, from a ring to everybody with everybody.",
+    about="Compare topologies, from a ring to a complete graph.",
     methods="dfrost",
     grid={
         "graph.name": ("ring", "grid", "erdos_renyi", "regular", "complete"),

@@ -1,10 +1,10 @@
-"""How much of a gap is the merge, how much the optimizer (the ablation that the paper lacks)."""
+"""Ablation of D-FROST's aggregation, optimizer and prompt initialization (not in the paper)."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="dfrost_why",
-    about="Cross merge, optimizer and initial prompts.",
+    about="Run every combination of aggregation, optimizer and prompt initialization.",
     methods="dfrost",
     cases={
         "Adam": {"optimizer.name": "adam"},

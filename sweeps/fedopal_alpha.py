@@ -1,10 +1,10 @@
-"""FedOPAL and one-shot baselines over label skew (paper: tables I and II)."""
+"""FedOPAL and one-shot baselines under label skew (paper: tables I and II)."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="fedopal_alpha",
-    about="Compare one-shot methods over label skew.",
+    about="Compare one-shot methods under label skew.",
     methods=("fedopal", "fedopal_restat", "afl", "fedcgs", "fedpft", "fedavg_oneshot", "local"),
     cases={
         "alpha 0.01": {"data.alpha": 0.01},

@@ -1,4 +1,4 @@
-"""One-shot methods on ResNet-18 and 50, which the paper's baselines have, and on FedOPAL's ViT."""
+"""One-shot baselines on ResNet-18 and ResNet-50, as in the paper, and on FedOPAL's ViT."""
 
 from fedscale.sweep import Sweep
 
@@ -10,7 +10,7 @@ SWEEP = Sweep(
     name="fedopal_backbones",
     about="Compare one-shot methods on vision transformers and on ResNets.",
     methods=("afl", "fedcgs", "fedpft", "fedavg_oneshot"),
-    # Weights of the ResNets are not shipped: offline the smaller one is there, untrained.
+    # ResNet weights are not bundled, so the offline scale uses an untrained ResNet-18.
     cases={
         "transformer": {},
         "ResNet-18": {**RESNETS["ResNet-18"], "backbone.weights": "random"},

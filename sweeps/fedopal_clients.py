@@ -1,4 +1,4 @@
-"""FedOPAL over the number of clients."""
+"""FedOPAL with different numbers of clients."""
 
 from fedscale.sweep import Sweep
 

@@ -1,4 +1,4 @@
-"""Methods that distil a generator's images, beside FedOPAL (paper: table I), at a smaller size."""
+"""FedOPAL versus data-free distillation with DENSE and Co-Boosting (paper: table I)."""
 
 from fedscale.sweep import Sweep
 

@@ -1,10 +1,10 @@
-"""FedOPAL over the epochs of prompt training."""
+"""FedOPAL with different numbers of local epochs."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="fedopal_epochs",
-    about="Sweep the epochs of prompt training.",
+    about="Sweep the number of prompt tuning epochs.",
     methods="fedopal_restat",
     paper={"data.name": "cifar100"},
     grid={"local.epochs": (1, 2, 4)},

@@ -1,10 +1,10 @@
-"""FedOPAL without a server: statistics spread by gossip (in no paper)."""
+"""Decentralized FedOPAL: clients gossip their feature statistics (not in the paper)."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="fedopal_gossip",
-    about="Spread FedOPAL's statistics by gossip over graphs.",
+    about="Compare decentralized FedOPAL on several topologies with the server version.",
     methods="fedopal_gossip",
     grid={"graph.name": ("ring", "grid", "erdos_renyi", "regular")},
     references={"server": "fedopal"},

@@ -1,10 +1,10 @@
-"""FedOPAL over the ridge of its head (paper: table III)."""
+"""Effect of the ridge penalty λ of FedOPAL's classifier head (paper: table III)."""
 
 from fedscale.sweep import Axis, Sweep
 
 SWEEP = Sweep(
     name="fedopal_lambda",
-    about="Sweep λ, the ridge of the closed-form head.",
+    about="Sweep the ridge penalty λ of the closed-form head.",
     methods=("fedopal_restat", "afl"),
     paper={"data.name": "cifar100"},
     grid={"head.lam": Axis((1e-6, 1e-3, 1.0, 10.0), low=1e-6, high=10.0, log=True)},

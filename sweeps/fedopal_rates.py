@@ -1,10 +1,10 @@
-"""FedOPAL over the learning rate of its prompts, which its paper does not give."""
+"""Effect of FedOPAL's prompt learning rate, which the paper does not state."""
 
 from fedscale.sweep import Axis, Sweep
 
 SWEEP = Sweep(
     name="fedopal_rates",
-    about="Sweep how fast FedOPAL's prompts learn.",
+    about="Sweep FedOPAL's prompt learning rate.",
     methods="fedopal",
     paper={"data.name": "cifar100"},
     grid={"local.prompt_lr": Axis((0.0003, 0.001, 0.003, 0.01), low=1e-5, high=0.1, log=True)},

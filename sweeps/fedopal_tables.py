@@ -1,10 +1,10 @@
-"""FedOPAL and one-shot baselines over data sets (paper: tables I and II)."""
+"""FedOPAL and one-shot baselines on several datasets (paper: tables I and II)."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="fedopal_tables",
-    about="Compare one-shot methods over data sets.",
+    about="Compare one-shot methods on several datasets.",
     methods=("fedopal", "fedopal_restat", "afl", "fedcgs", "fedpft", "fedavg_oneshot", "local"),
     cases={
         "fashion": {"data.name": "fashion", "data.train_size": 2000},

@@ -1,10 +1,10 @@
-"""Prompts averaged over rounds, most of them before a text tower, beside heads in closed form."""
+"""Multi-round prompt tuning (PromptFL, FedOTP, FedPrompt) versus one-shot baselines."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="fedopal_text",
-    about="Compare text prompts with a head in closed form.",
+    about="Compare multi-round prompt tuning with a closed-form head.",
     methods=("promptfl", "fedotp", "fedprompt", "afl", "fedavg_oneshot"),
     cases={
         "alpha 0.1": {"data.alpha": 0.1},

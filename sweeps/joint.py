@@ -1,13 +1,13 @@
-"""One search over methods and their settings: ε, λ, μ, τ_a and τ_r, and which of them matter.
+"""One hyperparameter search across methods: ε, λ, μ, τ_a and τ_r, and their importance.
 
-A setting counts for the methods that have it. All methods learn from the same clients' images.
+Each hyperparameter applies only to the methods that have it. All methods use the same partition.
 """
 
 from fedscale.sweep import Axis, Sweep
 
 SWEEP = Sweep(
     name="joint",
-    about="Search methods and their settings together.",
+    about="Search methods and their hyperparameters together.",
     methods=("dfrost", "fedopal", "fedprox", "ssdfl"),
     grid={
         "merge.epsilon": Axis(low=1e-3, high=10, log=True),

@@ -1,13 +1,13 @@
-"""Prompts before a causal model, a speaker of Shakespeare's plays per client: three ways to merge.
+"""Prompt tuning of a causal language model, with one Shakespeare speaker per client.
 
-By optimal transport and the index-wise mean among neighbours, and a server's mean (FedPrompt).
+Compares optimal transport and averaging between neighbours with averaging on a server (FedPrompt).
 """
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="language_prompts",
-    about="Compare merges of prompts before a language model, with a speaker per client.",
+    about="Compare three ways to aggregate the prompts of a language model.",
     methods=("dfrost", "davg_adam_pt", "fedprompt"),
     offline={
         "task.name": "tokens",

@@ -1,10 +1,10 @@
-"""NTK-DFL beside DFedAvgM: rounds to an accuracy (its paper: 4.6 times fewer), and bytes."""
+"""NTK-DFL versus DFedAvgM: rounds and bytes needed to reach a target accuracy."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="networks_ntk",
-    about="Compare NTK-DFL with DFedAvgM on a perceptron.",
+    about="Compare NTK-DFL with DFedAvgM on an MLP.",
     methods=("ntkdfl", "dfedavgm"),
     overrides={"backbone.name": "mlp", "eval_every": 1},
     offline={"rounds": 20, "local.epochs": 5, "local.lr": 0.01},

@@ -19,7 +19,7 @@ class Net(nn.Sequential):
         )
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return logits of pictures, which the benchmark has in 0 … 1; CIFAR-10's are shifted."""
+        """Return logits. Images are scaled to [0, 1]; colour images are augmented in training."""
         x = (fs.crops_and_flips(x) if self.training and x.shape[1] == 3 else x) / 2 + 0.5
         return super().forward(x.contiguous(memory_format=torch.channels_last))  # faster on CPUs
 

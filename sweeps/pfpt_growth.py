@@ -4,7 +4,7 @@ from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="pfpt_growth",
-    about="Count the prompts that PFPT keeps, with a server and without.",
+    about="Count the prompts that PFPT keeps, with and without a server.",
     methods=("pfpt_dec", "pfpt", "dfrost"),
     paper={"data.name": "fmnist", "data.clients": 20, "graph.degree": 4, "rounds": 3},
     offline={

@@ -1,4 +1,4 @@
-"""What rounding to bfloat16 costs: final accuracy against float32, over seeds."""
+"""Final accuracy with bfloat16 versus float32."""
 
 from fedscale.sweep import Sweep
 

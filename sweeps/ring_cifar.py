@@ -8,7 +8,7 @@ import fedscale as fs
 
 
 class Net(nn.Sequential):
-    """Their convolutional network."""
+    """The CNN of the reference experiment: six convolutions with BatchNorm and dropout."""
 
     def __init__(self, shape: tuple[int, int, int], num_classes: int) -> None:
         layers: list[nn.Module] = []
@@ -21,15 +21,15 @@ class Net(nn.Sequential):
         super().__init__(*layers, nn.ReLU(), nn.Dropout(0.5), nn.Linear(256, num_classes))
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return logits; in training of pictures that are shifted and mirrored."""
+        """Return logits. Training images are randomly cropped and flipped."""
         return super().forward(2 * (fs.crops_and_flips(x) if self.training else x))
 
 
 class Cosine(fs.Local):
-    """The learning rate falls to 0 in 50 rounds."""
+    """Local training with a cosine learning rate schedule that reaches 0 after 50 rounds."""
 
     def rate(self, name: str, round: int) -> float:
-        """Return it for a round."""
+        """Return the learning rate of a round."""
         return self.lr * (1 + math.cos(math.pi * (round - 1) / 50)) / 2
 
 

@@ -1,4 +1,4 @@
-"""SSD-FL over graph families (paper: figures 6, 7 and 12)."""
+"""SSD-FL on different graph families (paper: figures 6, 7 and 12)."""
 
 from fedscale.sweep import Sweep
 

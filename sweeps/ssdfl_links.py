@@ -1,4 +1,4 @@
-"""SSD-FL over the probability of a link (paper: figures 8 and 9)."""
+"""SSD-FL with different link probabilities (paper: figures 8 and 9)."""
 
 from fedscale.sweep import Axis, Sweep
 

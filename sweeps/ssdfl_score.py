@@ -1,10 +1,10 @@
-"""SSD-FL's score over the number of clusters, without training (paper: figures 13 and 14)."""
+"""SSD-FL's clustering score per number of clusters, no training (paper: figures 13 and 14)."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="ssdfl_score",
-    about="Score partitions for several τ_a; forms clusters and trains nothing.",
+    about="Score candidate clusterings for several τ_a, without training.",
     methods="ssdfl",
     cases={
         "mild": {"data.labels_per_client": 3},

@@ -1,4 +1,4 @@
-"""SSD-FL beside clusters with a server (TT-HF), at equal numbers of messages."""
+"""SSD-FL versus clusters with a server (TT-HF), at equal communication cost."""
 
 from fedscale.sweep import Sweep
 

@@ -1,4 +1,4 @@
-"""SSD-FL over the number of devices (paper: figures 4, 5 and 11)."""
+"""SSD-FL with different numbers of devices (paper: figures 4, 5 and 11)."""
 
 from fedscale.sweep import Sweep
 

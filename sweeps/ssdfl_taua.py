@@ -1,4 +1,4 @@
-"""SSD-FL over the training instances per cycle (paper: figures 2, 3 and 10)."""
+"""Effect of τ_a, SSD-FL's training instances per cycle (paper: figures 2, 3 and 10)."""
 
 from fedscale.sweep import Sweep
 

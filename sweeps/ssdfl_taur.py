@@ -1,10 +1,10 @@
-"""SSD-FL over the mixings per cycle: cycles to a threshold (paper: tables I to VI)."""
+"""Effect of τ_r, SSD-FL's global mixing steps per cycle (paper: tables I to VI)."""
 
 from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="ssdfl_taur",
-    about="Sweep τ_r, the mixings per cycle.",
+    about="Sweep τ_r, the number of global mixing steps per cycle.",
     methods=("ssdfl", "sdfl", "pdfl", "stc", "cstc"),
     cases={
         "mild": {"data.labels_per_client": 3},
