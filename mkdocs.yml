@@ -1,4 +1,4 @@
-# The documentation as a site: `make docs` builds it into build/site, and fails at a broken link.
+# `make docs` builds the manual into build/site. A broken link fails the build.
 site_name: fedscale
 site_description: Sweeps of decentralized, semi-decentralized and one-shot federated learning on Ray
 docs_dir: docs
@@ -6,7 +6,7 @@ site_dir: build/site
 use_directory_urls: false
 theme:
   name: material
-  font: false  # nothing is loaded from elsewhere
+  font: false  # no requests to external hosts
   features: [navigation.indexes, navigation.footer, content.code.copy, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
@@ -38,26 +38,41 @@ plugins:
             separate_signature: true
             filters: ["!^_"]
 nav:
-  - Start: index.md
-  - From a sweep to a figure: tutorial.md
-  - Do:
-      - Write a part: components.md
-      - Use your own data: data.md
-      - Use your own network: models.md
-      - Use a language model: language.md
-      - Run and sweep: running.md
-      - Search: search.md
-      - Stop, resume, S3: resume.md
-      - Run on a cluster: clusters.md
-      - Read the records: records.md
-      - A notebook: sweep.ipynb
-  - Papers and methods:
+  - Getting started:
+      - Overview: index.md
+      - Tutorial: tutorial.md
+      - Notebook: sweep.ipynb
+      - Concepts and glossary: concepts.md
+  - Guides:
+      - Runs and sweeps: running.md
+      - Datasets: data.md
+      - Non-IID partitioning: partitioning.md
+      - Models: models.md
+      - Language models: language.md
+      - Aggregation: aggregation.md
+      - Client sampling and scaling: scaling.md
+      - Topologies: topologies.md
+      - Evaluation: evaluation.md
+      - Hyperparameter search: search.md
+      - Checkpoints and resuming: resume.md
+      - Clusters: clusters.md
+      - Analysing results: records.md
+      - Custom components: components.md
+  - Methods:
       - D-FROST: dfrost.md
       - SSD-FL: ssdfl.md
       - FedOPAL: fedopal.md
-      - Other methods: methods.md
-  - Look up:
+      - Baselines: methods.md
+  - Results:
+      - What reproduces: results/index.md
+      - D-FROST: results/dfrost.md
+      - SSD-FL: results/ssdfl.md
+      - FedOPAL: results/fedopal.md
+      - Baselines and models: results/baselines.md
+      - Performance: benchmarks.md
+  - Reference:
       - Settings: settings.md
-      - Python: reference.md
-      - Speed: benchmarks.md
-      - How it is built: design.md
+      - Python API: reference.md
+  - Development:
+      - Architecture: design.md
+      - Upgrading: upgrading.md

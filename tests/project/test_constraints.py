@@ -15,19 +15,19 @@ ROOT = Path(__file__).parents[2]
 
 
 def pins():
-    """The version of each package that constraints.txt allows for this Python."""
+    """Return the version of each package that constraints.txt allows for this Python."""
     lines = [line.split("#")[0].strip() for line in (ROOT / "constraints.txt").open()]
-    asked = [Requirement(line) for line in lines if line]
-    assert all(str(pin.specifier).startswith("==") for pin in asked)
+    declared = [Requirement(line) for line in lines if line]
+    assert all(str(pin.specifier).startswith("==") for pin in declared)
     return {
         canonicalize_name(pin.name): str(pin.specifier).removeprefix("==")
-        for pin in asked
+        for pin in declared
         if pin.marker is None or pin.marker.evaluate()
     }
 
 
-def test_no_package_refuses_a_version_that_is_pinned():
-    pinned, refused = pins(), []
+def test_pins_satisfy_the_requirements_of_installed_packages():
+    pinned, conflicts = pins(), []
     for package in metadata.distributions():
         name = canonicalize_name(package.name)
         if pinned.get(name) != package.version:
@@ -37,44 +37,48 @@ def test_no_package_refuses_a_version_that_is_pinned():
             other = pinned.get(canonicalize_name(needs.name))
             wanted = needs.marker is None or needs.marker.evaluate({"extra": ""})
             if wanted and other and not needs.specifier.contains(other, prereleases=True):
-                refused.append(f"{name} needs {needs}, pinned is {other}")
-    assert not refused
+                conflicts.append(f"{name} needs {needs}, pinned is {other}")
+    assert not conflicts
 
 
-def test_what_the_project_is_tested_with_is_pinned():
+def test_every_direct_dependency_is_pinned():
     """A new version of any of them would otherwise change what a clone installs."""
-    asked = [Requirement(text) for text in metadata.requires("fedscale-sweeps")]
+    declared = [Requirement(text) for text in metadata.requires("fedscale-sweeps")]
     pinned = pins()
-    for needs in asked:
+    for needs in declared:
         wanted = [
             needs.marker is None or needs.marker.evaluate({"extra": e}) for e in ("dev", "docs")
         ]
         assert not any(wanted) or canonicalize_name(needs.name) in pinned, needs
 
 
-def test_what_a_cluster_installs_is_among_the_pins():
+def test_cluster_setup_uses_the_pinned_versions():
     commands = yaml.safe_load((ROOT / "cluster.yaml").read_text())["setup_commands"]
-    asked = re.findall(r"([a-z0-9_.-]+)==([^ ]+)", next(c for c in commands if "pip install" in c))
-    assert asked and all(pins()[canonicalize_name(name)] == version for name, version in asked)
+    declared = re.findall(
+        r"([a-z0-9_.-]+)==([^ ]+)", next(c for c in commands if "pip install" in c)
+    )
+    assert declared and all(
+        pins()[canonicalize_name(name)] == version for name, version in declared
+    )
 
 
 def resolve(python, machine):
-    """Return why pip would find no versions for a Python on Linux, or "". Downloads no packages."""
+    """Return the resolver's error for a Python version on Linux, or "" if it succeeds."""
     uv = pytest.importorskip("uv").find_uv_bin()
     command = [uv, "pip", "compile", "--no-config", "--no-python-downloads", "--all-extras"]
     command += ["--python-version", python, "--python-platform", f"{machine}-unknown-linux-gnu"]
     command += ["--only-binary", ":all:", "--constraint", "constraints.txt", "pyproject.toml"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=250)
-    if done.returncode and "No solution found" not in done.stderr:
-        pytest.skip(f"needs the package index: {done.stderr[:300]}")
-    return done.stderr if done.returncode else ""
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=250)
+    if result.returncode and "No solution found" not in result.stderr:
+        pytest.skip(f"needs the package index: {result.stderr[:300]}")
+    return result.stderr if result.returncode else ""
 
 
-def test_every_python_that_is_allowed_finds_all_versions():
-    """That of a cluster's machines too. What resolves with all extras does so without them."""
+def test_pins_resolve_for_every_supported_python():
+    """Resolving with all extras also covers installations without them."""
     pythons = [f"3.{minor}" for minor in range(10, 14)]
-    asked = re.search(r'requires-python = "(.*)"', (ROOT / "pyproject.toml").read_text())
-    assert asked.group(1) == ">=3.10,<3.14"
+    declared = re.search(r'requires-python = "(.*)"', (ROOT / "pyproject.toml").read_text())
+    assert declared.group(1) == ">=3.10,<3.14"
     cases = [(python, machine) for python in pythons for machine in ("x86_64", "aarch64")]
     with ThreadPoolExecutor(4) as pool:
         reasons = dict(zip(cases, pool.map(resolve, *zip(*cases, strict=True)), strict=True))

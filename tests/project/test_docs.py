@@ -1,4 +1,7 @@
-"""The README and docs/: every command that they show is understood, every block of Python runs."""
+"""Every command in the README and the guides is accepted, and every Python block runs.
+
+test_published.py checks the commands in docs/results/.
+"""
 
 import os
 import re
@@ -20,18 +23,20 @@ from fedscale.sweep.options import run_command
 from tests.support import records
 
 ROOT = Path(__file__).parents[2]
-PAGES = {path.name: path.read_text() for path in [ROOT / "README.md", *ROOT.glob("docs/*.md")]}
-ELSEWHERE = {
+PAGES = {
+    path.name: path.read_text() for path in [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
+}
+EXTERNAL = {
     *("git", "make", "pip", "ray", "tensorboard", "kubectl", "sbatch", "ls"),
     "python -m venv",
     "python benchmarks",
     "python -m fedscale",
 }
-"""Beginnings of commands that install, need a cluster, or are tried by other tests."""
+"""Prefixes of commands that install packages, need a cluster, or are covered by other tests."""
 
 
 def commands(text):
-    """Return the indented lines that are commands, whole and without their comments."""
+    """Return a page's indented commands, with continuation lines joined and comments removed."""
     prose = re.sub(r"^```.*?^```", "", text, flags=re.S | re.M)
     joined = re.sub(r"\\\n\s*", "", prose)
     lines = re.findall(r"^    ([a-z]+ .*)$", joined, re.M)
@@ -39,12 +44,16 @@ def commands(text):
 
 
 SHOWN = [(page, line) for page, text in PAGES.items() for line in commands(text)]
-OURS = [(page, line) for page, line in SHOWN if re.match(r"fedscale |python sweeps/", line)]
+FEDSCALE_COMMANDS = [
+    (page, line) for page, line in SHOWN if re.match(r"fedscale |python sweeps/", line)
+]
+RUNNABLE = [(page, line) for page, line in FEDSCALE_COMMANDS if not re.search(r"\bNAME\b", line)]
+"""The commands without a placeholder that the reader has to fill in."""
 
 
 @pytest.fixture(scope="module")
-def here(tmp_path_factory):
-    """A folder with all that the pages speak of: results, photos, the files of their examples."""
+def example_folder(tmp_path_factory):
+    """Return a folder with the results, datasets and example files that the pages refer to."""
     folder = tmp_path_factory.mktemp("reader")
     for text in PAGES.values():
         for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.S):
@@ -77,29 +86,25 @@ def here(tmp_path_factory):
 
 
 @pytest.fixture
-def reader(here, monkeypatch):
-    monkeypatch.chdir(here)
+def reader(example_folder, monkeypatch):
+    monkeypatch.chdir(example_folder)
     monkeypatch.setenv("MPLBACKEND", "agg")
-    monkeypatch.setenv("FEDSCALE_DATA", str(here / "public"))
-    (here / "sweeps").exists() or (here / "sweeps").symlink_to(ROOT / "sweeps")
-    return here
+    monkeypatch.setenv("FEDSCALE_DATA", str(example_folder / "public"))
+    (example_folder / "sweeps").exists() or (example_folder / "sweeps").symlink_to(ROOT / "sweeps")
+    return example_folder
 
 
-def test_every_other_command_is_one_that_is_known_here():
-    words = {line for _, line in SHOWN} - {line for _, line in OURS}
-    known = tuple(f"{word} " for word in ELSEWHERE)
+def test_commands_that_are_not_run_have_a_known_prefix():
+    words = {line for _, line in SHOWN} - {line for _, line in FEDSCALE_COMMANDS}
+    known = tuple(f"{word} " for word in EXTERNAL)
     assert not {line for line in words if not f"{line} ".replace("/", " ").startswith(known)}
-    assert len(OURS) > 30
+    assert len(FEDSCALE_COMMANDS) > 30
 
 
-@pytest.mark.parametrize(("page", "line"), OURS, ids=[f"{p}: {line[:60]}" for p, line in OURS])
-def test_a_command_is_understood(page, line, reader, monkeypatch, capsys):
-    if re.search(r"\b(NAME|BUCKET)\b", line):
-        pytest.skip("the reader fills it in")
-    if "gpus_per_worker" in line:
-        pytest.skip("needs a GPU")
-    if "--track" in line:
-        pytest.importorskip("tensorboard")
+@pytest.mark.parametrize(("page", "line"), RUNNABLE, ids=lambda text: text[:60])
+def test_documented_command_is_accepted(page, line, reader, monkeypatch, capsys):
+    line = re.sub(r"s3://\S+", "results", line)
+    line = re.sub(r"gpus_per_worker=\S+", "gpus_per_worker=0", line)
     first, *words = shlex.split(line)
     if re.match("fedscale (run|sweep)|python", line) and "--dry-run" not in words:
         words.append("--dry-run")
@@ -107,13 +112,13 @@ def test_a_command_is_understood(page, line, reader, monkeypatch, capsys):
         words.append("--once")
     if first == "python":
         monkeypatch.setattr(sys, "argv", words)
-        with pytest.raises(SystemExit) as ended:
+        with pytest.raises(SystemExit) as exit_info:
             runpy.run_path(words[0], run_name="__main__")
-        status = ended.value.code
+        status = exit_info.value.code
     else:
         status = run_command(cli, words)
-    said = capsys.readouterr()
-    assert not status, (page, said.err)
+    output = capsys.readouterr()
+    assert not status, (page, output.err)
 
 
 CODE = {
@@ -127,8 +132,8 @@ CODE = {
 
 
 @pytest.mark.parametrize("page", [page for page, blocks in CODE.items() if blocks])
-def test_the_python_of_a_page_runs(page, reader, monkeypatch):
-    """In one process, block after block, at a scale that takes seconds."""
+def test_documented_python_runs(page, reader, monkeypatch):
+    """Run a page's blocks in order in one process, with tiny datasets and one round."""
     script = f"""
 import sys
 sys.path.insert(0, {str(ROOT)!r})
@@ -139,11 +144,11 @@ for scales in SCALES.values():
 from net import make
 """
     code = "\n".join(CODE[page])
-    own = {**os.environ, "RAY_ADDRESS": "local"}  # not a cluster that another test has just now
-    done = subprocess.run(
-        [sys.executable, "-c", script + code], capture_output=True, text=True, cwd=reader, env=own
+    env = {**os.environ, "RAY_ADDRESS": "local"}  # do not join another test's cluster
+    result = subprocess.run(
+        [sys.executable, "-c", script + code], capture_output=True, text=True, cwd=reader, env=env
     )
-    assert done.returncode == 0, done.stderr[-2000:]
+    assert result.returncode == 0, result.stderr[-2000:]
 
 
 def test_the_query_of_the_records_page_runs(reader):

@@ -1,4 +1,4 @@
-"""benchmarks/peers.py: what the peers are given is this package's work."""
+"""benchmarks/peers.py: other frameworks receive the same workload as fedscale."""
 
 import sys
 from pathlib import Path
@@ -19,15 +19,15 @@ def peers(monkeypatch):
     return peers
 
 
-def test_a_plain_loop_ends_with_this_packages_model(peers, tmp_path):
-    """Two rounds of three mini-batches: rounding alone, before it flips a ReLU."""
+def test_a_plain_loop_trains_the_same_model_as_fedscale(peers, tmp_path):
+    """Training is short, so that rounding differences cannot flip a ReLU and grow."""
     small = {"data.name": "fashion", "data.train_size": 200, "data.test_size": 10, "workers": 0}
     run = peers.configuration(4, 2).replace(small)
     peers.hand_over(run, tmp_path / "work.npz")
     loop = peers.measure(peers.SYSTEMS["loop"], Path(sys.executable), tmp_path / "work.npz")
-    found = fs.run(run)
-    assert len(loop.seconds) == 1 and loop.state.keys() == found.payload.keys()
+    result = fs.run(run)
+    assert len(loop.seconds) == 1 and loop.state.keys() == result.payload.keys()
     with np.load(tmp_path / "work.npz") as first:
-        for name, value in found.payload.items():
+        for name, value in result.payload.items():
             np.testing.assert_allclose(loop.state[name], value[0], atol=1e-5)
             assert np.abs(value[0] - first[f"first.{name}"]).max() > 1e-3

@@ -1,4 +1,4 @@
-"""Every sweep script: its grid is valid at both scales, asks for each run once, has a report."""
+"""Each sweep script has a valid grid without duplicate runs, and a report."""
 
 import importlib.util
 import json
@@ -14,9 +14,9 @@ from fedscale.sweep.plan import Plan
 from tests.support import records
 
 SCRIPTS = sorted((Path(__file__).parents[2] / "sweeps").glob("*.py"))
-ELSEWHERE = "joint", "language_prompts"
-"""Tested in files of their own: a search, and one with downloads."""
-SCRIPTS = [path for path in SCRIPTS if path.stem not in ELSEWHERE]
+EXCLUDED = "joint", "language_prompts"
+"""A search and a sweep that needs downloads; other test files cover them."""
+SCRIPTS = [path for path in SCRIPTS if path.stem not in EXCLUDED]
 
 
 def load(path) -> Sweep:
@@ -45,7 +45,7 @@ def test_the_grid_is_valid(path, scale):
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_the_report_has_every_point_of_the_grid(path, tmp_path, monkeypatch):
-    # Figures are made but not painted, which takes seconds each; test_report paints.
+    # Skip rendering, which takes seconds per figure; tests/report covers it.
     monkeypatch.setattr(Figure, "savefig", lambda _, sink, **__: sink.write(b"figure"))
     sweep = load(path)
     plan = Plan.make(sweep, Request(seeds=(0,), address="local", results=str(tmp_path)))

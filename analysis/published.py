@@ -1,0 +1,216 @@
+"""Record the manual's experiment results and render their tables, in a clone of the repository.
+
+    python -m analysis.published record NAME   # read finished runs from results/, then render
+    python -m analysis.published render        # update the tables in docs/results/
+
+Each table has a summary, analysis/results/NAME.json (see `Summary`). It is rendered between the
+lines `<!-- results: NAME -->` and `<!-- end -->` of a page in docs/results/.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import platform
+import re
+import shlex
+import statistics
+import sys
+import textwrap
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import click
+from pydantic import BaseModel
+
+import fedscale
+from fedscale.cli import cli
+from fedscale.config import ConfigError, RunConfig
+from fedscale.sweep import running
+from fedscale.sweep.options import run_command
+from fedscale.sweep.plan import Plan
+
+ROOT = Path(__file__).parents[1]
+SUMMARIES = ROOT / "analysis/results"
+PAGES = ROOT / "docs/results"
+BLOCK = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end -->)", re.S)
+
+
+class Cell(BaseModel, extra="forbid"):
+    """One configuration of a table, run once per seed."""
+
+    row: str
+    column: str = ""
+    run_ids: list[str]
+    scores: list[float] = []
+    """Final accuracy in percent, in the order of `run_ids`."""
+    published: str = ""
+    """Mean and standard deviation as text, if the per-seed scores were not kept."""
+    difference: str = ""
+    """The paired difference that was published with `published`."""
+
+
+class Summary(BaseModel, extra="forbid"):
+    """An accuracy table: how to reproduce it, how to lay it out, and what was measured."""
+
+    commands: list[str]
+    rows: list[str]
+    """The setting keys whose values label the rows."""
+    columns: list[str] = []
+    baseline: str = ""
+    """The label of the row that the other rows are compared with."""
+    hardware: str = ""
+    revision: str = ""
+    """The Git commit of the runs, or of the page that first showed the `published` figures."""
+    cells: list[Cell] = []
+
+
+def load_summary(name: str) -> Summary:
+    """Read a summary from analysis/results/."""
+    return Summary.model_validate_json((SUMMARIES / f"{name}.json").read_bytes())
+
+
+def save_summary(name: str, summary: Summary) -> None:
+    """Write a summary with one line per cell, which keeps diffs readable."""
+    fields = summary.model_dump(exclude_defaults=True)
+    cells = ",\n    ".join(json.dumps(cell, ensure_ascii=False) for cell in fields.pop("cells"))
+    head = "".join(f'  "{k}": {json.dumps(v, ensure_ascii=False)},\n' for k, v in fields.items())
+    text = f'{{\n{head}  "cells": [\n    {cells}\n  ]\n}}\n'
+    (SUMMARIES / f"{name}.json").write_text(text, encoding="utf-8")
+
+
+def resolve_command(command: str) -> Plan:
+    """Parse a sweep command with the real command line and return its plan, without training."""
+    words = shlex.split(re.sub(r"^python sweeps/(\w+)\.py", r"fedscale sweep \1", command))
+    if words[:2] != ["fedscale", "sweep"]:
+        raise ConfigError(f"{command}: not a sweep. Use `fedscale sweep` or a script in sweeps/.")
+    with patch.object(running, "run", return_value=0) as run:
+        cli.main([*words[1:], "--address", "local", "--dry-run"], standalone_mode=False)
+    return run.call_args.args[0]
+
+
+def _label(config: RunConfig, keys: list[str]) -> str:
+    settings = config.flat()
+    values = [settings[key] for key in keys if key in settings]
+    return ", ".join(f"{value:g}" if isinstance(value, float) else str(value) for value in values)
+
+
+def plan_cells(summary: Summary) -> list[Cell]:
+    """Return the cells, without scores, that the summary's commands produce with today's code."""
+    groups: dict[tuple[str, str], dict[int, str]] = {}
+    for command in summary.commands:
+        for config, reference in resolve_command(command).grid:
+            position = reference or _label(config, summary.rows), _label(config, summary.columns)
+            by_seed = groups.setdefault(position, {})
+            if by_seed.setdefault(config.seed, config.run_id) != config.run_id:
+                raise ConfigError(
+                    f"Different configurations share the cell {position}. "
+                    "Add the key in which they differ to `rows` or `columns`."
+                )
+    if len({frozenset(by_seed) for by_seed in groups.values()}) > 1:
+        raise ConfigError("The commands use different seeds. Give them all the same --seeds.")
+    return [
+        Cell(row=row, column=column, run_ids=[by_seed[seed] for seed in sorted(by_seed)])
+        for (row, column), by_seed in groups.items()
+    ]
+
+
+def record_scores(summary: Summary, results: Path, hardware: str) -> Summary:
+    """Return the summary with the final accuracies of its runs, all of which must be complete."""
+    scores: dict[Any, float] = {}
+    revisions: set[str] = set()
+    for command in summary.commands:
+        plan = resolve_command(command)
+        folder = results / plan.sweep.name
+        runs = fedscale.load(folder, "runs") if folder.is_dir() else None
+        if runs is None or plan.run_ids - set(runs.loc[runs["status"] == "completed", "run_id"]):
+            raise ConfigError(f"{folder}: runs are missing or incomplete. First run: {command}")
+        revisions |= set(runs.loc[runs["run_id"].isin(plan.run_ids), "revision"].dropna())
+        final = fedscale.load(folder).sort_values("round").drop_duplicates("run_id", keep="last")
+        scores.update(zip(final["run_id"], final[plan.metric], strict=True))
+    cells = plan_cells(summary)
+    for cell in cells:
+        cell.scores = [round(100 * scores[run_id], 4) for run_id in cell.run_ids]
+    revision = ", ".join(sorted(revisions))
+    return summary.model_copy(update={"cells": cells, "hardware": hardware, "revision": revision})
+
+
+def format_cell(cell: Cell, baseline: Cell | None = None) -> str:
+    """Return "mean ± standard deviation (paired difference ± half of its 95 % interval)"."""
+    from scipy import stats
+
+    text, difference, seeds = cell.published or "not measured", cell.difference, len(cell.scores)
+    if seeds:
+        text = f"{statistics.mean(cell.scores):.1f}"
+    if seeds > 1:
+        text += f" ± {statistics.stdev(cell.scores):.1f}"
+    if seeds > 2 and baseline is not None and baseline is not cell:
+        pairs = [a - b for a, b in zip(cell.scores, baseline.scores, strict=True)]
+        margin = stats.t.ppf(0.975, seeds - 1) * statistics.stdev(pairs) / math.sqrt(seeds)
+        difference = f"{statistics.mean(pairs):+.1f} ± {margin:.1f}".replace("-", "−")
+    return f"{text} ({difference})" if difference else text
+
+
+def render_summary(summary: Summary) -> str:
+    """Return the Markdown of a summary: commands, table and caption."""
+    cells = {(cell.row, cell.column): cell for cell in summary.cells}
+    columns = list(dict.fromkeys(column for _, column in cells))
+    prefix = "" if summary.columns in (["case"], ["method"]) else f"{', '.join(summary.columns)}="
+    titles = [prefix + column if column else "accuracy %" for column in columns]
+    table = [[", ".join(summary.rows), *titles]]
+    for row in dict.fromkeys(row for row, _ in cells):
+        pairs = [(cells.get((row, name)), cells.get((summary.baseline, name))) for name in columns]
+        table.append([row, *(format_cell(cell, base) if cell else "" for cell, base in pairs)])
+    lines = [f"| {' | '.join(row)} |" for row in table]
+    lines.insert(1, "|---" * len(table[0]) + "|")
+    seeds = len(summary.cells[0].run_ids)
+    caption = f"{seeds} seed{'s' * (seeds > 1)}, {summary.hardware}"
+    if not summary.cells[0].scores:
+        caption += ", archived"
+    if summary.baseline:
+        caption += f". In parentheses: difference from {summary.baseline}"
+    commands = [
+        "    " + " \\\n        ".join(textwrap.wrap(command, 110, break_on_hyphens=False))
+        for command in summary.commands
+    ]
+    return "\n".join(["", *commands, "", *lines, "", f"*{caption}.*", "", ""])
+
+
+def render_page(text: str) -> str:
+    """Return a page with each of its result blocks rendered from the current summary."""
+    return BLOCK.sub(lambda m: m[1] + render_summary(load_summary(m[2])) + m[3], text)
+
+
+def _cpu_name() -> str:
+    info = Path("/proc/cpuinfo")
+    match = re.search(r"model name\s*: (.+)", info.read_text()) if info.exists() else None
+    return match[1] if match else platform.machine()
+
+
+@click.group()
+def main() -> None:
+    """Record the manual's experiment results and render their tables."""
+
+
+@main.command()
+def render() -> None:
+    """Update the tables in docs/results/ from their summaries."""
+    for page in PAGES.glob("*.md"):
+        page.write_text(render_page(page.read_text(encoding="utf-8")), encoding="utf-8")
+
+
+@main.command()
+@click.argument("name", type=click.Choice(sorted(p.stem for p in SUMMARIES.glob("*.json"))))
+@click.option("--results", default="results", help="Folder that holds the finished sweeps.")
+@click.option("--hardware", default=_cpu_name, help="Where they ran (default: this machine's CPU).")
+def record(name: str, results: str, hardware: str) -> None:
+    """Store the scores of a table's finished runs in its summary, and update the pages."""
+    summary = record_scores(load_summary(name), Path(results), hardware)
+    save_summary(name, summary)
+    click.get_current_context().invoke(render)
+    print(render_summary(summary))
+
+
+if __name__ == "__main__":
+    sys.exit(run_command(main))

@@ -1,0 +1,101 @@
+"""Published tables follow from their commands, and the pages show what the summaries store."""
+
+import json
+import re
+import sys
+
+import pytest
+
+import fedscale
+from analysis import published
+from analysis.published import Cell, Summary
+from fedscale.methods import METHODS
+from tests.support import records
+
+NAMES = sorted(path.stem for path in published.SUMMARIES.glob("*.json"))
+PAGES = {path.name: path.read_text() for path in sorted(published.PAGES.glob("*.md"))}
+CUSTOM_CODE = {"niid_bench", "ring_cifar"}
+"""Their run IDs hash the bytecode of a custom model, and were recorded with Python 3.11."""
+ON_SHAKESPEARE = {"language_prompts", "leaf_lstm"}
+SHAKESPEARE_SHA256 = "5a0e9a7350b7b6e1a0e998d28a423198b09b0fb2e05c5b0a923ed2de1eec5d4b"
+
+
+@pytest.fixture
+def shakespeare(cache, tmp_path, monkeypatch):
+    """Avoid the download: plan with 99 made-up speakers, then insert the real dataset's hash."""
+    (tmp_path / "data/shakespeare").mkdir(parents=True)
+    speeches = (f"Speaker {n % 99}:\n{n} {'To be, or not to be. ' * 20}" for n in range(990))
+    (tmp_path / "data/shakespeare/input.txt").write_text("\n\n".join(speeches))
+    monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path / "data"))
+    content = fedscale.RunConfig.content
+
+    def with_real_hash(config):
+        settings = content(config)
+        return settings | {"data": settings["data"] | {"sha256": SHAKESPEARE_SHA256}}
+
+    monkeypatch.setattr(fedscale.RunConfig, "content", with_real_hash)
+
+
+def run_ids(cells):
+    return {(cell.row, cell.column): cell.run_ids for cell in cells}
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_commands_resolve_to_the_recorded_run_ids(name, request):
+    if name in ON_SHAKESPEARE:
+        request.getfixturevalue("shakespeare")
+    summary = published.load_summary(name)
+    assert summary.hardware and any(cell.scores or cell.published for cell in summary.cells)
+    planned, recorded = run_ids(published.plan_cells(summary)), run_ids(summary.cells)
+    assert planned.keys() == recorded.keys()
+    if name not in CUSTOM_CODE or sys.version_info[:2] == (3, 11):
+        assert planned == recorded, "See 'Publishing a result' in CONTRIBUTING.md."
+
+
+def test_a_changed_default_is_detected(monkeypatch):
+    monkeypatch.setitem(METHODS["fedopal"].at["offline"], "local.prompt_lr", 0.5)
+    summary = published.load_summary("fedopal_alpha")
+    assert run_ids(published.plan_cells(summary)) != run_ids(summary.cells)
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_pages_are_up_to_date(page):
+    text = PAGES[page]
+    assert published.render_page(text) == text, "Run: python -m analysis.published render"
+
+
+def test_each_summary_is_shown_once():
+    shown = [match[2] for text in PAGES.values() for match in published.BLOCK.finditer(text)]
+    assert sorted(shown) == NAMES
+
+
+def test_no_page_has_a_handwritten_mean_and_deviation():
+    for path in [published.ROOT / "README.md", *published.ROOT.glob("docs/**/*.md")]:
+        prose = published.BLOCK.sub("", path.read_text())
+        assert not re.findall(r"\d\.\d ± \d+\.\d (?:%|points|\|)", prose), path.name
+
+
+def test_differences_are_paired_by_seed():
+    baseline = Cell(row="a", run_ids=[], scores=[10, 20, 30])
+    cell = Cell(row="b", run_ids=[], scores=[9, 18, 27])
+    assert published.format_cell(cell, baseline) == "18.0 ± 9.0 (−2.0 ± 2.5)"  # 4.303 / √3
+    assert published.format_cell(baseline, baseline) == "20.0 ± 10.0"
+
+
+def test_recording_requires_every_run_and_stores_final_scores(tmp_path, monkeypatch):
+    command = "fedscale sweep fedavg rounds=2 --seeds 0,1 --name trial"
+    summary = Summary(commands=[command], rows=["method"])
+    for config, _ in published.resolve_command(command).grid:
+        with pytest.raises(fedscale.ConfigError, match="missing or incomplete"):
+            published.record_scores(summary, tmp_path, "CPU")
+        settings = json.loads(config.json_text())
+        monkeypatch.setattr(records, "run_id", lambda _, run_id=config.run_id: run_id)
+        records.write(tmp_path, "trial", settings, accuracy=0.3 + 0.2 * config.seed)
+    (cell,) = published.record_scores(summary, tmp_path, "CPU").cells
+    assert cell.scores == [30, 50]
+
+
+def test_different_configurations_cannot_share_a_cell():
+    summary = Summary(commands=["fedscale sweep fedavg local.lr=0.1,0.2"], rows=["method"])
+    with pytest.raises(fedscale.ConfigError, match="share the cell"):
+        published.plan_cells(summary)
