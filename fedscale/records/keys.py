@@ -32,6 +32,10 @@ declared them. Do not add to this table."""
 LATER: dict[str, Any] = {
     **ALWAYS_OMITTED,
     "data.eval_clients": 0,
+    "data.synthetic_alpha": 1.0,
+    "data.synthetic_beta": 1.0,
+    "data.synthetic_iid": False,
+    "data.synthetic_samples": 0,
     "regime.clients_per_round": 0,
 }
 """Settings added after the first release, each with the value that gives the previous behaviour.
