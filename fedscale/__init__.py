@@ -1,12 +1,12 @@
 """Decentralized, semi-decentralized and one-shot federated learning as Ray-distributed sweeps.
 
-The public face: `run`, `preset`, `Sweep`, `load`, and the base of every kind of part. Importing the
-package loads neither torch nor Ray; using a name loads what it needs.
+The public API consists of `run`, `preset`, `Sweep`, `load` and the component base classes. Names
+are imported on first use, so importing the package loads neither PyTorch nor Ray.
 """
 
 from __future__ import annotations
 
-import fedscale.identity.shadowing  # noqa: F401 - first: it decides what the others load
+import fedscale.identity.shadowing  # noqa: F401 - must come first: it affects later imports
 
 # isort: split
 import sys
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.4.0"
 
-_HOMES = {
+_MODULE_OF = {
     "run": "engine.api",
     "Run": "engine.api",
     "RunConfig": "config",
@@ -102,9 +102,9 @@ __all__ = [
 ]
 
 
-def _refuse_elsewhere() -> None:
+def _check_environment() -> None:
     if sys.platform == "win32":
-        raise ImportError("fedscale does not run on Windows itself; install it in WSL")
+        raise ImportError("fedscale does not run natively on Windows; install it in WSL")
     try:
         other = metadata.version("fedscale")
     except metadata.PackageNotFoundError:
@@ -118,12 +118,12 @@ def _refuse_elsewhere() -> None:
 
 
 def __getattr__(name: str) -> Any:
-    if name in _HOMES:
-        return getattr(import_module(f"fedscale.{_HOMES[name]}"), name)
+    if name in _MODULE_OF:
+        return getattr(import_module(f"fedscale.{_MODULE_OF[name]}"), name)
     if name in aliases.MODULES:
         return import_module(f"fedscale.{name}")
     raise AttributeError(f"module 'fedscale' has no attribute {name!r}")
 
 
-_refuse_elsewhere()
+_check_environment()
 aliases.open_doors()

@@ -1,7 +1,7 @@
-"""torch and networkx, loaded at their first use: planning ten thousand runs needs neither.
+"""Lazy imports of PyTorch and networkx, so that planning a sweep loads neither.
 
-Modules that a plan reads (the parts), and those of the process that hands out a run's work, take
-`torch`, `F` and `nx` from here; all others import them themselves.
+Component definitions and the orchestrator import `torch`, `F` and `nx` from here. Modules that only
+workers use import those libraries directly.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 @contextmanager
 def quick_imports() -> Iterator[None]:
-    """Import large packages inside: without the garbage collector, which else searches them often.
+    """Pause the garbage collector while importing large packages.
 
-    This takes a fifth off the start of a run. What is there once something was imported is never
-    searched again.
+    This shortens a run's start-up by a fifth. If anything was imported, the objects alive
+    afterwards are frozen so that later collections skip them.
     """
-    collects, there = gc.isenabled(), len(sys.modules)
+    was_enabled, module_count = gc.isenabled(), len(sys.modules)
     gc.disable()
     try:
         yield
     finally:
-        if len(sys.modules) > there:  # else garbage would stay, again and again
+        if len(sys.modules) > module_count:  # freezing on every call would leak garbage
             gc.freeze()
-        if collects:
+        if was_enabled:
             gc.enable()
 
 
 class _Lazy:
-    """A module that is imported when something of it is first used."""
+    """Proxy that imports a module on first attribute access."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -60,7 +60,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def no_grad(function: Function) -> Function:
-    """Run a function under `torch.no_grad`, without loading torch to define it."""
+    """Decorate a function with `torch.no_grad`, without importing PyTorch until it is called."""
 
     @wraps(function)
     def inner(*args: Any, **options: Any) -> Any:
@@ -71,17 +71,17 @@ def no_grad(function: Function) -> Function:
 
 
 def plain_floats(function: Function) -> Function:
-    """Run a function with float32 as torch's default type, whatever a user's code has set."""
+    """Decorate a function to run with float32 as PyTorch's default dtype."""
 
     @wraps(function)
     def inner(*args: Any, **options: Any) -> Any:
         if "torch" not in sys.modules:
             return function(*args, **options)
-        before = torch.get_default_dtype()
+        previous_dtype = torch.get_default_dtype()
         torch.set_default_dtype(torch.float32)
         try:
             return function(*args, **options)
         finally:
-            torch.set_default_dtype(before)
+            torch.set_default_dtype(previous_dtype)
 
     return inner  # type: ignore[return-value]

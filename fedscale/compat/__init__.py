@@ -1,12 +1,9 @@
-"""Earlier versions: their names, their arguments, their settings, their records.
+"""Backward compatibility with the programs and stored results of older releases.
 
-Programs that were written for them go on working, and no other room knows how. `doors` leads from
-what is gone to what there is today, when somebody asks for it:
+`renames` lists moved definitions, `aliases` resolves old imports, and `functional` has wrappers for
+removed functions. A function that also accepts old arguments or data is marked with
+`@backward_compatible`, which names its adapter in `calls`, `clusters` or `records`. `members` keeps
+custom subclasses working, and `older_runs` matches runs whose IDs differ between releases.
 
-- `MODULES` and `NAMES`: a module, function or class under its earlier name
-- `CALLS`: a function that also takes the arguments which it once had; `calls` translates them
-- `settings`: keys that were typed or recorded; `clusters`: two that one has replaced
-- `records`: rows, states and searches, when they are read or a sweep goes on with them
-
-What moves or is renamed gets a line in one of these tables. `tests/released` has the programs.
+`tests/released` holds the programs and results that must keep working.
 """

@@ -1,4 +1,4 @@
-"""The package's frozen transformers by name, as `fedscale.models.backbone` had them."""
+"""The functions of `fedscale.models.backbone`, which look up built-in transformers by name."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ def _part(name: str, weights: str | Path = "pretrained") -> Frozen:
 
 
 def spec_of(name: str) -> BackboneSpec:
-    """Return what is known of a transformer before its weights are here."""
+    """Return a transformer's dimensions and preprocessing without loading its weights."""
     return _part(name).spec
 
 
 def build(name: str, weights: str | Path = "pretrained", *, seed: int = 0) -> Any:
-    """Return a frozen transformer; seed: of random weights."""
+    """Return a frozen transformer. `seed` applies only to `weights="random"`."""
     part = _part(name, weights)
     return files.drawn(part.network, seed) if str(weights) == "random" else part.module()
 
 
 def available(name: str) -> tuple[bool, str]:
-    """Say whether its weights are here: (found, where or how to get them)."""
+    """Return whether the weights are cached, and their location or how to obtain them."""
     return files.available(_part(name).network)
 
 
 def arrays(name: str, weights: str | Path = "pretrained") -> Weights:
-    """Return its weights."""
+    """Return a transformer's weights as NumPy arrays."""
     return to_arrays(build(name, weights))
 
 
@@ -45,5 +45,5 @@ def to_arrays(module: Any) -> Weights:
 
 
 def from_arrays(name: str, arrays: Weights) -> Any:
-    """Return a frozen transformer in the memory of these arrays."""
+    """Return a frozen transformer whose weights share memory with `arrays`."""
     return _part(name).module(arrays)

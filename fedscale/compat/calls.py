@@ -1,4 +1,7 @@
-"""Functions of today, called as earlier versions were: see `doors.CALLS` and `doors.NAMES`."""
+"""Adapters that translate the calls of older releases, and replacements for removed helpers.
+
+An adapter receives the undecorated function as `original`; see `decorators.backward_compatible`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ if TYPE_CHECKING:
 
 Settings = Mapping[str, Any]
 SUBJECT = ("backbone.", "data.", "task.")
-"""Whose settings a language model needs beside its name: alone it makes no run."""
+"""Prefixes of the settings that a language model needs to form a valid configuration."""
 PARTITIONS = ("dirichlet", "extreme", "labels_per_client", "iid")
 
 
@@ -30,77 +33,87 @@ def preset(
     spare: list[str] | None = None,
     **more: Any,
 ) -> RunConfig:
-    """Take settings by earlier keys, and from programs one set of them for several methods.
+    """Accept old keys, and let programs share one set of overrides between methods.
 
-    What a command line or a sweep asks for is still refused where a method lacks it.
+    The command line and sweeps still reject a setting that the method does not have.
     """
     changes = {**(overrides or {}), **more}
 
     def make(changes: Settings, spare: list[str] | None) -> RunConfig:
         return original(method, scale, changes, spare)
 
-    if any(map(_old, changes)):
+    if any(map(_is_legacy_key, changes)):
         network = {key: changes[key] for key in ("backbone.name",) if key in changes}
         try:
             run = make(network, [])
         except ConfigError:
-            rest = {k: v for k, v in changes.items() if k.startswith(SUBJECT) and not _old(k)}
+            rest = {
+                k: v for k, v in changes.items() if k.startswith(SUBJECT) and not _is_legacy_key(k)
+            }
             run = make(rest, [])
-        changes = _today(changes, run)
+        changes = _translate(changes, run)
     try:
-        with_parts = not changes.keys().isdisjoint(settings.EVERY)  # the first version took none
-        return _made(make, changes, spare, with_parts or called_by_package())
+        with_parts = not changes.keys().isdisjoint(settings.EVERY)  # a9610d0 had no components
+        return _build_leniently(make, changes, spare, with_parts or called_by_package())
     except ConfigError as error:
         before = {key: settings.replaced(key) for key in overrides or ()}
-        notes = [f"{key} is now {now}" for key, now in before.items() if key != now]
+        notes = [f"{key} is now {new_key}" for key, new_key in before.items() if key != new_key]
         if method in settings.ANOTHER and any(key.startswith("prompts.") for key in changes):
             notes.append(f"{method} is {settings.ANOTHER[method]}")
         raise ConfigError(f"{error} ({'; '.join(notes)})" if notes else str(error)) from None
 
 
-def _old(key: str) -> bool:
-    """Whether a key may have another name today, or belong to a part that has to be chosen."""
+def _is_legacy_key(key: str) -> bool:
+    """Return whether a key was renamed, or used to imply a choice of component."""
     return key in ("prompts.init", "prompts.pool", "local.mu") or settings.replaced(key) != key
 
 
 def replace(
     original: Any, run: RunConfig, overrides: Settings, spare: list[str] | None = None
 ) -> RunConfig:
-    """As `preset`, of a run that is changed."""
-    changes = _today(overrides, run) if any(map(_old, overrides)) else overrides
+    """Accept old keys in `RunConfig.replace`."""
+    changes = _translate(overrides, run) if any(map(_is_legacy_key, overrides)) else overrides
     return original(run, changes, spare)
 
 
-def _today(changes: Settings, run: RunConfig) -> dict[str, Any]:
-    """Return settings by today's keys; run: without them."""
-    found = settings.today(changes)
-    if run.prompts is None and "prompts.init" in found:
-        found["backbone.init"] = found.pop("prompts.init")
-    if run.prompts is not None and "prompts.pool" in found and "prompts.name" not in found:
-        found["prompts.name"] = "pool" if int(found["prompts.pool"]) else "all"
-        if found["prompts.name"] == "all":
-            del found["prompts.pool"]
+def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
+    """Translate overrides to current keys, given the configuration they will be applied to."""
+    translated = settings.today(changes)
+    if run.prompts is None and "prompts.init" in translated:
+        translated["backbone.init"] = translated.pop("prompts.init")
+    if (
+        run.prompts is not None
+        and "prompts.pool" in translated
+        and "prompts.name" not in translated
+    ):
+        translated["prompts.name"] = "pool" if int(translated["prompts.pool"]) else "all"
+        if translated["prompts.name"] == "all":
+            del translated["prompts.pool"]
     has_mu = run.local is None or "mu" in type(run.local).model_fields
-    if "local.mu" in found and not has_mu and found.keys().isdisjoint(("local", "local.name")):
-        if float(found["local.mu"]):
-            found |= {"local.name": "fedprox", "local.on": "prompts" if run.prompts else "all"}
+    if (
+        "local.mu" in translated
+        and not has_mu
+        and translated.keys().isdisjoint(("local", "local.name"))
+    ):
+        if float(translated["local.mu"]):
+            translated |= {"local.name": "fedprox", "local.on": "prompts" if run.prompts else "all"}
         elif run.local.display_name == "train":
-            del found["local.mu"]
-    if run.optimizer is not None and run.optimizer.display_name == "mixed":  # kinds of SGD
+            del translated["local.mu"]
+    if run.optimizer is not None and run.optimizer.display_name == "mixed":  # SGD variants
         if changes.get("local.devices") == "same":
-            found.setdefault("optimizer.name", "sgd")
-        elif found.get("optimizer.name") == "sgd" and "local.optimizer" in changes:
-            del found["optimizer.name"]
-    return found
+            translated.setdefault("optimizer.name", "sgd")
+        elif translated.get("optimizer.name") == "sgd" and "local.optimizer" in changes:
+            del translated["optimizer.name"]
+    return translated
 
 
-def _made(
+def _build_leniently(
     make: Callable[[Settings, list[str] | None], RunConfig],
     changes: Settings,
     spare: list[str] | None,
     strict: bool,
 ) -> RunConfig:
-    """Make a run without the settings that it lacks, if every run of the first version had them."""
+    """Build a configuration, dropping inapplicable settings that a9610d0 accepted for any method."""
     try:
         return make(changes, spare)
     except ConfigError as error:
@@ -118,20 +131,20 @@ def _made(
     if not all(settings.had_by_all(key) for key in lacking):
         raise refused from None
     if spare is None:
-        warn_once(f"{run.method} has no use for {', '.join(lacking)}: left out")
+        warn_once(f"{run.method} has no use for {', '.join(lacking)}; ignoring these settings")
     else:
         spare += lacking
     return run
 
 
 def check_key(original: Any, key: str, value: Any = "") -> None:
-    """Take earlier keys."""
+    """Accept renamed keys as valid."""
     if settings.replaced(key) == key:
         original(key, value)
 
 
 def run_config(original: Any, run: RunConfig, **values: Any) -> None:
-    """Take the settings of the first version's parts."""
+    """Accept the nested settings of release a9610d0 in the `RunConfig` constructor."""
     if settings.is_first(values):
         made = configuration(values)
         fields = {name: getattr(made, name) for name in type(made).model_fields}
@@ -140,79 +153,79 @@ def run_config(original: Any, run: RunConfig, **values: Any) -> None:
 
 
 def from_json(original: Any, text: str, **own: Any) -> RunConfig:
-    """Read configurations of the first version's records."""
+    """Also read configurations stored by release a9610d0."""
     tree = settings.tree(text)
     return original(text, **own) if own or not settings.is_first(tree) else configuration(tree)
 
 
 def configuration(tree: Settings) -> RunConfig:
-    """Return the run that a configuration of the first version stands for."""
+    """Convert a configuration of release a9610d0 to the equivalent `RunConfig`."""
     from fedscale.config import preset
 
-    left = ("method", "scale", "cpus_per_worker", "backbone.sha256")
+    skipped = ("method", "scale", "cpus_per_worker", "backbone.sha256")
     flat = dict(settings.leaves(tree))
-    found = settings.today({key: value for key, value in flat.items() if key not in left})
-    whole = {"data.eval_size": 0, "local.decay": 1.0, "local.steps": 0} | found
+    translated = settings.today({key: value for key, value in flat.items() if key not in skipped})
+    complete = {"data.eval_size": 0, "local.decay": 1.0, "local.steps": 0} | translated
     method = str(flat.get("method", "dfrost"))
     method = settings.METHODS.get(method, method)
-    return preset(method, str(flat.get("scale", "paper")), whole, [])
+    return preset(method, str(flat.get("scale", "paper")), complete, [])
 
 
 def from_flat(values: Settings) -> RunConfig:
-    """Return a run from dotted keys; those that are missing have the defaults of D-FROST."""
+    """Build a configuration from dotted keys, with D-FROST's defaults for missing ones."""
     from fedscale.config import build
 
     return build({}, settings.today(values), [])
 
 
 def help_texts(original: Any, run: RunConfig) -> dict[str, str]:
-    """Say where a method's name stood for another one."""
-    found = original(run)
-    another = settings.ANOTHER.get(run.method)
-    return {**found, "method": another} if another else found
+    """Add a note to the help if the method's name used to mean another method."""
+    texts = original(run)
+    note = settings.ANOTHER.get(run.method)
+    return {**texts, "method": note} if note else texts
 
 
 def part_attribute(original: Any, part: Any, name: str) -> Any:
-    """Return the name of a part's class by the key that chooses it: `run.graph.name`."""
+    """Resolve old component attributes, such as `config.graph.name` or `config.regime.rule`."""
     if name == type(part).selector:
         return part.display_name
     if (value := clusters.attribute(part, name)) is not None:
         return value
-    now = settings.replaced(f"{part.slot}.{name}")
-    if now != f"{part.slot}.{name}":
-        raise AttributeError(f"{part.slot}.{name} is now {now}")
+    new_key = settings.replaced(f"{part.slot}.{name}")
+    if new_key != f"{part.slot}.{name}":
+        raise AttributeError(f"{part.slot}.{name} is now {new_key}")
     return original(part, name)
 
 
 def axis(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Take `Axis(grid=…)`."""
+    """Accept `Axis(grid=…)` for `Axis(values=…)`."""
     if "grid" in kwargs:
         kwargs["values"] = tuple(kwargs.pop("grid"))
     original(self, *args, **kwargs)
 
 
 def request(original: Any, self: Any, *args: Any, resume: bool = False, **kwargs: Any) -> None:
-    """Take `Request(resume=True)`: sweeps always go on."""
+    """Accept and ignore `Request(resume=True)`, since sweeps always resume."""
     original(self, *args, **kwargs)
 
 
 POSITIONS = """name methods report space cases paper_cases seeds references overrides
 paper_overrides metric mode penalty about advice""".split()  # noqa: SIM905
-"""Arguments of the first version's sweeps."""
+"""Positional parameters of `Sweep` in release a9610d0."""
 
 
 def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Take the arguments of the first version, whose `overrides` were for the offline scale."""
+    """Accept the `Sweep` arguments of a9610d0, where `overrides` applied only at offline scale."""
     if len(args) > 1 or "methods" in kwargs:
         kwargs, args = {**dict(zip(POSITIONS, args, strict=False)), **kwargs}, ()
-    sure = not kwargs.keys().isdisjoint({"space", "paper_overrides"})
-    maybe = not args and {"name", "overrides"} <= kwargs.keys() <= {*POSITIONS}
-    if not (sure or maybe):
+    is_legacy = not kwargs.keys().isdisjoint({"space", "paper_overrides"})
+    looks_legacy = not args and {"name", "overrides"} <= kwargs.keys() <= {*POSITIONS}
+    if not (is_legacy or looks_legacy):
         return original(self, *args, **kwargs)
-    if not sure:
+    if not is_legacy:
         warn_once(
-            "overrides= beside name= and methods= counts at the offline scale only, and is called "
-            "offline= now; Sweep(METHODS, overrides=…) counts at every scale"
+            "Sweep(name=…, methods=…, overrides=…) applies the overrides at offline scale only; "
+            "use offline= for that, or Sweep(METHODS, overrides=…) for every scale"
         )
     methods = args[0] if args else kwargs.pop("methods")
     for method in {*methods, *kwargs.get("references", {}).values()} & settings.ANOTHER.keys():
@@ -223,7 +236,7 @@ def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def run_sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
-    """Take `SWEEP.run(Request(…))`, which returns the exit status."""
+    """Accept `sweep.run(Request(…))`, which returns the exit status."""
     if not args:
         return original(self, **kwargs)
     from fedscale.sweep import running
@@ -233,18 +246,18 @@ def run_sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
 
 
 def run_command(original: Any, command: Any, arguments: Sequence[str] | None = None) -> int:
-    """Take `--resume`."""
+    """Accept and ignore the `--resume` flag."""
     words = sys.argv[1:] if arguments is None else list(arguments)
     if "--resume" in words:
         words = [word for word in words if word != "--resume"]
-        print("--resume: a sweep goes on by itself now", file=sys.stderr)
+        print("--resume is no longer needed: sweeps resume automatically", file=sys.stderr)
         if arguments is None:
-            sys.argv[1:] = words  # the command that goes on is made of them
+            sys.argv[1:] = words  # the printed resume command is built from sys.argv
     return original(command, words)
 
 
 def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto") -> float:
-    """Take a matrix or a graph alone, and a method: auto, exact or sweep."""
+    """Accept a matrix or graph without a node order, and `method` (auto, exact or sweep)."""
     if not isinstance(order, str):
         return original(A, order)
     from fedscale.graphs import conductance as by
@@ -252,9 +265,11 @@ def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto"
 
     method, A = method if order == "auto" else order, _matrix(A)
     if method not in ("auto", "exact", "sweep"):
-        raise ValueError(f"method={method!r}: allowed: auto, exact, sweep")
+        raise ValueError(f"method={method!r}: unknown; use auto, exact or sweep")
     if method == "exact" and A.shape[0] > 20:
-        raise ValueError(f"method='exact': {A.shape[0]} nodes have too many subsets; at most 20")
+        raise ValueError(
+            f"method='exact': supports at most 20 nodes, not {A.shape[0]}; use 'sweep'"
+        )
     if method == "auto" or not by.connected(A):
         return original(A, spectrum(A).order)
     return by.exact(A) if method == "exact" else by.swept(A, spectrum(A).order)
@@ -278,7 +293,7 @@ def _matrix(A: Any) -> Any:
 
 
 def split(labels: Any, domains: Any, *, name: str, seed: int, **how: Any) -> list[Any]:
-    """Return each client's samples under a partition; how: its settings."""
+    """Return each client's sample indices under the partition `name` with the settings `how`."""
     from fedscale.config.settings import choices, make
     from fedscale.data.base import Data
 
@@ -288,19 +303,19 @@ def split(labels: Any, domains: Any, *, name: str, seed: int, **how: Any) -> lis
 
 
 def payload_bytes(payload: Settings, prefix: str = "") -> int:
-    """Return the bytes of one client's entries whose names begin so."""
+    """Return the size in bytes of one client's tensors whose names start with `prefix`."""
     return sum(int(value[0].nbytes) for key, value in payload.items() if key.startswith(prefix))
 
 
 def locked(folder: str) -> AbstractContextManager[None]:
-    """Keep other sweeps from writing to a sweep's folder while inside."""
+    """Return a context manager that holds the write lock of a sweep's folder."""
     from fedscale.records import lock
 
     return lock.claimed(folder, lambda: None)
 
 
 def settings_of_a_part(**values: Any) -> Settings:
-    """Return settings that `RunConfig` takes for a slot."""
+    """Stand in for the removed `DataConfig`, `LocalConfig`, etc. by returning a plain mapping."""
     return values
 
 
@@ -312,14 +327,14 @@ def choices(part: Any, field: str) -> tuple[Any, ...]:
 
 
 def resume_command() -> str:
-    """Return the command that goes on with this process's sweep."""
+    """Return the shell command that resumes the current sweep."""
     from fedscale.sweep.interrupt import same_command
 
     return same_command(False)
 
 
 def read_state(root: str, sweep: str, run_id: str | None = None) -> Any:
-    """Return a run's state: `read(FOLDER, RUN)`, or `read(RESULTS, SWEEP, RUN)`."""
+    """Read a checkpoint, as either `read(folder, run_id)` or `read(results, sweep, run_id)`."""
     from fedscale.records import checkpoint, files
 
     if run_id is None:
@@ -336,15 +351,17 @@ def __getattr__(name: str) -> Any:
 
 
 def load(original: Any, *args: Any, **kwargs: Any) -> Any:
-    """Read a table that knows its columns by their earlier names, too."""
+    """Accept old column names in the filters and the result of `fedscale.load`."""
     from fedscale.compat.frames import Records
 
     where = kwargs.get("where") or (args[2] if len(args) > 2 else None) or {}
-    gone = {key: where[key] for key in clusters.GONE if key in where}
-    if gone or not where.keys().isdisjoint({*settings.RENAMED, *settings.CHOSEN}):
-        where = settings.today({key: value for key, value in where.items() if key not in gone})
+    legacy_filters = {key: where[key] for key in clusters.GONE if key in where}
+    if legacy_filters or not where.keys().isdisjoint({*settings.RENAMED, *settings.CHOSEN}):
+        where = settings.today(
+            {key: value for key, value in where.items() if key not in legacy_filters}
+        )
         args, kwargs = args[:2], {**kwargs, "where": where}
-    found = Records(original(*args, **kwargs))
-    for key, value in gone.items():
-        found = found[found[key].isin(value if isinstance(value, list | tuple) else [value])]
-    return found.reset_index(drop=True) if gone else found
+    table = Records(original(*args, **kwargs))
+    for key, value in legacy_filters.items():
+        table = table[table[key].isin(value if isinstance(value, list | tuple) else [value])]
+    return table.reset_index(drop=True) if legacy_filters else table

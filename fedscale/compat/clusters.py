@@ -1,4 +1,4 @@
-"""`regime.rule` with `regime.accept`, which together said what `regime.clustering` says today."""
+"""Translate between SSD-FL's `regime.clustering` and the old `regime.rule` and `regime.accept`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pyarrow as pa
 
 BEFORE = ("rule", "accept", "split", "order")
 NOW = ("clustering", "split", "order")
-"""Settings of SSD-FL's regime, by name."""
+"""The old and the current names of SSD-FL's clustering settings."""
 GONE = ("regime.rule", "regime.accept")
 TODAY = {
     ("sound", "by_rule"): ("planted", "by_rule", "by_rule"),
@@ -21,46 +21,46 @@ TODAY = {
     ("literal", "first"): ("planted", "maxmin", "literal"),
     ("literal", "cycle"): ("cycle", "maxmin", "literal"),
 }
-"""rule, accept → clustering, and what split and order then are where they were left open."""
+"""(rule, accept) → the equivalent clustering, and the implied defaults of split and order."""
 
 
 def former(now: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the four settings that say the same as these three, by name."""
-    for pair, said in sorted(TODAY.items(), key=lambda each: each[1].count("by_rule")):
-        named = dict(zip(NOW, said, strict=True))
-        closed = {name: value for name, value in named.items() if value != "by_rule"}
-        if closed.items() <= now.items():
-            others = {name: "by_rule" if name in closed else now[name] for name in BEFORE[2:]}
+    """Convert the three current clustering settings to the four old ones."""
+    for pair, equivalent in sorted(TODAY.items(), key=lambda each: each[1].count("by_rule")):
+        named = dict(zip(NOW, equivalent, strict=True))
+        fixed = {name: value for name, value in named.items() if value != "by_rule"}
+        if fixed.items() <= now.items():
+            others = {name: "by_rule" if name in fixed else now[name] for name in BEFORE[2:]}
             return {**dict(zip(BEFORE, pair, strict=False)), **others}
-    raise AssertionError(f"{now}: each clustering is in TODAY")
+    raise AssertionError(f"{now}: these clustering settings have no old equivalent")
 
 
 def today(before: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the three settings that say the same as these four; None for unknown words."""
-    said = TODAY.get((before["rule"], before["accept"]))
-    if said is None:
+    """Convert the four old clustering settings to the current ones, or None if they are invalid."""
+    equivalent = TODAY.get((before["rule"], before["accept"]))
+    if equivalent is None:
         return None
     given = {name: before[name] for name in BEFORE[2:] if before[name] != "by_rule"}
-    return dict(zip(NOW, said, strict=True)) | given
+    return dict(zip(NOW, equivalent, strict=True)) | given
 
 
 def changed(own: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return settings, by name, without `rule` and `accept`; own: what they change, as `NOW`.
+    """Replace `rule` and `accept` in `settings`, given the current clustering settings `own`.
 
-    Words that there never were stay, for today's code to refuse.
+    Invalid values are left in place so that validation reports them.
     """
     if settings.keys().isdisjoint(BEFORE[:2]):
         return {**settings}
-    found = today({**former(own), **{name: settings[name] for name in BEFORE if name in settings}})
+    result = today({**former(own), **{name: settings[name] for name in BEFORE if name in settings}})
     others = {name: value for name, value in settings.items() if name not in BEFORE}
-    return {**settings} if found is None else {**others, **found}
+    return {**settings} if result is None else {**others, **result}
 
 
 PLAIN = dict(zip(NOW, TODAY["sound", "by_rule"], strict=True))
 
 
 def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
-    """Take the earlier keys where clusters are formed."""
+    """Accept `regime.rule` and `regime.accept` as overrides for protocols that form clusters."""
     if not typed.keys().isdisjoint(GONE):
         from fedscale.config.settings import find
         from fedscale.regimes.base import Regime
@@ -69,55 +69,57 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
         regime = typed.get("regime", values["regime"])
         kind = find(Regime, typed.get("regime.name", type(regime)))
         if issubclass(kind, SSDFL) and kind.model_fields.keys().isdisjoint(BEFORE[:2]):
-            own = {name: getattr(regime, name, value) for name, value in PLAIN.items()}
-            words = {key[7:]: value for key, value in typed.items() if key[:7] == "regime."}
+            current = {name: getattr(regime, name, value) for name, value in PLAIN.items()}
+            overrides = {key[7:]: value for key, value in typed.items() if key[:7] == "regime."}
             others = {key: value for key, value in typed.items() if key[:7] != "regime."}
-            found = {f"regime.{name}": value for name, value in changed(own, words).items()}
-            typed = {**others, **found}
+            result = {
+                f"regime.{name}": value for name, value in changed(current, overrides).items()
+            }
+            typed = {**others, **result}
     return original(values, typed, spare)
 
 
 def part(original: Any, slot: str, written: Any, own: Any = None) -> Any:
-    """Read the regimes of recorded configurations."""
+    """Translate the old clustering settings in a stored configuration."""
     if slot == "regime" and isinstance(written, Mapping) and {*BEFORE} <= {*written}:
         written = changed(PLAIN, written)
     return original(slot, written, own)
 
 
 def content(original: Any, run: Any) -> dict[str, Any]:
-    """Let runs keep the names that they had with the earlier keys."""
+    """Hash the clustering settings under their old keys, so that run IDs are unchanged."""
     from fedscale.regimes.ssdfl.cycles import SSDFL
 
-    found: dict[str, Any] = original(run)
+    result: dict[str, Any] = original(run)
     if isinstance(run.regime, SSDFL):
-        own = {name: found[f"regime.{name}"] for name in NOW}
-        del found["regime.clustering"]
-        found |= {f"regime.{name}": value for name, value in former(own).items()}
-    return found
+        current = {name: result[f"regime.{name}"] for name in NOW}
+        del result["regime.clustering"]
+        result |= {f"regime.{name}": value for name, value in former(current).items()}
+    return result
 
 
 def attribute(part: Any, name: str) -> Any:
-    """Return an earlier setting of a regime, None if it has none."""
-    own = {each: vars(part).get(each) for each in NOW}
-    return former(own)[name] if name in BEFORE[:2] and None not in own.values() else None
+    """Return a component's equivalent `rule` or `accept` value, or None if it has none."""
+    current = {each: vars(part).get(each) for each in NOW}
+    return former(current)[name] if name in BEFORE[:2] and None not in current.values() else None
 
 
 def columns(rows: pa.Table) -> pa.Table:
-    """Return the table of runs with the columns of today."""
+    """Convert the old clustering columns of a `runs` table to the current ones."""
     if not {*GONE} <= {*rows.column_names}:
         return rows
     keys = [f"regime.{name}" for name in ("clustering", *BEFORE)]
-    there = {key: rows[key].to_pylist() for key in keys if key in rows.column_names}
-    there.setdefault(keys[0], [None] * len(rows))
-    for place, name in enumerate(map(str, rows["regime.name"].to_pylist())):
-        before = {each: there[f"regime.{each}"][place] for each in BEFORE}
-        if (found := today(before)) is None:
-            continue  # a user's regime with such settings, or none of them
-        # All runs of the first version had them; only some formed clusters.
+    by_key = {key: rows[key].to_pylist() for key in keys if key in rows.column_names}
+    by_key.setdefault(keys[0], [None] * len(rows))
+    for index, name in enumerate(map(str, rows["regime.name"].to_pylist())):
+        before = {each: by_key[f"regime.{each}"][index] for each in BEFORE}
+        if (result := today(before)) is None:
+            continue  # a custom protocol's own settings, or a run without them
+        # Release a9610d0 stored these settings even for runs that formed no clusters.
         formed = name in ("ssdfl", "tthf") or ":" in name
         for key in keys:
-            there[key][place] = found.get(key[7:]) if formed else None
-    for key, values in there.items():
+            by_key[key][index] = result.get(key[7:]) if formed else None
+    for key, values in by_key.items():
         if key in rows.column_names:
             rows = rows.drop_columns(key)
         if key not in GONE or any(value is not None for value in values):
@@ -126,8 +128,10 @@ def columns(rows: pa.Table) -> pa.Table:
 
 
 def column(key: str, frame: Any) -> list[Any]:
-    """Return an earlier column of a table that has those of today."""
+    """Compute the `regime.rule` or `regime.accept` column from the current columns."""
     rows = frame[[f"regime.{name}" for name in NOW]].itertuples(index=False)
-    owns = (dict(zip(NOW, row, strict=True)) for row in rows)
-    known = {said[0] for said in TODAY.values()}
-    return [former(own)[key[7:]] if own["clustering"] in known else None for own in owns]
+    per_run = (dict(zip(NOW, row, strict=True)) for row in rows)
+    known = {equivalent[0] for equivalent in TODAY.values()}
+    return [
+        former(current)[key[7:]] if current["clustering"] in known else None for current in per_run
+    ]

@@ -1,4 +1,4 @@
-"""Tables whose columns are also known by the names that they had in earlier versions."""
+"""A DataFrame that also accepts the column names of older releases."""
 
 from __future__ import annotations
 
@@ -15,42 +15,42 @@ KEPT = {f"regime.{name}" for name in clusters.NOW}
 
 
 class Records(pd.DataFrame):
-    """A table of `fedscale.load`: a column comes into being when an earlier name is asked for."""
+    """The result of `fedscale.load`. A column with an old name is computed when it is requested."""
 
     @property
     def _constructor(self) -> Callable[..., Records]:
         return Records
 
     def __getitem__(self, key: Any) -> Any:
-        """Return columns or rows."""
-        return pd.DataFrame.__getitem__(_with(self, [key]), key)
+        """Select columns or rows, accepting old column names."""
+        return pd.DataFrame.__getitem__(_add_old_columns(self, [key]), key)
 
 
-def _with(frame: pd.DataFrame, asked: Iterable[Any]) -> pd.DataFrame:
-    """Return a table with the columns that are asked for by earlier names."""
-    names = [n for each in asked for n in (each if isinstance(each, list | tuple) else [each])]
+def _add_old_columns(frame: pd.DataFrame, requested: Iterable[Any]) -> pd.DataFrame:
+    """Return the frame with any requested old columns added."""
+    names = [n for each in requested for n in (each if isinstance(each, list | tuple) else [each])]
     for name in names:
         if not isinstance(name, str) or name in frame.columns:
             continue
-        now = settings.replaced(name)
+        new_name = settings.replaced(name)
         if name in clusters.GONE and {*frame.columns} >= KEPT:
-            now, values = "regime.clustering", clusters.column(name, frame)
-        elif now != name and now in frame.columns:
-            values = settings.before(name, frame[now])
+            new_name, values = "regime.clustering", clusters.column(name, frame)
+        elif new_name != name and new_name in frame.columns:
+            values = settings.before(name, frame[new_name])
         else:
             continue
-        warn_once(f"{name} is now {now}")
+        warn_once(f"{name} is now {new_name}")
         frame = frame.assign(**{name: values})
     return frame
 
 
-def _knowing(method: Callable[..., Any]) -> Callable[..., Any]:
+def _accept_old_columns(method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     def call(self: pd.DataFrame, *args: Any, **kwargs: Any) -> Any:
-        return method(_with(self, [*args, *kwargs.values()]), *args, **kwargs)
+        return method(_add_old_columns(self, [*args, *kwargs.values()]), *args, **kwargs)
 
     return call
 
 
 for _name in ("groupby", "sort_values", "set_index", "pivot", "pivot_table", "drop_duplicates"):
-    setattr(Records, _name, _knowing(getattr(pd.DataFrame, _name)))
+    setattr(Records, _name, _accept_old_columns(getattr(pd.DataFrame, _name)))

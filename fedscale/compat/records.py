@@ -1,5 +1,8 @@
-"""Records of the first version: read as they are; a sweep that goes on with them gives them today's
-form, one run after the other. A run appears in its new place before it leaves the old one."""
+"""Read and migrate the results of release a9610d0.
+
+Reading leaves the files untouched. A sweep that resumes in such a folder migrates one run at a
+time, and writes the new copy before deleting the old one.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ from pyarrow import fs
 from fedscale.compat import clusters, settings
 from fedscale.compat.calls import configuration
 from fedscale.compat.decorators import warn_once
+from fedscale.compat.older_runs import match_older_runs
 from fedscale.part import ConfigError
 from fedscale.records import checkpoint, files, journal, packs
 from fedscale.records.listing import (
@@ -39,37 +43,35 @@ ENTRIES = {
     "kept.moment.0.": "kept.moments.0.{}.",
     "kept.moment.1.": "kept.moments.0.v.",
 }
-"""Beginning of an entry of a state → its name today; {}: m of Adam, b of the others."""
+"""Old → current prefix of checkpoint tensors. `{}` is "m" for Adam and "b" otherwise."""
 
 
 def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
-    """Return the table of runs with the columns of today."""
+    """Convert old setting columns and method names while reading the `runs` table."""
     rows, packed = original(*args)
     names = rows.column_names
     first = pa.scalar(False)
     if "config" in names and not {*names}.isdisjoint(settings.RENAMED):
         first = pa.array([settings.is_first(settings.tree(t.as_py())) for t in rows["config"]])
         for before, now in settings.METHODS.items():
-            there = pc.and_(first, pc.equal(rows["method"], before))
-            if pc.any(there).as_py():
-                warn_once(
-                    f"{before} of these records is called {now} now: {settings.ANOTHER[before]}"
-                )
-                rows = _with(rows, "method", pc.if_else(there, now, rows["method"]))
+            matching = pc.and_(first, pc.equal(rows["method"], before))
+            if pc.any(matching).as_py():
+                warn_once(f"the method stored as {before} in these results is now called {now}")
+                rows = _set_column(rows, "method", pc.if_else(matching, now, rows["method"]))
     for before in (name for name in (*settings.RENAMED, *settings.CHOSEN) if name in names):
         values, now = rows[before], settings.replaced(before)
         chosen, counts = before in settings.CHOSEN, first
-        if chosen:  # it decides, unless it has the value that decides nothing
+        if chosen:  # the old key takes precedence unless it has its neutral value
             counts = pc.and_(first, pc.not_equal(values, settings.CHOSEN[before][1]))
         values = pc.if_else(pc.fill_null(counts, False), values, pa.scalar(None, values.type))
         if now in rows.column_names:
             known = rows[now].cast(values.type, safe=False)
             values = pc.coalesce(*((values, known) if chosen else (known, values)))
-        rows = _with(rows.drop_columns(before), now, values)
+        rows = _set_column(rows.drop_columns(before), now, values)
     return clusters.columns(rows), packed
 
 
-def _with(rows: pa.Table, name: str, values: Any) -> pa.Table:
+def _set_column(rows: pa.Table, name: str, values: Any) -> pa.Table:
     place = rows.schema.get_field_index(name)
     return rows.append_column(name, values) if place < 0 else rows.set_column(place, name, values)
 
@@ -77,50 +79,50 @@ def _with(rows: pa.Table, name: str, values: Any) -> pa.Table:
 def write_columns(
     original: Any, system: fs.FileSystem, folder: str, table: str, columns: pa.Schema
 ) -> None:
-    """Let other readers see the columns of runs that the first version left in the same folder."""
+    """Include the columns of unmigrated runs in the schema that external Parquet readers see."""
     place = f"{folder}/{table}"
     if system.get_file_info(f"{place}/{ALL_COLUMNS}").type == fs.FileType.NotFound:
         chosen = fs.FileSelector(place, recursive=True, allow_not_found=True)
-        there = [info.path for info in system.get_file_info(chosen) if "/run_id=" in info.path]
-        found = [path for path in there if path.endswith(".parquet")]
-        columns = common([columns, *(pq.read_schema(path, filesystem=system) for path in found)])
+        matching = [info.path for info in system.get_file_info(chosen) if "/run_id=" in info.path]
+        paths = [path for path in matching if path.endswith(".parquet")]
+        columns = common([columns, *(pq.read_schema(path, filesystem=system) for path in paths)])
     original(system, folder, table, columns)
 
 
 def pack(original: Any, ledger: Any, console: Any, run_ids: Any = None) -> None:
-    """Give the records of a sweep today's form, before it begins."""
+    """Migrate a sweep's old results before its result files are compacted."""
     if run_ids is None and not ledger.lost:
-        with suppress(files.StoreError):  # who reads it next is told
+        with suppress(files.StoreError):  # the next read reports the error
             upgrade(*ledger.place)
     original(ledger, console, run_ids)
 
 
 def upgrade(root: str, sweep: str) -> None:
-    """Give a sweep's runs, states and searches of the first version the form and names of today.
+    """Migrate a sweep's runs, checkpoints and searches from a9610d0 to the current format and IDs.
 
-    Runs whose settings are not possible any more stay as they are, and those whose results were put
-    right since.
+    A run is left as it is if its settings are no longer valid or its method has since been
+    corrected.
 
     Raises:
-        StoreError: something cannot be read or written.
+        StoreError: a file cannot be read or written.
     """
     system, folder = folder_of(root, sweep)
     listing = look(system, folder)
     run_files = listing.run_files["runs"]
-    living = {file.run_id: file for file in run_files if f"/{LIVE}/" in file.path}
-    old = [file for file in run_files if file.run_id not in living]
+    unpacked = {file.run_id: file for file in run_files if f"/{LIVE}/" in file.path}
+    old = [file for file in run_files if file.run_id not in unpacked]
     packed = set[str]().union(*packs.members(listing).values()) if old else set()
     for file in old:
         (row,) = read_file(system, "runs", file).to_pylist()
         with suppress(ConfigError):
             run = configuration(settings.tree(row["config"]))
             if any(part.correction for part in run.parts):
-                continue  # its numbers were wrong: it is made again
-            if run.run_id not in packed | living.keys():
-                _move_state(root, sweep, file.run_id, run)
+                continue  # its results were wrong, so it is rerun
+            if run.run_id not in packed | unpacked.keys():
+                _move_checkpoint(root, sweep, file.run_id, run)
                 _write_rows(listing, file.run_id, row, run)
-            elif run.run_id in packed or row["start"] != _start(system, living[run.run_id]):
-                continue  # it was made again since
+            elif run.run_id in packed or row["start"] != _start(system, unpacked[run.run_id]):
+                continue  # a newer run already has this ID
             for table in packs.ORDER:
                 files.remove_folder(system, f"{folder}/{table}/run_id={file.run_id}")
     searches = journal.read(files.join(root, sweep))
@@ -133,14 +135,14 @@ def _start(system: fs.FileSystem, file: RunFile) -> str:
 
 
 def _write_rows(listing: Listing, old: str, row: Mapping[str, Any], run: RunConfig) -> None:
-    """Write a run's rows under its new name, those of `runs` last: with them it is whole."""
+    """Write a run's rows under its new ID. The `runs` row comes last and completes the copy."""
     rows, system = dict[str, pa.Table](), listing.system
     for table in packs.ORDER[:-1]:
-        mine = without_overlaps(listing.run_files[table], [old])
-        if mine:
-            rows[table] = joined([read_file(system, table, file) for file in mine])
+        own_files = without_overlaps(listing.run_files[table], [old])
+        if own_files:
+            rows[table] = joined([read_file(system, table, file) for file in own_files])
     now = rewritten(row, method=run.method, config=run.json_text())
-    # Who reads the files themselves finds the settings by their earlier names, too.
+    # Keep the old columns for programs that read the Parquet files directly.
     for name in settings.RENAMED | settings.CHOSEN:
         if row.get(name) is not None:
             now = now.append_column(name, pa.array([row[name]]))
@@ -148,8 +150,8 @@ def _write_rows(listing: Listing, old: str, row: Mapping[str, Any], run: RunConf
     packs.give_back(system, folder, old, {**rows, "runs": now}, run.run_id)
 
 
-def _move_state(root: str, sweep: str, old: str, run: RunConfig) -> None:
-    """Write a run's state under its new name and with the entries of today."""
+def _move_checkpoint(root: str, sweep: str, old: str, run: RunConfig) -> None:
+    """Move a run's checkpoint to its new ID, renaming the tensors."""
     place = files.join(root, sweep)
     saved = checkpoint.read(place, old)
     if saved is None:
@@ -159,7 +161,7 @@ def _move_state(root: str, sweep: str, old: str, run: RunConfig) -> None:
     payload = {}
     for name, value in saved.payload.items():
         before = next((each for each in ENTRIES if name.startswith(each)), "")
-        if carried or not name.startswith("kept."):  # others begin anew after a measured round
+        if carried or not name.startswith("kept."):  # other optimizer state is reset anyway
             now = ENTRIES.get(before, "").format(first)
             payload[now + name.removeprefix(before)] = value
     checkpoint.write(root, sweep, run.run_id, replace(saved, payload=payload))
@@ -167,7 +169,7 @@ def _move_state(root: str, sweep: str, old: str, run: RunConfig) -> None:
 
 
 def _search(search: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a search of the journal with the settings of today."""
+    """Convert a search journal entry to the current setting keys."""
     about = search["about"]
     if "local.optimizer" not in about:
         return dict(search)
@@ -183,5 +185,9 @@ def _search(search: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def skip_completed(original: Any, plan: Any, console: Any) -> Any:
-    """Adapt `Plan.skip_completed`."""
+    """Match the planned runs with those of older releases before completed runs are skipped."""
+    if not plan.request.fresh:
+        root, sweep = plan.ledger.place
+        for message in match_older_runs(root, sweep, plan.every, plan.recorded()):
+            console.print(message)
     return original(plan, console)

@@ -1,4 +1,4 @@
-"""Settings that earlier versions had: typed keys, configurations, columns of the records."""
+"""Setting keys of older releases, as they appear in overrides and stored results."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ RENAMED = {
     "server.generator_width": "merge.generator_width",
     "server.student_steps": "merge.student_steps",
 }
-"""Key → what it is called today, the value as it was."""
+"""Old key → current key. The values are unchanged."""
 
 CHOSEN = {"server.name": ("merge.name", "none"), "local.devices": ("optimizer.name", "same")}
-"""Key → the one that it decides today, unless it has this value."""
+"""Old key → the current key that it overrides, and the neutral value that overrides nothing."""
 
 METHODS = {"fedavg": "fedavg_oneshot"}
-"""Method of the first version → what it is called today, where the name stands for another one."""
+"""Method name in release a9610d0 → its current name, where the old name was reused."""
 
 ANOTHER = {
-    "fedavg": "whole networks over many rounds; one round of prompts, as it was in the first "
-    "version, is fedavg_oneshot"
+    "fedavg": "multi-round training of a full model; the one-round prompt averaging that used to "
+    "have this name is now fedavg_oneshot"
 }
-"""Method → what its name means today, and what it meant."""
+"""Explanations for method names whose meaning has changed."""
 
 EVERY = {
     "data": "name partition alpha labels_per_client clients train_size test_size min_size "
@@ -49,12 +49,11 @@ EVERY = {
     "threshold_size lazy tolerance bound gamma participation restat",
     "head": "name lam normalise",
 }
-"""Settings that every run of the first version had, whatever its method, by their names of today:
-one set of them served all methods."""
+"""The settings that release a9610d0 accepted for every method, by their current names."""
 
 
 def had_by_all(key: str) -> bool:
-    """Whether every run of the first version had a setting."""
+    """Return whether release a9610d0 accepted a setting for every method."""
     slot, _, name = key.partition(".")
     return key == "diagnostics" or name in EVERY.get(slot, "").split()
 
@@ -69,36 +68,36 @@ def leaves(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any
 
 
 def tree(text: str) -> dict[str, Any]:
-    """Return a recorded configuration, given as JSON; empty if it is none."""
+    """Parse a stored configuration, or return an empty dictionary if it is not a JSON object."""
     try:
-        found = json.loads(text)
+        result = json.loads(text)
     except (TypeError, ValueError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return result if isinstance(result, dict) else {}
 
 
 def is_first(tree: Mapping[str, Any]) -> bool:
-    """Whether a configuration is one of the first version's."""
+    """Return whether a nested configuration uses the keys of release a9610d0."""
     settings = dict(leaves({key: v for key, v in tree.items() if isinstance(v, Mapping)}))
     return not settings.keys().isdisjoint(RENAMED | CHOSEN)
 
 
 def today(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return settings by the keys that they have today."""
-    found = {RENAMED.get(key, key): v for key, v in settings.items() if key not in CHOSEN}
-    for key, (now, nothing) in CHOSEN.items():
-        if settings.get(key, nothing) != nothing:
-            found[now] = settings[key]
-    return found
+    """Return the settings with old keys replaced by current ones."""
+    result = {RENAMED.get(key, key): v for key, v in settings.items() if key not in CHOSEN}
+    for key, (new_key, neutral) in CHOSEN.items():
+        if settings.get(key, neutral) != neutral:
+            result[new_key] = settings[key]
+    return result
 
 
 def replaced(key: str) -> str:
-    """Return what a key is called today; itself if nothing has changed."""
+    """Return the current name of a key, which is the key itself unless it was renamed."""
     return RENAMED.get(key) or (CHOSEN[key][0] if key in CHOSEN else key)
 
 
 def before(key: str, values: Any) -> Any:
-    """Return a column as it was under an earlier key; values: that of today, a pandas Series."""
+    """Convert a current column (a pandas Series) to the values that the old `key` had."""
     if key == "local.devices":
         return values.eq("mixed").map({True: "mixed", False: "same"})
     if key == "server.name":

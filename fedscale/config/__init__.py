@@ -1,6 +1,6 @@
-"""What a run is: its parts, their settings and its name; parts from outside of the package.
+"""Run configuration: presets, settings, validation, run IDs and loading of custom components.
 
-It imports the parts and the table of methods, neither torch nor Ray.
+This package imports the component definitions, but neither PyTorch nor Ray.
 """
 
 from fedscale.config.overrides import parse_overrides

@@ -1,4 +1,4 @@
-"""Settings as people type and paste them: `lr = 0.1`, `[0.1, 0.2]`, quotes and dashes of a PDF."""
+"""Parse KEY=VALUE arguments, tolerating spaces, brackets and pasted typographic characters."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ QUOTES = {
     "’": "’",
     "«": "»",
 }
-"""Opening → what closes it."""
+"""Opening quotation mark → the marks that can close it."""
 BRACKETS = {"[": "]", "(": ")", "{": "}"}
 NUMBERS = re.compile(r"[\d.eE+,:-]+(:log)?")
 
@@ -47,12 +47,12 @@ USUAL = {
     "n_rounds": "rounds",
     "eps": "merge.epsilon",
 }
-"""What settings are called elsewhere → their keys."""
+"""Setting names common in other tools → the corresponding key, for error messages."""
 FLAGS = ("seeds", "results", "name", "search", "num_samples", "address", "save", "track")
 
 
 def plain_flag(word: str) -> str:
-    """Return a flag with the two hyphens that an editor has made one dash."""
+    """Restore the two leading hyphens of a flag that an editor turned into a dash."""
     dashes = re.match(rf"[-{DASHES}]+", word)
     if dashes is None or dashes[0].strip("-") == "":
         return word
@@ -60,10 +60,10 @@ def plain_flag(word: str) -> str:
 
 
 def parse_overrides(words: Iterable[str]) -> dict[str, str]:
-    """Read `key=value` words as typed on a command line.
+    """Parse `key=value` command-line arguments into a dictionary of strings.
 
     Raises:
-        ConfigError: a word without '=', an unknown key, or one given twice.
+        ConfigError: an argument has no '=', or a key is unknown or repeated.
     """
     overrides: dict[str, str] = {}
     for word in joined([*words]):
@@ -72,24 +72,24 @@ def parse_overrides(words: Iterable[str]) -> dict[str, str]:
         if not sign or not key:
             raise ConfigError(f"{word!r}: {_advice(word)}")
         if key in overrides:
-            raise ConfigError(f"{key}={value}: given twice (before: {overrides[key]})")
+            raise ConfigError(f"{key}={value}: the key is given twice (first as {overrides[key]})")
         _check(key, value)
         overrides[key] = value
     return overrides
 
 
 def joined(words: Sequence[str]) -> list[str]:
-    """Put together what spaces have parted: `lr = 0.1`, `lr=0.1, 0.2`, `lr=[0.1 0.2]`."""
+    """Rejoin settings that the shell split at spaces, such as `lr = 0.1` or `lr=[0.1 0.2]`."""
     settings: list[str] = []
     for word in words:
         word = _unquoted(word.replace("＝", "=").strip())
-        before = settings[-1] if settings else ""
+        previous = settings[-1] if settings else ""
         in_list = any(
-            f"={start}" in before and end not in before for start, end in BRACKETS.items()
+            f"={start}" in previous and end not in previous for start, end in BRACKETS.items()
         )
-        goes_on = "=" not in word and (in_list or before.endswith(("=", ",", "，")))
-        if settings and (goes_on or word.startswith("=")):
-            comma = "," * (in_list and before[-1] not in "[({,")
+        continues = "=" not in word and (in_list or previous.endswith(("=", ",", "，")))
+        if settings and (continues or word.startswith("=")):
+            comma = "," * (in_list and previous[-1] not in "[({,")
             settings[-1] += comma + word
         else:
             settings.append(word)
@@ -103,10 +103,10 @@ def _unquoted(text: str) -> str:
 
 
 def plain_value(text: str) -> str:
-    """Return a value without quotes and brackets around it; numbers with plain signs."""
+    """Strip quotes and brackets from a value, and convert numeric punctuation to ASCII."""
     text = text.strip()
     if os.path.exists(os.path.expanduser(text)):
-        return text  # a file may be called anything
+        return text  # an existing path is taken literally
     text = _unquoted(text)
     if len(text) > 1 and BRACKETS.get(text[0]) == text[-1]:
         text = text[1:-1].strip()
@@ -118,45 +118,45 @@ def plain_value(text: str) -> str:
     plain = re.sub(r"\s*(,|:|\.\.)\s*", r"\1", text.translate(PLAIN))  # 5 10 is not 510
     if not NUMBERS.fullmatch(plain):
         return text
-    return ",".join(_whole(word) for word in plain.split(","))
+    return ",".join(_expand_integer(word) for word in plain.split(","))
 
 
-def _whole(word: str) -> str:
-    """Write 1e3 as 1000, which settings that count things take."""
+def _expand_integer(word: str) -> str:
+    """Rewrite 1e3 as 1000 so that integer settings accept it."""
     if re.fullmatch(r"\d+(\.\d*)?[eE]\+?\d{1,2}", word) and float(word).is_integer():
         return str(int(float(word)))
     return word
 
 
 def _check(key: str, value: str) -> None:
-    """Refuse a key that no run has, with the one that is meant."""
-    usual = key.lower().replace("-", "_")
-    if meant := USUAL.get(usual, ""):
-        raise ConfigError(f"{key}={value}: type {meant}={value}")
-    if usual in FLAGS:
-        flag = usual.replace("_", "-")
-        raise ConfigError(f"{key}={value}: is a flag; type --{flag} {value}")
+    """Reject an unknown key and suggest the intended key or flag."""
+    normalized = key.lower().replace("-", "_")
+    if suggestion := USUAL.get(normalized, ""):
+        raise ConfigError(f"{key}={value}: unknown key; use {suggestion}={value}")
+    if normalized in FLAGS:
+        flag = normalized.replace("_", "-")
+        raise ConfigError(f"{key}={value}: this is a flag, not a setting; use --{flag} {value}")
     try:
         check_key(key, value)
     except ConfigError:
         try:
-            check_key(usual)
+            check_key(normalized)
         except ConfigError:
-            usual = key
-        if usual == key:
+            normalized = key
+        if normalized == key:
             raise
-        raise ConfigError(f"{key}={value}: unknown key; did you mean {usual}?") from None
+        raise ConfigError(f"{key}={value}: unknown key; did you mean {normalized}?") from None
 
 
 def _advice(word: str) -> str:
-    """Say what to type in place of a word without '='."""
+    """Return a hint for an argument that has no '='."""
     if word in METHODS:
-        return "several methods are typed with commas and no spaces, as fedavg,dpsgd"
+        return "separate methods with commas and no spaces, as in fedavg,dpsgd"
     if re.fullmatch(r"[\d.,eE+-]+", word):
-        return "lists are typed with commas and no spaces, as --seeds 0,1,2 or local.lr=0.1,0.2"
+        return "separate values with commas and no spaces, as in --seeds 0,1,2 or local.lr=0.1,0.2"
     if word.endswith((".yaml", ".yml", ".json", ".toml")):
-        return "settings are typed, not read from files: KEY=VALUE, for example merge.epsilon=0.1"
+        return "configuration files are not supported; pass settings such as merge.epsilon=0.1"
     key, colon, value = word.partition(":")
     if colon and re.fullmatch(r"[a-z_.]+", key):
-        return f"type {key}={value.strip()}"
+        return f"settings need an equals sign; use {key}={value.strip()}"
     return "expected key=value, for example merge.epsilon=0.1"

@@ -1,4 +1,4 @@
-"""A method at a scale, as a run."""
+"""Build a run configuration from a method, a scale and overrides."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from fedscale.part import Part
 
 
 def scales(method: str = "dfrost") -> tuple[str, ...]:
-    """Return the names of the scales that a method has; `dfrost` has all."""
+    """Return the scales available for a method. `dfrost` has all of them."""
     return tuple(SCALES[METHODS[method].family])
 
 
 def check_method(method: str) -> None:
-    """Refuse what is no method, and name the one that is spelled alike.
+    """Reject an unknown method name.
 
     Raises:
-        ConfigError: says what is allowed.
+        ConfigError: suggests the closest name.
     """
     if method not in METHODS:
         if "," in method:
             raise ConfigError(
-                f"method={method}: one run has one method; type fedscale sweep {method}"
+                f"method={method}: a run takes one method; for several use fedscale sweep {method}"
             )
-        near = difflib.get_close_matches(method, METHODS, n=1)
+        matches = difflib.get_close_matches(method, METHODS, n=1)
         plain = re.sub(r"[\W_]", "", method.lower())  # D-FROST
-        near = [name for name in METHODS if name.replace("_", "") == plain] or near
-        hint = f"did you mean {near[0]}? " if near else ""
-        raise ConfigError(f"method={method}: unknown; {hint}allowed: {', '.join(METHODS)}")
+        matches = [name for name in METHODS if name.replace("_", "") == plain] or matches
+        hint = f"did you mean {matches[0]}? " if matches else ""
+        raise ConfigError(f"method={method}: unknown method; {hint}`fedscale methods` lists all")
 
 
 @backward_compatible("calls.preset")
@@ -48,63 +48,74 @@ def preset(
     spare: list[str] | None = None,
     **more: Any,
 ) -> RunConfig:
-    """Return a method's configuration at a scale, with changes by (dotted) key, or whole parts.
+    """Return the configuration of a method, with optional overrides.
 
-    Example: `preset("dfrost", rounds=6, **{"merge.epsilon": 0.1})`, or with a part of your own
-    `preset("dpsgd_pt", merge=Trimmed(trim=0.2))`. A part keeps the settings that it leaves open and
-    shares with the preset's.
+    An override is a setting such as `"merge.epsilon"`, or a whole component such as
+    `merge=Trimmed(trim=0.2)`. A new component inherits the preset's values for the settings that
+    both share and that it does not set itself.
 
     Args:
-        method: a name in `methods.METHODS`.
+        method: a name listed by `fedscale methods`.
         scale: "offline", "paper" or "pretrained".
-        overrides: key → value, or slot → part.
-        spare: takes the keys of settings that this method does not have; None = they are refused.
-        more: further overrides.
+        overrides: values by dotted key, or components by slot name.
+        spare: if given, overrides that do not apply to this method are appended to this list
+            instead of raising an error.
+        more: further overrides as keyword arguments.
 
     Raises:
-        ConfigError: unknown method, scale or key, or a value that is not allowed.
+        ConfigError: the method, scale or a key is unknown, or a value is invalid.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> config = fs.preset("dfrost", rounds=6, **{"merge.epsilon": 0.1})
+        >>> config.rounds, config.merge.epsilon
+        (6, 0.1)
     """
     changes = {**(overrides or {}), **more}
     for key in ("method", "scale"):
         if key in changes:
             raise ConfigError(
-                f"{key}={changes[key]}: not a setting that can be changed; the {key} is chosen as "
-                f"such (here {method if key == 'method' else scale})"
+                f"{key}={changes[key]}: the {key} is not a setting; pass it as its own argument "
+                f"(currently {method if key == 'method' else scale})"
             )
     check_method(method)
     if scale not in scales():
-        raise ConfigError(f"scale={scale}: unknown; allowed: {', '.join(scales())}")
+        raise ConfigError(f"scale={scale}: unknown scale; choose from {', '.join(scales())}")
     if scale not in scales(method):
         raise ConfigError(
-            f"scale={scale}: {method} trains whole networks, not a published one's prompts or "
-            f"head; allowed: {', '.join(scales(method))}"
+            f"scale={scale}: {method} trains a full model from scratch and has no such preset; "
+            f"choose from {', '.join(scales(method))}"
         )
     chosen = METHODS[method]
     values: dict[str, Any] = {"backbone": DEFAULTS["backbone"]}
     for layer in (SCALES[chosen.family][scale], chosen.parts, chosen.at.get(scale, {})):
         for key, value in layer.items():
             values[key] = combine(values.get(key), value) if key in BASES else value
-    typed = {key: values.pop(key) for key in [*values] if "." in key}
-    kept = {key: value for key, value in typed.items() if _holds(key, values, typed, changes)}
+    dotted = {key: values.pop(key) for key in [*values] if "." in key}
+    kept = {
+        key: value for key, value in dotted.items() if _still_applies(key, values, dotted, changes)
+    }
     run = build({**values, "method": method, "scale": scale}, {**kept, **changes}, spare)
-    asked = "train" in run.backbone.model_fields_set
-    if isinstance(values["backbone"], Frozen) and run.prompts is None and not asked:
-        also = ", or backbone.train=all, head or lora" if isinstance(run.backbone, Own) else ""
+    has_train_mode = "train" in run.backbone.model_fields_set
+    if isinstance(values["backbone"], Frozen) and run.prompts is None and not has_train_mode:
+        alternative = (
+            ", or backbone.train=all, head or lora" if isinstance(run.backbone, Own) else ""
+        )
         raise ConfigError(
-            f"{run.backbone.as_setting}: takes no prompts, which {method} trains; "
-            f"allowed: a vision transformer of the package or of timm{also}"
+            f"{run.backbone.as_setting}: this model takes no prompts, which {method} trains; "
+            f"use a built-in or timm vision transformer{alternative}"
         )
     return run
 
 
-def _holds(
-    key: str, parts: Mapping[str, Any], typed: Mapping[str, Any], changes: Mapping[str, Any]
+def _still_applies(
+    key: str, parts: Mapping[str, Any], dotted: Mapping[str, Any], changes: Mapping[str, Any]
 ) -> bool:
-    """Whether what a method says of its part, by a key, holds for the one that a user asks for."""
+    """Return whether a preset's dotted setting still applies after the user's overrides."""
     slot, _, name = key.partition(".")
     selector = f"{slot}.{BASES[slot].selector}"
     if isinstance(part := changes.get(slot), Part):
-        is_same = selector not in typed and type(part) is type(parts[slot])
+        is_same = selector not in dotted and type(part) is type(parts[slot])
         return is_same and name not in part.model_fields_set
-    usual = typed.get(selector, parts[slot].display_name)
-    return slot not in changes and changes.get(selector, usual) == usual
+    preset_name = dotted.get(selector, parts[slot].display_name)
+    return slot not in changes and changes.get(selector, preset_name) == preset_name

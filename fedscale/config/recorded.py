@@ -1,7 +1,7 @@
-"""Configurations read back from records.
+"""Rebuild configurations from stored results.
 
-Records are data: they name the user's parts that a run had, and reading them never runs code. Who
-wants such a run back gives its parts again.
+Results store the names of custom components but not their code, and reading them never runs code.
+To rebuild such a run, the caller passes its custom components again.
 """
 
 from __future__ import annotations
@@ -24,58 +24,62 @@ from fedscale.records.keys import LATER, filled
 
 @backward_compatible("clusters.part")
 def part(slot: str, written: Any, own: Any = None) -> Part:
-    """Return a part with the settings that were written.
+    """Rebuild one component from its stored settings.
 
     Args:
-        slot: which it fills.
-        written: its name and settings.
-        own: what `preset` would take for it, where it is from outside of the package.
+        slot: the slot it fills.
+        written: its stored name and settings.
+        own: for a custom component, the component itself in any form that `preset` accepts.
 
     Raises:
-        ConfigError: it is, and `own` lacks; or it is not; or a setting is not allowed.
+        ConfigError: `own` is missing or unexpected, or a setting is invalid.
     """
     base = BASES[slot]
     if not isinstance(written, Mapping):
-        raise ConfigError(f"{slot}={written}: no settings of a part")
+        raise ConfigError(f"{slot}={written}: expected a component's name and settings")
     name = str(written.get(base.selector))
     key, kind = f"{slot}.{base.selector}={name}", None
     code = str(written.get("code") or "")
-    if not code or code.startswith(CORRECTED):  # else it is a user's, whatever its name
+    if not code or code.startswith(CORRECTED):  # any other code marks a custom component
         kind = choices(base).get(name) or base.class_for(name)
     if own is not None:
         if kind is not None:
-            raise ConfigError(f"{slot}={own}: the run has none of your own, but {key}")
+            raise ConfigError(f"{slot}={own}: the run used the built-in {key}; omit this argument")
         kind = type(given(slot, DEFAULTS[slot], own))
     if kind is None:
-        raise ConfigError(f"{key}: records hold its name, not its code; give it again: {slot}=…")
+        raise ConfigError(f"{key}: results do not store custom code; pass it again as {slot}=…")
     inapplicable = [
         key
         for key, value in written.items()
         if key not in kind.model_fields and LATER.get(f"{slot}.{key}") == value
     ]
-    left = (base.selector, "code", *inapplicable)
-    found: Part = make(kind, {key: value for key, value in written.items() if key not in left})
-    return found
+    skipped = (base.selector, "code", *inapplicable)
+    component: Part = make(
+        kind, {key: value for key, value in written.items() if key not in skipped}
+    )
+    return component
 
 
 @backward_compatible("calls.from_json")
 def from_json(text: str, **own: Any) -> RunConfig:
-    """Read back what `RunConfig.json_text` wrote.
+    """Rebuild a configuration from the output of `RunConfig.json_text`.
 
     Args:
-        text: the JSON.
-        own: the run's parts from outside of the package: slot → what `preset` takes.
+        text: the JSON text.
+        own: the run's custom components by slot, in any form that `preset` accepts.
 
     Raises:
-        ConfigError: the text is not a valid configuration, or as `part`.
+        ConfigError: the text is not a valid configuration, or a custom component is missing.
     """
     try:
         tree = json.loads(text)
         if not isinstance(tree, dict):
-            raise ConfigError("no configuration")
+            raise ConfigError("the text is not a configuration; expected a JSON object")
         tree = filled(tree) if isinstance(tree.get("data"), dict) else tree
-        if strange := sorted(own.keys() - (tree.keys() & BASES.keys())):
-            raise ConfigError(f"{strange[0]}={own[strange[0]]}: the run has no such part")
+        if unexpected := sorted(own.keys() - (tree.keys() & BASES.keys())):
+            raise ConfigError(
+                f"{unexpected[0]}={own[unexpected[0]]}: the run has no such component"
+            )
         parts = {slot: part(slot, tree[slot], own.get(slot)) for slot in BASES if slot in tree}
         return RunConfig(**{**tree, **parts})
     except ValidationError as error:

@@ -1,13 +1,12 @@
-"""RunConfig: everything that decides a run, as one frozen, checked value.
+"""`RunConfig`, the immutable and validated description of one run.
 
-It has slots with a part each. Settings are addressed by dotted keys (`merge.epsilon`); each is an
-int, float, str or bool, never None, and so fits a typed Parquet column. This module is light (no
-torch, no Ray): bad input is refused before anything starts.
+Each slot holds one component. Settings have dotted keys such as `merge.epsilon`, and each is an
+int, float, str or bool so that it fits a typed Parquet column. This module imports neither PyTorch
+nor Ray, so invalid input is rejected before anything starts.
 """
 
 from __future__ import annotations
 
-import difflib
 import hashlib
 import json
 from collections.abc import Mapping
@@ -30,6 +29,7 @@ from fedscale.config.settings import (
     find,
     gpu_share,
     one_line,
+    suggest_keys,
 )
 from fedscale.config.slots import (
     BASES,
@@ -58,36 +58,44 @@ from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
 
 MOST_STEPS = 99_999
-"""Steps of a run that the names of the records' files have room for."""
+"""Maximum steps per run, limited by the five digits in result file names."""
 
 
 @legacy_members
 @renamed_attributes(analytic="head.from_statistics", cycles="regime.cycles")
 class RunConfig(Carried):
-    """One run: a method on data, over a graph, with a seed.
+    """The complete, immutable configuration of one run. Usually created with `preset`.
 
-    A slot is None where the other parts have no use for it: a run with a server has no graph.
+    A slot that the run does not use is None. For example, a run with a server has no graph.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> config = fs.preset("fedavg")
+        >>> changed = config.replace({"local.lr": 0.1})
+        >>> changed.local.lr, changed.graph, changed.run_id == config.run_id
+        (0.1, None, False)
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", arbitrary_types_allowed=True)
 
     method: Annotated[str, Field(pattern=r"^[a-z][a-z0-9_]{0,63}$")] = "dfrost"
-    """Name in `fedscale.methods`."""
+    """Name of the method, as listed by `fedscale methods`."""
     scale: Annotated[str, Field(pattern=r"^[a-z]{1,64}$")] = "paper"
-    """A label: whose settings the run began with."""
+    """The preset scale that the settings started from. Only a label."""
     case: str = ""
-    """Name of the sweep's case that this run belongs to; a label, like `scale`."""
+    """Name of the sweep case that this run belongs to. Only a label."""
     seed: Annotated[int, Field(ge=0, le=2**62)] = 0
-    """Of all random numbers."""
+    """Seed of all random number streams."""
     rounds: Annotated[int, Field(ge=0, le=99_999)] = 40
-    """Of communication, or SSD-FL's cycles; 0: the run only says how it would group clients."""
+    """Number of communication rounds, or cycles in SSD-FL, where 0 only forms the clusters."""
     eval_every: Annotated[int, Field(ge=1, le=99_999)] = 1
-    """Rounds from one measurement to the next; the last is always measured."""
+    """Evaluation interval in rounds. The final round is always evaluated."""
     precision: Literal["auto", "float32", "bfloat16"] = "auto"
-    """auto: bfloat16 where prompts are trained and the processor or GPU has it, else float32."""
+    """Compute dtype. `auto` is bfloat16 for prompt tuning on hardware that has it, else float32."""
     diagnostics: bool = False
-    """Record what theorems bound: merge_objective, merge_delta, merge_bound (Theorem 1 of D-FROST),
-    in cycles gaps and stationarity beside their bounds (28), (31), (32) of SSD-FL. Costs time."""
+    """Also record the quantities bounded by Theorem 1 of D-FROST (merge_objective, merge_delta,
+    merge_bound) or by (28), (31) and (32) of SSD-FL (gaps, stationarity). Slows the run.
+    """
     task: SkipValidation[Task] = CLASSES
     data: SkipValidation[Data]
     backbone: SkipValidation[Backbone]
@@ -100,21 +108,21 @@ class RunConfig(Carried):
     head: SkipValidation[Head]
     metric: SkipValidation[Metric]
     workers: Annotated[int, Field(ge=0, le=100_000)] = 0
-    """ClientWorkers of a run; 0 = in this process, without Ray."""
+    """Number of Ray worker processes per run. 0 runs in the current process, without Ray."""
     clients_per_worker: Annotated[str, Field(pattern=r"^(auto|[1-9][0-9]{0,8})$")] = "auto"
-    """Gives the number of workers, in place of `workers`."""
+    """Clients per worker process, as an alternative to setting `workers`."""
     cpus_per_worker: Annotated[int, Field(ge=0, le=1024)] = 0
-    """CPUs that a worker computes on, and Ray reserves; 0 = up to 8 for a single run without Ray,
-    else 1."""
+    """CPUs reserved per worker. 0 means up to 8 for a single run without Ray, otherwise 1."""
     gpus_per_worker: Annotated[
         str, Field(pattern=r"^(auto|[0-9]+(\.[0-9]*)?([eE]-?[0-9]+)?|\.[0-9]+)$")
     ] = "auto"
-    """Share of a GPU per worker: 0, 1, 2, … or 1/k; auto = a whole one, or a share where there are
-    more workers than GPUs."""
+    """GPUs per worker: a whole number or a fraction 1/k. `auto` gives each worker one GPU, or
+    shares them if there are more workers than GPUs.
+    """
 
     @backward_compatible("calls.run_config")
     def __init__(self, **values: Any) -> None:
-        """Take parts for slots, or mappings with their settings; what is left out has defaults."""
+        """Accept a component or a mapping of settings per slot. Omitted slots use defaults."""
         super().__init__(**values)
 
     @model_validator(mode="before")
@@ -129,23 +137,23 @@ class RunConfig(Carried):
         parts = {slot: fill(slot, values.get(slot, DEFAULTS[slot])) for slot in BASES}
         parts["task"], parts["data"] = agreed(parts["task"], parts["data"])  # type: ignore[arg-type]
         parts["prompts"] = parts["prompts"].suited(parts["backbone"])  # type: ignore[attr-defined]
-        spare = {slot for part in parts.values() for slot in asked(part.unused_slots, parts)}
-        return values | {slot: None if slot in spare else part for slot, part in parts.items()}
+        unused = {slot for part in parts.values() for slot in asked(part.unused_slots, parts)}
+        return values | {slot: None if slot in unused else part for slot, part in parts.items()}
 
     @model_validator(mode="after")
     def _check(self) -> RunConfig:
         self._identify(self.own_parts)
         if not self.case.isprintable():
-            raise ValueError(f"case={self.case!a}: allowed are printable characters")
+            raise ValueError(f"case={self.case!a}: use printable characters only")
         if self.rounds == 0 and not self.regime.forms_clusters:
             raise ValueError(
-                f"rounds=0: must be at least 1 when {self.regime.as_setting} (0 forms the "
-                "clusters of ssdfl and ends)"
+                f"rounds=0: must be at least 1 when {self.regime.as_setting} (0 is only "
+                "valid for methods that form clusters, such as ssdfl)"
             )
         if self.total_steps > MOST_STEPS:
             raise ValueError(
-                f"rounds={self.rounds}: {self.total_steps} steps in all, at most {MOST_STEPS} are "
-                "allowed (regime.tau_a, regime.tau_r)"
+                f"rounds={self.rounds}: the run would have {self.total_steps} steps, but at most "
+                f"{MOST_STEPS} are supported; reduce rounds, regime.tau_a or regime.tau_r"
             )
         check_needs(self.parts)
         for part in self.parts:
@@ -155,31 +163,31 @@ class RunConfig(Carried):
         observed = type(self.regime).observer is not Regime.observer
         if self.diagnostics and not (observed or self.merge.has_diagnostics):
             raise ValueError(
-                "diagnostics=True: there is nothing to record; must be False when "
-                f"{self.merge.as_setting} and {self.regime.as_setting}"
+                "diagnostics=True: there is nothing to record with "
+                f"{self.merge.as_setting} and {self.regime.as_setting}; remove this setting"
             )
         self.blocks()
         gpu_share(self.gpus_per_worker)
         return self
 
     def __deepcopy__(self, memo: Any = None) -> RunConfig:
-        return self  # it is frozen
+        return self  # immutable
 
     @property
     def parts(self) -> tuple[Part, ...]:
-        """The parts of all slots that are filled."""
+        """The components of all non-empty slots."""
         return tuple(part for slot in BASES if (part := getattr(self, slot)) is not None)
 
     @property
     def own_parts(self) -> tuple[Part, ...]:
-        """Those from outside of the package."""
+        """The custom components, that is, those not built into fedscale."""
         return tuple(part for part in self.parts if part.origin)
 
     @property
     def ignored_settings(self) -> dict[str, str]:
-        """Keys that change nothing in this run, each with the reason."""
-        found = ((part.slot, part.ignored_settings(self)) for part in self.parts)
-        return {f"{slot}.{name}": why for slot, own in found for name, why in own.items()}
+        """The keys that have no effect in this run, each with the reason."""
+        by_slot = ((part.slot, part.ignored_settings(self)) for part in self.parts)
+        return {f"{slot}.{name}": why for slot, reasons in by_slot for name, why in reasons.items()}
 
     def blocks(self) -> list[range]:
         """Return the contiguous block of clients of each worker (one block when `workers=0`)."""
@@ -189,12 +197,12 @@ class RunConfig(Carried):
             count = -(-clients // int(per))
             if self.workers not in (0, count):
                 raise ValueError(
-                    f"clients_per_worker={per}: {clients} clients then need workers={count} "
-                    f"(or 0 = unset), got workers={self.workers}"
+                    f"clients_per_worker={per}: {clients} clients need {count} workers, but "
+                    f"workers={self.workers}; set only one of the two"
                 )
         if count > clients:
             raise ValueError(
-                f"workers={count}: at most one per client, allowed 0 to data.clients={clients}"
+                f"workers={count}: there are more workers than clients; use at most {clients}"
             )
         bounds = [i * clients // max(count, 1) for i in range(max(count, 1) + 1)]
         if per != "auto":
@@ -203,7 +211,7 @@ class RunConfig(Carried):
 
     @property
     def total_steps(self) -> int:
-        """Steps of the whole run, the last number in the records' `round`."""
+        """Total number of steps, which is the last value of the `round` column."""
         return self.regime.total(self)
 
     @property
@@ -213,7 +221,7 @@ class RunConfig(Carried):
 
     @property
     def serves(self) -> bool:
-        """Whether a server learns a model after the last round."""
+        """Whether the server trains a final model after the last round."""
         return any(type(part).serve is not Part.serve for part in self.parts)
 
     @property
@@ -223,29 +231,29 @@ class RunConfig(Carried):
 
     @property
     def uses_ray(self) -> bool:
-        """Whether the clients live in worker processes."""
+        """Whether clients run in Ray worker processes."""
         return self.workers > 0 or self.clients_per_worker != "auto"
 
     def stream(self, purpose: str, round: int = 0, client: int = 0) -> np.random.Generator:
-        """Return random numbers of the package's own parts; see `seeds.stream`."""
+        """Return a named random generator for built-in components; see `seeds.stream`."""
         return seeds.stream(self.seed, purpose, round, client)
 
     def rng(self, part: Part, round: int = 0, client: int = 0) -> np.random.Generator:
-        """Return random numbers that depend on the seed, the part's class, round and client."""
+        """Return a random generator determined by the seed, component class, round and client."""
         return seeds.own_stream(self.seed, type(part).__name__, round, client)
 
     def flat(self) -> dict[str, Leaf]:
         """Return every setting under its dotted key, in declaration order."""
-        found: dict[str, Leaf] = {}
+        settings: dict[str, Leaf] = {}
         for key in type(self).model_fields:
             value = getattr(self, key)
             if key not in BASES:
-                found[key] = value
+                settings[key] = value
             elif value is not None:
-                found |= {
+                settings |= {
                     f"{key}.{name}": leaf for name, leaf in named(value, self.code(key)).items()
                 }
-        return found
+        return settings
 
     def json_text(self) -> str:
         """Return the canonical JSON: sorted keys, no spaces."""
@@ -258,23 +266,25 @@ class RunConfig(Carried):
 
     @backward_compatible("clusters.content")
     def content(self) -> dict[str, Leaf]:
-        """Return what decides the results: all settings but the layout and the labels.
+        """Return the settings that the run ID hashes: all except resources and labels.
 
-        Weights from a file, a user's data and code count by what is in them, not by where they lie.
+        Weight files, custom data and custom code are identified by content, not by path.
         """
-        found = self.flat()
+        settings = self.flat()
         for slot in self._identities:
             part = getattr(self, slot)
-            found[f"{slot}.{part.selector}"] = type(part).__name__
-        if found.get("graph.name") in IN_ONE_PIECE and "graph" not in self._identities:
-            found["graph.connect"] = "allow"
-        weights = ["backbone.weights"] if found.get("backbone.sha256") else []
-        data = "data.name" if found["data.sha256"] else "data.sha256"
+            settings[f"{slot}.{part.selector}"] = type(part).__name__
+        if settings.get("graph.name") in IN_ONE_PIECE and "graph" not in self._identities:
+            settings["graph.connect"] = "allow"
+        weights = ["backbone.weights"] if settings.get("backbone.sha256") else []
+        data = "data.name" if settings["data.sha256"] else "data.sha256"
         later = [
-            key for key, value in LATER.items() if found.get(key) == value and self._may_omit(key)
+            key
+            for key, value in LATER.items()
+            if settings.get(key) == value and self._may_omit(key)
         ]
-        left = (*LAYOUT_KEYS, *weights, *later, data)
-        return {key: value for key, value in found.items() if key not in left}
+        omitted = (*LAYOUT_KEYS, *weights, *later, data)
+        return {key: value for key, value in settings.items() if key not in omitted}
 
     def _may_omit(self, key: str) -> bool:
         """Return whether a key of `LATER` is the built-in setting, not a custom namesake."""
@@ -285,18 +295,18 @@ class RunConfig(Carried):
 
     @cached_property
     def run_id(self) -> str:
-        """Name of the run: method, seed and a hash of its content."""
+        """The run ID: method, seed and a hash of the settings that affect results."""
         return run_id_of(self.content())
 
     @backward_compatible("calls.replace")
     def replace(self, overrides: Mapping[str, Any], spare: list[str] | None = None) -> RunConfig:
-        """Return a copy with dotted keys changed, or whole parts, checked again; see `build`.
+        """Return a validated copy with settings or components overridden, as in `preset`.
 
         Raises:
-            ConfigError: an unknown key or a value that is not allowed.
+            ConfigError: a key is unknown or a value is invalid.
         """
-        found = ((key, getattr(self, key)) for key in type(self).model_fields)
-        return build({k: value for k, value in found if value is not None}, overrides, spare)
+        fields = ((key, getattr(self, key)) for key in type(self).model_fields)
+        return build({k: value for k, value in fields if value is not None}, overrides, spare)
 
 
 def run_id_of(content: Mapping[str, Leaf]) -> str:
@@ -308,98 +318,100 @@ def run_id_of(content: Mapping[str, Leaf]) -> str:
 
 @backward_compatible("calls.check_key")
 def check_key(key: str, value: Any = "") -> None:
-    """Refuse a key that no run has.
+    """Reject a key that is neither a run setting nor of the form `slot.setting`.
 
     Raises:
-        ConfigError: says what is like it.
+        ConfigError: suggests the three closest keys.
     """
     if key in _keys() or (key.partition(".")[0] in BASES and "." in key):
         return
     if key in BASES:
         raise ConfigError(f"{key}={value}: unknown key; did you mean {key}.{BASES[key].selector}?")
-    near = difflib.get_close_matches(key, _keys(), n=1) or [
-        k for k in _keys() if k.rsplit(".", 1)[-1] == key.rsplit(".", 1)[-1]
-    ]
-    hint = f"did you mean {near[0]}?" if near else f"allowed: {', '.join(_keys())}"
-    raise ConfigError(f"{key}={value}: unknown key; {hint}")
+    raise ConfigError(f"{key}={value}: unknown key; {suggest_keys(key, _keys())}")
 
 
 def _keys() -> list[str]:
-    """Return every key that some run of the package's parts has."""
-    found = [key for key in RunConfig.model_fields if key not in BASES]
+    """Return the keys of the run settings and of all built-in components."""
+    keys = [key for key in RunConfig.model_fields if key not in BASES]
     for slot, base in BASES.items():
         names = [name for kind in choices(base).values() for name in kind.model_fields]
-        found += [f"{slot}.{name}" for name in dict.fromkeys([base.selector, *names])]
-    return found
+        keys += [f"{slot}.{name}" for name in dict.fromkeys([base.selector, *names])]
+    return keys
 
 
 @backward_compatible("clusters.build")
 def build(
     values: Mapping[str, Any], typed: Mapping[str, Any], spare: list[str] | None = None
 ) -> RunConfig:
-    """Return a run from values of its fields, changed by dotted keys or whole parts.
+    """Build a configuration from base values and the user's overrides.
 
     Args:
-        values: field → value; parts for slots, others take their defaults.
-        typed: what a user wants changed: `merge.epsilon` → 0.1, or `merge` → a part.
-        spare: takes the keys of settings that this run does not have; None = they are refused.
+        values: `RunConfig` fields, with components for slots. Omitted fields use defaults.
+        typed: overrides, as values by dotted key or components by slot name.
+        spare: if given, overrides that do not apply to this run are appended to this list instead
+            of raising an error.
 
     Raises:
-        ConfigError: one line naming the key, the value and what is allowed.
+        ConfigError: names the key, its value and the remedy.
     """
     parts = {slot: values.get(slot, DEFAULTS[slot]) for slot in BASES}
-    plain = {key: value for key, value in values.items() if key not in BASES}
-    if task := task_of(typed):  # it says how labels are read
+    run_settings = {key: value for key, value in values.items() if key not in BASES}
+    if task := task_of(typed):  # the task determines how labels are parsed
         parts["data"] = parts["data"].reading(task.takes == "numbers")
-    words: dict[str, dict[str, Any]] = {}
+    by_slot: dict[str, dict[str, Any]] = {}
     for key, value in typed.items():
         slot, dot, name = key.partition(".")
         if slot in BASES and not dot:
             parts[slot] = given(slot, parts[slot], value)
-            words.setdefault(slot, {})
+            by_slot.setdefault(slot, {})
             continue
         check_key(key, value)
         if dot:
-            words.setdefault(slot, {})[name] = value
+            by_slot.setdefault(slot, {})[name] = value
         else:
-            plain[key] = value
-    for slot, own in words.items():
-        if not own:  # a whole part
+            run_settings[key] = value
+    for slot, settings in by_slot.items():
+        if not settings:  # the whole component was replaced
             continue
         if spare is not None:
-            kind = find(BASES[slot], own.get(BASES[slot].selector, type(parts[slot])))
+            kind = find(BASES[slot], settings.get(BASES[slot].selector, type(parts[slot])))
             known = {BASES[slot].selector, *kind.model_fields}
-            spare += [f"{slot}.{name}" for name in own if name not in known]
-            own = {name: value for name, value in own.items() if name in known}
-        parts[slot] = changed(parts[slot], BASES[slot], own)
-    run = _made(plain, parts, task)
-    for slot, own in words.items():
+            spare += [f"{slot}.{name}" for name in settings if name not in known]
+            settings = {name: value for name, value in settings.items() if name in known}
+        parts[slot] = changed(parts[slot], BASES[slot], settings)
+    run = _validate(run_settings, parts, task)
+    for slot, settings in by_slot.items():
         if getattr(run, slot) is not None:
             continue
         if spare is None:
-            who = next(p for p in parts.values() if slot in p.unused_slots(parts))
-            name, value = next(iter(own.items()), (parts[slot].selector, parts[slot].display_name))
-            raise ConfigError(
-                f"{slot}.{name}={value}: a run with {who.as_setting} has no use for {slot}"
+            cause = next(p for p in parts.values() if slot in p.unused_slots(parts))
+            name, value = next(
+                iter(settings.items()), (parts[slot].selector, parts[slot].display_name)
             )
-        spare += [f"{slot}.{name}" for name in own] or [slot]
-    if idle := sorted(typed.keys() & run.ignored_settings.keys()):
+            raise ConfigError(
+                f"{slot}.{name}={value}: a run with {cause.as_setting} has no use for {slot}"
+            )
+        spare += [f"{slot}.{name}" for name in settings] or [slot]
+    if ignored := sorted(typed.keys() & run.ignored_settings.keys()):
         if spare is None:
-            text = f"{idle[0]}={typed[idle[0]]}: changes nothing in this run"
-            raise ConfigError(f"{text} ({run.ignored_settings[idle[0]]})")
-        spare += idle
-        return build(values, {key: typed[key] for key in typed if key not in idle}, [])
+            text = f"{ignored[0]}={typed[ignored[0]]}: changes nothing in this run"
+            raise ConfigError(f"{text} ({run.ignored_settings[ignored[0]]})")
+        spare += ignored
+        return build(values, {key: typed[key] for key in typed if key not in ignored}, [])
     return run
 
 
-def _made(plain: Mapping[str, Any], parts: Mapping[str, Part], task: Task | None) -> RunConfig:
-    """Return a run of these values; task: the one that a user named."""
+def _validate(
+    run_settings: Mapping[str, Any], parts: Mapping[str, Part], task: Task | None
+) -> RunConfig:
+    """Validate the configuration, and check that the labels fit the `task` the user requested."""
     try:
-        run = RunConfig(**plain, **parts)
+        run = RunConfig(**run_settings, **parts)
     except ValidationError as error:
         raise ConfigError(one_line(error)) from None
     if task and type(run.task) is not type(task):
         raise ConfigError(
-            f"{task.as_setting}: the labels of {run.data.name} have fractions; allowed: numbers"
+            f"{task.as_setting}: the labels of {run.data.name} have fractions; use "
+            "task.name=regression"
         )
     return run

@@ -1,8 +1,8 @@
-"""Settings: parts made from keys and values, and changed by them.
+"""Create and modify components from dotted settings.
 
-A key is `slot.setting`. One key of each slot chooses the class of its part: `merge.name=ot`,
-`data.partition=iid`. A new class keeps the settings that both classes have from a common base, and
-drops the others.
+A key has the form `slot.setting`. One key per slot selects the component, as in `merge.name=ot` or
+`data.partition=iid`. A newly selected component keeps the settings that it inherits from the same
+base class as the previous one, and drops the rest.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Leaf = int | float | str | bool
 
 
 def choices(base: type[Part]) -> dict[str, type[Part]]:
-    """Return the package's classes for a slot, by name; base: the slot's, e.g. Merge."""
+    """Return the built-in subclasses of a slot's base class, by their stored names."""
     return dict(_choices(base))
 
 
@@ -39,21 +39,21 @@ def documented_choices(base: type[Part]) -> dict[str, type[Part]]:
 
 @functools.cache
 def _choices(base: type[Part]) -> tuple[tuple[str, type[Part]], ...]:
-    assert methods.METHODS  # importing the table imports every part
-    kinds, left = {}, [base]
-    while left:
-        kind = left.pop()
-        left += kind.__subclasses__()
+    assert methods.METHODS  # importing the table defines every built-in component
+    kinds, pending = {}, [base]
+    while pending:
+        kind = pending.pop()
+        pending += kind.__subclasses__()
         if "key" in vars(kind) and kind.key and kind.__module__.startswith("fedscale."):
             kinds[kind.key] = kind
     return tuple(sorted(kinds.items()))
 
 
 def find(base: type[Part], name: Any) -> type[Part]:
-    """Return the class of a name: one of the package's, FILE.py:Class or package.module:Class.
+    """Return the component class for a built-in name, FILE.py:Class or package.module:Class.
 
     Raises:
-        ConfigError: there is none, or it is no part for this slot.
+        ConfigError: the class does not exist or does not fit the slot.
     """
     if isinstance(name, type) and issubclass(name, base):
         return name
@@ -68,23 +68,23 @@ def find(base: type[Part], name: Any) -> type[Part]:
         except ConfigError as error:
             raise ConfigError(f"{key}: {error}") from None
     known = documented_choices(base)
-    near = difflib.get_close_matches(str(name), known, n=1)
-    hint = f"did you mean {near[0]}? " if near else ""
+    matches = difflib.get_close_matches(str(name), known, n=1)
+    hint = f"did you mean {matches[0]}? " if matches else ""
     raise ConfigError(
-        f"{key}: unknown; {hint}allowed: {', '.join(known)}, or a class of your own as "
+        f"{key}: unknown; {hint}allowed: {', '.join(known)}, or a custom class as "
         f"FILE.py:{base.__name__}"
     )
 
 
 def make(kind: type[Part], values: Mapping[str, Any]) -> Any:
-    """Return a part of a class with settings.
+    """Instantiate a component class with validated settings.
 
     Raises:
-        ConfigError: a setting that the class does not have, or a value that is not allowed.
+        ConfigError: a setting is unknown or a value is invalid.
     """
     for name, value in values.items():
         if name not in kind.model_fields:
-            raise ConfigError(f"{kind.slot}.{name}={value}: {_where(kind, name)}")
+            raise ConfigError(f"{kind.slot}.{name}={value}: {_explain_unknown_setting(kind, name)}")
     try:
         part = kind(**{name: _option(kind, name, value) for name, value in values.items()})
     except ValidationError as error:
@@ -93,39 +93,49 @@ def make(kind: type[Part], values: Mapping[str, Any]) -> Any:
         if type(value) not in (bool, int, float, str):
             raise ConfigError(
                 f"{kind.slot}.{name}={value!r}: a setting of {part.display_name} must be a "
-                "number, a word, or True or False"
+                "number, a string or a boolean"
             )
         if type(value) is int and not -(2**63) <= value < 2**63:
-            raise ConfigError(f"{kind.slot}.{name}={value}: allowed are integers of 64 bits")
+            raise ConfigError(f"{kind.slot}.{name}={value}: the value must fit in a 64-bit integer")
     return part
 
 
 def _option(kind: type[Part], name: str, value: Any) -> Any:
-    """Return the option of a Literal that is typed so: 2 for "2"."""
+    """Convert a string to the matching option of a Literal field, such as "2" to 2."""
     annotation = kind.model_fields[name].annotation
     options = get_args(annotation) if get_origin(annotation) is Literal else ()
     return next((option for option in options if str(option) == value), value)
 
 
-def _where(kind: type[Part], name: str) -> str:
-    """Say that a class lacks a setting, what it has, and who has it."""
+def _explain_unknown_setting(kind: type[Part], name: str) -> str:
+    """Explain why a component rejects a setting, and suggest alternatives."""
     base = base_of(kind)
     chosen = f"{base.selector}={kind.origin.name if kind.origin else kind.key}"
     names_with_it = [key for key, other in choices(base).items() if name in other.model_fields]
-    has = ", ".join(kind.model_fields) or "no settings"
     if reason := denial(kind, name):
         return f"cannot be set: it {reason}"
-    near = difflib.get_close_matches(name, kind.model_fields, n=1)
-    if near:
-        return f"unknown key; did you mean {kind.slot}.{near[0]}?"
-    text = f"{kind.slot}.{chosen} has no such setting; it has {has}"
-    if names_with_it:
-        text += f"; {name} belongs to {kind.slot}.{base.selector}={' or '.join(names_with_it)}"
-    return text
+    if not names_with_it:
+        keys = [f"{kind.slot}.{field}" for field in (base.selector, *kind.model_fields)]
+        return f"unknown key; {suggest_keys(f'{kind.slot}.{name}', keys)}"
+    return (
+        f"{kind.slot}.{chosen} has no such setting; "
+        f"{name} belongs to {kind.slot}.{base.selector}={' or '.join(names_with_it)}"
+    )
+
+
+def suggest_keys(key: str, known: Sequence[str]) -> str:
+    """Return a "did you mean" question with the three known keys closest to `key`."""
+
+    def similarity(other: str) -> float:
+        pairs = (key, other), (key.rpartition(".")[2], other.rpartition(".")[2])
+        return sum(difflib.SequenceMatcher(None, a.lower(), b).ratio() for a, b in pairs)
+
+    best, *rest = sorted(known, key=similarity, reverse=True)[:3]
+    return f"did you mean {best}?" + (f" Other close keys: {', '.join(rest)}" if rest else "")
 
 
 def leaves(part: Part) -> Iterator[tuple[str, Any]]:
-    """Yield the settings of a part, by name, and what names its code if it was put right."""
+    """Yield a component's settings as (name, value), plus its `correction` marker if any."""
     for name in type(part).model_fields:
         if not is_open(part, name):
             yield name, vars(part)[name]
@@ -134,12 +144,12 @@ def leaves(part: Part) -> Iterator[tuple[str, Any]]:
 
 
 def inherited(old: Part, kind: type[Part], new: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of a part that another class has from the same base, if they were set.
+    """Return the explicitly set values that carry over when a component is replaced.
 
     Args:
-        old: the part.
-        kind: the other class.
-        new: the settings that are given beside them.
+        old: the component being replaced.
+        kind: the new component's class.
+        new: the settings given for the new component.
     """
     shared = {
         name: vars(old)[name]
@@ -150,73 +160,75 @@ def inherited(old: Part, kind: type[Part], new: Mapping[str, Any]) -> dict[str, 
 
 
 def combine(old: Part | None, new: Part) -> Part:
-    """Return `new` with the settings of `old` that it leaves open and that both have."""
+    """Return `new`, with its unset settings taken from `old` where both share them."""
     if old is None:
         return new
-    own = {name: vars(new)[name] for name in new.model_fields_set}
-    return make(type(new), {**inherited(old, type(new), own), **own})
+    settings = {name: vars(new)[name] for name in new.model_fields_set}
+    return make(type(new), {**inherited(old, type(new), settings), **settings})
 
 
 def changed(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Part:
-    """Return a slot's part after keys were typed.
+    """Return a copy of a slot's component with overrides applied.
 
     Args:
-        old: the part that is there.
+        old: the current component.
         base: the slot's base class.
-        typed: setting → value; the selector may be among them.
+        typed: overrides by setting name, possibly including the key that selects the class.
 
     Raises:
-        ConfigError: as `find` and `make`.
+        ConfigError: the class or a setting is unknown, or a value is invalid.
     """
-    own = dict(typed)
-    kind = find(base, own.pop(base.selector)) if base.selector in own else type(old)
-    for name, value in own.items():
-        if denial(kind, name):  # even where the package has such a setting: which one is meant?
-            raise ConfigError(f"{base.slot}.{name}={value}: {_where(kind, name)}")
-    return make(kind, {**inherited(old, kind, own), **own})
+    settings = dict(typed)
+    kind = find(base, settings.pop(base.selector)) if base.selector in settings else type(old)
+    for name, value in settings.items():
+        if denial(kind, name):  # ambiguous if a built-in setting has the same name
+            raise ConfigError(f"{base.slot}.{name}={value}: {_explain_unknown_setting(kind, name)}")
+    return make(kind, {**inherited(old, kind, settings), **settings})
 
 
 def check_needs(parts: Sequence[Part]) -> None:
-    """Refuse a part that needs what no other part of its run offers.
+    """Check that every capability a component `needs` is offered by some component of the run.
 
     Raises:
-        ValueError: says what to set.
+        ValueError: names the settings that would provide a missing capability.
     """
-    offered = {word for part in parts for word in part.offers}
+    offered = {capability for part in parts for capability in part.offers}
     for part in parts:
         if missing := sorted({*type(part).needs} - offered):
-            ways = dict.fromkeys(way for word in missing if (way := _offering(word, parts)))
-            odd = f"{', '.join(missing)}, which no part of such a run offers"
-            raise ValueError(f"{part.as_setting}: needs {' and '.join(ways) or odd}")
+            remedies = dict.fromkeys(
+                remedy for capability in missing if (remedy := _remedy_for(capability, parts))
+            )
+            unavailable = f"{', '.join(missing)}, which no available component offers"
+            raise ValueError(f"{part.as_setting}: needs {' and '.join(remedies) or unavailable}")
 
 
-def _offering(word: str, parts: Sequence[Part]) -> str:
-    """Return what to set for a word to be offered, in the parts of a run or by other parts."""
+def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
+    """Return the setting, or else the choice of components, that would provide a capability."""
     for part in parts:
-        if way := _setting(part, word):
-            return way
-    ways = []
+        if remedy := _setting_that_offers(part, capability):
+            return remedy
+    remedies = []
     for base in map(base_of, map(type, parts)):
         for name, kind in choices(base).items():
             part = kind.model_construct()
-            if word in part.offers or _setting(part, word):
-                ways.append(f"{base.slot}.{base.selector}={name}")
-    return " or ".join(ways)
+            if capability in part.offers or _setting_that_offers(part, capability):
+                remedies.append(f"{base.slot}.{base.selector}={name}")
+    return " or ".join(remedies)
 
 
-def _setting(part: Part, word: str) -> str:
-    """Return the setting with which a part would offer a word; "" = there is none."""
+def _setting_that_offers(part: Part, capability: str) -> str:
+    """Return the `key=value` that makes a component offer a capability, or "" if none does."""
     for name, field in type(part).model_fields.items():
         options = get_args(field.annotation) if get_origin(field.annotation) is Literal else ()
         for value in (field.default, *options, *(True,) * (field.annotation is bool)):
-            if word in part.model_copy(update={name: value}).offers:
+            if capability in part.model_copy(update={name: value}).offers:
                 text = f"{value:g}" if type(value) is float else str(value)
                 return f"{part.slot}.{name}={text}"
     return ""
 
 
 def one_line(error: ValidationError, prefix: str = "") -> str:
-    """Put a pydantic error into one line: key=value: what is allowed."""
+    """Format a pydantic validation error as one line of `key=value: reason` entries."""
     messages = []
     for item in error.errors():
         message = str(item["msg"]).removeprefix("Value error, ")
@@ -228,24 +240,23 @@ def one_line(error: ValidationError, prefix: str = "") -> str:
 
 
 def gpu_share(text: str) -> float:
-    """Return the GPUs of a worker, rounded to a share that packs: 0, 1/k or a whole number.
+    """Parse `gpus_per_worker` as 0, a fraction 1/k or a whole number. `auto` gives -1.
 
-    Shares other than 1/k never fill a GPU and leave actors pending for ever, so 0.4 becomes 1/3.
-    `auto` gives -1.
+    Other fractions never fill a GPU and leave Ray actors pending forever, so 0.4 becomes 1/3.
 
     Raises:
-        ValueError: more than one GPU but not a whole number.
+        ValueError: the value is out of range, or above 1 and not a whole number.
     """
     if text == "auto":
         return -1.0
     share = float(text)
     if share > 10_000 or (share > 1 and share != int(share)):
         raise ValueError(
-            f"gpus_per_worker={text}: allowed: 0, 1/k (0.5, 0.25, …), 1, 2, … up to 10000"
+            f"gpus_per_worker={text}: use a fraction 1/k (0.5, 0.25) or a whole number up to 10000"
         )
     if Decimal(text) == 0 or share >= 1:
         return share
     if share < 1e-3:
-        raise ValueError(f"gpus_per_worker={text}: allowed: 0, 1/k with k up to 1000, 1, 2, …")
+        raise ValueError(f"gpus_per_worker={text}: too small; use 0, or 1/k with k up to 1000")
     per_gpu = math.ceil(1 / share - 1e-2)
     return math.floor(1e4 / per_gpu) / 1e4

@@ -1,4 +1,4 @@
-"""The slots of a run: the base class of each, its part where nothing is said, what may fill it."""
+"""The component slots of a run: their base classes, defaults and accepted values."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from fedscale.local.optimizers import Adam, Optimizer
 from fedscale.merge.base import Merge
 from fedscale.merge.ot import OT
 from fedscale.models.base import Backbone, Prompts, VitB32
-from fedscale.models.full import lstm  # noqa: F401  (which makes it a choice)
+from fedscale.models.full import lstm  # noqa: F401  (importing registers the component)
 from fedscale.part import Part
 from fedscale.regimes.base import Regime
 from fedscale.regimes.gossip import Gossip
-from fedscale.tasks import causal_lm  # noqa: F401  (which makes it a choice)
+from fedscale.tasks import causal_lm  # noqa: F401  (importing registers the component)
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
 from fedscale.tasks.regression import Numbers
@@ -50,7 +50,7 @@ DEFAULTS: dict[str, Part] = {
     "head": Trained(),
     "metric": Metric(),
 }
-"""Slot → its part where nothing is said: together D-FROST at its paper's scale."""
+"""The default component of each slot. Together they form D-FROST at paper scale."""
 
 BASES: dict[str, type[Part]] = {
     each.slot: each
@@ -68,22 +68,22 @@ BASES: dict[str, type[Part]] = {
         Metric,
     )
 }
-"""Slot → the base class of its parts."""
+"""The base class of each slot's components."""
 
 
 def fill(slot: str, value: Any) -> Part:
-    """Return the part that fills a slot.
+    """Return a validated component for a slot, given a component or a mapping of settings.
 
     Raises:
-        ValueError: it is none, or of another slot.
+        ValueError: the value is not a component for this slot.
     """
     base = BASES[slot]
     if isinstance(value, Mapping):
-        own = {**value}
-        value = make(find(base, own.pop(base.selector, DEFAULTS[slot].key)), own)
+        settings = {**value}
+        value = make(find(base, settings.pop(base.selector, DEFAULTS[slot].key)), settings)
     if not isinstance(value, base):
         kind = value.__name__ if isinstance(value, type) else type(value).__name__
-        raise ValueError(f"{slot}={kind}: allowed: an object of a subclass of fs.{base.__name__}")
+        raise ValueError(f"{slot}={kind}: expected an instance of a subclass of fs.{base.__name__}")
     try:
         loading.seal(type(value))
     except ConfigError as error:
@@ -92,15 +92,15 @@ def fill(slot: str, value: Any) -> Part:
 
 
 def task_of(typed: Mapping[str, Any]) -> Task | None:
-    """Return the task that a user named; None = none."""
+    """Return the task that the overrides request, or None if they request none."""
     value = typed.get("task", typed.get("task.name"))
     return None if value is None else given("task", DEFAULTS["task"], value)  # type: ignore[return-value]
 
 
 def agreed(task: Task, data: Data) -> tuple[Task, Data]:
-    """Return a task and data that fit: labels are read as the task has them.
+    """Return the task and the data, adjusted to interpret the labels in the same way.
 
-    Fractions among the labels make a regression unasked.
+    Labels with fractional values turn the default task into regression.
     """
     unread = data.labels_are is None and not data.sha256
     if unread or (task.takes == "numbers" and data.labels_are == "classes"):
@@ -109,16 +109,18 @@ def agreed(task: Task, data: Data) -> tuple[Task, Data]:
 
 
 def given(slot: str, old: Part, value: Any) -> Part:
-    """Return the part that a user put in the place of a preset's."""
+    """Return the component for a user's value (name, object or mapping) that replaces `old`."""
     try:
         if isinstance(value, str):
-            if slot == "data" and value not in choices(Data) and _lies(value):
+            if slot == "data" and value not in choices(Data) and _names_dataset(value):
                 raise ConfigError(
-                    f"data={value}: is where data lie, not how they are shared out; allowed: "
+                    f"data={value}: this argument selects the partition, not the dataset; use "
                     f'**{{"data.name": "{value}"}}'
                 )
             value = make(find(BASES[slot], value), {})
-        elif not isinstance(value, BASES[slot] | Mapping) or (slot == "data" and _holds(value)):
+        elif not isinstance(value, BASES[slot] | Mapping) or (
+            slot == "data" and _contains_data(value)
+        ):
             return changed(old, BASES[slot], BASES[slot].settings_for(value))
         return combine(old, fill(slot, value))
     except ConfigError:
@@ -127,26 +129,26 @@ def given(slot: str, old: Part, value: Any) -> Part:
         raise ConfigError(str(error)) from None
 
 
-def _holds(value: Any) -> bool:
-    """Whether it is a mapping of a user's arrays or datasets, not of settings."""
+def _contains_data(value: Any) -> bool:
+    """Return whether a value is a mapping of arrays or datasets rather than of settings."""
     return isinstance(value, Mapping) and any(
         hasattr(each, "__len__") and not isinstance(each, str) for each in value.values()
     )
 
 
-def _lies(value: str) -> bool:
-    """Whether data lie there, in the catalogue or on disk."""
+def _names_dataset(value: str) -> bool:
+    """Return whether a string names a built-in dataset or an existing path."""
     return value in CATALOGUE or os.path.exists(value)
 
 
 def named(part: Part, code: str) -> dict[str, Leaf]:
-    """Return the class and the settings of a part, by name; code: of a part from outside."""
-    own = {"code": code} if part.origin else {}
-    return {part.selector: part.display_name, **own, **dict(leaves(part))}
+    """Return a component's name and settings, plus the `code` hash if it is a custom one."""
+    settings = {"code": code} if part.origin else {}
+    return {part.selector: part.display_name, **settings, **dict(leaves(part))}
 
 
 def asked(method: Any, argument: Any) -> Any:
-    """Call a part's method; whatever a part from outside raises becomes one line."""
+    """Call a component's hook, turning a custom component's exception into a one-line error."""
     part = method.__self__
     try:
         return method(argument)
@@ -157,12 +159,12 @@ def asked(method: Any, argument: Any) -> Any:
 
 
 def check_columns(part: Part, settings: Iterable[str]) -> None:
-    """Refuse columns of a part from outside whose names the records need for something else."""
+    """Reject custom result columns whose names are invalid or already in use."""
     from fedscale.records.schemas import SCHEMAS
 
     if isinstance(part.columns, str):
         raise ValueError(
-            f"{part.as_setting}: columns={part.columns!r}: allowed: a tuple, ({part.columns!r},)"
+            f"{part.as_setting}: columns={part.columns!r}: use a tuple, ({part.columns!r},)"
         )
     known = {*settings, *(name for each in SCHEMAS.values() for name in each.names)}
     for kind in type(part).__mro__:
@@ -171,6 +173,6 @@ def check_columns(part: Part, settings: Iterable[str]) -> None:
     for column in part.columns:
         if column in known or not column.isidentifier():
             raise ValueError(
-                f"{part.as_setting}: columns: {column!r}: allowed: a word "
-                "that is no column of the records yet"
+                f"{part.as_setting}: columns: {column!r}: use a valid identifier "
+                "that is not already a result column"
             )

@@ -1,4 +1,4 @@
-"""What a user's code raises, in one line: where it was, and what."""
+"""Summarize exceptions raised by custom code in one line, with their location."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from fedscale.part import ConfigError, Part
 
 
 def fault(part: Part, error: Exception) -> ConfigError:
-    """Return one line for what a user's part raised: its own words, or where it was."""
-    who = f"{part.as_setting}: "
+    """Wrap a custom component's exception. A ValueError keeps its text; others get a location."""
+    prefix = f"{part.as_setting}: "
     text = str(error if isinstance(error, ValueError) else where(error) or repr(error))
-    return ConfigError(who + text.removeprefix(who))
+    return ConfigError(prefix + text.removeprefix(prefix))
 
 
 def where(error: BaseException, file: str = "") -> str:
-    """Return FILE:LINE: CAUSE of an error in a user's file, or "" if none of it was there.
+    """Return "FILE:LINE: CAUSE" for an exception, or "" if no user code was involved.
 
     Args:
-        error: what was raised.
-        file: the user's file; "" = any that is neither of the package nor installed.
+        error: the exception.
+        file: the user's file. By default, any file outside fedscale and installed packages.
     """
     if isinstance(error, SyntaxError) and error.filename:
         return f"{Path(error.filename).name}:{error.lineno}: SyntaxError: {error.msg}"

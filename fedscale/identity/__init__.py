@@ -1,1 +1,1 @@
-"""What a run is named by: all code and values of a user's that its parts can reach."""
+"""Fingerprint custom code for run IDs, and serialize it for worker processes."""

@@ -1,7 +1,7 @@
-"""What a function does, and what it reads: its instructions, without text, lines or place.
+"""Normalize a function's bytecode, ignoring comments, line numbers and file paths.
 
-This works without a source file: in notebooks, for what `exec` made, and for functions that
-another process rebuilt.
+No source file is needed, so this also works in notebooks, for code created by `exec`, and for
+functions deserialized in another process.
 """
 
 from __future__ import annotations
@@ -17,37 +17,37 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 SILENT = {"CACHE", "EXTENDED_ARG", "NOP", "NOT_TAKEN", "PRECALL", "PUSH_NULL", "RESUME"}
-"""Instructions that do nothing; how a line is broken decides whether some are there."""
+"""Instructions without an effect. Whether they appear can depend on line breaks."""
 SAME = {"LOAD_METHOD": "LOAD_ATTR", "CALL_METHOD": "CALL_FUNCTION"}
-"""Two ways to call a module's function; an import in the same file or cell decides."""
+"""Equivalent instructions. The compiler picks one depending on where a module was imported."""
 PLACED = {"__doc__", "__firstlineno__", "__static_attributes__"}
-"""Names that the body of a class sets from its text."""
+"""Class attributes that the compiler derives from the source text."""
 MAKES = 0x2AC  # *args, **kwargs, a generator, a coroutine, an asynchronous generator
 FUTURE = 0x1FF0000  # from __future__ import …
 IMPORTS = ("import_module", "__import__")
 
 
 class Read(NamedTuple):
-    """A value that code takes from outside of itself: a global, or what it imports."""
+    """A reference from a function to a global variable or an imported module."""
 
     name: str
-    """Of the global, or of the module."""
+    """Name of the global variable or module."""
     attributes: tuple[str, ...] = ()
-    """What is read of it, one after the other; () = it is used as a whole."""
+    """The chain of attributes accessed on it. Empty if the object itself is used."""
     level: int = -1
-    """Dots before the module's name; -1 = a global."""
+    """Number of leading dots of an import, or -1 for a global variable."""
     top: bool = False
-    """Whether `import a.b` gave a."""
+    """Whether the statement binds the top-level package, as `import a.b` binds `a`."""
 
 
 @dataclass(frozen=True)
 class Code:
-    """What a function's code does.
+    """The normalized bytecode of a function.
 
     Attributes:
-        text: the instructions.
-        constants: that they use, in order.
-        reads: what they take from outside, each once, in order.
+        text: the instructions, one per line.
+        constants: the constants they load, in order.
+        reads: the distinct globals and imports they use, in order.
     """
 
     text: str
@@ -56,53 +56,58 @@ class Code:
 
 
 class Step(NamedTuple):
-    """An instruction."""
+    """One bytecode instruction and its argument."""
 
     name: str
     value: Any
 
 
-_ALWAYS = {"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD_NO_INTERRUPT"}
-_known: dict[int, tuple[CodeType, Code]] = {}
+_UNCONDITIONAL_JUMPS = {
+    "JUMP_FORWARD",
+    "JUMP_BACKWARD",
+    "JUMP_ABSOLUTE",
+    "JUMP_BACKWARD_NO_INTERRUPT",
+}
+_cache: dict[int, tuple[CodeType, Code]] = {}
 
 
 def read(code: CodeType) -> Code:
-    """Return what code does; read once, as code never changes."""
-    if id(code) not in _known:
-        words: list[str] = []
+    """Return the normalized form of a code object. The result is cached."""
+    if id(code) not in _cache:
+        lines: list[str] = []
         constants: list[Any] = []
         bodies: list[list[Step]] = []
-        _add(_whole(code), words, constants, bodies)
+        _add(_with_assertions(code), lines, constants, bodies)
         bound = {name: read for steps in bodies for name, read in _imported(steps)}
         reads = dict.fromkeys(read for steps in bodies for read in _reads(steps, bound))
-        _known[id(code)] = code, Code("\n".join(words), tuple(constants), tuple(reads))
-    return _known[id(code)][1]
+        _cache[id(code)] = code, Code("\n".join(lines), tuple(constants), tuple(reads))
+    return _cache[id(code)][1]
 
 
-def _add(code: CodeType, words: list[str], constants: list[Any], bodies: list[list[Step]]) -> None:
-    """Write down code and the functions and classes that are made in it."""
+def _add(code: CodeType, lines: list[str], constants: list[Any], bodies: list[list[Step]]) -> None:
+    """Append the instructions of a code object and of its nested functions and classes."""
     count = code.co_argcount + code.co_kwonlyargcount + bin(code.co_flags & 0x0C).count("1")
     shape = code.co_argcount, code.co_posonlyargcount, code.co_flags & MAKES
-    words.append(f"code {shape} {code.co_varnames[:count]}")
+    lines.append(f"code {shape} {code.co_varnames[:count]}")
     steps, tries = _steps(code)
     bodies.append(steps)
     for name, value in steps:
         if isinstance(value, CodeType):
-            words.append(name)
-            _add(value, words, constants, bodies)
+            lines.append(name)
+            _add(value, lines, constants, bodies)
         elif name in ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT", "KW_NAMES"):
-            words.append("LOAD_CONST" if name == "LOAD_SMALL_INT" else name)
+            lines.append("LOAD_CONST" if name == "LOAD_SMALL_INT" else name)
             constants.append(value)
         else:
-            words.append(f"{name} {value}")
-    words.append(f"end {tries}")
+            lines.append(f"{name} {value}")
+    lines.append(f"end {tries}")
 
 
 def _steps(code: CodeType) -> tuple[list[Step], list[Any]]:
-    """Return the instructions, jumps as numbers of them, and what each `try` covers."""
+    """Return the instructions, with jump targets as indices, and the exception table."""
     instructions = list(dis.get_instructions(code))
     kept = [i for i, each in enumerate(instructions) if each.opname not in SILENT]
-    gone = {
+    skipped = {
         i
         for i, after in pairwise(kept)
         if instructions[after].opname == "STORE_NAME" and instructions[after].argval in PLACED
@@ -112,9 +117,9 @@ def _steps(code: CodeType) -> tuple[list[Step], list[Any]]:
     for number, each in enumerate(instructions):
         numbers[each.offset] = len(steps)
         name, value = SAME.get(each.opname, each.opname), each.argval
-        if name in SILENT or number in gone or (name == "STORE_NAME" and value in PLACED):
+        if name in SILENT or number in skipped or (name == "STORE_NAME" and value in PLACED):
             continue
-        if isinstance(value, tuple) and name.count("_FAST") == 2:  # two in one, if on one line
+        if isinstance(value, tuple) and name.count("_FAST") == 2:  # a fused instruction pair
             half = name.index("_FAST") + len("_FAST")
             steps += [Step(name[:half], value[0]), Step(name[half + 1 :], value[1])]
         else:
@@ -126,22 +131,26 @@ def _steps(code: CodeType) -> tuple[list[Step], list[Any]]:
     ]
     jumps = {dis.opname[number] for number in (*dis.hasjrel, *dis.hasjabs)}
     steps = [Step(n, numbers.get(value, 0)) if n in jumps else Step(n, value) for n, value in steps]
-    # How a line is broken also decides whether a jump to a jump is one.
+    # Line breaks also affect whether the compiler collapses a jump to a jump.
     steps = [_jump(step, steps) if step.name in jumps else step for step in steps]
-    return steps, _tries(code, numbers, len(steps))
+    return steps, _exception_table(code, numbers, len(steps))
 
 
 def _jump(step: Step, steps: Sequence[Step]) -> Step:
-    """Return a jump to where it ends, without its direction."""
-    seen, place = set[int](), step.value
-    while place not in seen and place < len(steps) and steps[place].name in _ALWAYS:
-        seen.add(place)
-        place = steps[place].value
-    return Step(step.name.replace("_FORWARD", "").replace("_BACKWARD", ""), place)
+    """Resolve a chain of unconditional jumps and drop the direction from the opcode name."""
+    seen, position = set[int](), step.value
+    while (
+        position not in seen
+        and position < len(steps)
+        and steps[position].name in _UNCONDITIONAL_JUMPS
+    ):
+        seen.add(position)
+        position = steps[position].value
+    return Step(step.name.replace("_FORWARD", "").replace("_BACKWARD", ""), position)
 
 
-def _tries(code: CodeType, numbers: dict[int, int], end: int) -> list[Any]:
-    """Return the table of what each `try` covers; before Python 3.11 instructions say it."""
+def _exception_table(code: CodeType, numbers: dict[int, int], end: int) -> list[Any]:
+    """Return the exception table with adjacent ranges merged. It is empty before Python 3.11."""
     merged: list[list[Any]] = []
     for each in getattr(dis.Bytecode(code), "exception_entries", ()):
         start, stop = numbers.get(each.start, end), numbers.get(each.end, end)
@@ -154,16 +163,16 @@ def _tries(code: CodeType, numbers: dict[int, int], end: int) -> list[Any]:
 
 
 def _imported(steps: Sequence[Step]) -> Iterator[tuple[str, Read]]:
-    """Yield what imports inside of a function bind: name → what it stands for."""
+    """Yield each local name that an import statement binds, with what it refers to."""
     for number, (name, module) in enumerate(steps):
         if name != "IMPORT_NAME":
             continue
         level, names = steps[number - 2].value, steps[number - 1].value
         rest = steps[number + 1 :]
         if names:
-            for place, (kind, value) in enumerate(rest):
+            for position, (kind, value) in enumerate(rest):
                 if kind == "IMPORT_FROM":
-                    yield rest[place + 1].value, Read(module, (value,), level)
+                    yield rest[position + 1].value, Read(module, (value,), level)
                 elif not kind.startswith("STORE_"):
                     break
         else:
@@ -190,17 +199,17 @@ def _reads(steps: Sequence[Step], bound: dict[str, Read]) -> Iterator[Read]:
             yield Read(module, (), len(named) - len(module))
 
 
-def _whole(code: CodeType) -> CodeType:
-    """Return code with its assertions, which `python -O` leaves out, if its source is there."""
+def _with_assertions(code: CodeType) -> CodeType:
+    """Recompile code with the assertions that `python -O` removed, if its source is available."""
     if not sys.flags.optimize:
         return code
     source = "".join(linecache.getlines(code.co_filename))
-    place, future = (code.co_name, code.co_firstlineno), code.co_flags & FUTURE
+    position, future = (code.co_name, code.co_firstlineno), code.co_flags & FUTURE
     same, whole = (
-        _compiled(source, code.co_filename, future, level).get(place)
+        _compiled(source, code.co_filename, future, level).get(position)
         for level in (sys.flags.optimize, 0)
     )
-    return whole if whole and same == code else code  # else the file was changed since
+    return whole if whole and same == code else code  # a mismatch means the file was edited
 
 
 @lru_cache(maxsize=64)
@@ -208,12 +217,12 @@ def _compiled(
     source: str, file: str, future: int, optimize: int
 ) -> dict[tuple[str, int], CodeType]:
     try:
-        left = [compile(source, file, "exec", future, dont_inherit=True, optimize=optimize)]
+        pending = [compile(source, file, "exec", future, dont_inherit=True, optimize=optimize)]
     except (SyntaxError, ValueError):
         return {}
     codes = {}
-    while left:
-        code = left.pop()
+    while pending:
+        code = pending.pop()
         codes[code.co_name, code.co_firstlineno] = code
-        left += [each for each in code.co_consts if isinstance(each, CodeType)]
+        pending += [each for each in code.co_consts if isinstance(each, CodeType)]
     return codes

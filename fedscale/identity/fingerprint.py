@@ -1,4 +1,4 @@
-"""The name of a part of a user's: a hash of all code and values that its class can reach."""
+"""Fingerprint a custom component: hash all code and values reachable from its class."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from fedscale.part import ConfigError, Part
 log = logging.getLogger(__name__)
 
 LENGTH, FORMER_LENGTH = 16, 12
-"""Letters of a name; of those that covered only files, or what was plain."""
+"""Hexadecimal digits of a fingerprint, and of the source hash that release ff312ef used."""
 
 
 @dataclass(frozen=True)
 class Identity:
-    """What a part's class is, and which modules of a user's it needs.
+    """A custom class's fingerprint and the user modules it depends on.
 
     Attributes:
-        code: its name.
-        read: module → attributes that are read of it; "*" = all.
-        late: modules that functions import when they are called, by name.
-        homes: modules of the functions and classes.
-        compiled: modules that are no Python.
-        strange: who reads a value that only this process knows → what it is.
+        code: the fingerprint.
+        read: the attributes used from each module, where "*" means all.
+        late: modules imported inside functions, by name.
+        homes: modules that define the reachable functions and classes.
+        compiled: compiled extension modules.
+        strange: descriptions of values that cannot be hashed, by the variable that holds them.
     """
 
     code: str
@@ -39,25 +39,25 @@ class Identity:
     strange: Mapping[str, str] = field(compare=False)
 
 
-_planned: dict[type[Part], Identity] | None = None
-"""What is known while nothing changes."""
-_said: set[str] = set()
+_cache: dict[type[Part], Identity] | None = None
+"""Fingerprints cached inside `cache_fingerprints`, and None outside it."""
+_warned: set[str] = set()
 
 
 def identify(kind: type[Part]) -> Identity:
-    """Return what a class is now: functions that it uses may have been defined anew."""
-    if _planned is not None and kind in _planned:
-        return _planned[kind]
+    """Return a class's current fingerprint, which changes if a function it uses is redefined."""
+    if _cache is not None and kind in _cache:
+        return _cache[kind]
     walk = Walk()
     code = walk.hash(kind)[:LENGTH]
     for reader, what in walk.strange.items():
         named = kind.origin.name if kind.origin else kind.__name__
         text = f"{kind.slot}.{kind.selector}={named}: {reader} is {what}"
-        if text not in _said:
-            _said.add(text)
+        if text not in _warned:
+            _warned.add(text)
             log.warning(
-                "%s, which other processes cannot tell from others: they make the run again. Make "
-                "it inside of the function that uses it",
+                "%s, which cannot be hashed, so this run cannot be reused or resumed later; create "
+                "the value inside the function that uses it",
                 text,
             )
     identity = Identity(
@@ -68,45 +68,45 @@ def identify(kind: type[Part]) -> Identity:
         compiled=frozenset(walk.compiled),
         strange=walk.strange,
     )
-    if _planned is not None:
-        _planned[kind] = identity
+    if _cache is not None:
+        _cache[kind] = identity
     return identity
 
 
 @contextmanager
 def unchanged() -> Iterator[None]:
-    """Look at every class once while inside, where nobody defines anything: a sweep is planned."""
+    """Fingerprint each class only once inside this context, as when planning a sweep."""
     global _planned
-    before, _planned = _planned, {} if _planned is None else _planned
+    before, _cache = _cache, {} if _cache is None else _cache
     try:
         yield
     finally:
-        _planned = before
+        _cache = before
 
 
 @contextmanager
 def running(parts: Iterable[Part]) -> Iterator[None]:
-    """Let parts find what they import, and keep their names.
+    """Make custom components' modules importable and keep their fingerprints fixed during a run.
 
-    They keep them whatever a run inside changes in globals: a counter, a memory.
+    Globals that the run itself modifies, such as a counter or a cache, do not change the run ID.
 
     Raises:
-        ConfigError: functions import two files of one name.
+        ConfigError: functions import two different files with the same module name.
     """
     kinds = {type(part) for part in parts if part.origin and not part.origin.installed}
     before = {kind: _walked(kind) for kind in kinds}
     try:
-        with unchanged(), modules.present(_late(before.values())):
+        with unchanged(), modules.present(_late_imports(before.values())):
             for kind in kinds:
-                identify(kind)  # a search makes more runs when some have changed globals
+                identify(kind)  # cache now: a search plans more runs after globals have changed
             yield
     finally:
-        for kind, then in before.items():
-            for place, now in _walked(kind).seen.items():
-                began = then.seen.get(place, now)
-                if began != now:
+        for kind, initial_walk in before.items():
+            for place, final_hash in _walked(kind).seen.items():
+                initial_hash = initial_walk.seen.get(place, final_hash)
+                if initial_hash != final_hash:
                     known = left.setdefault(place, {})
-                    known[now] = known.get(began, began)
+                    known[final_hash] = known.get(initial_hash, initial_hash)
 
 
 def _walked(kind: type[Part]) -> Walk:
@@ -115,7 +115,7 @@ def _walked(kind: type[Part]) -> Walk:
     return walk
 
 
-def _late(walks: Iterable[Walk]) -> dict[str, ModuleType]:
+def _late_imports(walks: Iterable[Walk]) -> dict[str, ModuleType]:
     modules_by_name: dict[str, ModuleType] = {}
     for walk in walks:
         for name, module in walk.late.items():
@@ -125,7 +125,7 @@ def _late(walks: Iterable[Walk]) -> dict[str, ModuleType]:
             }
             if len(files) > 1:
                 raise ConfigError(
-                    f"two files are called {name}: {' and '.join(sorted(files))}; import them at "
-                    "the top of your files, not inside of functions, or rename one"
+                    f"two modules are named {name}: {' and '.join(sorted(files))}; import them at "
+                    "the top of your files, not inside functions, or rename one"
                 )
     return modules_by_name

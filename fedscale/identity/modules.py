@@ -1,7 +1,7 @@
-"""Which modules are a user's, and how code in them imports others.
+"""Distinguish user modules from installed ones, and import them in isolation.
 
-A file given as FILE.py:Class is imported with the files beside it, as a script is, but leaves none
-of them in Python's table of modules: two folders may have a `helpers.py` each.
+A file given as FILE.py:Class can import its siblings, as a script can. None of them stays in
+`sys.modules`, so two folders may each have their own `helpers.py`.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from types import ModuleType
 from typing import Any
 
 BESIDE = "__fedscale_beside__"
-"""Where modules of such a file keep each other: name → module."""
+"""Module attribute that holds the sibling modules of a loaded file, by name."""
 _LIBRARY = tuple(
     os.path.join(os.path.realpath(sysconfig.get_path(kind)), "")
     for kind in ("stdlib", "platstdlib")
 )
-_ROOMS = {"site-packages", "dist-packages"}
+_PACKAGE_DIRECTORIES = {"site-packages", "dist-packages"}
 HASH = "__fedscale_hash__"
-"""Where such a module keeps the hash of its file."""
+"""Module attribute that holds the hash of the module's source file."""
 _COMPILED = tuple(EXTENSION_SUFFIXES)
 _PACKAGE = __name__.partition(".")[0]
 
@@ -36,25 +36,27 @@ _PACKAGE = __name__.partition(".")[0]
 @lru_cache(maxsize=65536)
 def _installed(name: str, file: str) -> bool:
     top = name.partition(".")[0]
-    if top == _PACKAGE:  # it may lie in a clone, beside a user's files
+    if top == _PACKAGE:  # a checkout may be outside site-packages
         return True
     if not file:
         return top in sys.stdlib_module_names and top != "__main__"
-    return not _ROOMS.isdisjoint(Path(file).parts) or os.path.realpath(file).startswith(_LIBRARY)
+    return not _PACKAGE_DIRECTORIES.isdisjoint(Path(file).parts) or os.path.realpath(
+        file
+    ).startswith(_LIBRARY)
 
 
 def installed(space: Mapping[str, Any]) -> bool:
-    """Whether a module is of an installed package, of Python or of this one; else it is a user's.
+    """Return whether a module belongs to an installed package, Python or fedscale.
 
     Args:
-        space: the module's names, `vars(module)` or `function.__globals__`.
+        space: the module's namespace, `vars(module)` or `function.__globals__`.
     """
-    path = next(iter(space.get("__path__") or ()), "")  # of a package without an __init__.py
+    path = next(iter(space.get("__path__") or ()), "")  # namespace packages have no __file__
     return _installed(str(space.get("__name__") or ""), str(space.get("__file__") or path))
 
 
 def is_users_file(file: str) -> bool:
-    """Whether a file holds a user's code."""
+    """Return whether a file is user code rather than part of Python or an installed package."""
     return not file.startswith("<") and not _installed(_name_of(file), file)
 
 
@@ -64,10 +66,10 @@ def _name_of(file: str) -> str:
 
 
 def compiled(value: Any) -> tuple[str, str] | None:
-    """Return the name of a user's compiled module and a hash of its file.
+    """Return the name and file hash of a user's compiled extension module, or None.
 
     Args:
-        value: the module, or something of it; of all else None is returned.
+        value: the module, or a class or function defined in it.
     """
     is_module = isinstance(value, ModuleType)
     name = value.__name__ if is_module else getattr(value, "__module__", None)
@@ -76,12 +78,12 @@ def compiled(value: Any) -> tuple[str, str] | None:
     if module is None or not file.endswith(_COMPILED) or installed(vars(module)):
         return None
     if not (is_module or isinstance(value, type) or hasattr(value, "__qualname__")):
-        return None  # an object, which its class and its state tell
+        return None  # an instance is hashed by its class and state
     return module.__name__, _digest(file, os.stat(file).st_mtime_ns)
 
 
 def digest(file: str | None) -> str:
-    """Return the hash of a file, "" if there is none."""
+    """Return the SHA-256 of a file, or "" if it cannot be read."""
     try:
         return hashlib.sha256(Path(file or "").read_bytes()).hexdigest()
     except OSError:
@@ -94,21 +96,21 @@ def _digest(file: str, changed: int) -> str:
 
 
 def folder_of(space: Mapping[str, Any]) -> str:
-    """Return the folder of a module's file; of a notebook's cells the folder it works in."""
+    """Return the folder of a module's file, or the working directory for a notebook."""
     file = space.get("__file__")
     return os.path.dirname(os.path.abspath(str(file))) if file else os.getcwd()
 
 
 def imported(name: str, level: int, space: Mapping[str, Any]) -> ModuleType | str:
-    """Return the module that an import inside of a function gives; import it if it is a user's.
+    """Resolve an import statement inside a function, importing the module if it is user code.
 
     Args:
-        name: as the function writes it.
-        level: dots before it.
-        space: the names of the function's module.
+        name: the module name as written.
+        level: number of leading dots.
+        space: the function's global namespace.
 
     Returns:
-        A user's module; for installed ones, and those that are not there, their name.
+        The user module, or only the name of an installed or missing module.
     """
     if level > 0:
         try:
@@ -116,12 +118,12 @@ def imported(name: str, level: int, space: Mapping[str, Any]) -> ModuleType | st
             name = importlib.util.resolve_name("." * level + name, package)
         except ImportError:
             return name
-    own: dict[str, ModuleType] | None = space.get(BESIDE)
-    if own is not None and name in own:
-        return own[name]
-    if own is None:
+    siblings: dict[str, ModuleType] | None = space.get(BESIDE)
+    if siblings is not None and name in siblings:
+        return siblings[name]
+    if siblings is None:
         return _import(name)
-    with beside(folder_of(space), own):
+    with beside(folder_of(space), siblings):
         return _import(name)
 
 
@@ -131,31 +133,31 @@ def _import(name: str) -> ModuleType | str:
             top = importlib.util.find_spec(name.partition(".")[0])
             if top is None:
                 return name
-            place = (top.origin if top.has_location else None) or next(
+            location = (top.origin if top.has_location else None) or next(
                 iter(top.submodule_search_locations or ()), ""
             )
-            if _installed(top.name, place):
-                return name  # left alone: it may take seconds to load
+            if _installed(top.name, location):
+                return name  # not imported, because that may take seconds
         module = importlib.import_module(name)
-    except (Exception, SystemExit):  # as it will where it is called, if it is
+    except (Exception, SystemExit):  # reported later, if the function is ever called
         return name
     return name if installed(vars(module)) else module
 
 
 @contextmanager
 def beside(folder: str, own: dict[str, ModuleType]) -> Iterator[None]:
-    """Import as a script in a folder does.
+    """Resolve imports as a script in `folder` would, then restore `sys.modules`.
 
     Args:
-        folder: its files come first.
-        own: modules of the folder that were imported so; gets those that are new.
+        folder: the directory to search first.
+        own: modules already imported from it. Newly imported ones are added.
     """
     path = Path(folder)
-    written, sys.dont_write_bytecode = sys.dont_write_bytecode, True
+    previous_flag, sys.dont_write_bytecode = sys.dont_write_bytecode, True
     hidden = {
         name: sys.modules.pop(name)
         for name, module in list(sys.modules.items())
-        if module is not None and _hides(name, module, path)
+        if module is not None and _shadows(name, module, path)
     }
     sys.modules.update(own)
     before = set(sys.modules)
@@ -164,11 +166,11 @@ def beside(folder: str, own: dict[str, ModuleType]) -> Iterator[None]:
     try:
         yield
     finally:
-        sys.dont_write_bytecode = written  # else a change within a second is not seen
+        sys.dont_write_bytecode = previous_flag  # .pyc files hide edits within a second
         if folder in sys.path:
             sys.path.remove(folder)
         for name in set(sys.modules) - before:
-            if _lies_in(sys.modules[name], path):
+            if _is_inside(sys.modules[name], path):
                 own[name] = sys.modules[name]
                 vars(own[name]).update(
                     {BESIDE: own, HASH: digest(getattr(own[name], "__file__", None))}
@@ -178,16 +180,16 @@ def beside(folder: str, own: dict[str, ModuleType]) -> Iterator[None]:
         sys.modules.update(hidden)
 
 
-def _hides(name: str, module: ModuleType, folder: Path) -> bool:
-    """Whether a user's module has the name of another one in a folder."""
+def _shadows(name: str, module: ModuleType, folder: Path) -> bool:
+    """Return whether a loaded user module would shadow a module in `folder`."""
     top = name.partition(".")[0]
     if top == "__main__" or not isinstance(module, ModuleType) or installed(vars(module)):
         return False
-    there = (folder / f"{top}.py").is_file() or (folder / top).is_dir()
-    return there and not _lies_in(module, folder)
+    exists = (folder / f"{top}.py").is_file() or (folder / top).is_dir()
+    return exists and not _is_inside(module, folder)
 
 
-def _lies_in(module: Any, folder: Path) -> bool:
+def _is_inside(module: Any, folder: Path) -> bool:
     if not isinstance(module, ModuleType) or installed(vars(module)):
         return False
     file = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)
@@ -196,7 +198,7 @@ def _lies_in(module: Any, folder: Path) -> bool:
 
 @contextmanager
 def present(modules: Mapping[str, ModuleType]) -> Iterator[None]:
-    """Let imports inside of functions find a user's modules, wherever their files lie."""
+    """Temporarily register modules in `sys.modules`, so that imports in functions find them."""
     before = {name: sys.modules.get(name) for name in modules}
     sys.modules.update(modules)
     try:

@@ -1,4 +1,4 @@
-"""What names a user's parts, and takes them to other processes: the base of a run's settings."""
+"""Base class that lets a configuration carry its custom components to other processes."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from fedscale.part import Part
 
 
 class Carried(BaseModel):
-    """A frozen model with parts, whose code is named as it was when the model was made."""
+    """A frozen pydantic model that fingerprints its custom components when it is created."""
 
     _identities: dict[str, Identity] = PrivateAttr(default_factory=dict)
-    """Slot → what its part is, if that is a user's."""
+    """Fingerprints of the custom components, by slot."""
 
     @cached_property
     def ticket(self) -> str:
-        """Tells it from all others, wherever it goes."""
+        """A unique ID that this object keeps when it is sent to another process."""
         return uuid.uuid4().hex
 
     def _identify(self, parts: Iterable[Part]) -> None:
@@ -30,7 +30,7 @@ class Carried(BaseModel):
                 self._identities[part.slot] = identify(type(part))
 
     def code(self, slot: str) -> str:
-        """Return what names the code of a slot's part; "" = it is no user's."""
+        """Return the fingerprint of a slot's custom component, or "" for a built-in one."""
         return self._identities[slot].code if slot in self._identities else ""
 
     def __reduce_ex__(self, protocol: Any) -> Any:

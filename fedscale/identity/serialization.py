@@ -1,7 +1,7 @@
-"""How a run with parts of a user's reaches other processes: with all modules that they need.
+"""Send configurations with custom components to worker processes.
 
-The user's code travels by value, so the other machine needs none of the files. Modules that
-functions import when they are called lie ready there under their names.
+User code is pickled by value, so other machines need none of the source files. Modules that are
+imported inside functions are sent too, and registered in the worker's `sys.modules`.
 """
 
 from __future__ import annotations
@@ -22,50 +22,50 @@ from fedscale.identity.walk import PROCESS
 from fedscale.part import ConfigError, Part
 
 _KEPT = {"__doc__", "__file__", "__name__", "__package__", "__path__"}
-_here: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
-"""Ticket → the object in this process that has it."""
+_instances: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+"""Objects that this process has sent or received, by their unique ID."""
 
 
 def packed(value: Any, ticket: str, identities: Sequence[Identity]) -> tuple[Any, ...]:
-    """Return what pickle is to keep of a value with parts of a user's.
+    """Return the `__reduce__` tuple of an object that contains custom components.
 
     Args:
-        value: has `__getstate__` and `__setstate__`.
-        ticket: tells it from all others, wherever it goes.
-        identities: of the parts.
+        value: an object with `__getstate__` and `__setstate__`.
+        ticket: its unique ID.
+        identities: the fingerprints of its custom components.
     """
-    _here[ticket] = value
+    _instances[ticket] = value
     late = {name: module for each in identities for name, module in each.late.items()}
-    content = _dumped((late, type(value), value.__getstate__()), identities)
+    content = _dumps((late, type(value), value.__getstate__()), identities)
     return opened, (ticket, PROCESS, list(map(os.path.abspath, sys.path)), content)
 
 
 def opened(ticket: str, process: str, folders: Sequence[str], content: bytes) -> Any:
-    """Return the value of `packed`: the same object where it is known already."""
-    if ticket in _here:
-        return _here[ticket]
-    # On the same machine the files are there, for what is compiled or found by a computed name.
+    """Deserialize an object, or return the instance that this process already has."""
+    if ticket in _instances:
+        return _instances[ticket]
+    # On the same machine, this also finds compiled and dynamically imported modules.
     sys.path += [each for each in folders if each not in sys.path and os.path.isdir(each)]
     late, kind, state = pickle.loads(content)
     if process != PROCESS:
         sys.modules.update(late)
     value = kind.__new__(kind)
     value.__setstate__(state)
-    _here[ticket] = value
+    _instances[ticket] = value
     return value
 
 
 def check(parts: Sequence[Part], far: bool) -> None:
-    """Make sure that parts of a user's can be sent to other processes.
+    """Check that custom components can be serialized for workers.
 
     Args:
-        parts: of a run.
-        far: whether the processes may be on other machines.
+        parts: the components of a run.
+        far: whether workers may run on other machines.
 
     Raises:
-        ConfigError: one cannot; says why.
+        ConfigError: names the component that cannot be serialized, and why.
     """
-    for part in parts:  # without any there is not a second for Ray
+    for part in parts:  # Ray is imported only if there is a custom component
         if part.origin is None or part.origin.installed:
             continue
         identity, key = identify(type(part)), part.as_setting
@@ -75,7 +75,7 @@ def check(parts: Sequence[Part], far: bool) -> None:
                 "it on all machines"
             )
         try:
-            _dumped((identity.late, part), [identity])
+            _dumps((identity.late, part), [identity])
         except Exception as error:
             text = (str(error) or repr(error)).splitlines()[0]
             for reader, what in identity.strange.items():
@@ -83,7 +83,7 @@ def check(parts: Sequence[Part], far: bool) -> None:
             raise ConfigError(f"{key}: cannot be sent to workers: {text}") from None
 
 
-def _dumped(value: Any, identities: Sequence[Identity]) -> bytes:
+def _dumps(value: Any, identities: Sequence[Identity]) -> bytes:
     from ray import cloudpickle
 
     read: dict[str, set[str]] = {}
@@ -95,16 +95,16 @@ def _dumped(value: Any, identities: Sequence[Identity]) -> bytes:
             if module and name != "__main__" and not modules.installed(vars(module)):
                 cloudpickle.register_pickle_by_value(module)
     stream = io.BytesIO()
-    _packer()(stream, read).dump(value)
+    _pickler_class()(stream, read).dump(value)
     return stream.getvalue()
 
 
 @lru_cache(maxsize=1)
-def _packer() -> Any:
+def _pickler_class() -> Any:
     from ray import cloudpickle
 
-    class Packer(cloudpickle.Pickler):
-        """Packs of a user's modules what is read of them; they may refer to each other."""
+    class ModulePickler(cloudpickle.Pickler):
+        """Pickles only the used attributes of user modules, and supports circular imports."""
 
         def __init__(self, stream: io.BytesIO, read: Mapping[str, set[str]]) -> None:
             super().__init__(stream)
@@ -123,7 +123,7 @@ def _packer() -> Any:
             }
             return ModuleType, (value.__name__,), state, None, None, _fill
 
-    return Packer
+    return ModulePickler
 
 
 def _fill(module: ModuleType, names: Mapping[str, Any]) -> None:

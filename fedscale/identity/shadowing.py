@@ -1,7 +1,7 @@
-"""Files of a user's own that have the name of one of Python's modules: `random.py`, `types.py`.
+"""Protect libraries from user files that shadow standard modules, such as `random.py`.
 
-Python looks beside the script first. So does every library that the script loads, and gets the
-user's file in place of Python's own module. Here libraries get what they mean.
+Python searches the script's folder first, even for imports made by libraries. This import hook
+gives libraries the standard module instead.
 """
 
 from __future__ import annotations
@@ -16,41 +16,48 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 HOME = str(sys.modules["os"].__file__).rpartition("/")[0]
-"""Where Python's own modules lie."""
+"""Directory of the standard library."""
 PACKAGES = ("/site-packages/", "/dist-packages/", f"{__file__.rpartition('/identity/')[0]}/")
 
 
 class Own:
-    """Finds Python's own modules for libraries, whatever lies beside the script."""
+    """Import hook that resolves libraries' standard-library imports past shadowing files."""
 
     @staticmethod
     def find_spec(
         name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return the module of Python where a library asks and a user's file would answer."""
+        """Return the standard module's spec if a library would otherwise import a user's file."""
         if path or name not in sys.stdlib_module_names or name in sys.builtin_module_names:
             return None
-        usual = PathFinder.find_spec(name)
-        if usual is None or not usual.origin or is_library(usual.origin) or not asked_by_library():
+        default_spec = PathFinder.find_spec(name)
+        if (
+            default_spec is None
+            or not default_spec.origin
+            or is_library(default_spec.origin)
+            or not asked_by_library()
+        ):
             return None
-        own = PathFinder.find_spec(name, [place for place in sys.path if place.startswith(HOME)])
-        if own is None:
+        standard_spec = PathFinder.find_spec(
+            name, [directory for directory in sys.path if directory.startswith(HOME)]
+        )
+        if standard_spec is None:
             return None
         print(
-            f"note: {usual.origin} has the name of a module of Python's own, {name}; libraries get "
-            "Python's. Rename the file",
+            f"note: {default_spec.origin} shadows the standard module {name}; libraries will use the "
+            "standard module, but you should rename the file",
             file=sys.stderr,
         )
-        return own
+        return standard_spec
 
 
 def is_library(file: str) -> bool:
     """Whether a file belongs to Python or to an installed package."""
-    return file.startswith((HOME, "<frozen")) or any(place in file for place in PACKAGES)
+    return file.startswith((HOME, "<frozen")) or any(directory in file for directory in PACKAGES)
 
 
 def asked_by_library() -> bool:
-    """Whether the import that goes on is a library's."""
+    """Return whether the current import statement is in library code."""
     frame = sys._getframe(2)
     while frame.f_back and "importlib" in frame.f_code.co_filename:
         frame = frame.f_back

@@ -1,4 +1,7 @@
-"""What tensors, networks and tables of pandas are. Nothing is imported that is not there yet."""
+"""Describe tensors, PyTorch modules and pandas objects for hashing.
+
+Neither library is imported unless the user has already imported it.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def shown(value: Any) -> Shown | None:
-    """Return what a tensor, a network or a table is; None = it is none of these."""
+    """Describe a PyTorch or pandas object, or return None for any other value."""
     kind = type(value)
     if kind.__module__ == "builtins" or "torch" not in sys.modules:
         return _of_table(value)
@@ -24,41 +27,41 @@ def shown(value: Any) -> Shown | None:
     if isinstance(value, torch.Tensor):
         return _of_tensor(value)
     if isinstance(value, torch.nn.Module):
-        return _of_network(value)
+        return _of_module(value)
     if isinstance(value, torch.Generator):
         return Shown("random numbers", [("", value.get_state())])
     return _of_table(value)
 
 
 def _of_tensor(value: torch.Tensor) -> Shown:
-    """Count type, values and whether it is trained, not the device."""
+    """Describe a tensor by dtype, shape, values and `requires_grad`, ignoring its device."""
     import torch
 
-    words = f"tensor {type(value).__name__} {value.dtype} {value.requires_grad}"
+    label = f"tensor {type(value).__name__} {value.dtype} {value.requires_grad}"
     if torch.nn.parameter.is_lazy(value):
-        return Shown(f"{words} without a size")
-    words += f" {tuple(value.shape)}"
+        return Shown(f"{label} without a size")
+    label += f" {tuple(value.shape)}"
     if value.is_meta:
-        return Shown(f"{words} without values")
+        return Shown(f"{label} without values")
     value = value.detach().cpu()
     if value.layout is not torch.strided:
         value = value.to_dense()
     if value.is_quantized:
-        words, value = f"{words} {value.qscheme()} {value}", value.int_repr()
-    whole = value.resolve_conj().resolve_neg().contiguous().reshape(-1)
-    return Shown(f"{words} {hashlib.sha256(whole.view(torch.uint8).numpy().data).hexdigest()}")
+        label, value = f"{label} {value.qscheme()} {value}", value.int_repr()
+    flat = value.resolve_conj().resolve_neg().contiguous().reshape(-1)
+    return Shown(f"{label} {hashlib.sha256(flat.view(torch.uint8).numpy().data).hexdigest()}")
 
 
 @lru_cache(maxsize=1)
-def _usual() -> dict[str, Any]:
-    """Return what every network has."""
+def _base_attributes() -> dict[str, Any]:
+    """Return the attributes that every `torch.nn.Module` has."""
     import torch
 
     return vars(torch.nn.Module())
 
 
-def _of_network(value: nn.Module) -> Shown:
-    """Count classes, settings, tensors, hooks and the mode; hooks by what they do."""
+def _of_module(value: nn.Module) -> Shown:
+    """Describe a module by its class, attributes, tensors, hooks and training mode."""
     import torch
 
     if isinstance(value, torch.jit.ScriptModule):
@@ -67,11 +70,11 @@ def _of_network(value: nn.Module) -> Shown:
         return Shown("compiled", [("", inside)])
     parts: list[tuple[str, Any]] = [("its class", type(value))]
     for name, each in sorted(vars(value).items()):
-        if name in _usual() and name != "training":
-            if not each:  # other versions of torch have others
+        if name in _base_attributes() and name != "training":
+            if not each:  # empty bookkeeping attributes vary between PyTorch versions
                 continue
             if "hook" in name and isinstance(each, dict):
-                each = list(each.values())  # their keys are counted up over all networks
+                each = list(each.values())  # hook keys come from a global counter
         parts += [("", name), (f".{name}", each)]
     return Shown("network", parts)
 
@@ -87,6 +90,6 @@ def _of_table(value: Any) -> Shown | None:
         return Shown("column", [("", value.name), ("its index", value.index), ("", value.array)])
     if isinstance(value, pandas.Index | pandas.api.extensions.ExtensionArray):
         kind, name = str(value.dtype), getattr(value, "name", None)
-        more = list(value.categories) if kind == "category" else []
-        return Shown(f"values {kind}", [("", name), ("", value.to_numpy()), ("", more)])
+        categories = list(value.categories) if kind == "category" else []
+        return Shown(f"values {kind}", [("", name), ("", value.to_numpy()), ("", categories)])
     return None

@@ -1,6 +1,7 @@
-"""What a value is: words for its kind, and the values that it consists of.
+"""Describe Python values for hashing, as a label and a list of child values.
 
-Equal values are written alike in every process, wherever they lie and however they came about.
+Equal values get the same description in every process. The labels are part of run IDs and must not
+be reworded.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from fedscale.compat.members import is_neutral_addition
 from fedscale.identity.modules import installed
 
 QUIET = ("tqdm", "rich", "logging", "wandb", "mlflow", "tensorboard", "tensorboardX", "weakref")
-"""Packages whose objects only show what happens, or only keep it: they decide no result."""
+"""Packages for logging, progress and caching, whose objects' state does not affect results."""
 _LOCKS = (
     type(threading.Lock()), type(threading.RLock()), threading.Condition, threading.Event,
     threading.Semaphore, threading.local, weakref.WeakSet,
@@ -40,16 +41,16 @@ _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,}")
 
 
 class Unnameable(Exception):
-    """A value that nothing tells from others in another process; says what it is."""
+    """Raised for a value that cannot be hashed reproducibly, such as an open file."""
 
 
 class Shown(NamedTuple):
-    """A value in words and parts.
+    """The description of a value that is hashed.
 
     Attributes:
-        words: its kind, and what is plain of it.
-        parts: (name, value) of what else it consists of.
-        ordered: whether the order of the parts matters.
+        words: a label with the value's type and scalar properties.
+        parts: its children, as (name, value).
+        ordered: whether the order of the children matters.
     """
 
     words: str
@@ -58,24 +59,24 @@ class Shown(NamedTuple):
 
 
 class Name(str):
-    """What stands for something that is the same everywhere: of an installed package, say."""
+    """A reference that is hashed by name only, such as a builtin or an installed module."""
 
 
 def plain(value: Any, folder: str) -> bytes | None:
-    """Write a number, a text or the like; None = it is none.
+    """Encode a scalar or string as bytes, or return None for any other value.
 
     Args:
-        value: any.
-        folder: of the code that has it: paths below it are written as from there.
+        value: the value to encode.
+        folder: directory of the code that uses it. Paths inside it are made relative.
 
     Raises:
-        Unnameable: a text with an address in memory.
+        UnhashableValueError: the value is a string that contains a memory address.
     """
     kind = type(value)
     if kind is str:
         if " at 0x" in value and _ADDRESS.search(value):
-            raise Unnameable("a text with an address in memory")
-        return b"s" + _placeless(value, folder).encode("utf-8", "surrogatepass")
+            raise Unnameable("a string that contains a memory address")
+        return b"s" + _relative_to(value, folder).encode("utf-8", "surrogatepass")
     if kind in (int, float, bool, complex, type(None), type(Ellipsis), type(NotImplemented)):
         return f"{kind.__name__[0]}{value!r}".encode()
     if kind is bytes:
@@ -85,25 +86,25 @@ def plain(value: Any, folder: str) -> bytes | None:
     return None
 
 
-def _placeless(text: str, folder: str) -> str:
+def _relative_to(text: str, folder: str) -> str:
     inside = len(folder) > 1 and (text == folder or text.startswith(folder + os.sep))
     return f"\0{text[len(folder) :]}" if inside else text
 
 
 def shown(value: Any) -> Shown:
-    """Return what a value is that is no plain one, no module, no function and no class.
+    """Describe a value that is not a scalar, module, function or class.
 
     Raises:
-        Unnameable: nothing tells it from others.
+        UnhashableValueError: the value cannot be hashed reproducibly.
     """
     kind = type(value)
-    for kinds, show in _SHOWN:
+    for kinds, show in _DESCRIBERS:
         if isinstance(value, kinds):
             return show(value)
     if kind.__module__.partition(".")[0] in QUIET or isinstance(value, _LOCKS):
         return Shown(f"silent {kind.__qualname__}")
-    if place := _home(value):
-        return Shown(f"installed {place}")
+    if global_name := _global_name(value):
+        return Shown(f"installed {global_name}")
     return _pickled(value)
 
 
@@ -156,7 +157,7 @@ def _of_field(value: dataclasses.Field[Any]) -> Shown:
 def _of_model(value: pydantic.BaseModel) -> Shown:
     names = [name for name in type(value).model_fields if not is_neutral_addition(value, name)]
     fields = [(f".{name}", vars(value)[name]) for name in sorted(names)]
-    if not installed({"__name__": type(value).__module__}):  # ours keep in private who they are
+    if not installed({"__name__": type(value).__module__}):  # skip fedscale's private state
         fields += [("", value.__pydantic_private__), ("", value.__pydantic_extra__)]
     return Shown("model", [("its class", type(value)), *fields])
 
@@ -186,13 +187,13 @@ def _of_number(value: np.generic) -> Shown:
 
 
 def _pickled(value: Any) -> Shown:
-    """Take a value apart as pickle does, one step deep."""
+    """Describe an object through one level of the pickle protocol."""
     kind = type(value)
     try:
         reduce = copyreg.dispatch_table.get(kind)
         reduced = reduce(value) if reduce else value.__reduce_ex__(4)
-    except Exception:  # whatever a class raises that cannot be pickled
-        raise Unnameable(f"an object of {kind.__qualname__}") from None
+    except Exception:  # unpicklable classes raise many exception types
+        raise Unnameable(f"an instance of {kind.__qualname__}") from None
     if isinstance(reduced, str):
         return Shown(f"installed {stable_name(kind.__module__, reduced)}")
     make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
@@ -204,7 +205,7 @@ def _pickled(value: Any) -> Shown:
 
 
 def _attributes(state: Any) -> Iterator[tuple[str, Any]]:
-    """Yield an object's attributes, whatever their order."""
+    """Yield the attributes in an object's pickle state, sorted by name."""
     for half in state if isinstance(state, tuple) and len(state) == 2 else (state,):
         if isinstance(half, dict) and all(isinstance(key, str) for key in half):
             yield from ((f".{key}", half[key]) for key in sorted(half))
@@ -213,38 +214,38 @@ def _attributes(state: Any) -> Iterator[tuple[str, Any]]:
             yield "its state", half
 
 
-def _home(value: Any) -> str:
-    """Return where an installed package has an object, which is then the same everywhere."""
+def _global_name(value: Any) -> str:
+    """Return the qualified name of an installed package's global object, or "" if it is not one."""
     if any(value is each for each in (sys.stdin, sys.__stdin__)):
         return "sys.stdin"
     if any(value is getattr(sys, name) for name in _STREAMS):
         return "sys.stdout"
     top = type(value).__module__.partition(".")[0]
-    if top == "builtins" or not installed(_space(top)):
+    if top == "builtins" or not installed(_namespace(top)):
         return ""
     module, _, name = _objects(top, len(sys.modules)).get(id(value), "").rpartition(":")
-    return stable_name(module, name) if name and _space(module).get(name) is value else ""
+    return stable_name(module, name) if name and _namespace(module).get(name) is value else ""
 
 
 _STREAMS = ("stdout", "stderr", "__stdout__", "__stderr__")
 
 
-def _space(module: str) -> dict[str, Any]:
+def _namespace(module: str) -> dict[str, Any]:
     return getattr(sys.modules.get(module), "__dict__", {})
 
 
 @functools.lru_cache(maxsize=32)
 def _objects(top: str, loaded: int) -> dict[int, str]:
-    """Return id → MODULE:NAME of the objects in a package's modules; those at the top count."""
+    """Map object IDs to "module:name" for a package's globals, preferring top-level modules."""
     names_by_id: dict[int, str] = {}
     names = (name for name in list(sys.modules) if name.partition(".")[0] == top)
     for module in sorted(names, key=lambda name: (name.count("."), name)):
-        for name, value in list(_space(module).items()):
+        for name, value in list(_namespace(module).items()):
             names_by_id.setdefault(id(value), f"{module}:{name}")
     return names_by_id
 
 
-_SHOWN: tuple[tuple[Any, Callable[[Any], Shown]], ...] = (
+_DESCRIBERS: tuple[tuple[Any, Callable[[Any], Shown]], ...] = (
     (set | frozenset, _of_set),
     (list | tuple, _of_list),
     (dict | types.MappingProxyType, _of_dict),

@@ -1,8 +1,8 @@
-"""One walk over all that a class of a user's can reach, and a hash of what was seen.
+"""Traverse and hash everything that is reachable from a custom class.
 
-What is seen is a graph: functions, classes and values, which may refer to each other in circles.
-Two of them have the same hash if no path through them tells them apart. So it does not matter
-whether a value is shared or was copied, where it lies, and in which process.
+Functions, classes and values form a graph that may contain cycles. Two nodes hash equally if no
+path from them reveals a difference, so sharing, copying and memory addresses do not matter. The
+labels used here are part of run IDs and must not be reworded.
 """
 
 from __future__ import annotations
@@ -27,84 +27,84 @@ from fedscale.identity.code import Read
 from fedscale.identity.values import Name, Shown, Unnameable
 
 Place = tuple[int, str]
-"""Where a value is read: id of what has it, and its name there."""
+"""A variable, identified by the `id` of its owner and its name."""
 
-_HOLDERS = types.ModuleType | Namespace | types.SimpleNamespace
-"""Of these only the attributes count that are read."""
-_TEXT = {
+_NAMESPACES = types.ModuleType | Namespace | types.SimpleNamespace
+"""Namespace types of which only the accessed attributes are hashed."""
+_UNHASHED = {
     "__abstractmethods__", "__annotate__", "__annotate_func__", "__annotations__",
     "__annotations_cache__", "__class_vars__", "__dict__", "__doc__", "__firstlineno__",
     "__module__", "__qualname__", "__signature__", "__static_attributes__", "__weakref__",
     "_abc_impl", "origin",
 }  # fmt: skip
-"""Attributes of classes that are text, or that Python and pydantic make of the others."""
-_MODEL = {"__hash__", "__private_attributes__", "model_config"}
-"""Those that pydantic makes of all fields, the bases' too."""
+"""Class attributes that are not hashed: documentation, and those derived from other attributes."""
+_PYDANTIC_GENERATED = {"__hash__", "__private_attributes__", "model_config"}
+"""Attributes that pydantic generates from all fields, including inherited ones."""
 PROCESS = uuid.uuid4().hex
-"""Tells this process from all others."""
-_strange: dict[int, Any] = {}
-"""Values that only this process knows; kept, so that no other gets the same id."""
+"""A unique ID of the current process."""
+_unhashable: dict[int, Any] = {}
+"""Unhashable values, kept alive so that their `id` is never reused."""
 left: dict[Place, dict[bytes, bytes]] = {}
-"""What runs of this process left in a place → what they began with."""
+"""For each variable that a run modified: its hash after the run → its hash before."""
 
 
 @dataclass
 class Node:
-    """Something that was reached."""
+    """One reachable object in the graph."""
 
     value: Any
     folder: str
-    """Of the code that it was reached from."""
+    """Directory of the code that refers to the object."""
     reader: str
-    """How people call that code, and this in it."""
+    """Description of the referring variable, for warnings."""
     words: bytes = b""
     parts: list[int | bytes] = field(default_factory=list)
-    """Numbers of other nodes, or plain values."""
+    """The children, as node indices or encoded scalars."""
     places: list[Place | None] = field(default_factory=list)
     ordered: bool = True
 
 
 @dataclass
 class Walk:
-    """All that is reached from a class or a function."""
+    """A traversal of the objects reachable from a class or function."""
 
     nodes: list[Node] = field(default_factory=list)
     strange: dict[str, str] = field(default_factory=dict)
-    """Who reads a value that cannot be named → what it is."""
+    """Descriptions of values that cannot be hashed, by the variable that holds them."""
     used: dict[str, types.ModuleType] = field(default_factory=dict)
-    """Modules of a user's that something was read of, by name."""
+    """The user modules that are accessed, by name."""
     read: dict[str, set[str]] = field(default_factory=dict)
-    """Name of such a module → its attributes that are read; "*" = all."""
+    """The attributes accessed in each user module, where "*" means all."""
     late: dict[str, types.ModuleType] = field(default_factory=dict)
-    """Those that functions import when they are called."""
+    """The user modules that are imported inside functions."""
     homes: set[str] = field(default_factory=set)
-    """Modules of a user's functions and classes."""
+    """The modules that define the reachable user functions and classes."""
     compiled: set[str] = field(default_factory=set)
-    """Modules of a user's that are no Python."""
+    """The user's compiled extension modules."""
     seen: dict[Place, bytes] = field(default_factory=dict)
-    """The hash of what is in every place."""
+    """The hash of each variable's value."""
     _numbers: dict[int, int] = field(default_factory=dict)
 
     def hash(self, value: Any) -> str:
-        """Return the hash of all that is reached from a value."""
+        """Return the hash of everything reachable from a value."""
         self._number(value, "", "")
-        for node in self.nodes:  # which grow
+        for node in self.nodes:  # the list grows during the loop
             try:
                 shown = self._shown(node)
             except Unnameable as error:
                 self.strange.setdefault(node.reader, str(error))
-                _strange[id(node.value)] = node.value
+                _unhashable[id(node.value)] = node.value
                 shown = Shown(f"only here {PROCESS} {id(node.value)}")
             node.words, node.ordered = shown.words.encode("utf-8", "surrogatepass"), shown.ordered
             self._reach(node, shown.parts)
         return _hash(self.nodes, self.seen)
 
     def _reach(self, node: Node, parts: Sequence[tuple[str, Any]]) -> None:
-        """Write down the plain parts of a node, and number the others."""
-        value, folder, who, owner = node.value, node.folder, node.reader, 0
+        """Encode a node's scalar children and add the others to the graph."""
+        value, folder, referrer, owner = node.value, node.folder, node.reader, 0
         is_code = isinstance(value, type | types.FunctionType)
         if is_code:
-            who, owner = value.__qualname__, id(value)
+            referrer, owner = value.__qualname__, id(value)
         if isinstance(value, types.FunctionType):
             folder = modules.folder_of(value.__globals__)
         for name, each in parts:
@@ -112,21 +112,23 @@ class Walk:
             if type(each) is _Global:
                 each, place = each.value, (each.owner, name)
             try:
-                written = values.plain(each, folder)
+                encoded = values.plain(each, folder)
             except Unnameable as error:
-                self.strange.setdefault(f"{name} of {who}" if is_code else who, str(error))
-                written = f"only here {PROCESS}".encode()
-            if written is None:
-                reader = f"{name} of {who}" if is_code and name else who
+                self.strange.setdefault(
+                    f"{name} of {referrer}" if is_code else referrer, str(error)
+                )
+                encoded = f"only here {PROCESS}".encode()
+            if encoded is None:
+                reader = f"{name} of {referrer}" if is_code and name else referrer
                 node.parts.append(self._number(each, folder, reader))
             else:
-                node.parts.append(b"%d:%b" % (len(written), written))
+                node.parts.append(b"%d:%b" % (len(encoded), encoded))
             node.places.append(place)
 
     def _number(self, value: Any, folder: str, reader: str) -> int:
         if id(value) not in self._numbers:
             self._numbers[id(value)] = len(self.nodes)
-            self.nodes.append(Node(value, folder, reader))  # which keeps it, and so its id
+            self.nodes.append(Node(value, folder, reader))  # keeps the value and its id alive
         return self._numbers[id(value)]
 
     def _shown(self, node: Node) -> Shown:
@@ -156,11 +158,11 @@ class Walk:
         self.read.setdefault(module.__name__, set()).add(name)
 
     def _function(self, function: types.FunctionType) -> Shown:
-        space = function.__globals__
-        is_installed = modules.installed(space)
+        namespace = function.__globals__
+        is_installed = modules.installed(namespace)
         if _is_installed(function):
             return Shown(f"installed {stable_name(function.__module__, function.__qualname__)}")
-        if hasattr(function, "registry") and space.get("__name__") == "functools":
+        if hasattr(function, "registry") and namespace.get("__name__") == "functools":
             return Shown("by type", [("", dict(function.registry))])
         body = code.read(function.__code__)
         parts = [("a constant", each) for each in body.constants]
@@ -170,16 +172,16 @@ class Walk:
         parts += [(name, _content(cell)) for name, cell in cells]
         parts += sorted(vars(function).items())
         if not is_installed:
-            self.homes.add(str(space.get("__name__")))
-            parts += [self._read(each, space) for each in body.reads]
+            self.homes.add(str(namespace.get("__name__")))
+            parts += [self._read(each, namespace) for each in body.reads]
         return Shown(f"function {[name for name, _ in parts]} {body.text}", parts)
 
-    def _read(self, read: Read, space: Mapping[str, Any]) -> tuple[str, Any]:
-        """Return the name and the value of what a function reads."""
-        value, owner = self._start(read, space), id(space)
+    def _read(self, read: Read, namespace: Mapping[str, Any]) -> tuple[str, Any]:
+        """Resolve a function's reference to a global or an import, as (name, value)."""
+        value, owner = self._start(read, namespace), id(namespace)
         name = read.name
         for attribute in read.attributes:
-            if not isinstance(value, _HOLDERS):
+            if not isinstance(value, _NAMESPACES):
                 break
             if isinstance(value, types.ModuleType):
                 if modules.installed(vars(value)):
@@ -189,22 +191,22 @@ class Walk:
             value = getattr(value, attribute, Name("nothing"))
         return name, _Global(owner, value)
 
-    def _start(self, read: Read, space: Mapping[str, Any]) -> Any:
+    def _start(self, read: Read, namespace: Mapping[str, Any]) -> Any:
         if read.level < 0:
             if read.name.startswith("__") and read.name.endswith("__"):
-                return Name(read.name)  # the module's own name, its file
-            if read.name in space:
-                return space[read.name]
-            there = hasattr(builtins, read.name)
-            return Name(f"builtins.{read.name}" if there else "nothing")
-        module = modules.imported(read.name, read.level, space)
+                return Name(read.name)  # __name__ and __file__ must not affect the hash
+            if read.name in namespace:
+                return namespace[read.name]
+            is_builtin = hasattr(builtins, read.name)
+            return Name(f"builtins.{read.name}" if is_builtin else "nothing")
+        module = modules.imported(read.name, read.level, namespace)
         if isinstance(module, str):
             return Name(module)
         packages = module.__name__.split(".")
         for count in range(1, len(packages) + 1):
             name = ".".join(packages[:count])
-            own = space.get(modules.BESIDE) or {}
-            self.late[name] = own.get(name) or sys.modules.get(name) or module
+            siblings = namespace.get(modules.BESIDE) or {}
+            self.late[name] = siblings.get(name) or sys.modules.get(name) or module
             if count < len(packages):
                 self._use(self.late[name], packages[count])
         self._use(module, "__name__")
@@ -215,24 +217,26 @@ class Walk:
             return Shown(f"installed {stable_name(kind.__module__, kind.__qualname__)}")
         self.homes.add(kind.__module__)
         parts: list[tuple[str, Any]] = [("a base", each) for each in kind.__bases__]
-        if "__made__" in vars(kind):  # of a function or an object that a user gave for a part
+        if "__made__" in vars(kind):  # a class generated from a user's function or object
             return Shown("made", [*parts, ("", vars(kind)["source"])])
         parts += [("its metaclass", type(kind)), *_fields(kind)]
-        by_pydantic = _TEXT | (_MODEL if "__pydantic_fields__" in vars(kind) else set())
-        own = {
+        by_pydantic = _UNHASHED | (
+            _PYDANTIC_GENERATED if "__pydantic_fields__" in vars(kind) else set()
+        )
+        members = {
             name: value
             for name, value in vars(kind).items()
             if name not in by_pydantic
             and not name.startswith("__pydantic_")
             and not isinstance(value, CustomField)
         }
-        parts += sorted(own.items())
-        return Shown(f"class {kind.__name__} {sorted(own)}", parts)
+        parts += sorted(members.items())
+        return Shown(f"class {kind.__name__} {sorted(members)}", parts)
 
 
 @dataclass(frozen=True)
 class _Global:
-    """A value that several functions may read in one place."""
+    """A global variable's value, with the `id` of the namespace that holds it."""
 
     owner: int
     value: Any
@@ -246,9 +250,9 @@ def _content(cell: types.CellType) -> Any:
 
 
 def _is_installed(item: Any) -> bool:
-    """Whether a function or class is where its name says, in an installed package.
+    """Return whether a function or class is importable by name from an installed package.
 
-    A wrapper that a package made of a user's function has the name of that function.
+    The identity check matters because a library's wrapper takes the name of the function it wraps.
     """
     module: Any = sys.modules.get(item.__module__)
     if module is None or not modules.installed(vars(module)):
@@ -258,7 +262,7 @@ def _is_installed(item: Any) -> bool:
 
 
 def _fields(kind: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the fields and validators that a class of pydantic's adds to its bases."""
+    """Yield the fields and validators that a pydantic class adds to its bases."""
     known = vars(kind).get("__pydantic_fields__") or vars(kind).get("model_fields") or {}
     for name in sorted(known.keys() & inspect.get_annotations(kind).keys()):
         each = known[name]
@@ -272,40 +276,40 @@ def _fields(kind: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _hash(nodes: list[Node], seen: dict[Place, bytes]) -> str:
-    """Return the hash of the first node with all that it leads to.
+    """Return the hash of the first node and everything it refers to.
 
-    Nodes that lead to no circle are hashed from the end. The others are told apart step by step,
-    until one more step tells no more of them apart.
+    Nodes that reach no cycle are hashed bottom-up. The rest are rehashed from their children until
+    an iteration distinguishes no further nodes.
     """
     done: dict[int, bytes] = {}
-    users: dict[int, list[int]] = {}
+    parents: dict[int, list[int]] = {}
     missing = [0] * len(nodes)
     for number, node in enumerate(nodes):
-        below = {part for part in node.parts if isinstance(part, int)}
-        missing[number] = len(below)
-        for part in below:
-            users.setdefault(part, []).append(number)
+        children = {part for part in node.parts if isinstance(part, int)}
+        missing[number] = len(children)
+        for part in children:
+            parents.setdefault(part, []).append(number)
     ready = [number for number, count in enumerate(missing) if not count]
     while ready:
         number = ready.pop()
-        done[number] = _joined(nodes[number], done, seen)
-        for user in users.get(number, ()):
+        done[number] = _hash_node(nodes[number], done, seen)
+        for user in parents.get(number, ()):
             missing[user] -= 1
             if not missing[user]:
                 ready.append(user)
     if 0 in done:
         return done[0].hex()
     rest = [number for number in range(len(nodes)) if number not in done]
-    before, apart = {**done, **dict.fromkeys(rest, b"")}, 0
+    before, distinct = {**done, **dict.fromkeys(rest, b"")}, 0
     while True:
-        after = {**done, **{number: _joined(nodes[number], before, seen) for number in rest}}
-        if (now := len({after[number] for number in rest})) == apart:
+        after = {**done, **{number: _hash_node(nodes[number], before, seen) for number in rest}}
+        if (now := len({after[number] for number in rest})) == distinct:
             steps = sorted({before[number] + after[number] for number in rest})
             return hashlib.sha256(b"".join([after[0], *steps])).hexdigest()
-        before, apart = after, now
+        before, distinct = after, now
 
 
-def _joined(node: Node, hashes: Mapping[int, bytes], seen: dict[Place, bytes]) -> bytes:
+def _hash_node(node: Node, hashes: Mapping[int, bytes], seen: dict[Place, bytes]) -> bytes:
     parts = []
     for part, place in zip(node.parts, node.places, strict=True):
         each = part if isinstance(part, bytes) else hashes[part]

@@ -1,0 +1,1 @@
+"""The functional API of release a9610d0, as thin wrappers around the current components."""

@@ -1,0 +1,66 @@
+"""The functions of `fedscale.heads`, which work on NumPy arrays with a leading client axis."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+
+from fedscale.heads.sums import Ridge
+from fedscale.payload import Payload
+
+Arrays = dict[str, np.ndarray]
+GRAM, SUMS, COUNTS = "stats.gram", "stats.sums", "stats.counts"
+_CURRENT_KEYS = {key: f"sent.{key}" for key in (GRAM, SUMS, COUNTS)}
+_CURRENT_KEYS["stats.mixtures"] = "sent.mixtures"
+
+
+def describe_data(
+    config: Any, learner: Any, block: Arrays, data: Any, num_classes: int, clients: range
+) -> Arrays:
+    """Return the feature statistics (`stats.*`) of each client's training data."""
+    cohort = _cohort(config, learner, block, labels=np.zeros((len(clients), num_classes)))
+
+    def features(position: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        rows = torch.from_numpy(data.rows[position])
+        for chunk, values in learner.features(cohort.trained, data.inputs[rows], position):
+            yield values, data.labels[rows][chunk].to(values.device)
+
+    cohort.ids, cohort.features = clients, features
+    return _arrays(config.head.describe(cohort))
+
+
+def deploy(config: Any, block: Arrays, clients: int) -> Arrays:
+    """Return `block` with the classifiers solved from its statistics, averaged over `clients`."""
+    cohort = _cohort(config, None, block, samples=np.ones(clients))
+    return {**block, **_arrays(config.head.deploy(cohort))}
+
+
+def head_error(deployed: Any, average: Any) -> float | None:
+    """Return the clients' mean relative distance to the exact classifier, if there is one."""
+    has_statistics = GRAM in deployed or _CURRENT_KEYS[GRAM] in deployed
+    return Ridge().measure(deployed, average).get("head_error") if has_statistics else None
+
+
+def learn(config: Any, learner: Any, block: Arrays, samples: Sequence[int]) -> Arrays:
+    """Return the model that the server of FedPFT, DENSE or Co-Boosting trains for all clients."""
+    cohort = _cohort(config, learner, block, samples=np.asarray(samples))
+    return _arrays(config.head.serve(cohort) or config.merge.serve(cohort))
+
+
+def _cohort(config: Any, learner: Any, block: Arrays, **facts: np.ndarray) -> SimpleNamespace:
+    """Present arrays to a component's hooks as a group of clients."""
+    device = getattr(learner, "device", "cpu")
+    payload = Payload(
+        {_CURRENT_KEYS.get(k, k): torch.tensor(v, device=device) for k, v in block.items()}
+    )
+    trained = Payload({k: v for k, v in payload.items() if not k.startswith(("sent.", "kept."))})
+    return SimpleNamespace(run=config, model=learner, payload=payload, trained=trained, facts=facts)
+
+
+def _arrays(payload: Payload) -> Arrays:
+    old_keys = {current: old for old, current in _CURRENT_KEYS.items()}
+    return {old_keys.get(key, key): value.detach().cpu().numpy() for key, value in payload.items()}

@@ -1,0 +1,104 @@
+"""The optimizer factories of `fedscale.local.optimizers` and types of `fedscale.local.cohort`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedscale.local.optimizers import SAM
+from fedscale.payload import per_client
+
+Params = dict[str, Tensor]
+Moments = dict[str, tuple[Tensor, ...]]
+Rates = Mapping[str, float]
+NAMES = ("adam", "sgd", "sam")
+
+
+@dataclass(frozen=True)
+class FunctionalOptimizer:
+    """An optimizer whose `update(params, grads, moments, rates, step)` works in place."""
+
+    moment_count: int
+    update: Callable[[Params, Params, Moments, Rates, Any], None]
+    perturb: Callable[..., Any] | None = None
+
+    def init(self, params: Params) -> Moments:
+        """Return zero moments for every parameter."""
+        copies = range(self.moment_count)
+        return {name: tuple(torch.zeros_like(p) for _ in copies) for name, p in params.items()}
+
+
+def adam(beta1: float = 0.9, beta2: float = 0.999, eps: float = 1e-8) -> FunctionalOptimizer:
+    """Return Adam with bias correction. Steps count from 1."""
+
+    def update(params: Params, grads: Params, moments: Moments, rates: Rates, step: Any) -> None:
+        for name, p in params.items():
+            (m, v), g, t = moments[name], grads[name], per_client(step, p)
+            m.lerp_(g, 1 - beta1)
+            v.lerp_(g * g, 1 - beta2)
+            p.sub_(m / (1 - beta1**t) / ((v / (1 - beta2**t)).sqrt() + eps), alpha=rates[name])
+
+    return FunctionalOptimizer(2, update)
+
+
+def sgd(momentum: float | Tensor = 0.0) -> FunctionalOptimizer:
+    """Return SGD with heavy-ball momentum, given as one value or one per client."""
+
+    def update(params: Params, grads: Params, moments: Moments, rates: Rates, step: Any) -> None:
+        for name, p in params.items():
+            direction = grads[name]
+            for buffer in moments[name]:
+                factor = momentum[: len(p)] if isinstance(momentum, Tensor) else momentum
+                direction = buffer.mul_(per_client(factor, p)).add_(direction)
+            p.sub_(direction, alpha=rates[name])
+
+    return FunctionalOptimizer(int(isinstance(momentum, Tensor) or momentum != 0), update)
+
+
+def sam(rho: float = 0.01, momentum: float | Tensor = 0.0) -> FunctionalOptimizer:
+    """Return adaptive sharpness-aware minimization on top of `sgd`."""
+    return replace(sgd(momentum), perturb=SAM(rho=rho).perturb)
+
+
+def build(name: str, *, momentum: float | Tensor = 0.0, rho: float = 0.01) -> FunctionalOptimizer:
+    """Return the optimizer with this name. Adam uses neither `momentum` nor `rho`."""
+    if name not in NAMES:
+        raise ValueError(f"local.optimizer={name}: unknown; choose from {', '.join(NAMES)}")
+    if not all(0 <= value < 1 for value in torch.as_tensor(momentum).flatten().tolist()):
+        raise ValueError(f"local.momentum={momentum}: must be at least 0 and below 1")
+    return adam() if name == "adam" else sgd(momentum) if name == "sgd" else sam(rho, momentum)
+
+
+class Settings(Protocol):
+    """The local training settings of release a9610d0."""
+
+    optimizer: str
+    lr: float
+    prompt_lr: float
+    epochs: int
+    batch_size: int
+    momentum: float
+    mu: float
+    rho: float
+
+
+@dataclass(frozen=True)
+class Devices:
+    """Per-client proximal weights and momentum coefficients, each of shape (C,)."""
+
+    mu: np.ndarray
+    momentum: np.ndarray
+
+
+@dataclass(frozen=True)
+class Memory:
+    """Optimizer state between rounds: the proximal anchor, the moments and the step counts."""
+
+    anchor: Params
+    moments: Params
+    steps: Tensor

@@ -1,0 +1,54 @@
+"""The functions of `fedscale.data.partition`. Each returns sorted sample indices per client."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from fedscale.config.settings import make
+from fedscale.data import partitioning
+from fedscale.data.base import Dirichlet, Extreme, LabelsPerClient
+
+
+def dirichlet(
+    labels: np.ndarray,
+    num_clients: int,
+    alpha: float,
+    *,
+    seed: int,
+    min_size: int = 2,
+    allow_empty: bool = False,
+    domain: int = 0,
+) -> list[np.ndarray]:
+    """Partition with label proportions drawn from Dir(alpha), as `data.partition=dirichlet`."""
+    settings = {"alpha": alpha, "min_size": min_size, "allow_empty": allow_empty}
+    return _partition(Dirichlet, labels, num_clients, seed, domain, **settings)
+
+
+def extreme(
+    labels: np.ndarray, num_clients: int, *, seed: int, allow_empty: bool = False, domain: int = 0
+) -> list[np.ndarray]:
+    """Give 99% of each class to one or a few clients, as `data.partition=extreme`."""
+    return _partition(Extreme, labels, num_clients, seed, domain, allow_empty=allow_empty)
+
+
+def labels_per_client(
+    labels: np.ndarray, num_clients: int, k: int, *, seed: int, domain: int = 0
+) -> list[np.ndarray]:
+    """Give each client exactly k classes, as `data.partition=labels_per_client`."""
+    return _partition(LabelsPerClient, labels, num_clients, seed, domain, labels_per_client=k)
+
+
+def iid(
+    labels: np.ndarray, num_clients: int, *, seed: int, allow_empty: bool = False, domain: int = 0
+) -> list[np.ndarray]:
+    """Split the shuffled samples evenly, as `data.partition=iid`."""
+    _, rng = partitioning.shuffled(labels, num_clients, int(not allow_empty), seed, domain)
+    return [np.sort(rows) for rows in np.array_split(rng.permutation(len(labels)), num_clients)]
+
+
+def _partition(
+    cls: Any, labels: np.ndarray, clients: int, seed: int, domain: int, **settings: Any
+) -> list[np.ndarray]:
+    return list(make(cls, {"clients": clients, **settings}).deal(labels, clients, seed, domain))

@@ -1,0 +1,121 @@
+"""The `steps` functions of `fedscale.regimes.gossip` and `fedscale.regimes.server`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedscale import seeds
+from fedscale.compat.functional import topologies
+from fedscale.graphs import mixing, topology
+
+
+@dataclass(frozen=True, eq=False)
+class ScheduledRound:
+    """One round of a schedule, with the attributes that `Step` had in release a9610d0."""
+
+    round: int
+    phase: str
+    active: np.ndarray
+    train: bool
+    weights: np.ndarray
+    measure: bool
+    order: str = "adapt"
+    restart: bool = True
+    statistics: bool = False
+    serve: bool = False
+    messages: int = -1
+    cycle: int = 0
+
+
+def gossip_steps(
+    *,
+    clients: int,
+    rounds: int,
+    eval_every: int,
+    graph: str,
+    degree: float | None = None,
+    probability: float | None = None,
+    resample: bool = True,
+    connect: str = "allow",
+    link_drop: float = 0.0,
+    participation: float = 1.0,
+    train_rounds: int | None = None,
+    statistics: bool = False,
+    seed: int,
+    start_round: int = 1,
+) -> Iterator[ScheduledRound]:
+    """Return gossip rounds with Metropolis weights on the subgraph of the sampled clients."""
+    topologies.check(graph, clients, degree=degree, probability=probability)
+    if not 0 <= link_drop <= 1:
+        raise ValueError(f"graph.link_drop={link_drop}: must be between 0 and 1")
+    if not 0 < participation <= 1:
+        raise ValueError(f"graph.participation={participation}: must be above 0 and at most 1")
+    count = max(1, int(participation * clients + 0.5))
+
+    def step(round: int) -> ScheduledRound:
+        rng = seeds.stream(seed, "graph", round if resample else 0)
+        links = topologies.draw(
+            graph, clients, rng=rng, degree=degree, probability=probability, connect=connect
+        )
+        links = topology.drop_links(links, link_drop, seeds.stream(seed, "link_drop", round))
+        sampled = seeds.stream(seed, "participation", round).choice(clients, count, replace=False)
+        active = np.isin(np.arange(clients), sampled)
+        return ScheduledRound(
+            round=round,
+            phase="gossip",
+            active=active,
+            train=train_rounds is None or round <= train_rounds,
+            weights=mixing.metropolis(topology.induced(links, active)),
+            measure=round % eval_every == 0 or round == rounds,
+            statistics=statistics and round == 1,
+        )
+
+    return map(step, _round_numbers(start_round, rounds, eval_every))
+
+
+def server_steps(
+    *,
+    samples: Sequence[int],
+    rounds: int,
+    eval_every: int,
+    average: str,
+    train: bool = True,
+    statistics: bool = False,
+    restat: bool = False,
+    serve: bool = False,
+    start_round: int = 1,
+) -> Iterator[ScheduledRound]:
+    """Return server rounds with full participation. `restat` adds a round without training."""
+    clients, total = len(samples), rounds + restat
+    if average not in ("samples", "uniform", "none"):
+        raise ValueError(f"regime.average={average}: unknown; use samples, uniform or none")
+    sizes = np.asarray(samples, dtype=np.float64) if average == "samples" else np.ones(clients)
+    if not sizes.sum() > 0:
+        raise ValueError("samples: at least one client must have training samples")
+    weights = np.eye(clients) if average == "none" else np.tile(sizes / sizes.sum(), (clients, 1))
+    return (
+        ScheduledRound(
+            round=round,
+            phase="restat" if round > rounds else "server",
+            active=np.ones(clients, dtype=bool),
+            train=train and round <= rounds,
+            weights=weights,
+            measure=round % eval_every == 0 or round == total,
+            statistics=statistics and round >= rounds,
+            serve=serve and round == total,
+            messages=0 if average == "none" else clients,
+        )
+        for round in _round_numbers(start_round, total, eval_every)
+    )
+
+
+def _round_numbers(start: int, total: int, eval_every: int) -> range:
+    for name, value in (("rounds", total), ("eval_every", eval_every)):
+        if value < 1:
+            raise ValueError(f"{name}={value}: must be at least 1")
+    if not 1 <= start <= total + 1:
+        raise ValueError(f"start_round={start}: must be between 1 and {total + 1}")
+    return range(start, total + 1)

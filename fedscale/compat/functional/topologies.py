@@ -1,0 +1,103 @@
+"""The functions of `fedscale.graphs.topology` that the `Graph` components replaced."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import networkx as nx
+import numpy as np
+
+from fedscale.config.settings import find, make
+from fedscale.graphs.base import CONNECT_DRAWS, Graph
+from fedscale.graphs.topology import NotConnected, bridged, graph_of
+
+Seed = int | np.random.Generator
+Sampler = Callable[[np.random.Generator], nx.Graph]
+TOPOLOGIES = (
+    "ring",
+    "grid",
+    "erdos_renyi",
+    "regular",
+    "complete",
+    "barabasi_albert",
+    "random_geometric",
+    "watts_strogatz",
+)
+_SETTINGS = {"degree", "probability", "attachments", "radius", "neighbours", "rewiring"}
+
+
+def check(name: str, n: int, **settings: Any) -> None:
+    """Raise ValueError if `build` could not create this topology on n nodes."""
+    _sampler(name, n, settings)
+
+
+def build(name: str, n: int, *, seed: Seed, connected: bool = False, **settings: Any) -> nx.Graph:
+    """Build a topology on the nodes 0 to n − 1.
+
+    Args:
+        name: one of `TOPOLOGIES`.
+        n: number of nodes.
+        seed: seed or generator for the random topologies.
+        connected: resample until the graph is connected.
+        settings: `graph.*` settings. Those that belong to other topologies are ignored.
+    """
+    sample, rng = _sampler(name, n, settings), np.random.default_rng(seed)
+    return connect(sample(rng), "resample" if connected else "allow", rng, sample)
+
+
+def _sampler(name: str, n: int, settings: dict[str, Any]) -> Sampler:
+    if unknown := settings.keys() - _SETTINGS:
+        raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+    if n < 1:
+        raise ValueError(f"data.clients={n}: a graph needs at least 1 client")
+    cls = find(Graph, name)
+    values = {k: v for k, v in settings.items() if k in cls.model_fields and v is not None}
+    if name in ("regular", "erdos_renyi") and not values:
+        raise ValueError(f"graph.name={name}: pass a degree")
+    if name == "erdos_renyi":  # the expected degree could be fractional, and 0 meant no edges
+        degree = values.pop("degree", 0)
+        if values.setdefault("probability", degree / max(n - 1, 1)) == 0:
+            return lambda rng: nx.empty_graph(n)
+    component = make(cls, values)
+    component.check(SimpleNamespace(data=SimpleNamespace(clients=n)))
+    return lambda rng: component.shape(n) if name in ("ring", "grid") else component.draw(n, rng)
+
+
+def small_world(n: int, neighbours: int, rewiring: float, *, seed: Seed) -> nx.Graph:
+    """Sample a Watts–Strogatz graph. The number of neighbours may be odd."""
+    return build("watts_strogatz", n, seed=seed, neighbours=neighbours, rewiring=rewiring)
+
+
+def connect(graph: nx.Graph, policy: str, seed: Seed, draw: Sampler | None = None) -> nx.Graph:
+    """Apply a `graph.connect` policy. With "resample", `draw` samples the replacement graphs."""
+    if policy not in ("allow", "bridge", "resample"):
+        raise ValueError(f"graph.connect={policy}: unknown policy; use allow, bridge or resample")
+    if policy == "allow" or len(graph) < 2 or nx.is_connected(graph):
+        return graph
+    rng = np.random.default_rng(seed)
+    if policy == "bridge":
+        return bridged(graph, rng)
+    if draw is None:
+        raise ValueError("graph.connect=resample: pass `draw`, a function that samples a graph")
+    for _ in range(CONNECT_DRAWS):
+        if nx.is_connected(candidate := draw(rng)):
+            return candidate
+    raise NotConnected(
+        f"graph.connect=resample: none of {CONNECT_DRAWS} sampled graphs was connected; use a "
+        "denser topology or graph.connect=bridge"
+    )
+
+
+def permuted(graph: nx.Graph, seed: Seed) -> nx.Graph:
+    """Relabel the nodes with a uniformly random permutation."""
+    label = np.random.default_rng(seed).permutation(len(graph)).tolist()
+    return graph_of(len(graph), ((label[u], label[v]) for u, v in graph.edges))
+
+
+def draw(graph: str, clients: int, *, rng: np.random.Generator, **settings: Any) -> nx.Graph:
+    """Sample one round's graph. `settings` are those of `build`, plus the `connect` policy."""
+    policy = settings.pop("connect", "allow")
+    sampled = build(graph, clients, seed=rng, connected=policy == "resample", **settings)
+    return connect(permuted(sampled, rng) if graph in ("ring", "grid") else sampled, policy, rng)

@@ -1,0 +1,139 @@
+"""Recognize stored runs that the same command created under an older release.
+
+Such a run has another ID because a default changed, or because release ff312ef hashed custom code
+differently. If it computes the same as the planned run, the sweep adopts it. Otherwise the sweep
+prints the settings that select it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from itertools import combinations
+from typing import Any
+
+from fedscale.config.run import RunConfig, run_id_of
+from fedscale.identity.fingerprint import FORMER_LENGTH
+from fedscale.identity.source_hash import source_hash
+from fedscale.lazy import nx
+from fedscale.records import checkpoint, files, packs
+from fedscale.records.keys import LATER
+from fedscale.records.listing import LIVE, folder_of, look, without_overlaps
+from fedscale.records.schemas import rewritten
+from fedscale.records.tables import joined, only, read_file
+
+CHANGED_DEFAULTS: tuple[tuple[str, Any, Any, tuple[str, ...]], ...] = (
+    ("graph.connect", "allow", "bridge", ("ssdfl", "sdfl", "pdfl", "stc", "cstc", "tthf")),
+    ("local.prompt_lr", 0.02, 0.001, ("fedopal", "fedopal_restat", "fedopal_gossip")),
+    ("data.scale", "none", "standard", ()),
+)
+"""Key, old default, current default, and the affected methods (empty for all methods).
+
+docs/upgrading.md lists the same changes.
+"""
+
+
+def match_older_runs(
+    root: str, sweep: str, planned: Collection[RunConfig], stored: Any
+) -> list[str]:
+    """Adopt the stored runs that equal planned ones, and return messages for the user.
+
+    Args:
+        root: the results folder or URI.
+        sweep: name of the sweep. The caller holds its lock.
+        planned: the runs that the sweep asks for.
+        stored: the sweep's `runs` table.
+    """
+    stored_ids = set(stored["run_id"])
+    others = stored[~stored["run_id"].isin([run.run_id for run in planned])]
+    candidates, adopted, hints = set(others["run_id"]), 0, Counter[str]()
+    missing = [run for run in planned if run.run_id not in stored_ids] if candidates else []
+    by_source = bool(missing) and any(map(_has_source_hash, others["config"]))
+    for run in missing:
+        for old_id, defaults in _older_ids(run, by_source):
+            if old_id not in candidates:
+                continue
+            if _is_equivalent(run, defaults):
+                with suppress(files.StoreError):  # a damaged run is trained again
+                    _adopt(root, sweep, old_id, run)
+                    adopted += 1
+            else:
+                hints[" ".join(f"{key}={value}" for key, value in defaults.items())] += 1
+            candidates.remove(old_id)
+            break
+    messages = [
+        f"{count} stored run(s) differ only in a default that has changed; to reuse or resume "
+        f"them, add: {keys} (see docs/upgrading.md)"
+        for keys, count in hints.items()
+    ]
+    if adopted:
+        packs.pack(root, sweep)
+        messages.append(f"{adopted} stored run(s) with older run IDs are equivalent and are reused")
+    return messages
+
+
+def _has_source_hash(config: str) -> bool:
+    components = (each for each in json.loads(config).values() if isinstance(each, dict))
+    return any(len(str(each.get("code", ""))) == FORMER_LENGTH for each in components)
+
+
+def _older_ids(run: RunConfig, by_source: bool) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the IDs that a run could have had, each with the old defaults that it assumes."""
+    content = run.content()
+    changes = [
+        (key, old)
+        for key, old, current, methods in CHANGED_DEFAULTS
+        if content.get(key) == current and (not methods or run.method in methods)
+    ]
+    variants = [content, content | _source_hashes(run)] if by_source else [content]
+    for count in range(len(changes) + 1):
+        for defaults in map(dict, combinations(changes, count)):
+            omitted = {key for key, value in defaults.items() if LATER.get(key) == value}
+            for variant in variants:
+                settings = {k: v for k, v in (variant | defaults).items() if k not in omitted}
+                yield run_id_of(settings), defaults
+
+
+def _source_hashes(run: RunConfig) -> dict[str, str]:
+    """Return how ff312ef identified the custom components that are provably unchanged."""
+    settings = {}
+    for component in run.own_parts:
+        with suppress(TypeError, ValueError, RuntimeError):  # ff312ef could not hash it either
+            if (digest := source_hash(type(component))).is_complete:
+                settings[f"{component.slot}.{component.selector}"] = component.display_name
+                settings[f"{component.slot}.code"] = digest.code
+    return settings
+
+
+def _is_equivalent(run: RunConfig, defaults: dict[str, Any]) -> bool:
+    """Return whether old defaults give the same results: a connected graph needs no bridges."""
+    if defaults.keys() != {"graph.connect"} or run.graph.resample:
+        return not defaults
+    old = run.replace(defaults)
+    return bool(nx.is_connected(old.graph.network(old)))
+
+
+def _adopt(root: str, sweep: str, old_id: str, run: RunConfig) -> None:
+    """Copy a run's checkpoint and rows to its current ID. Only a completed original is kept."""
+    system, folder = folder_of(root, sweep)
+    listing = look(system, folder)
+    pack = next((name for name, ids in packs.members(listing).items() if old_id in ids), None)
+    if pack:
+        tables = packs.of_pack(listing, pack)
+    else:
+        tables = {
+            table: joined([read_file(system, table, file) for file in run_files])
+            for table in packs.ORDER
+            if (run_files := without_overlaps(listing.run_files[table], [old_id]))
+        }
+    (row,) = only(tables["runs"], [old_id]).to_pylist()
+    tables["runs"] = rewritten(row, config=run.json_text())
+    if saved := checkpoint.read(files.join(root, sweep), old_id):
+        checkpoint.write(root, sweep, run.run_id, saved)
+    # The `runs` row is written last, so an interrupted copy is simply repeated.
+    packs.give_back(system, f"{folder}/{LIVE}/{run.run_id}", old_id, tables, run.run_id)
+    if row["status"] != "completed":
+        packs.take_out(root, sweep, anew=[old_id])
+        checkpoint.remove(root, sweep, old_id)
