@@ -1,1 +1,1 @@
-"""Networks: what clients train of them, and the prompts before frozen ones."""
+"""Models that clients train, either fully or by prompt tuning on a frozen backbone."""

@@ -1,4 +1,4 @@
-"""What clients train: the base of networks, and the prompts before a frozen one."""
+"""Base classes of the `backbone` and `prompts` components, and the built-in choices."""
 
 from __future__ import annotations
 
@@ -27,129 +27,147 @@ RESOLVERS: list[Callable[[Any], type[Part] | None]] = []
 
 
 class Backbone(Part):
-    """A network; `learner` makes what trains it for many clients at once."""
+    """The model that clients train, or keep frozen while they tune prompts.
+
+    Select one with `backbone.name`, or pass a `torch.nn.Module` or a function that builds one as
+    `backbone`. A subclass implements `learner`, which trains the model for many clients at once.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> backbone = fs.preset("dfrost", **{"backbone.name": "nano"}).backbone
+        >>> isinstance(backbone, fs.Backbone), backbone.frozen
+        (True, True)
+    """
 
     slot: ClassVar[str] = "backbone"
-    others: ClassVar[str] = "no torch.nn.Module and no function"
+    others: ClassVar[str] = "and not a torch.nn.Module or a function"
     pictures: ClassVar[bool] = False
-    """Whether it takes nothing but pictures; others are refused before a run starts."""
+    """Whether the model accepts only images. Other data is rejected before the run starts."""
     texts: ClassVar[bool] = False
-    """Whether it takes texts, and nothing else."""
+    """Whether the model accepts only text."""
     prompts_begin: ClassVar[Literal["noise", "patches"]] = "noise"
-    """`prompts.start`, where nobody chose it."""
+    """The default value of `prompts.start` for this backbone."""
 
     @property
     def frozen(self) -> bool:
-        """Whether clients train none of its layers but the one that makes the output."""
+        """Whether all layers except the output layer stay fixed during training."""
         return False
 
     @property
     def spec(self) -> BackboneSpec:
-        """Of a frozen transformer: the pictures and tokens that it was made for."""
-        raise NotImplementedError(f"{self.display_name} takes no prompts")
+        """The dimensions and input normalization; only vision transformers provide them."""
+        raise NotImplementedError(f"{self.display_name} does not support prompts")
 
     def arrays(self) -> Weights:
-        """Return the frozen weights by name, loaded once for all runs that share them.
+        """Load the pretrained weights by name. Runs with the same backbone share the result.
 
         Raises:
-            WeightsUnavailable: says how to get them.
+            WeightsUnavailableError: the weights cannot be downloaded or loaded.
         """
         return {}
 
     def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return what two runs must have in common to share what `read` returns."""
+        """Return a cache key: runs with equal keys share the dataset that `read` returns."""
         return ()
 
     def read(self, run: RunSettings, data: Dataset) -> tuple[Dataset, str]:
-        """Return data as the network reads them, and what people should know of that.
+        """Convert a dataset to the model's input format; return it with a note for the user.
 
         Raises:
-            ValueError: it cannot read them.
+            ValueError: the model does not support this data.
         """
         return data, ""
 
     def encoded(self, texts: Sequence[str]) -> np.ndarray:
-        """Return texts as a network that reads these is given them, (N, T)."""
-        raise NotImplementedError(f"{self.display_name} reads no texts")
+        """Tokenize N texts into an (N, T) array of token IDs."""
+        raise NotImplementedError(f"{self.display_name} does not accept text input")
 
     def written(self, network: Any, prompts: Any, text: str, **how: Any) -> str:
-        """Return a text and how a client's network goes on with it.
+        """Return `text` followed by the continuation that a client's model generates.
 
         Args:
-            network: with the client's weights.
-            prompts: the client's, (n, d); None = it has none.
-            text: the beginning.
-            how: the network's own options.
+            network: the model with the client's weights.
+            prompts: the client's prompts (n, d), or None.
+            text: the text to continue.
+            how: generation options, such as `max_new_tokens`.
 
         Raises:
-            BadData: it writes no texts.
+            BadData: the model cannot generate text.
         """
         from fedscale.data.custom.table import BadData
 
-        raise BadData(f"{self.display_name} writes no texts; a causal model does")
+        raise BadData(f"{self.display_name} cannot generate text; use a causal language model")
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return what two runs must have in common to share a learner's prepared images."""
+        """Return a cache key: runs with equal keys share a learner and its preprocessed inputs."""
         return (self,)
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
-        """Return the `local.cohort.Learner`."""
-        raise NotImplementedError(f"{type(self).__name__} has no learner")
+        """Create the `Learner`, which computes gradients and predictions for many clients."""
+        raise NotImplementedError(f"{type(self).__name__} must implement learner()")
 
     def check_data(self, run: RunSettings, problem: Problem) -> None:
-        """Raise a one-line ValueError if the network cannot work with the data."""
+        """Raise a one-line ValueError if the model does not support the data."""
 
     @classmethod
     def class_for(cls, found: Any) -> type[Part] | None:
-        """Return the class of parts for a torch.nn.Module, what makes one, or timm:NAME."""
+        """Return the component class for a PyTorch module, model factory or model name, or None."""
         return next(filter(None, (resolve(found) for resolve in RESOLVERS)), None)
 
 
 class Prompts(Part):
-    """Tokens that clients train before a frozen network; every image is given all of them."""
+    """Prompt tuning: trainable tokens added to every input sequence of a frozen transformer.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> fs.preset("dfrost", prompts=fs.Prompts(count=4)).prompts.count
+        4
+    """
 
     slot: ClassVar[str] = "prompts"
     key: ClassVar[str] = "all"
 
     count: Annotated[int, Field(ge=0, le=10_000)] = 10
-    """Prompts per client; 0 = none, the features are the network's own."""
+    """Number of prompt tokens per input. With 0, the backbone's features are used unchanged."""
     init: Literal["shared", "per_client"] = "shared"
-    """One draw for all clients, or one each."""
+    """Whether all clients start from the same random prompts or each samples its own."""
     start: Literal["noise", "patches"] = "noise"
-    """Before pictures: drawn values, or patches of drawn pictures, which disturb a network less.
-    Unset, models of timm and the hub get `patches`."""
+    """Prompt initialization for vision models: random noise or embedded image patches.
+
+    Patches perturb the features less and are the default for `timm:` and `hf:` vision models.
+    """
 
     @property
     def offers(self) -> Set[str]:
-        """Prompts, if there are any."""
+        """Provides the `prompts` capability to other components, unless `count` is 0."""
         return {"prompts"} if self.count else frozenset()
 
     @property
     def held(self) -> int:
-        """Prompts that a client holds."""
+        """The number of prompts that each client stores."""
         return self.count
 
     def suited(self, backbone: Backbone) -> Prompts:
-        """Return them with the start that suits a network, if none was chosen."""
+        """Return these settings with `start` defaulting to the backbone's preferred value."""
         if "start" in self.model_fields_set:
             return self
-        found = self.model_copy()
-        found.__dict__["start"] = backbone.prompts_begin
-        return found
+        prompts = self.model_copy()
+        prompts.__dict__["start"] = backbone.prompts_begin
+        return prompts
 
     @property
     def selects(self) -> tuple[int, float]:
-        """How many prompts an image selects, 0 = it is given all; the weight of the pull term."""
+        """The number of prompts selected per image (0: all) and the selection loss weight."""
         return 0, 0.0
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return what else two runs must have in common to share a learner."""
+        """Return the prompt settings that must be equal for two runs to share a learner."""
         return *self.selects, run.code("prompts")
 
     def learner(
         self, run: RunSettings, problem: Problem, module: Any, precision: str, device: str
     ) -> Any:
-        """Return the `local.cohort.Learner` of these prompts and a head; module: what is frozen."""
+        """Create the `Learner` that trains prompts and a linear head on the frozen `module`."""
         from fedscale.models.prompted.dispatch import with_prompts
         from fedscale.models.prompted.learner import PromptLearner
 
@@ -162,49 +180,49 @@ class Prompts(Part):
 
 
 class Pool(Prompts):
-    """Every image is given the `count` prompts of a pool that suit it best."""
+    """A prompt pool: each image uses the `count` prompts most similar to its features."""
 
     key: ClassVar[str] = "pool"
 
     pool: Annotated[int, Field(ge=1, le=10_000)] = 20
-    """Prompts in the pool."""
+    """Number of prompts in the pool."""
     pull: NotNegative = 0.01
-    """Weight of the term that draws selected prompts to their images' queries."""
+    """Weight of the loss term that pulls selected prompts towards the image's features."""
 
     @property
     def held(self) -> int:
-        """Prompts that a client holds."""
+        """The number of prompts that each client stores: the whole pool."""
         return self.pool
 
     @property
     def selects(self) -> tuple[int, float]:
-        """As many as `count`."""
+        """The number of prompts selected per image and the selection loss weight."""
         return self.count, self.pull
 
     def check(self, run: RunSettings) -> None:
-        """Refuse a pool that is smaller than what is taken from it."""
+        """Require `count` to be between 1 and the pool size."""
         if not 0 < self.count <= self.pool:
             raise ValueError(
-                f"prompts.pool={self.pool}: must be at least prompts.count={self.count}, and that 1"
+                f"prompts.pool={self.pool}: must be at least prompts.count={self.count}, "
+                "which must be at least 1"
             )
 
 
 class Stored(Backbone):
-    """A network with weights from elsewhere."""
+    """A backbone whose initial weights can be loaded from a file."""
 
     derived: ClassVar[tuple[str, ...]] = ("sha256",)
     sealed: ClassVar[bool] = False
-    """Whether published weights, too, are known by their content."""
+    """Whether the checksum of downloaded pretrained weights is also part of the run ID."""
 
     weights: Annotated[str, Field(min_length=1)] = "pretrained"
     """`pretrained`, `random` (untrained), or the path of a .safetensors file."""
     sha256: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
-    """Of the file `weights`, taken when the configuration is made; a file that was changed since
-    is refused."""
+    """Checksum of the weights file, set automatically. A file that changes later is rejected."""
 
     @model_validator(mode="before")
     @classmethod
-    def _seal(cls, values: Any) -> Any:
+    def _add_checksum(cls, values: Any) -> Any:
         if not isinstance(values, dict) or values.get("sha256"):
             return values
         weights = values.get("weights")
@@ -214,81 +232,85 @@ class Stored(Backbone):
         return {**values, "weights": path, "sha256": digest(path)}
 
     def check(self, run: RunSettings) -> None:
-        """Refuse hashes of no file, and paths that cannot be read to their end."""
+        """Reject a checksum without a weights file, and paths to devices or pipes."""
         super().check(run)
         builtin = self.weights in ("pretrained", "random")
         if builtin and self.sha256 and not (self.sealed and self.weights == "pretrained"):
             raise ValueError(
-                f"backbone.sha256={self.sha256}: of a file of weights; must be empty when "
-                f"backbone.weights={self.weights}"
+                f"backbone.sha256={self.sha256}: a checksum applies only to a weights file; "
+                f"it must be empty when backbone.weights={self.weights}"
             )
         if not builtin and _is_device(self.weights):
-            raise ValueError(f"backbone.weights={self.weights}: neither a file nor a folder")
+            raise ValueError(
+                f"backbone.weights={self.weights}: the path is neither a file nor a folder; "
+                "give a safetensors file"
+            )
 
     def unchanged(self) -> None:
-        """Refuse a file that was changed since the configuration was made."""
+        """Raise an error if the weights file has changed since the configuration was created."""
         if self.sha256 and digest(self.weights) not in ("", self.sha256):
             raise WeightsUnavailable(
-                f"backbone.weights={self.weights}: not the file of backbone.sha256={self.sha256}"
+                f"backbone.weights={self.weights}: the file no longer matches "
+                f"backbone.sha256={self.sha256}; restore it or start a new run"
             )
 
 
 class Frozen(Stored):
-    """A frozen vision transformer; clients train prompts before it and a linear head on it."""
+    """A frozen vision transformer for which clients train prompts and a linear head."""
 
     pictures: ClassVar[bool] = True
     source: ClassVar[tuple[Any, ...]] = ()
-    """Alone in a tuple, its name in `models.networks`, or what is known there."""
+    """A one-element tuple with the model's name in `models.registry`, or its description."""
 
     @property
     def frozen(self) -> bool:
-        """It is."""
+        """Always True: the backbone's weights are not trained."""
         return True
 
     @property
     def side(self) -> int:
-        """Of the pictures that it is given, pixels; 0 = as it was made."""
+        """The input image size in pixels; 0 means the size used in pretraining."""
         return 0
 
     @property
     def model(self) -> Model:
-        """What is known of it before its weights are here."""
+        """The model's description from the registry; reading it loads no weights."""
         (source,) = self.source
         return registry.find(source) if isinstance(source, str) else source
 
     @property
     def network(self) -> Network:
-        """The same of a network for pictures."""
-        known = self.model
-        assert isinstance(known, Network), "a language model has no such"
-        return replace(known, name=self.display_name)
+        """The vision model's description, named as in `backbone.name`."""
+        spec = self.model
+        assert isinstance(spec, Network), "only vision models have this description"
+        return replace(spec, name=self.display_name)
 
     @property
     def spec(self) -> BackboneSpec:
-        """Its sizes, and those of its pictures."""
+        """The transformer's dimensions and input normalization."""
         return sizes.spec(self.network, self.side)
 
     @property
     def patch(self) -> int:
-        """Side of the square behind one token, pixels; prompts are drawn to suit it."""
+        """The patch size in pixels, which sets the scale of the random initial prompts."""
         return self.spec.patch
 
     def module(self, weights: Weights | None = None) -> Any:
-        """Return it without a classifier; weights: what `arrays` returned, whose memory it uses."""
+        """Build the frozen model without a classifier, sharing memory with `weights` if given."""
         from fedscale.models import weights as files
 
-        held = self.arrays() if weights is None else weights
-        return files.frozen(self.network, held, self.side)
+        arrays = self.arrays() if weights is None else weights
+        return files.frozen(self.network, arrays, self.side)
 
     def arrays(self) -> Weights:
-        """Load the weights."""
+        """Verify and load the weights as NumPy arrays."""
         from fedscale.models import weights
 
         self.unchanged()
         return weights.load(self.network, self.weights, self.sha256)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """What is kept of an image depends on the prompts: pools keep a query beside its tokens."""
+        """Return the learner's cache key, including the prompt settings that affect its inputs."""
         return (
             self.display_name,
             self.sha256 or self.weights,
@@ -297,14 +319,14 @@ class Frozen(Stored):
         )
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
-        """Return the learner of prompts and heads."""
+        """Create the learner that trains prompts and linear heads."""
         module = self.module(problem.weights)
         return run.prompts.learner(run, problem, module, precision, device)
 
     def initial(self, me: Clients) -> Payload:
-        """Draw the prompts; heads start at zero."""
+        """Return the clients' initial parameters: random prompts and zero heads."""
         prompts = me.run.prompts
-        found = me.model.initial(
+        params = me.model.initial(
             list(me.ids),
             count=prompts.held,
             patch=self.patch,
@@ -315,48 +337,51 @@ class Frozen(Stored):
         if prompts.start == "patches" and prompts.held:
             from fedscale.models.prompted import patches
 
-            found = {**found, "prompts": patches.first(me)}
-        return Payload(found)
+            params = {**params, "prompts": patches.first(me)}
+        return Payload(params)
 
 
 KNOWN: dict[str, type[Frozen]] = {}
-"""Those of the package, by name."""
+"""The built-in frozen backbones by name."""
 
 
 def register_frozen(name: str, source: str, text: str) -> type[Frozen]:
-    """Return the class of parts for a frozen transformer, a choice of `backbone.name` from now on.
+    """Create a frozen backbone class and register it as a choice for `backbone.name`.
 
     Args:
-        name: the choice; `a_b1` makes the class AB1, as which it must be in this module.
-        source: LIBRARY:NAME, see `models.networks`.
-        text: what docs say of it.
+        name: the value of `backbone.name`. `a_b1` creates the class `AB1`, which must be assigned
+            to that name in this module.
+        source: the model as LIBRARY:NAME; see `models.registry`.
+        text: the class docstring.
     """
-    space = {"key": name, "source": (source,), "__doc__": text, "__module__": __name__}
-    title = "".join(word.capitalize() for word in name.split("_"))
-    KNOWN[name] = types.new_class(title, (Frozen,), exec_body=lambda own: own.update(space))
+    namespace = {"key": name, "source": (source,), "__doc__": text, "__module__": __name__}
+    class_name = "".join(word.capitalize() for word in name.split("_"))
+    KNOWN[name] = types.new_class(
+        class_name, (Frozen,), exec_body=lambda body: body.update(namespace)
+    )
     return KNOWN[name]
 
 
 Nano = register_frozen(
     *("nano", "fedscale:nano"),
-    "4 blocks of width 192 on 32×32 pixels, pre-trained by this package and shipped with it.",
+    "A bundled ViT (4 blocks, width 192, 32×32 images) pretrained on synthetic images.",
 )
 Skills = register_frozen(
     *("skills", "fedscale:skills"),
-    "`nano`, taught to tell what its prompts select; shipped, see `models.recipes.skills`.",
+    "A bundled variant of `nano`, further trained to classify the object its prompts select.",
 )
 VitB32 = register_frozen(
-    "vit_b32", "timm:vit_base_patch32_224.augreg_in21k_ft_in1k", "ViT-B/32 of timm."
+    "vit_b32", "timm:vit_base_patch32_224.augreg_in21k_ft_in1k", "ViT-B/32 from timm."
 )
-DeitB16 = register_frozen("deit_b16", "timm:deit_base_patch16_224.fb_in1k", "DeiT-B/16 of timm.")
-ConvitBase = register_frozen("convit_base", "timm:convit_base.fb_in1k", "ConViT-Base of timm.")
+DeitB16 = register_frozen("deit_b16", "timm:deit_base_patch16_224.fb_in1k", "DeiT-B/16 from timm.")
+ConvitBase = register_frozen("convit_base", "timm:convit_base.fb_in1k", "ConViT-Base from timm.")
 ClipB16 = register_frozen(
-    "clip_b16", "timm:vit_base_patch16_clip_quickgelu_224.openai", "CLIP's ViT-B/16."
+    "clip_b16", "timm:vit_base_patch16_clip_quickgelu_224.openai", "CLIP's ViT-B/16 image encoder."
 )
 
 
 class CNN(Backbone):
-    """A small convolutional network that clients train as a whole; see `models.whole.cnn`."""
+    """A small convolutional network that clients train from scratch; see `models.full.cnn`."""
 
     key: ClassVar[str] = "cnn"
     pictures: ClassVar[bool] = True
@@ -364,25 +389,25 @@ class CNN(Backbone):
     channels: Annotated[str, Field(pattern=r"^[1-9][0-9]{0,3}(-[1-9][0-9]{0,3}){0,7}$")] = (
         "32-64-128-128-256"
     )
-    """Channels of the convolutions."""
+    """Output channels of the convolutional layers, separated by hyphens."""
     init: Literal["shared", "per_client"] = "shared"
-    """One draw of the weights for all clients, or one each."""
+    """Whether all clients start from the same random weights or each samples its own."""
 
     @property
     def offers(self) -> Set[str]:
-        """What distils many of them."""
+        """Provides the `cnn` capability, which the ensemble distillation methods require."""
         return {"cnn"}
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Prompts need a frozen transformer."""
+        """Disable the `prompts` component, which needs a frozen transformer."""
         return ("prompts",)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """The images as they are."""
+        """Return the learner's cache key, which depends only on the architecture."""
         return self.key, self.channels
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
-        """Return the learner of whole networks."""
+        """Create the learner that trains one CNN per client."""
         import torch
 
         from fedscale.models.full.cnn import Cnn
@@ -400,13 +425,13 @@ class CNN(Backbone):
         )
 
     def initial(self, me: Clients) -> Payload:
-        """Draw the weights."""
+        """Return the clients' randomly initialized weights."""
         return Payload(me.model.initial(list(me.ids), seed=me.run.seed, init=self.init))
 
 
 def _is_device(path: str) -> bool:
-    """Whether a path leads to something that cannot be read to its end: a device, a pipe."""
+    """Return whether a path is a special file, such as a device or a pipe."""
     try:
         return os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path))
-    except ValueError:  # no path at all
+    except ValueError:  # not a valid path
         return False

@@ -1,4 +1,4 @@
-"""A file of weights into a network: every one of its parameters, or one line that says why not."""
+"""Loads a safetensors file into a model and checks that every parameter matches."""
 
 from __future__ import annotations
 
@@ -15,60 +15,60 @@ from fedscale.models.prompted.transformers import from_transformers
 
 State = dict[str, Tensor]
 STATISTICS = ("running_mean", "running_var")
-"""Buffers that are learned; the others follow from the architecture."""
+"""Buffers that must be in the file. All other buffers are determined by the architecture."""
 
 RESIZED = re.compile("patch_embed|pos_embed|relative_position")
 
 
 class Foreign(ValueError):
-    """Weights that are not a network's; says what is missing or too much."""
+    """The file's tensors do not match the model. The message lists the differences."""
 
 
 def fill(module: nn.Module, file: Path, spare: bool = False) -> None:
-    """Give a network without a classifier the weights of a file.
+    """Load a weights file, as float32, into a model that has no classifier.
 
     Args:
-        module: of timm or the package.
-        file: safetensors with the network's own names, also behind a prefix (`module.`), with
-            those of `transformers`, or with others that timm translates; read as float32.
-        spare: the file may have more than the network and a classifier.
+        module: a timm or bundled model.
+        file: a safetensors file. Tensor names may be the model's (optionally with a prefix such as
+            `module.`), those of `transformers`, or any that timm can convert.
+        spare: whether to ignore unexpected tensors. A classifier is always ignored.
 
     Raises:
-        Foreign: a parameter is missing or of another shape, or the file has others.
+        WeightsMismatchError: a tensor is missing, unexpected or has the wrong shape.
     """
     try:
-        state = _unwrapped(from_transformers(_read(file)), module)
+        state = _strip_prefix(from_transformers(_read(file)), module)
     except (SafetensorError, RuntimeError) as error:
         raise Foreign(" ".join(str(error).split())[:200]) from None
-    if not _needed(module) <= state.keys():
-        state = _translated(state, module)
-    own = module.state_dict()
-    state = {k: v for k, v in state.items() if k in own or not _is_last(k, module)}
+    if not _required_names(module) <= state.keys():
+        state = _convert_names(state, module)
+    expected = module.state_dict()
+    state = {k: v for k, v in state.items() if k in expected or not _is_classifier(k, module)}
     _compare(state, module, spare)
-    module.load_state_dict(state, strict=False)  # buffers that follow from the architecture
+    module.load_state_dict(state, strict=False)  # constant buffers may be missing
 
 
 def _read(file: Path) -> State:
     with safe_open(file, framework="pt") as opened:
         names = list(opened.keys())
         if "clients" in names and "samples" in (opened.metadata() or {}):
-            raise Foreign("a file of --save-model, which fedscale.load_model opens")
+            raise Foreign("the file was written by --save-model; open it with fedscale.load_model")
         state = {name: opened.get_tensor(name) for name in names}
     return {name: v.float() if v.is_floating_point() else v for name, v in state.items()}
 
 
-def _needed(module: nn.Module) -> set[str]:
-    """Return the names of what a network has learned."""
+def _required_names(module: nn.Module) -> set[str]:
+    """Return the names of the model's parameters and running statistics."""
     buffers = {name for name, _ in module.named_buffers() if name.endswith(STATISTICS)}
     return buffers | {name for name, _ in module.named_parameters()}
 
 
-def _unwrapped(state: State, module: nn.Module) -> State:
-    """Return what lies behind the prefix under which most of a network's names are found.
+def _strip_prefix(state: State, module: nn.Module) -> State:
+    """Strip the key prefix, such as `module.`, under which most of the model's tensors are found.
 
-    What lies beside it is no part of the network: another last layer, an optimizer's state.
+    Tensors without that prefix, such as a separate head or optimizer state, are dropped.
     """
-    names, prefixes = _needed(module), {""}
+    names, prefixes = _required_names(module), {""}
     for words in (name.split(".") for name in state):
         prefixes |= {".".join(words[:count]) + "." for count in range(1, min(5, len(words)))}
 
@@ -79,51 +79,51 @@ def _unwrapped(state: State, module: nn.Module) -> State:
     return {k.removeprefix(prefix): v for k, v in state.items() if k.startswith(prefix)}
 
 
-def _translated(state: State, module: nn.Module) -> State:
-    """Return tensors as timm's reader of published files for this architecture names them."""
-    reader: Callable[[State, Any], State] | None
-    reader = getattr(sys.modules[type(module).__module__], "checkpoint_filter_fn", None)
-    if reader is None:
+def _convert_names(state: State, module: nn.Module) -> State:
+    """Convert tensor names with timm's checkpoint filter for this architecture, if it has one."""
+    convert: Callable[[State, Any], State] | None
+    convert = getattr(sys.modules[type(module).__module__], "checkpoint_filter_fn", None)
+    if convert is None:
         return state
     before = {value.untyped_storage().data_ptr() for value in state.values()}
     try:
-        state = reader(dict(state), module)
+        state = convert(dict(state), module)
     except (RuntimeError, LookupError, ValueError, AttributeError, TypeError):
-        return state  # it knows none of the names, and the comparison says so
+        return state  # an unknown format; `_compare` reports the mismatch
     for name, value in state.items():
-        # It resizes patches and positions of another network until they fit.
+        # timm would silently resize the patch and position embeddings of a different model.
         if RESIZED.search(name) and value.untyped_storage().data_ptr() not in before:
-            raise Foreign(f"{name} is of another image or patch size")
+            raise Foreign(f"{name} was trained for a different image or patch size")
     return state
 
 
 def _compare(state: State, module: nn.Module, spare: bool) -> None:
-    """Refuse tensors that are missing, foreign or of other shapes."""
-    own, needed = module.state_dict(), _needed(module)
+    """Raise an error if tensors are missing, unexpected or have the wrong shape."""
+    expected, needed = module.state_dict(), _required_names(module)
     shapes = [
-        f"{name} is {tuple(state[name].shape)} in place of {tuple(value.shape)}"
-        for name, value in own.items()
+        f"{name} is {tuple(state[name].shape)} instead of {tuple(value.shape)}"
+        for name, value in expected.items()
         if name in state and state[name].shape != value.shape
     ]
-    missing = [name for name in own if name in needed and name not in state]
-    foreign = [] if spare else [name for name in state if name not in own]
-    faults = []
+    missing = [name for name in expected if name in needed and name not in state]
+    unexpected = [] if spare else [name for name in state if name not in expected]
+    problems = []
     if missing:
-        faults.append(f"lacks {len(missing)} of its {len(needed)} tensors{_some(missing)}")
+        problems.append(f"lacks {len(missing)} of the {len(needed)} tensors{_examples(missing)}")
     if shapes:
-        faults.append(f"has {len(shapes)} of another shape{_some(shapes)}")
-    if foreign:
-        faults.append(f"has {len(foreign)} foreign{_some(foreign)}")
-    if faults:
-        raise Foreign(f"the file {', '.join(faults)}")
+        problems.append(f"has {len(shapes)} with the wrong shape{_examples(shapes)}")
+    if unexpected:
+        problems.append(f"has {len(unexpected)} unexpected{_examples(unexpected)}")
+    if problems:
+        raise Foreign(f"the file {', '.join(problems)}")
 
 
-def _some(names: Sequence[str]) -> str:
+def _examples(names: Sequence[str]) -> str:
     return f" ({', '.join(names[:2])}{', …' if len(names) > 2 else ''})"
 
 
-def _is_last(name: str, module: Any) -> bool:
-    """Whether a tensor is of the layers that make the output of a network of timm."""
+def _is_classifier(name: str, module: Any) -> bool:
+    """Return whether the named tensor belongs to a timm model's classifier."""
     names = getattr(module, "pretrained_cfg", {}).get("classifier") or ()
     layers = (names,) if isinstance(names, str) else names
     return name.partition(".")[0] in {layer.partition(".")[0] for layer in layers}

@@ -6,9 +6,6 @@ import hashlib
 import os
 import stat
 from functools import lru_cache
-from pathlib import Path
-
-from fedscale.models.errors import WeightsUnavailable
 
 
 def digest(path: str) -> str:
@@ -29,16 +26,3 @@ def _digest(path: str, size: int, changed_ns: int) -> str:
         while block := file.read(1 << 20):
             content.update(block)
     return content.hexdigest()
-
-
-def check_whole(name: str, file: Path, sha256: str) -> None:
-    """Refuse a published file of another content than the hub says; "" = it does not say.
-
-    Raises:
-        WeightsUnavailable: says what to do.
-    """
-    if sha256 and digest(str(file)) != sha256:
-        raise WeightsUnavailable(
-            f"{name}: {file.resolve()} is damaged, or was not fetched to its end: delete "
-            "it, and it is fetched again"
-        )

@@ -1,7 +1,7 @@
-"""Parts that are made of a user's function or class; its options are settings.
+"""Wraps a user's function or class as a component whose settings are its keyword arguments.
 
-`def make(num_classes, width=16)` in the place of a network has the key `backbone.width`. It is the
-same in every slot that takes functions.
+For example, the backbone `def make(num_classes, width=16)` gets the setting `backbone.width`. Other
+components that accept functions work the same way.
 """
 
 from __future__ import annotations
@@ -23,101 +23,110 @@ KINDS: dict[str, Any] = {
     "float": Annotated[float, Field(allow_inf_nan=False)],
     "str": str,
 }
-"""Name of a type → what the values of a setting are checked by."""
+"""Maps each supported type name to the Pydantic annotation that validates its values."""
 RESERVED = {"name", "code", "weights", "sha256"}
-"""Settings of other parts, which records and names of runs read in their own way."""
+"""Setting names that have a special meaning in stored results and run IDs."""
 
 
 class Called(Part):
-    """A part that calls what a user gave."""
+    """A component that calls a user-supplied function or class."""
 
     source: ClassVar[tuple[Any, ...]] = ()
-    """What the user gave, alone in a tuple."""
+    """A one-element tuple with the user's function or class."""
     asks: ClassVar[tuple[str, ...]] = ()
-    """The settings that it is called with."""
+    """Names of the settings that are passed to the function as keyword arguments."""
     loose: ClassVar[frozenset[str]] = frozenset()
-    """Those that a run has only where they were set: what they are else, the function decides."""
+    """Settings accepted through `**kwargs`: passed and recorded only if set explicitly."""
     denied: ClassVar[Mapping[str, str]] = {}
-    """Its other parameters with a default, each with the reason why it is no setting."""
+    """Maps each optional parameter that cannot be a setting to the reason."""
 
     @property
     def options(self) -> dict[str, Any]:
-        """What it is called with, by name; what it passes on to others only where it was set."""
+        """The keyword arguments to call the user's function with."""
         return {name: getattr(self, name) for name in self.asks if not is_open(self, name)}
 
 
 def class_for(kind: type[Any], source: Any, name: str, module: str, **more: Any) -> type[Any]:
-    """Return a class of parts for an object that a user gave; more: what else it has."""
-    space = {"__module__": module, "__doc__": kind.__doc__, "source": (source,), **more}
-    space["__made__"] = True  # all else follows from the source
-    return types.new_class(name, (kind,), exec_body=lambda own: own.update(space))
+    """Create a subclass of `kind` that wraps `source`, with `more` as extra class attributes."""
+    namespace = {"__module__": module, "__doc__": kind.__doc__, "source": (source,), **more}
+    namespace["__made__"] = True  # the class is fully determined by `source`
+    return types.new_class(name, (kind,), exec_body=lambda body: body.update(namespace))
 
 
 def class_calling(
     kind: type[Called], make: Callable[..., Any], filled: tuple[str, ...], **more: Any
 ) -> type[Any]:
-    """Return a class of parts for a function or class whose parameters with a default are settings.
+    """Create a component class that exposes a callable's optional parameters as settings.
 
     Args:
-        kind: what calls it.
-        make: what a user gave.
-        filled: its parameters that the package fills.
-        more: what else the class has.
+        kind: the base class, which calls `make`.
+        make: the user's function or class.
+        filled: the parameters that fedscale supplies itself.
+        more: extra class attributes.
     """
-    own = parameters(make)
-    passed = {k: v for k, v in _passed_on(make).items() if k not in own}
+    declared = parameters(make)
+    forwarded = {k: v for k, v in _forwarded_parameters(make).items() if k not in declared}
     settings: dict[str, Any] = {}
     denied: dict[str, str] = {}
-    for name, asked in {**own, **passed}.items():
-        if name in filled or asked.default is asked.empty or asked.kind is asked.POSITIONAL_ONLY:
+    for name, parameter in {**declared, **forwarded}.items():
+        if (
+            name in filled
+            or parameter.default is parameter.empty
+            or parameter.kind is parameter.POSITIONAL_ONLY
+        ):
             continue
-        known = {*RESERVED, *kind.model_fields, *dir(kind)}
-        if name in known or name.startswith(("_", "model_")):
-            denied[name] = "means something else here; give the parameter of {} another name"
-        elif (setting := _setting(asked)) is None:
-            default = getattr(asked.default, "__name__", repr(asked.default))
-            denied[name] = f"is {default[:60]} in {{}}; settings are numbers, words, True or False"
+        reserved = {*RESERVED, *kind.model_fields, *dir(kind)}
+        if name in reserved or name.startswith(("_", "model_")):
+            denied[name] = "is a reserved name; rename this parameter of {}"
+        elif (setting := _setting(parameter)) is None:
+            default = getattr(parameter.default, "__name__", repr(parameter.default))
+            denied[name] = (
+                f"defaults to {default[:60]} in {{}}; "
+                "only numbers, strings and booleans can be settings"
+            )
         else:
             settings[name] = setting
     inner = make.func if isinstance(make, partial) else make
-    space = {
+    namespace = {
         "__annotations__": {name: kind for name, (kind, _) in settings.items()},
         **{name: default for name, (_, default) in settings.items()},
         "asks": tuple(settings),
-        "loose": frozenset(passed) & settings.keys(),
+        "loose": frozenset(forwarded) & settings.keys(),
         "denied": denied,
         **more,
     }
-    return class_for(kind, make, inner.__qualname__, inner.__module__, **space)
+    return class_for(kind, make, inner.__qualname__, inner.__module__, **namespace)
 
 
 def denial(kind: type[Part], name: str) -> str:
-    """Return why a parameter of a user's function cannot be set; "" = it can, or there is none."""
+    """Return why a parameter of a user's function cannot be a setting, or "" if nothing bars it."""
     reason = kind.denied.get(name, "") if issubclass(kind, Called) else ""
-    return reason.format(kind.origin.name if kind.origin else kind.__name__)
+    # str.format would fail on the braces in a default value such as a dictionary.
+    return (kind.origin.name if kind.origin else kind.__name__).join(reason.rsplit("{}", 1))
 
 
 def is_open(part: Part, name: str) -> bool:
-    """Whether a setting is not decided by the run, but by a user's function."""
+    """Return whether a `**kwargs` setting is unset, so that the function's own default applies."""
     return isinstance(part, Called) and name in part.loose - part.model_fields_set
 
 
 def parameters(make: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
-    """Return what a function or class asks for, by name."""
+    """Return the parameters of a function or class constructor by name."""
     return _signature(make).parameters
 
 
 def _signature(make: Callable[..., Any]) -> inspect.Signature:
     try:
         return inspect.signature(make, eval_str=True)
-    except (NameError, AttributeError, TypeError, SyntaxError):  # types that are not imported
+    except (NameError, AttributeError, TypeError, SyntaxError):  # unresolvable annotations
         return inspect.signature(make)
 
 
-def _passed_on(make: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
-    """Return what stands behind `**options`: the parameters of the class that is made, or a base.
+def _forwarded_parameters(make: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
+    """Return the parameters that a callable presumably forwards through `**kwargs`.
 
-    The function may have other defaults for them than that class.
+    These come from a function's annotated return class, or from a class's base classes. The
+    callable may override their defaults.
     """
     signature = _signature(make)
     if not any(each.kind is each.VAR_KEYWORD for each in signature.parameters.values()):
@@ -130,12 +139,12 @@ def _passed_on(make: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
     if len(bases) < 2 or bases[1] is object:
         return {}
     inherited = dict([*parameters(bases[1]).items()])
-    return {**_passed_on(bases[1]), **inherited}
+    return {**_forwarded_parameters(bases[1]), **inherited}
 
 
-def _setting(asked: inspect.Parameter) -> tuple[Any, Any] | None:
-    """Return the type and the default of a parameter as a setting; None = it can be none."""
-    default, kind = asked.default, asked.annotation
+def _setting(parameter: inspect.Parameter) -> tuple[Any, Any] | None:
+    """Return a parameter's type and default, or None if it cannot be a setting."""
+    default, kind = parameter.default, parameter.annotation
     if get_origin(kind) is Annotated:
         kind = get_args(kind)[0]
     if get_origin(kind) in (Union, types.UnionType):  # int | None

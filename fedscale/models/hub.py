@@ -1,6 +1,7 @@
-"""Files of the Hugging Face hub: fetched once, their size told first, what is wrong in one line.
+"""Downloads and caches model files from the Hugging Face Hub.
 
-In place of OWNER/NAME there may be a folder with the same files, as `save_pretrained` writes them.
+A `repo` argument is OWNER/NAME, OWNER/NAME@REVISION, or a local folder written by
+`save_pretrained`.
 """
 
 from __future__ import annotations
@@ -10,177 +11,310 @@ import json
 import re
 import shutil
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from fedscale.models.checksums import digest
+from fedscale.models.errors import WeightsUnavailable
 
 HUB = "hf:"
-"""How the names of the hub's models begin as values of `backbone.name`."""
+"""Prefix of the `backbone.name` values that refer to Hugging Face models."""
 WEIGHTS = "model.safetensors"
+FALLBACKS = {WEIGHTS: "open_clip_model.safetensors"}
+"""The file to use when a repository lacks the requested one, as timm's CLIP repositories may."""
+
+_SHA256 = re.compile(r"[0-9a-f]{64}")
+_REVISION = re.compile(r"\w[\w.+-]*(/\w[\w.+-]*)*")
+_Result = TypeVar("_Result")
 
 
 class Unavailable(RuntimeError):
-    """A file that cannot be had; says why."""
+    """A model file cannot be downloaded or read."""
 
 
 class Absent(Unavailable):
-    """A model that has no such file."""
+    """The repository or folder does not contain the requested file."""
+
+
+class OfflineError(Unavailable):
+    """The file is not cached and the Hub cannot be reached."""
 
 
 def folder_of(repo: str) -> Path | None:
-    """Return the folder that a name means in place of a model of the hub."""
-    folder = Path(repo).expanduser().absolute()
-    return folder if (folder / "config.json").is_file() else None
+    """Return `repo` as a path if it is a local folder containing config.json, otherwise None."""
+    try:
+        folder = Path(repo).expanduser().absolute()
+        return folder if (folder / "config.json").is_file() else None
+    except (OSError, RuntimeError):  # the name is too long, or ~user does not exist
+        return None
+
+
+def split_revision(repo: str) -> tuple[str, str | None]:
+    """Split OWNER/NAME[@REVISION] into the repository ID and the revision, if there is one.
+
+    Raises:
+        HubError: the name is invalid.
+    """
+    from huggingface_hub.utils import validate_repo_id
+
+    repo_id, separator, revision = repo.partition("@")
+    try:
+        validate_repo_id(repo_id)
+        if "/" in repo_id and (not separator or _REVISION.fullmatch(revision)):
+            return repo_id, revision or None
+    except ValueError:
+        pass
+    raise Unavailable(
+        "this is neither a valid repository name nor a folder containing config.json; "
+        "use hf:OWNER/NAME, hf:OWNER/NAME@REVISION or hf:FOLDER"
+    )
 
 
 def cached(repo: str, name: str) -> Path | None:
-    """Return where a file of a model lies here, if it does."""
-    place = _in_cache(repo, name)
-    return Path(place) if isinstance(place, str) else None
-
-
-def _in_cache(repo: str, name: str) -> Any:
-    """Return the path of a file, None if it is not here, something else if there is none."""
-    if folder := folder_of(repo):
-        return str(folder / name) if (folder / name).is_file() else folder
-    from huggingface_hub import try_to_load_from_cache
-
-    return try_to_load_from_cache(repo, name)
+    """Return the local path of a model file or its fallback, without using the network."""
+    try:
+        file = _local_file(repo, name)
+    except Absent:
+        file = None
+    return file or (cached(repo, FALLBACKS[name]) if name in FALLBACKS else None)
 
 
 def fetch(repo: str, name: str) -> Path:
-    """Return the file `name` of the model OWNER/NAME, fetched if it is not here yet.
+    """Return the local path of a model file or its fallback, downloading it if necessary.
 
     Raises:
-        Absent: the model has none.
-        Unavailable: says what else is wrong.
+        MissingFileError: the repository has no such file.
+        HubError: the download failed.
     """
-    here = _in_cache(repo, name)
-    if isinstance(here, str):
-        return Path(here)
-    if here is not None:  # a mark that there is none
-        raise Absent(f"{'the folder' if folder_of(repo) else 'the hub'} has no {name} of it")
-    from huggingface_hub import constants, get_hf_file_metadata, hf_hub_download, hf_hub_url
-
-    _reach(repo)
-    try:
-        large = name.endswith(".safetensors")
-        url = hf_hub_url(repo, name)
-        size = get_hf_file_metadata(url, timeout=10).size or 0 if large else 0
-        _make_room(size, Path(constants.HF_HUB_CACHE))
-        if large:
-            place = f"{size / 1e6:,.0f} MB to {constants.HF_HUB_CACHE}"
-            print(f"{repo}: fetching {name}, {place}", file=sys.stderr, flush=True)
-        return Path(hf_hub_download(repo, name, etag_timeout=10))
-    except Unavailable:
-        raise
-    except Exception as error:
-        kind = Absent if _status(error) == 404 else Unavailable
-        raise kind(_reason(error, repo, name)) from None
+    return _with_fallback(_fetch, repo, name)
 
 
-def _reach(repo: str) -> None:
-    """Tell within seconds that the hub does not answer; its own client retries for 20."""
-    from huggingface_hub import constants
-    from huggingface_hub.utils import get_session
+def fetch_optional(repo: str, *names: str) -> dict[str, Path]:
+    """Download whichever of the named files the repository has, and return their paths by name.
 
-    try:
-        get_session().head(constants.ENDPOINT, timeout=5)
-    except Exception as error:  # the hub's clients raise a dozen unrelated types
-        raise Unavailable(
-            f"download failed: {constants.ENDPOINT} does not answer: {type(error).__name__}; where "
-            f"there is a network: hf download {repo}, then copy {constants.HF_HUB_CACHE} from there"
-        ) from None
+    `hf download` does not record which files a repository lacks. Offline, the uncached files of an
+    otherwise cached model therefore count as absent, with a warning if none of them is cached.
+
+    Raises:
+        HubError: a download failed and the cache cannot replace it.
+    """
+    cached_files = {name: file for name in names if (file := cached(repo, name))}
+    files = dict(cached_files)
+    for name in names:
+        try:
+            files[name] = fetch(repo, name)
+        except Absent:
+            continue
+        except OfflineError:
+            if not cached_files:
+                if not cached(repo, WEIGHTS):
+                    raise
+                _warn_assumed_absent(repo, " or ".join(names), "the Hub cannot be reached")
+            break
+        except Unavailable as error:
+            if not cached_files:
+                raise
+            _warn_assumed_absent(repo, name, str(error))
+    return files
+
+
+def content(repo: str, name: str = WEIGHTS) -> str:
+    """Return the SHA-256 of a weights file, without downloading it if the Hub reports the hash.
+
+    Raises:
+        HubError: the repository has no such file, or the Hub cannot be reached.
+    """
+    return _with_fallback(_sha256, repo, name)
 
 
 def weight(repo: str, name: str) -> int:
-    """Return the bytes of a model's file on the hub; 0 = nobody answers."""
-    from huggingface_hub import get_hf_file_metadata, hf_hub_url
-
+    """Return the download size of a model file in bytes, or 0 if the Hub does not report it."""
     try:
-        return get_hf_file_metadata(hf_hub_url(repo, name), timeout=10).size or 0
-    except Exception:  # the hub's clients raise a dozen unrelated types
+        return _with_fallback(_metadata, repo, name).size or 0
+    except Unavailable:
         return 0
 
 
 def listed() -> list[tuple[str, int, Path]]:
-    """Return the models of the hub that are here: OWNER/NAME, bytes, folder."""
+    """Return the repository ID, size in bytes and folder of each model in the local cache."""
     from huggingface_hub import CacheNotFound, scan_cache_dir
 
     try:
         repos = scan_cache_dir().repos
     except CacheNotFound:
         return []
-    models = (each for each in repos if each.repo_type == "model")
-    return sorted((each.repo_id, each.size_on_disk, each.repo_path) for each in models)
-
-
-def content(repo: str, name: str = WEIGHTS) -> str:
-    """Return the SHA-256 of a large file of a model, which need not be here.
-
-    Raises:
-        Unavailable: the model has none, or the hub does not answer.
-    """
-    if folder_of(repo):
-        return digest(str(fetch(repo, name)))
-    if file := cached(repo, name):
-        return _sealed(file.resolve().name)
-    from huggingface_hub import get_hf_file_metadata, hf_hub_url
-
-    _reach(repo)
-    try:
-        return _sealed(get_hf_file_metadata(hf_hub_url(repo, name), timeout=10).etag or "")
-    except Exception as error:
-        raise Unavailable(_reason(error, repo, name)) from None
+    models = (repo for repo in repos if repo.repo_type == "model")
+    return sorted((model.repo_id, model.size_on_disk, model.repo_path) for model in models)
 
 
 def settings(repo: str, name: str, need: bool = True) -> dict[str, Any]:
-    """Return a JSON file of a model; nothing if it has none and needs none.
+    """Read a model's JSON configuration file. With `need=False`, a missing file gives `{}`.
 
     Raises:
-        Unavailable: says why.
+        HubError: the file cannot be downloaded or parsed.
     """
-    try:
-        file = fetch(repo, name)
-        values = json.loads(file.read_text())
-    except Absent:
-        if need:
-            raise
+    file = fetch(repo, name) if need else fetch_optional(repo, name).get(name)
+    if file is None:
         return {}
+    try:
+        values = json.loads(file.read_bytes())
     except (OSError, ValueError) as error:
-        raise Unavailable(f"{file}: {error}: delete it, and it is fetched again") from None
+        raise Unavailable(f"cannot read {name} ({error}); {_repair_hint(repo, file)}") from None
     if not isinstance(values, dict):
-        raise Unavailable(f"{file}: no settings: delete it, and it is fetched again")
+        raise Unavailable(f"{name} is not a JSON object; {_repair_hint(repo, file)}")
     return values
 
 
-def _sealed(text: str) -> str:
-    """Return what the hub calls a file's content if that is its SHA-256, as of all large files."""
-    return text if re.fullmatch(r"[0-9a-f]{64}", text) else ""
+def check_whole(name: str, file: Path, sha256: str, repo: str = "") -> None:
+    """Verify the weights file of model `name` against `sha256`, unless that is empty.
+
+    Raises:
+        WeightsUnavailableError: the checksums differ.
+    """
+    if sha256 and digest(str(file)) != sha256:
+        raise WeightsUnavailable(
+            f"{name}: {file.name} does not match backbone.sha256, so it is damaged or has "
+            f"changed; {_repair_hint(repo, file)}"
+        )
 
 
-def _make_room(size: int, cache: Path) -> None:
-    place = next(each for each in (cache, *cache.parents) if each.exists())
-    free = shutil.disk_usage(place).free
+def _repair_hint(repo: str, file: Path) -> str:
+    if repo and folder_of(repo):  # possibly the user's only copy
+        return f"restore {file} or export the model again"
+    return f"delete {file.resolve()} to download it again"
+
+
+def _warn_assumed_absent(repo: str, names: str, reason: str) -> None:
+    text = f"warning: assuming that {repo} has no {names}, which is not cached ({reason})"
+    print(text, file=sys.stderr, flush=True)
+
+
+def _with_fallback(action: Callable[[str, str], _Result], repo: str, name: str) -> _Result:
+    """Apply `action` to a file, or to its entry in `FALLBACKS` if the file is missing."""
+    try:
+        return action(repo, name)
+    except (Absent, OfflineError) as error:
+        fallback = FALLBACKS.get(name)
+        if not fallback or (isinstance(error, OfflineError) and not cached(repo, fallback)):
+            raise
+        try:
+            return action(repo, fallback)
+        except Absent:
+            raise error from None
+
+
+def _local_file(repo: str, name: str) -> Path | None:
+    """Return a file's local path, or None if it has not been downloaded.
+
+    Raises:
+        MissingFileError: the file is known not to exist.
+    """
+    if folder := folder_of(repo):
+        if not (folder / name).is_file():
+            raise Absent(f"the folder has no {name}")
+        return folder / name
+    from huggingface_hub import try_to_load_from_cache
+
+    repo_id, revision = split_revision(repo)
+    entry = try_to_load_from_cache(repo_id, name, revision=revision)
+    if isinstance(entry, str):
+        return Path(entry)
+    if entry is not None:  # the cache has recorded a 404
+        raise Absent(f"the repository has no {name}")
+    return None
+
+
+def _fetch(repo: str, name: str) -> Path:
+    if file := _local_file(repo, name):
+        return file
+    from huggingface_hub import constants, hf_hub_download
+
+    _check_connection(repo)
+    if name.endswith(".safetensors"):
+        size = _metadata(repo, name).size or 0
+        _check_disk_space(size, Path(constants.HF_HUB_CACHE))
+        text = f"{repo}: downloading {name} ({size / 1e6:,.0f} MB) to {constants.HF_HUB_CACHE}"
+        print(text, file=sys.stderr, flush=True)
+    repo_id, revision = split_revision(repo)
+    try:
+        return Path(hf_hub_download(repo_id, name, revision=revision, etag_timeout=10))
+    except Exception as error:
+        raise _translate_error(error, repo, name) from None
+
+
+def _sha256(repo: str, name: str) -> str:
+    file = _local_file(repo, name)
+    if file is None:
+        _check_connection(repo)
+        etag: str = _metadata(repo, name).etag or ""
+        if _SHA256.fullmatch(etag):
+            return etag
+        file = _fetch(repo, name)
+    # A snapshot links to blobs/<SHA-256>. Follow only that link: the blob may itself link to a
+    # shared file named after its Xet hash, which also has 64 hexadecimal digits.
+    if file.is_symlink() and not folder_of(repo):
+        blob = file.readlink()
+        if blob.parent.name == "blobs" and _SHA256.fullmatch(blob.name):
+            return blob.name
+    return digest(str(file))
+
+
+def _metadata(repo: str, name: str) -> Any:
+    from huggingface_hub import get_hf_file_metadata, hf_hub_url
+
+    repo_id, revision = split_revision(repo)
+    try:
+        return get_hf_file_metadata(hf_hub_url(repo_id, name, revision=revision), timeout=10)
+    except Exception as error:
+        raise _translate_error(error, repo, name) from None
+
+
+def _check_connection(repo: str) -> None:
+    """Fail within 5 seconds if the Hub is unreachable; huggingface_hub would retry for 20."""
+    from huggingface_hub import constants
+    from huggingface_hub.utils import get_session
+
+    try:
+        get_session().head(constants.ENDPOINT, timeout=5)
+    except Exception as error:  # the HTTP clients' exceptions have no common base class
+        raise OfflineError(
+            f"cannot reach {constants.ENDPOINT} ({type(error).__name__}); run "
+            f"`hf download {repo.replace('@', ' --revision ')}` on a connected machine and copy "
+            f"its cache to {constants.HF_HUB_CACHE}"
+        ) from None
+
+
+def _check_disk_space(size: int, cache: Path) -> None:
+    existing = next(folder for folder in (cache, *cache.parents) if folder.exists())
+    free = shutil.disk_usage(existing).free
     if size > free:
-        raise Unavailable(f"needs {size / 1e6:,.0f} MB in {cache}, and {free / 1e6:,.0f} are free")
+        raise Unavailable(
+            f"the download needs {size / 1e6:,.0f} MB but {cache} has {free / 1e6:,.0f} MB free; "
+            "free some space or set HF_HUB_CACHE"
+        )
 
 
-def _status(error: BaseException) -> int:
-    answers = (getattr(each, "response", None) for each in (error, error.__cause__))
-    return next((each.status_code for each in answers if each is not None), 0)
-
-
-def _reason(error: Exception, repo: str, name: str) -> str:
-    """Say in a line what the hub's clients mean."""
-    status, kind = _status(error), type(error).__name__
+def _translate_error(error: Exception, repo: str, name: str) -> Unavailable:
+    """Convert an exception from huggingface_hub into an error with a one-line message."""
+    responses = (getattr(cause, "response", None) for cause in (error, error.__cause__))
+    status = next((response.status_code for response in responses if response is not None), 0)
+    kind = type(error).__name__
+    repo_id, revision = split_revision(repo)
     if kind == "GatedRepoError":
-        return f"asks for consent: give it at https://huggingface.co/{repo}, then hf auth login"
+        return Unavailable(
+            f"the model is gated; accept its terms at https://huggingface.co/{repo_id}, "
+            "then run `hf auth login`"
+        )
+    if kind == "RevisionNotFoundError":
+        return Unavailable(f"{repo_id} has no revision {revision}; use a branch, tag or commit")
     if kind == "RepositoryNotFoundError" or status in (401, 403):
-        return "the hub has no such model, or it is private: then hf auth login"
+        return Unavailable(
+            "the repository does not exist or is private; check its name or run `hf auth login`"
+        )
     if status == 404:
-        return f"the hub has no {name} of it"
+        return Absent(f"the repository has no {name}")
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
-        return "the disk is full"
-    return f"download failed: {f'status {status}' if status else kind}"
+        return Unavailable("the disk is full; free some space or set HF_HUB_CACHE")
+    cause = f"HTTP status {status}" if status else kind
+    return Unavailable(f"downloading {name} failed ({cause}); try again later")

@@ -1,14 +1,16 @@
-"""Networks by name, timm:NAME or hf:OWNER/NAME, trained as a whole, by their head or by prompts."""
+"""Backbone components for pretrained models named `timm:NAME` or `hf:OWNER/NAME`."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
 from fedscale.models import hub, sizes
 from fedscale.models.base import Backbone, Frozen
+from fedscale.models.factories import class_for
 from fedscale.models.full.custom import Own
 from fedscale.models.problem import Problem
 from fedscale.models.specs import Weights
@@ -20,13 +22,13 @@ if TYPE_CHECKING:
 
 
 class Published(Frozen, Own):
-    """A published network; with train=prompts a frozen transformer like the package's."""
+    """A pretrained model that supports full fine-tuning, linear probing, LoRA and prompt tuning."""
 
     coloured: ClassVar[bool] = True
     pure: ClassVar[bool] = True
 
     train: Literal["all", "head", "lora", "prompts"] = "all"  # type: ignore[assignment]
-    """What clients train; prompts: they join a transformer, and a linear head is on it."""
+    """What clients train: all weights, only the head, LoRA adapters, or prompts and a head."""
 
     @property
     def _kind(self) -> type[Backbone]:
@@ -34,88 +36,88 @@ class Published(Frozen, Own):
 
     @property
     def frozen(self) -> bool:
-        """With train=prompts or head."""
+        """Whether the pretrained weights stay fixed: True with `train=prompts` or `head`."""
         return self.train in ("prompts", "head")
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """In the place of a frozen transformer it is one too."""
+        """Default to `train=prompts` when this model replaces a frozen backbone."""
         prompted = isinstance(old, Frozen) and not isinstance(old, Own)
         return {"train": "prompts", **found} if prompted else found
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Prompts need train=prompts."""
+        """Disable the `prompts` component unless `train=prompts`."""
         return self._kind.unused_slots(self, run)
 
     def check_data(self, run: RunSettings, problem: Problem) -> None:
-        """Try the network on a few samples, or read its layers, before anything starts."""
+        """Build the learner once before the run starts, to detect unsupported models or data."""
         Own.check_data(self, run, problem)
 
     def initial(self, me: Clients) -> Payload:
-        """Draw prompts, or the weights of what is trained."""
+        """Return the initial values of the clients' trainable parameters."""
         return self._kind.initial(self, me)
 
 
 class Named(Published):
-    """A published network for pictures."""
+    """A pretrained vision model."""
 
     prompts_begin: ClassVar[Literal["noise", "patches"]] = "patches"
 
     image_size: Annotated[int, Field(ge=0, le=4096)] = 0
-    """Side that pictures are resized to; 0 = as they are, or what the network asks for."""
+    """Size in pixels to which images are resized; 0 chooses it from the model and the data."""
 
     @property
     def side(self) -> int:
-        """As it was set."""
+        """The configured `image_size`."""
         return self.image_size
 
     def check(self, run: RunSettings) -> None:
-        """Refuse a size of pictures that a transformer's patches do not fill."""
+        """Reject an image size that is not a multiple of the transformer's patch size."""
         super().check(run)
         if self.image_size:
             sizes.check(self.network, self.image_size)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """As a frozen transformer, or as a network."""
-        return *self._kind.learner_key(self, run), self.image_size
+        """Return the learner's cache key, including the image preprocessing."""
+        return *self._kind.learner_key(self, run), self.image_size, self.correction
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
-        """Return the learner of prompts and heads, or of many clients' networks."""
+        """Create the learner; warn if the image size was chosen automatically or is very small."""
         part = self.sized(problem)
-        own = run.model_copy(update={"backbone": part})
-        learner = part._kind.learner(part, own, problem, precision, device)
-        side, given = part.image_size, _longest_side(problem)
-        small = 0 < 2 * side <= given
+        sized_run = run.model_copy(update={"backbone": part})
+        learner = part._kind.learner(part, sized_run, problem, precision, device)
+        side, original_size = part.image_size, _longest_side(problem)
+        small = 0 < 2 * side <= original_size
         if small or part is not self:
             text = (
-                f"{self.display_name}: pictures get {side} × {side} pixels "
+                f"{self.display_name}: images are resized to {side} × {side} pixels "
                 f"(backbone.image_size={side})"
             )
             if small:
-                text += f"; they have {given}, and a larger size may be far more accurate"
-            noted = getattr(learner, "model", learner)
-            noted.notes = (*getattr(noted, "notes", ()), text)
+                text += f" from {original_size}; a larger size may be much more accurate"
+            model = getattr(learner, "model", learner)
+            model.notes = (*getattr(model, "notes", ()), text)
         return learner
 
     def sized(self, problem: Problem) -> Named:
-        """Return it with the size that pictures get where none is asked for."""
+        """Return this backbone with `image_size` chosen automatically if it is not set."""
         side = self.image_size or sizes.usual(self.network, _longest_side(problem))
         return self.model_copy(update={"image_size": side}) if side != self.image_size else self
 
     def arrays(self) -> Weights:
-        """Load the weights, once it is known that prompts can join."""
+        """Load the weights, first checking that the model supports prompts if they are used."""
         if self.train == "prompts":
             assert self.spec
         return super().arrays()
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
-        """Return it for pictures of three channels."""
+        """Build the model for RGB images, with the given weights and a new classifier."""
         from fedscale.models import weights as files
 
         return files.trained(self.network, classes, weights, self.image_size)
 
     def prepare(self) -> dict[str, Any]:
-        """Pictures as the network was trained on them."""
+        """Return the image size and normalization that the model expects."""
         network = self.network
         side = self.image_size or (network.learned if network.fixed else 0)
         return {
@@ -127,28 +129,43 @@ class Named(Published):
 
 
 class OfHub(Published):
-    """A model of the hub: a run's name covers the content of its published weights."""
+    """A Hugging Face model. The checksum of its pretrained weights is part of the run ID."""
 
     sealed: ClassVar[bool] = True
 
     @model_validator(mode="before")
     @classmethod
-    def _pin(cls, values: Any) -> Any:
+    def _add_hub_checksum(cls, values: Any) -> Any:
         if not isinstance(values, dict) or values.get("sha256"):
             return values
         if values.get("weights", "pretrained") != "pretrained":
             return values
-        (known,) = cls.source
+        (spec,) = cls.source
         try:
-            return {**values, "sha256": hub.content(known.repo, known.file)}
+            return {**values, "sha256": hub.content(spec.repo, spec.file)}
         except hub.Unavailable as error:
-            raise ValueError(f"{known.name}: {error}") from None
+            raise ValueError(f"{spec.name}: {error}") from None
 
 
 class OfHubForPictures(OfHub, Named):
-    """A model of the hub for pictures."""
+    """A Hugging Face vision model."""
+
+    @property
+    def correction(self) -> str:
+        """Changes the run ID of models whose stored runs used the wrong image normalization."""
+        return "image processor's normalization" if self.network.legacy_normalization else ""
+
+    def without_correction(self) -> OfHubForPictures:
+        """Return this backbone with the normalization that its uncorrected runs were trained on."""
+        spec = self.network
+        if spec.legacy_normalization is None:
+            return self
+        mean, std = spec.legacy_normalization
+        legacy = replace(spec, mean=mean, std=std, legacy_normalization=None)
+        component = class_for(OfHubForPictures, legacy, spec.name, __name__, origin=self.origin)
+        return component(**self.model_dump(exclude_unset=True))
 
 
 def _longest_side(problem: Problem) -> int:
-    """Return the longest side of a problem's pictures, pixels."""
+    """Return the largest height or width among the training images, in pixels."""
     return max(side for array in problem.dataset.train.images for side in array.shape[1:3])

@@ -1,4 +1,4 @@
-"""Problem: the data and the frozen weights that runs share, of which learners are made."""
+"""The dataset and pretrained weights that are loaded once and shared between runs."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Problem:
-    """What all runs on the same data and backbone share (read-only).
+    """Read-only inputs shared by all runs with the same dataset and backbone.
 
     Attributes:
-        dataset: images and labels.
-        weights: frozen weights by name; empty for networks that are trained as a whole.
-        grey: whether all images have three equal channels.
+        dataset: the samples and labels.
+        weights: pretrained weights by name; empty for models trained from scratch.
+        grey: whether all images are greyscale (three equal channels).
     """
 
     dataset: Dataset
@@ -26,24 +26,25 @@ class Problem:
     grey: bool
 
     def sent(self, machines: int) -> Problem:
-        """Return what is put into Ray's object store; machines: of the cluster, now or later.
+        """Prepare the data for Ray's object store on a cluster of up to `machines` nodes.
 
-        On one machine the workers map the files of a user's large data, elsewhere they lack them.
+        On one machine, workers memory-map large custom datasets. Other machines lack those files,
+        so the arrays are sent by value.
         """
         from fedscale.data.custom.mapped import by_value
 
         if machines == 1:
             return self
         data = self.dataset
-        whole = {id(a): by_value(a) for split in (data.train, data.test) for a in split.images}
+        copies = {id(a): by_value(a) for split in (data.train, data.test) for a in split.images}
         train, test = (
-            replace(split, images=tuple(whole[id(a)] for a in split.images))
+            replace(split, images=tuple(copies[id(a)] for a in split.images))
             for split in (data.train, data.test)
         )
         return replace(self, dataset=replace(data, train=train, test=test))
 
     @property
     def labels(self) -> Dataset:
-        """The dataset without its images: what decides who holds them."""
+        """The dataset without its input arrays, which is enough to partition it among clients."""
         train, test = (replace(s, images=()) for s in (self.dataset.train, self.dataset.test))
         return replace(self.dataset, train=train, test=test)

@@ -1,6 +1,6 @@
-"""The table of networks with weights from elsewhere: what is known of each before they are here.
+"""Looks up the description of a pretrained model by name, without loading its weights.
 
-A name says where a network is from: `fedscale:nano`, `timm:resnet18`, `hf:facebook/dinov2-small`.
+The prefix selects the source: `fedscale:nano`, `timm:resnet18`, `hf:facebook/dinov2-small`.
 """
 
 from __future__ import annotations
@@ -18,75 +18,92 @@ from fedscale.models.specs import HALF, Model, Network, channels
 OURS, TIMM = "fedscale:", "timm:"
 
 
-def _ours(name: str) -> Network:
-    return Network(name, _shipped, 32, file=f"{name.removeprefix(OURS)}.safetensors")
+_LOADING_ARGUMENTS = ("num_classes", "pretrained", "checkpoint_path")
+"""Saved timm arguments that are ignored: the run sets the classifier and loads the weights."""
 
 
-def _shipped(classes: int) -> Any:
+def _bundled_spec(name: str) -> Network:
+    return Network(name, _build_bundled, 32, file=f"{name.removeprefix(OURS)}.safetensors")
+
+
+def _build_bundled(classes: int) -> Any:
     from fedscale.models.prompted.shipped import Shipped
 
-    assert not classes, "it has no classifier"
+    assert not classes, "the bundled backbones have no classifier"
     return Shipped(width=192, depth=4, heads=3)
 
 
-def _of_timm(name: str) -> Network:
-    import timm  # takes two seconds
+def _timm_spec(name: str) -> Network:
+    import timm  # the import takes two seconds
 
     model = name.removeprefix(TIMM)
-    if not timm.is_model(model):
-        near = difflib.get_close_matches(model, timm.list_models(), n=1)
-        hint = f"did you mean timm:{near[0]}?" if near else "timm.list_models() has all names"
-        raise Unknown(f"backbone.name={name}: timm has no such network; {hint}")
-    known = timm.get_pretrained_cfg(model) or timm.models.PretrainedCfg()
-    repo = known.hf_hub_id or ""
-    file = (known.hf_hub_filename or hub.WEIGHTS) if repo else ""
-    pictures = known.input_size[-1], channels(known.mean), channels(known.std)
-    return Network(name, partial(_built, model), *pictures, repo, file, known.fixed_input_size)
+    try:
+        config = timm.get_pretrained_cfg(model) or timm.models.PretrainedCfg()
+    except RuntimeError:  # an unknown tag after the dot
+        config = None
+    if config is None or not timm.is_model(model):
+        close = difflib.get_close_matches(model, timm.list_models(include_tags="." in model), n=1)
+        hint = f"did you mean timm:{close[0]}?" if close else "see timm.list_models()"
+        raise Unknown(f"backbone.name={name}: timm has no such model; {hint}")
+    repo = config.hf_hub_id or ""
+    file = _safetensors_name(config.hf_hub_filename or hub.WEIGHTS) if repo else ""
+    inputs = config.input_size[-1], channels(config.mean), channels(config.std)
+    return Network(name, partial(_build_timm, model), *inputs, repo, file, config.fixed_input_size)
 
 
-def _built(model: str, classes: int, **arguments: Any) -> Any:
+def _safetensors_name(file: str) -> str:
+    """Return the name of the safetensors file that is published beside a pickled `.bin` file."""
+    if not file.endswith(".bin"):
+        return file
+    return file.removesuffix(".bin").replace("pytorch_model", "model") + ".safetensors"
+
+
+def _build_timm(model: str, classes: int, /, **arguments: Any) -> Any:
     import timm
 
     return timm.create_model(model, num_classes=classes, **arguments)
 
 
-def _of_hub(name: str) -> Model:
+def _hub_spec(name: str) -> Model:
     repo = name.removeprefix(hub.HUB)
-    known = hub.folder_of(repo) or (repo.count("/") == 1 and all(repo.split("/")))
-    if not known or repo != repo.strip():
-        raise Unknown("allowed: hf:OWNER/NAME, as the address of the model's page ends")
     try:
         config = hub.settings(repo, "config.json")
         if "architecture" in config:
-            return _in_timms_format(name, repo, config)
+            return _timm_export_spec(name, repo, config)
         return transformers.model(name, repo, config)
     except hub.Unavailable as error:
         raise Unknown(str(error)) from None
 
 
-def _in_timms_format(name: str, repo: str, config: Mapping[str, Any]) -> Network:
+def _timm_export_spec(name: str, repo: str, config: Mapping[str, Any]) -> Network:
     import timm
 
-    model, known = str(config["architecture"]), config.get("pretrained_cfg", config)
+    model, saved = str(config["architecture"]), config.get("pretrained_cfg", config)
     if not timm.is_model(model):
-        raise Unknown(f"timm {timm.__version__} has no architecture {model}; a newer one may")
-    make = partial(_built, model, **(config.get("model_args") or {}))
-    mean, std = (channels(known.get(key, HALF)) for key in ("mean", "std"))
-    usual = timm.get_pretrained_cfg(model) or timm.models.PretrainedCfg()
-    pictures = known["input_size"][-1], mean, std
-    return Network(name, make, *pictures, repo, hub.WEIGHTS, usual.fixed_input_size)
+        raise Unknown(f"timm {timm.__version__} has no architecture {model}; try upgrading timm")
+    arguments = config.get("model_args") or {}
+    arguments = {key: value for key, value in arguments.items() if key not in _LOADING_ARGUMENTS}
+    defaults = timm.get_pretrained_cfg(model) or timm.models.PretrainedCfg()
+    size = saved.get("input_size", defaults.input_size)[-1]
+    mean, std = (channels(saved.get(key, HALF)) for key in ("mean", "std"))
+    make = partial(_build_timm, model, **arguments)
+    return Network(name, make, size, mean, std, repo, hub.WEIGHTS, defaults.fixed_input_size)
 
 
-LIBRARIES: dict[str, Callable[[str], Model]] = {OURS: _ours, TIMM: _of_timm, hub.HUB: _of_hub}
-"""How names begin → what knows the models of that library."""
+LIBRARIES: dict[str, Callable[[str], Model]] = {
+    OURS: _bundled_spec,
+    TIMM: _timm_spec,
+    hub.HUB: _hub_spec,
+}
+"""Maps each model name prefix to the function that looks up such models."""
 
 
 @lru_cache(maxsize=64)
 def find(name: str) -> Model:
-    """Return the model of a name; settings on the hub are fetched if they are not here.
+    """Return the description of the named model, downloading its configuration if necessary.
 
     Raises:
-        Unknown: there is none, or none that can be built.
+        UnknownModelError: the model does not exist or is not supported.
     """
-    start = next(start for start in LIBRARIES if name.startswith(start))
-    return LIBRARIES[start](name)
+    prefix = next(prefix for prefix in LIBRARIES if name.startswith(prefix))
+    return LIBRARIES[prefix](name)

@@ -1,4 +1,4 @@
-"""Sizes of a transformer and of the pictures that it is given; its positions follow them."""
+"""Chooses a vision transformer's input size and resizes its position embeddings to match."""
 
 from __future__ import annotations
 
@@ -12,90 +12,89 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 USUAL = 224
-"""Side of the pictures that most published networks learned from, pixels."""
+"""The image size, in pixels, at which most vision models are pretrained."""
 
 
 @lru_cache(maxsize=16)
 def spec(network: Network, side: int = 0) -> BackboneSpec:
-    """Return the sizes of a transformer; side: of its pictures, 0 = as it was made.
+    """Return a transformer's dimensions for input size `side` (0: the size used in pretraining).
 
     Raises:
-        Unknown: it is none, or one that takes no prompts.
+        UnknownModelError: the model does not support prompts.
     """
     from fedscale.models.prompted.dispatch import check
 
-    module = _empty(network)
+    module = _meta_model(network)
     check(module, network.name)
-    pictures = module.patch_embed
-    sizes = side or pictures.img_size[0], pictures.patch_size[0], module.embed_dim
+    embedding = module.patch_embed
+    sizes = side or embedding.img_size[0], embedding.patch_size[0], module.embed_dim
     return BackboneSpec(network.name, *sizes, network.mean, network.std)
 
 
 @lru_cache(maxsize=16)
-def _empty(network: Network) -> Any:
-    """Return it without memory for its weights, to be looked at."""
+def _meta_model(network: Network) -> Any:
+    """Build the model on the meta device, to inspect it without allocating weights."""
     with torch.device("meta"):
         return network.make(0)
 
 
-def _grid(network: Network) -> tuple[int, int]:
-    """Return the sides of a transformer's pictures and patches; 0, 0 of other networks."""
+def _image_and_patch_size(network: Network) -> tuple[int, int]:
+    """Return a transformer's image size and patch size, or (0, 0) for other architectures."""
     from fedscale.models.prompted.general import TRANSFORMERS
 
-    module = _empty(network)
-    pictures: Any = module.patch_embed if isinstance(module, TRANSFORMERS) else None
-    return (pictures.img_size[0], pictures.patch_size[0]) if pictures else (0, 0)
+    module = _meta_model(network)
+    embedding: Any = module.patch_embed if isinstance(module, TRANSFORMERS) else None
+    return (embedding.img_size[0], embedding.patch_size[0]) if embedding else (0, 0)
 
 
 def check(network: Network, side: int) -> None:
-    """Refuse a size of pictures that whole patches do not fill.
+    """Check that an image size is a multiple of the model's patch size.
 
     Raises:
-        ValueError: names the nearest that they do.
+        ValueError: it is not; the message suggests the nearest valid sizes.
     """
-    _, patch = _grid(network)
+    _, patch = _image_and_patch_size(network)
     if patch and side % patch:
         below = side // patch * patch
-        near = f"{below} and {below + patch}" if below else str(patch)
+        near = f"{below} or {below + patch}" if below else str(patch)
         raise ValueError(
-            f"backbone.image_size={side}: patches of {patch} × {patch} pixels do not fill it; "
-            f"nearest: {near}"
+            f"backbone.image_size={side}: must be a multiple of the patch size {patch}; use {near}"
         )
 
 
 def usual(network: Network, pictures: int) -> int:
-    """Return the side that pictures get unasked; 0 = as they are, or what the network asks for.
+    """Choose the input size for images of `pictures` pixels; 0 keeps the model's default.
 
-    A transformer made for more than 224 pixels takes other sizes as well, and hours at its own:
-    pictures are enlarged no further than whole patches ask for, and four by four of them.
+    A ViT pretrained above 224 pixels would take hours at its native size. It gets the images' size
+    rounded up to whole patches instead, with at least 4 × 4 patches and at most 224 pixels.
     """
     from timm.models.vision_transformer import VisionTransformer
 
-    own, patch = _grid(network)
-    if own <= USUAL or not isinstance(_empty(network), VisionTransformer):
+    native_size, patch = _image_and_patch_size(network)
+    if native_size <= USUAL or not isinstance(_meta_model(network), VisionTransformer):
         return 0
     return min(max(4, -(-pictures // patch)), USUAL // patch) * patch
 
 
 def resize(vit: Any, side: int, antialias: bool | None) -> None:
-    """Fit a transformer's positions to pictures of another size; others stay as they are.
+    """Resize a transformer's position embeddings in place; other models are left unchanged.
 
-    antialias: as of `Network`: `transformers` resizes them otherwise than timm does. Below half
-        their size that would leave most positions out, and cost DINOv2-small 12 points at 56
-        pixels: there timm's way holds for all.
+    A boolean `antialias` selects the interpolation of `transformers`, and None that of timm. Below
+    half the original size timm's is always used, because the former skips most positions (it costs
+    DINOv2-small 12 points of accuracy at 56 pixels).
     """
     from fedscale.models.prompted.general import TRANSFORMERS
 
-    known = isinstance(vit, TRANSFORMERS)
-    if not known or side == vit.patch_embed.img_size[0]:
+    is_transformer = isinstance(vit, TRANSFORMERS)
+    if not is_transformer or side == vit.patch_embed.img_size[0]:
         return
     before, old = getattr(vit, "pos_embed", None), vit.patch_embed.grid_size
     vit.set_input_size(img_size=(side, side))
     size = vit.patch_embed.grid_size
     if antialias is None or before is None or 2 * size[0] < old[0]:
         return
-    fixed = 0 if vit.no_embed_class else vit.num_prefix_tokens
-    grid = before[:, fixed:].detach().unflatten(1, old).permute(0, 3, 1, 2)
+    prefix_tokens = 0 if vit.no_embed_class else vit.num_prefix_tokens
+    grid = before[:, prefix_tokens:].detach().unflatten(1, old).permute(0, 3, 1, 2)
     new: Tensor = F.interpolate(grid, size, mode="bicubic", antialias=antialias)
-    resized = torch.cat([before[:, :fixed], new.flatten(2).transpose(1, 2)], 1)
+    resized = torch.cat([before[:, :prefix_tokens], new.flatten(2).transpose(1, 2)], 1)
     vit.pos_embed = torch.nn.Parameter(resized.detach(), requires_grad=before.requires_grad)

@@ -35,6 +35,8 @@ class Network:
         fixed: whether other image sizes require resizing the position embeddings.
         antialias: whether `transformers` antialiases when it interpolates this model's position
             embeddings; None selects timm's interpolation.
+        legacy_normalization: the wrong mean and std that runs stored without a correction used
+            for this model; None if they used the right ones.
     """
 
     name: str
@@ -46,6 +48,7 @@ class Network:
     file: str = ""
     fixed: bool = True
     antialias: bool | None = None
+    legacy_normalization: tuple[Channels, Channels] | None = None
 
 
 @dataclass(frozen=True)

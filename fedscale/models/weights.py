@@ -1,4 +1,4 @@
-"""Weights of networks: fetched, checked, and as arrays that processes share."""
+"""Loads pretrained vision weights as NumPy arrays and builds models from these arrays."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
-from safetensors import numpy as plain
+from safetensors import numpy as safetensors_numpy
 
 from fedscale.lazy import torch
 from fedscale.models import hub, sizes
-from fedscale.models.checksums import check_whole
 from fedscale.models.errors import WeightsUnavailable
+from fedscale.models.hub import check_whole
 from fedscale.models.specs import Network, Weights
 
 if TYPE_CHECKING:
@@ -24,42 +24,41 @@ ASSETS = Path(__file__).parent / "assets"
 
 
 def load(network: Network, weights: str | Path = "pretrained", sha256: str = "") -> Weights:
-    """Return the weights of a network but those of its last layer; none of a random one.
+    """Load a model's weights, except the classifier, as float32 arrays.
 
     Args:
-        network: whose they are.
-        weights: "pretrained", "random", or the path of a safetensors file: with the names of
-            the network's own state, or others that are known; read as float32.
-        sha256: of the published file, if it is known.
+        network: the model's description.
+        weights: "pretrained", "random" (returns no arrays), or the path of a safetensors file.
+        sha256: the expected checksum of the pretrained file, if known.
 
     Raises:
-        WeightsUnavailable: they are absent, no safetensors, or another network's.
+        WeightsUnavailableError: the file is missing, invalid or for a different model.
     """
     if str(weights) == "random":
         return {}
-    published = str(weights) == "pretrained"
-    if published and not network.repo and network.file:  # ours, which need no torch to be read
-        stored = plain.load_file(ASSETS / network.file)
+    pretrained = str(weights) == "pretrained"
+    if pretrained and not network.repo and network.file:  # bundled weights load without torch
+        stored = safetensors_numpy.load_file(ASSETS / network.file)
         return {name: value.astype(np.float32) for name, value in stored.items()}
-    file = _fetched(network, sha256) if published else Path(weights)
+    file = _download(network, sha256) if pretrained else Path(weights)
     module = drawn(network)
-    _fill(module, file, network.name, spare=published)
+    _load_file(module, file, network.name, spare=pretrained)
     return arrays(module)
 
 
 def available(network: Network) -> tuple[bool, str]:
-    """Say, without fetching them, whether published weights are here: (found, where or how)."""
+    """Return (True, path) if the pretrained weights are on disk, else (False, how to get them)."""
     if not network.repo:
         return True, str(ASSETS / network.file)
     file = hub.cached(network.repo, network.file)
-    return (True, str(file)) if file else (False, _by_hand(network))
+    return (True, str(file)) if file else (False, _manual_download_hint(network))
 
 
 def metadata(file: str | Path) -> dict[str, str]:
-    """Return the notes in a safetensors file, such as those of the run that made `nano`.
+    """Return the metadata in a safetensors file's header.
 
     Raises:
-        WeightsUnavailable: the file is absent or not safetensors.
+        WeightsUnavailableError: the file is missing or not in safetensors format.
     """
     path = Path(file)
     if not path.is_file():
@@ -75,49 +74,49 @@ def metadata(file: str | Path) -> dict[str, str]:
 
 
 def arrays(module: nn.Module) -> Weights:
-    """Return the state of a network as arrays, which Ray's object store shares by memory."""
+    """Return a model's state dict as NumPy arrays, which Ray shares without copying."""
     return {name: value.detach().cpu().numpy() for name, value in module.state_dict().items()}
 
 
 def drawn(network: Network, seed: int = 0) -> nn.Module:
-    """Return a frozen network with random weights, always the same for a seed."""
+    """Build a frozen model with random weights that depend only on the seed."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        return _frozen(network.make(0))
+        return _freeze(network.make(0))
 
 
 def frozen(network: Network, weights: Mapping[str, np.ndarray], side: int = 0) -> nn.Module:
-    """Return a network without a classifier, in the memory of the arrays of `load`.
+    """Build a frozen model without a classifier that shares memory with `weights`.
 
-    side: of the pictures that a transformer is given; 0 = as it was made.
+    `side` is a transformer's input size in pixels; 0 keeps the size used in pretraining.
 
     Raises:
-        ValueError: they are another network's.
+        ValueError: the weights are for a different model.
     """
-    module = _filled(network, weights) if weights else drawn(network)
+    module = _build_from_arrays(network, weights) if weights else drawn(network)
     if side:
         sizes.resize(module, side, network.antialias)
-    return _frozen(module)
+    return _freeze(module)
 
 
-def _filled(network: Network, weights: Mapping[str, np.ndarray]) -> nn.Module:
+def _build_from_arrays(network: Network, weights: Mapping[str, np.ndarray]) -> nn.Module:
     with torch.device("meta"):
         module = network.make(0)
     with warnings.catch_warnings():
-        # Arrays from the object store are read-only; nothing writes to a frozen network.
+        # Arrays from Ray's object store are read-only, which is safe for a frozen model.
         warnings.filterwarnings("ignore", message="The given NumPy array is not writable")
         state = {name: torch.from_numpy(value) for name, value in weights.items()}
     try:
         module.load_state_dict(state, strict=True, assign=True)
     except RuntimeError as error:
         text = " ".join(str(error).split())[:200]
-        raise ValueError(f"the arrays are not those of {network.name}: {text}") from None
+        raise ValueError(f"the weights do not fit {network.name}: {text}") from None
     for layer in module.modules():
-        # Buffers outside of the state (ConViT's relative positions) are still without memory.
+        # Non-persistent buffers (ConViT's relative positions) are still on the meta device.
         restore: Any = getattr(layer, "init_non_persistent_buffers", None)
         if restore is not None:
             restore()
-    if any(buffer.is_meta for buffer in module.buffers()):  # not all can do that
+    if any(buffer.is_meta for buffer in module.buffers()):  # some layers cannot restore them
         module = drawn(network)
         module.load_state_dict(state, strict=True, assign=True)
     return module
@@ -126,47 +125,46 @@ def _filled(network: Network, weights: Mapping[str, np.ndarray]) -> nn.Module:
 def trained(
     network: Network, classes: int, weights: Mapping[str, np.ndarray], side: int = 0
 ) -> nn.Module:
-    """Return a network with a new last layer and copies of these weights; side: as of `frozen`."""
+    """Build a trainable model with a copy of `weights`, a new classifier and input size `side`."""
     module: nn.Module = network.make(classes)
     state = {name: torch.tensor(value) for name, value in weights.items()}
-    foreign = module.load_state_dict(state, strict=False).unexpected_keys  # the rest is new
-    assert not foreign, foreign
+    unexpected = module.load_state_dict(state, strict=False).unexpected_keys  # the head is new
+    assert not unexpected, unexpected
     if side:
         sizes.resize(module, side, network.antialias)
     return module
 
 
-def _frozen(module: nn.Module) -> nn.Module:
+def _freeze(module: nn.Module) -> nn.Module:
     return module.eval().requires_grad_(False)
 
 
-def _fill(module: nn.Module, file: Path, name: str, spare: bool) -> None:
+def _load_file(module: nn.Module, file: Path, name: str, spare: bool) -> None:
     from fedscale.models import checkpoint
 
     metadata(file)  # refuses absent files and pickles
     try:
         checkpoint.fill(module, file, spare)
     except checkpoint.Foreign as error:
-        text = f"backbone.weights={file}: not those of {name}: {error}"
+        text = f"backbone.weights={file}: the weights do not fit {name}: {error}"
         raise WeightsUnavailable(text) from None
 
 
-def _fetched(network: Network, sha256: str) -> Path:
+def _download(network: Network, sha256: str) -> Path:
     if not network.file:
         raise WeightsUnavailable(
-            f"backbone.weights=pretrained: nobody publishes any of {network.name}; allowed: "
-            "random, or the path of a safetensors file"
+            f"backbone.weights=pretrained: {network.name} has no pretrained weights; use "
+            "backbone.weights=random or the path of a safetensors file"
         )
     try:
         file = hub.fetch(network.repo, network.file)
     except hub.Unavailable as error:
         raise WeightsUnavailable(
-            f"weights of {network.name}: {error}; or {_by_hand(network)}"
+            f"weights of {network.name}: {error}; or {_manual_download_hint(network)}"
         ) from None
-    check_whole(network.name, file, sha256)
+    check_whole(network.name, file, sha256, network.repo)
     return file
 
 
-def _by_hand(network: Network) -> str:
-    file = f"{network.repo}/{network.file}"
-    return f"get {file} from huggingface.co and name the copy: backbone.weights=PATH"
+def _manual_download_hint(network: Network) -> str:
+    return f"download the safetensors file of {network.repo} and set backbone.weights=PATH"

@@ -1,4 +1,4 @@
-"""Backbones: their shape, where their weights come from, and how they travel."""
+"""Built-in backbones: their architectures, weight loading and conversion to shared arrays."""
 
 import pickle
 import subprocess
@@ -20,7 +20,7 @@ from fedscale.models.base import KNOWN, Nano
 from fedscale.models.prompted.shipped import ConvStem
 from fedscale.models.weights import WeightsUnavailable
 
-PUBLISHED = [name for name, kind in KNOWN.items() if kind().network.repo]
+PRETRAINED = [name for name, kind in KNOWN.items() if kind().network.repo]
 
 
 def build(name, source="pretrained"):
@@ -40,9 +40,9 @@ def small():
     del KNOWN["small"]
 
 
-@pytest.fixture(params=PUBLISHED)
+@pytest.fixture(params=PRETRAINED)
 def shrunk(request, monkeypatch):
-    """A published backbone's name; timm builds it with 2 heads and 4 blocks on 32 pixels."""
+    """The name of a pretrained backbone, which timm is patched to build at a tiny size."""
     size = {"img_size": 32, "patch_size": 8, "depth": 4, "num_heads": 2, "embed_dim": 24}
     if "convit" in request.param:
         size |= {"local_up_to_layer": 2, "embed_dim": 12}  # timm multiplies by the heads
@@ -51,7 +51,7 @@ def shrunk(request, monkeypatch):
 
 
 def model_of(name):
-    """timm's name of a published backbone."""
+    """Return the timm model name of a built-in backbone."""
     return KNOWN[name].source[0].removeprefix("timm:")
 
 
@@ -67,7 +67,7 @@ def same(left, right) -> bool:
 
 
 @pytest.mark.parametrize("name", KNOWN)
-def test_the_specification_is_what_is_built(name):
+def test_spec_matches_the_built_model(name):
     spec, network = KNOWN[name]().spec, KNOWN[name]().network
     with torch.device("meta"):
         model = network.make(0)
@@ -79,9 +79,9 @@ def test_the_specification_is_what_is_built(name):
         assert timm.get_pretrained_cfg(model_of(name)).interpolation == "bicubic"  # as `scaled`
 
 
-def test_each_name_is_the_architecture_it_stands_for():
+def test_names_build_the_expected_architectures():
     with torch.device("meta"):
-        models = {name: KNOWN[name]().network.make(0) for name in PUBLISHED}
+        models = {name: KNOWN[name]().network.make(0) for name in PRETRAINED}
     kinds = {name: type(model) for name, model in models.items()}
     assert kinds.pop("convit_base") is ConVit and set(kinds.values()) == {VisionTransformer}
     assert set(kinds) == {"vit_b32", "deit_b16", "clip_b16"}
@@ -97,7 +97,7 @@ def test_each_name_is_the_architecture_it_stands_for():
 
 
 class Stem(ConvStem):
-    """The stem as timm asks for it."""
+    """`ConvStem` with the interface that timm expects of a patch embedding."""
 
     grid_size, num_patches = (4, 4), 16
 
@@ -105,8 +105,8 @@ class Stem(ConvStem):
         super().__init__(embed_dim)
 
 
-def test_shipped_backbones_compute_what_timms_transformer_does():
-    """Weights and their random start are timm's too, bit for bit."""
+def test_bundled_backbones_match_timm():
+    """The random initialization also matches timm's bit for bit."""
     images = torch.rand(3, 3, 32, 32, generator=torch.Generator().manual_seed(0))
     size = {"img_size": 32, "patch_size": 8, "embed_dim": 192, "depth": 4, "num_heads": 3}
     torch.manual_seed(5)
@@ -123,17 +123,17 @@ def test_shipped_backbones_compute_what_timms_transformer_does():
             assert torch.equal(model(images), model.forward_features(images)[:, 0])
 
 
-def test_a_run_with_a_shipped_backbone_needs_no_timm():
-    """Nor does the process that only hands out the work need torch."""
-    asked = "import sys, fedscale.engine.{}; print({!r} in sys.modules)"
+def test_bundled_backbones_do_not_import_timm():
+    """In addition, the driver process does not import torch."""
+    code = "import sys, fedscale.engine.{}; print({!r} in sys.modules)"
     for module, library in (("worker", "timm"), ("worker", "torchvision"), ("api", "torch")):
-        words = [sys.executable, "-c", asked.format(module, library)]
-        assert subprocess.check_output(words, text=True) == "False\n", (module, library)
-    asked = (
+        command = [sys.executable, "-c", code.format(module, library)]
+        assert subprocess.check_output(command, text=True) == "False\n", (module, library)
+    code = (
         "import sys; from fedscale.models.base import Nano; Nano().module(); "
         "print('torch._dynamo' in sys.modules, 'timm' in sys.modules)"
     )
-    assert subprocess.check_output([sys.executable, "-c", asked], text=True) == "False False\n"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "False False\n"
 
 
 def test_a_backbone_is_frozen(nano):
@@ -142,7 +142,7 @@ def test_a_backbone_is_frozen(nano):
     assert not any(isinstance(m, torch.nn.Dropout) and m.p for m in nano.modules())
 
 
-def test_tokens_are_in_reading_order(nano):
+def test_tokens_are_in_row_major_order(nano):
     """A spot at the centre of token t's field changes token t most."""
     images = torch.zeros(16, 3, 36, 36)
     for token in range(16):
@@ -153,12 +153,12 @@ def test_tokens_are_in_reading_order(nano):
     assert change.argmax(dim=1).tolist() == list(range(16))
 
 
-def test_random_weights_depend_on_the_seed_alone(nano):
+def test_random_weights_depend_only_on_the_seed(nano):
     assert same(nano, build("nano", "random"))
     assert not same(nano, weights.drawn(Nano().network, 1))
 
 
-def test_building_leaves_the_global_random_state_alone(tmp_path, nano, small):
+def test_building_preserves_the_global_random_state(tmp_path, nano, small):
     save_file(nano.state_dict(), tmp_path / "nano.safetensors")
     before = torch.random.get_rng_state()
     build("nano", "random")
@@ -186,7 +186,7 @@ def test_arrays_of_timms_models_round_trip(small):
     assert same(model, KNOWN["small"]().module(weights.arrays(model)))
 
 
-def test_arrays_of_every_published_backbone_round_trip(shrunk):
+def test_arrays_of_every_pretrained_backbone_round_trip(shrunk):
     model = weights.drawn(KNOWN[shrunk]().network, 2)
     arrays = weights.arrays(model)
     again = KNOWN[shrunk]().module(arrays)
@@ -198,7 +198,7 @@ def test_arrays_of_every_published_backbone_round_trip(shrunk):
 
 
 def test_arrays_of_another_backbone_are_refused(nano, small):
-    with pytest.raises(ValueError, match="not those of small") as error:
+    with pytest.raises(ValueError, match="the weights do not fit small") as error:
         KNOWN["small"]().module(weights.arrays(nano))
     one_line(error)
 
@@ -212,7 +212,7 @@ def test_a_local_file_in_half_precision_is_read_as_float32(tmp_path, nano):
     assert weights.metadata(file) == {"seed": "7"}
 
 
-def test_a_local_file_of_timms_full_model_fits(tmp_path, small):
+def test_a_local_timm_checkpoint_with_a_classifier_loads(tmp_path, small):
     """Published files carry the classifier of ImageNet; the backbone drops it."""
     full = timm.create_model(model_of("small"), pretrained=False).eval()
     save_file(full.state_dict(), tmp_path / "model.safetensors")
@@ -224,8 +224,8 @@ def test_a_local_file_of_timms_full_model_fits(tmp_path, small):
         )
 
 
-def test_the_published_file_of_every_backbone_fits(tmp_path, shrunk):
-    """It carries a classifier (CLIP's: a projection), which the backbone drops."""
+def test_every_backbone_loads_its_pretrained_format(tmp_path, shrunk):
+    """Pretrained files include a classifier or CLIP's projection, which is dropped."""
     classes = timm.get_pretrained_cfg(model_of(shrunk)).num_classes
     full = timm.create_model(model_of(shrunk), num_classes=classes).eval()
     assert "head.weight" in full.state_dict()
@@ -251,9 +251,9 @@ OPENAI = {
 }
 
 
-@pytest.mark.parametrize("shrunk", ["clip_b16"], indirect=True)
-def test_openais_names_are_translated(tmp_path, shrunk):
-    model, state = weights.drawn(KNOWN[shrunk]().network, 5), {"logit_scale": torch.ones(1)}
+def open_clip_state(model):
+    """Return a timm CLIP model's weights under OpenCLIP's names."""
+    state = {"logit_scale": torch.ones(1)}
     for key, value in model.state_dict().items():
         for ours, theirs in OPENAI.items():
             key = key.replace(ours, theirs)
@@ -263,7 +263,13 @@ def test_openais_names_are_translated(tmp_path, shrunk):
         state[f"visual.{key}"] = value.clone()
     state["visual.proj"] = torch.zeros(24, 16)
     state["transformer.resblocks.0.ln_1.weight"] = torch.zeros(8)  # of the text model
-    save_file(state, tmp_path / "clip.safetensors")
+    return state
+
+
+@pytest.mark.parametrize("shrunk", ["clip_b16"], indirect=True)
+def test_open_clip_names_are_converted(tmp_path, shrunk):
+    model = weights.drawn(KNOWN[shrunk]().network, 5)
+    save_file(open_clip_state(model), tmp_path / "clip.safetensors")
     assert same(build(shrunk, tmp_path / "clip.safetensors"), model)
 
 
@@ -274,13 +280,13 @@ def test_weights_of_other_sizes_are_refused_not_resized(tmp_path, shrunk, size):
     """timm's filter would resize the patches of the first and the positions of the second."""
     other = timm.create_model(model_of(shrunk), **size)
     save_file(other.state_dict(), tmp_path / "other.safetensors")
-    with pytest.raises(WeightsUnavailable, match=f"not those of {shrunk}") as error:
+    with pytest.raises(WeightsUnavailable, match=f"the weights do not fit {shrunk}") as error:
         build(shrunk, tmp_path / "other.safetensors")
     one_line(error)
 
 
 @pytest.mark.parametrize(
-    "harm",
+    "corrupt",
     [
         lambda state: state.pop("norm.bias"),
         lambda state: state.update(extra=torch.zeros(1)),
@@ -293,17 +299,17 @@ def test_weights_of_other_sizes_are_refused_not_resized(tmp_path, shrunk, size):
         lambda state: state.clear(),
     ],
 )
-def test_a_file_of_other_names_or_shapes_is_refused(tmp_path, shrunk, harm):
+def test_mismatched_names_or_shapes_are_rejected(tmp_path, shrunk, corrupt):
     state = build(shrunk, "random").state_dict()
-    harm(state)
+    corrupt(state)
     save_file(state, tmp_path / "other.safetensors")
-    with pytest.raises(WeightsUnavailable, match=f"not those of {shrunk}") as error:
+    with pytest.raises(WeightsUnavailable, match=f"the weights do not fit {shrunk}") as error:
         build(shrunk, tmp_path / "other.safetensors")
     one_line(error)
 
 
 class Trap:
-    """Says so when it is unpickled."""
+    """Records whether it has been unpickled."""
 
     opened = False
 
@@ -312,7 +318,7 @@ class Trap:
 
 
 @pytest.mark.parametrize("suffix", [".safetensors", ".pth"])
-def test_a_pickle_is_refused_unopened(tmp_path, shrunk, suffix):
+def test_a_pickle_is_rejected_without_loading_it(tmp_path, shrunk, suffix):
     file = tmp_path / f"weights{suffix}"
     file.write_bytes(pickle.dumps({"a": Trap()}))
     for name in ("nano", "skills", shrunk):
@@ -322,7 +328,7 @@ def test_a_pickle_is_refused_unopened(tmp_path, shrunk, suffix):
     assert not Trap.opened
 
 
-def test_an_absent_file_is_named(tmp_path):
+def test_error_names_a_missing_file(tmp_path):
     with pytest.raises(WeightsUnavailable, match="there is no such file") as error:
         build("nano", tmp_path / "absent.safetensors")
     assert "absent.safetensors" in one_line(error)
@@ -331,35 +337,35 @@ def test_an_absent_file_is_named(tmp_path):
 def test_weights_of_another_architecture_are_refused(tmp_path, nano, small):
     file = tmp_path / "nano.safetensors"
     save_file(nano.state_dict(), file)
-    with pytest.raises(WeightsUnavailable, match="not those of small") as error:
+    with pytest.raises(WeightsUnavailable, match="the weights do not fit small") as error:
         build("small", file)
     assert f"backbone.weights={file}" in one_line(error)
 
 
-@pytest.mark.parametrize("name", PUBLISHED)
+@pytest.mark.parametrize("name", PRETRAINED)
 @pytest.mark.parametrize("failure", [ConnectionError("no route"), OSError("x"), KeyError("y")])
-def test_without_a_network_the_line_names_file_and_option(monkeypatch, failure, name):
-    asked = []
+def test_offline_error_names_the_repository_and_the_setting(monkeypatch, failure, name):
+    requests = []
 
     class Session:
         def head(self, url, **_):
-            asked.append(url)
+            requests.append(url)
             raise failure
 
     def no_download(*_, **__):
         raise AssertionError("the download retries for 20 s; it must not be tried")
 
     monkeypatch.setattr(huggingface_hub.utils, "get_session", Session)
-    monkeypatch.setattr(huggingface_hub, "try_to_load_from_cache", lambda *_: None)
+    monkeypatch.setattr(huggingface_hub, "try_to_load_from_cache", lambda *_, **__: None)
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", no_download)
     with pytest.raises(WeightsUnavailable) as error:
         build(name)
     text = one_line(error)
-    assert len(asked) == 1
+    assert len(requests) == 1
     assert KNOWN[name]().network.repo in text and "backbone.weights=PATH" in text
     assert type(failure).__name__ in text
-    there, how = weights.available(KNOWN[name]().network)
-    assert not there and text.endswith(how)
+    cached, how = weights.available(KNOWN[name]().network)
+    assert not cached and text.endswith(how)
 
 
 def test_a_cached_download_needs_no_network(tmp_path, monkeypatch, small):
@@ -367,14 +373,14 @@ def test_a_cached_download_needs_no_network(tmp_path, monkeypatch, small):
     save_file(model.state_dict(), tmp_path / "model.safetensors")
     cached = str(tmp_path / "model.safetensors")
     monkeypatch.setattr(huggingface_hub.utils, "get_session", None)
-    monkeypatch.setattr(huggingface_hub, "try_to_load_from_cache", lambda *_: cached)
+    monkeypatch.setattr(huggingface_hub, "try_to_load_from_cache", lambda *_, **__: cached)
     assert weights.available(small) == (True, cached)
     assert same(model, build("small"))
 
 
-def test_the_shipped_file_is_small_and_says_how_it_was_made():
-    found, where = weights.available(Nano().network)
-    assert found
+def test_bundled_weights_are_small_and_record_their_provenance():
+    available, where = weights.available(Nano().network)
+    assert available
     file = weights.ASSETS / "nano.safetensors"
     assert where == str(file) and file.stat().st_size <= 5 * 2**20
     notes = weights.metadata(file)

@@ -1,4 +1,4 @@
-"""Options of functions and classes that a user gives are settings of the run."""
+"""Keyword arguments of custom functions and classes become settings of the run."""
 
 import json
 from functools import partial
@@ -36,19 +36,19 @@ class Base(nn.Module):
 
 
 class Net(Base):
-    """Passes its options on."""
+    """Forwards `**options` to its base class."""
 
     def __init__(self, num_classes, gain=0.5, **options):
         super().__init__(num_classes, **options)
 
 
-def built(**keys):
+def build(**keys):
     run = fs.preset("fedavg", **KEYS, **keys)
     return run, run.backbone.build((1, 28, 28), 10, {})
 
 
 def test_options_of_a_function_are_typed_settings():
-    run, network = built(backbone=make, **{"backbone.width": "8", "backbone.norm": "group"})
+    run, network = build(backbone=make, **{"backbone.width": "8", "backbone.norm": "group"})
     assert network[1].weight.shape == (8, 784) and isinstance(network[2], nn.GroupNorm)
     flat = run.flat()
     names = ("width", "drop", "norm", "bias")
@@ -60,51 +60,51 @@ def test_options_of_a_function_are_typed_settings():
     assert from_json(run.json_text(), backbone=make) == run
 
 
-def test_classes_and_partials_have_them_too():
-    assert built(backbone=Base, **{"backbone.width": 6})[1].net[1].weight.shape == (6, 784)
-    run, network = built(backbone=partial(make, width=12))
+def test_classes_and_partials_have_settings():
+    assert build(backbone=Base, **{"backbone.width": 6})[1].net[1].weight.shape == (6, 784)
+    run, network = build(backbone=partial(make, width=12))
     assert run.flat()["backbone.width"] == 12 and network[1].weight.shape == (12, 784)
-    known = fs.preset("fedavg", backbone=partial(make, act=nn.ReLU), **KEYS)
-    assert known.run_id != fs.preset("fedavg", backbone=make, **KEYS).run_id
+    with_activation = fs.preset("fedavg", backbone=partial(make, act=nn.ReLU), **KEYS)
+    assert with_activation.run_id != fs.preset("fedavg", backbone=make, **KEYS).run_id
 
 
-def test_what_is_passed_on_is_recorded_only_where_it_is_set():
-    """The function may pass other defaults than those of the class that it makes."""
-    plain, network = built(backbone=Net)
+def test_forwarded_options_are_recorded_only_if_set():
+    """The function may override the defaults of the class it forwards to."""
+    plain, network = build(backbone=Net)
     assert plain.flat()["backbone.gain"] == 0.5 and "backbone.width" not in plain.flat()
     assert network.net[1].weight.shape == (4, 784)
-    deep, network = built(backbone=Net, **{"backbone.deep": "true"})
+    deep, network = build(backbone=Net, **{"backbone.deep": "true"})
     assert deep.flat()["backbone.deep"] is True and network.deep
     assert deep.run_id != plain.run_id and from_json(deep.json_text(), backbone=Net) == deep
 
 
 @pytest.mark.parametrize(
-    ("key", "value", "said"),
+    ("key", "value", "message"),
     [
-        ("act", "relu", "it is None in make; settings are numbers, words, True or False"),
-        ("rank", 8, "it means something else here; give the parameter of make another name"),
+        ("act", "relu", "defaults to None in make; only numbers, strings and booleans"),
+        ("rank", 8, "is a reserved name; rename this parameter of make"),
         ("widht", 8, "did you mean backbone.width?"),
         ("width", "wide", "backbone.width=wide: input should be a valid integer"),
         ("norm", "batch", "backbone.norm=batch: input should be 'no' or 'group'"),
     ],
 )
-def test_what_is_no_setting_is_said(key, value, said):
-    with pytest.raises(fs.ConfigError) as found:
+def test_invalid_settings_give_one_line_errors(key, value, message):
+    with pytest.raises(fs.ConfigError) as error:
         fs.preset("fedavg", backbone=make, **{f"backbone.{key}": value})
-    assert said in str(found.value) and "\n" not in str(found.value)
+    assert message in str(error.value) and "\n" not in str(error.value)
 
 
-def test_options_of_a_metric(tmp_path):
+def test_metric_options_are_settings(tmp_path):
     def top(labels, predicted, k: int = 1, *, logits):
         return np.mean([y in row.argsort()[-k:] for y, row in zip(labels, logits, strict=True)])
 
-    found = [fs.run(fs.preset("fedavg", metric=top, **KEYS, **{"metric.k": k})) for k in (1, 10)]
-    assert found[0].summary["top"] == pytest.approx(found[0].summary["accuracy_mean"])
-    assert found[1].summary["top"] == 1 and found[1].config.flat()["metric.k"] == 10
-    assert json.loads(found[1].config.json_text())["metric"]["k"] == 10
+    runs = [fs.run(fs.preset("fedavg", metric=top, **KEYS, **{"metric.k": k})) for k in (1, 10)]
+    assert runs[0].summary["top"] == pytest.approx(runs[0].summary["accuracy_mean"])
+    assert runs[1].summary["top"] == 1 and runs[1].config.flat()["metric.k"] == 10
+    assert json.loads(runs[1].config.json_text())["metric"]["k"] == 10
 
 
-def test_functions_of_packages():
+def test_installed_functions_have_settings():
     run = fs.preset(
         "fedavg",
         **{"backbone.name": "torchvision.models:resnet18", "backbone.zero_init_residual": "true"},
@@ -118,10 +118,15 @@ def test_functions_of_packages():
     assert part(type(run.metric), {}).average == "binary"
 
 
-def test_a_search_suggests_what_is_passed_on():
+def test_forwarded_options_can_be_searched():
     base = fs.preset("fedavg", backbone=Net, **KEYS)
     space = Space({"fedavg": base}, {"backbone.width": Axis(low=2, high=9)})
     space.check()
     assert type(space.distributions()["backbone.width"]).__name__ == "IntDistribution"
     assert space.applies({}, "backbone.width")
     assert space.run({"backbone.width": 3}).flat()["backbone.width"] == 3
+
+
+def test_a_default_with_braces_is_quoted_in_the_error():
+    with pytest.raises(fs.ConfigError, match=r"defaults to \{'a': 1\} in make"):
+        fs.preset("fedavg", backbone=partial(make, act={"a": 1}), **{"backbone.act": 2})

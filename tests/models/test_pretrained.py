@@ -1,6 +1,4 @@
-"""The scale `pretrained`, with a tiny random transformer in the place of the published one."""
-
-from types import SimpleNamespace
+"""`--scale pretrained`, with a tiny random transformer instead of DINOv2."""
 
 import numpy as np
 import pytest
@@ -10,9 +8,9 @@ from fedscale.cli import cli
 from fedscale.config import scales
 from fedscale.data import download
 from fedscale.methods import METHODS, SCALES
+from fedscale.models import hub
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.promptless import Promptless
-from fedscale.sweep import downloads
 from fedscale.sweep.options import run_command
 from tests.data.test_download import Server
 from tests.models.test_hub import KNOWN, cache, drawn  # noqa: F401
@@ -23,54 +21,54 @@ SWEEP = ["sweep", "afl", "--scale", "pretrained", "--dry-run"]
 
 
 @pytest.fixture
-def here(cache, tmp_path, monkeypatch):  # noqa: F811
-    """The scale's model and pictures, both tiny, where downloads lie."""
-    known = KNOWN["dinov2"]
-    name = cache("facebook/dinov2-small", known["config"], drawn(known["shapes"]))
+def downloaded(cache, tmp_path, monkeypatch):  # noqa: F811
+    """Put tiny substitutes for the model and dataset into the download caches."""
+    reference = KNOWN["dinov2"]
+    name = cache("facebook/dinov2-small", reference["config"], drawn(reference["shapes"]))
     assert SCALES["prompts"]["pretrained"]["backbone.name"] == name
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path / "data"))
     tiny.cifar(tmp_path / "data/cifar10")
 
 
-def test_presets_have_the_published_model(here):
+def test_presets_use_the_pretrained_model(downloaded):
     for method in METHODS:
         if "pretrained" in scales(method):
             run = fs.preset(method, "pretrained")
             assert run.backbone.display_name == "hf:facebook/dinov2-small" and run.backbone.sha256
             assert run.data.name == "cifar10" and run.prompts
-            own = fs.preset(method, "pretrained", **{"backbone.name": "skills"})
-            assert own.backbone.display_name == "skills"
+            overridden = fs.preset(method, "pretrained", **{"backbone.name": "skills"})
+            assert overridden.backbone.display_name == "skills"
         else:
             with pytest.raises(fs.ConfigError, match=f"pretrained: {method} trains whole networks"):
                 fs.preset(method, "pretrained")
 
 
 @pytest.mark.parametrize("method", ["dfrost", "fedopal", "afl"])
-def test_runs_come_to_their_end(here, method):
+def test_runs_complete(downloaded, method):
     small = {k: v for k, v in SMALL.items() if method == "dfrost" or k != "graph.degree"}
     run = fs.run(fs.preset(method, "pretrained", rounds=1, **small), workers=0)
     assert run.summary["status"] == "completed" and not run.summary["warnings"]
 
 
-def test_pictures_are_looked_at_once_without_prompts(here, monkeypatch):
+def test_features_are_computed_once_without_prompts(downloaded, monkeypatch):
     backbone = fs.preset("afl", "pretrained").backbone
-    whole = FastPrompted(backbone.module(backbone.arrays()), backbone.spec)
-    pictures = np.random.default_rng(0).integers(0, 256, (5, 32, 32, 3), dtype=np.uint8)
-    once = Promptless(whole)
-    found = once.features(once.tokens(pictures))
-    np.testing.assert_allclose(found, whole.features(whole.tokens(pictures)), atol=1e-5)
-    monkeypatch.setattr(whole, "features", None)
-    assert np.array_equal(once.features(once.tokens(pictures[::-1].copy())), found.flip(0))
+    model = FastPrompted(backbone.module(backbone.arrays()), backbone.spec)
+    images = np.random.default_rng(0).integers(0, 256, (5, 32, 32, 3), dtype=np.uint8)
+    caching = Promptless(model)
+    features = caching.features(caching.tokens(images))
+    np.testing.assert_allclose(features, model.features(model.tokens(images)), atol=1e-5)
+    monkeypatch.setattr(model, "features", None)
+    assert np.array_equal(caching.features(caching.tokens(images[::-1].copy())), features.flip(0))
 
 
-def test_downloads_are_told_and_a_dry_run_makes_none(here, tmp_path, monkeypatch, capsys):
+def test_dry_run_lists_downloads_without_starting_them(downloaded, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("FEDSCALE_DATA", "")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "none"))
     (tmp_path / "file").write_bytes(bytes(2_000_000))
     server = Server(tmp_path)
     monkeypatch.setattr(download, "remote", lambda kind: [("file", [server.address + "file"], "")])
-    absent = SimpleNamespace(cached=lambda *_: None, weight=lambda *_: 88_000_000)
-    monkeypatch.setattr(downloads, "hub", absent)
+    monkeypatch.setattr(hub, hub.cached.__name__, lambda *_: None)
+    monkeypatch.setattr(hub, hub.weight.__name__, lambda *_: 88_000_000)
     assert run_command(cli, [*SWEEP, "--results", str(tmp_path / "results")]) == 0
     lines = capsys.readouterr().out
     assert f"cifar10: 2 MB are downloaded first, to {tmp_path / 'none/fedscale'}" in lines

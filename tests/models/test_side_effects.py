@@ -1,4 +1,4 @@
-"""Parts that keep something outside of the payload are told; memos are not."""
+"""Components that keep state outside the payload cause a warning; caches do not."""
 
 from typing import ClassVar
 
@@ -14,7 +14,7 @@ TABLE = {}
 
 
 class Listed(fs.Local):
-    """Goes by the number of its calls."""
+    """Scales the gradient by the number of calls so far."""
 
     seen: ClassVar[list] = []
 
@@ -39,7 +39,7 @@ class Totals(fs.Local):
 
 
 class Memo(fs.Local):
-    """Works something out once for each client, and once in all."""
+    """Caches one value per client and one global value."""
 
     ready: ClassVar[dict] = {"done": None}
 
@@ -59,20 +59,20 @@ class Merging(fs.Merge):
         return near.mean()
 
 
-def said(**parts):
+def run_warnings(**parts):
     return fs.run(fs.preset("fedavg", **KEYS, **parts)).summary["warnings"]
 
 
-def test_parts_that_keep_something_are_told():
-    text = said(local=Listed(), merge=Merging())
+def test_stateful_components_cause_a_warning():
+    text = run_warnings(local=Listed(), merge=Merging())
     assert "local.name=" in text and "Listed.seen changes from call to call" in text
-    assert "Merging.last changes" in text and "keep it in the payload, as kept.NAME" in text
-    assert "self._count changes" in said(local=Private())
-    assert "TOTALS changes" in said(local=Totals())
+    assert "Merging.last changes" in text and "store it in the payload as kept.NAME" in text
+    assert "self._count changes" in run_warnings(local=Private())
+    assert "TOTALS changes" in run_warnings(local=Totals())
 
 
-def test_memos_are_not():
-    assert said(local=Memo()) == ""
+def test_caches_cause_no_warning():
+    assert run_warnings(local=Memo()) == ""
 
 
 class Changing(fs.Local):
@@ -81,8 +81,8 @@ class Changing(fs.Local):
         return me.fit().params
 
 
-def test_self_is_frozen_and_the_line_says_where_state_lives():
+def test_assigning_to_a_component_explains_where_to_store_state():
     with pytest.raises(ClientFailed, match=r"self.seen cannot be changed: .* as kept.seen"):
-        said(local=Changing())
+        run_warnings(local=Changing())
     with pytest.raises(TypeError, match="make another"):
         Changing().lr = 0.1

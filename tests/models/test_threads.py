@@ -1,4 +1,4 @@
-"""Passes side by side: numbers do not depend on how many threads there are."""
+"""Results do not depend on the number of threads that run forward and backward passes."""
 
 import copy
 import os
@@ -24,7 +24,7 @@ CPU = torch.device("cpu")
 
 
 class Noisy(nn.Module):
-    """Draws numbers that vmap cannot draw for each client, and counts batches."""
+    """Uses BatchNorm and a random operation that vmap does not support."""
 
     def __init__(self, num_classes):
         super().__init__()
@@ -37,8 +37,8 @@ class Noisy(nn.Module):
         return self.out(x)
 
 
-class Keeping(nn.Module):
-    """Keeps what it computed last; such a tensor cannot be copied."""
+class StoresActivations(nn.Module):
+    """Stores a non-leaf tensor, which cannot be deep-copied."""
 
     def __init__(self, num_classes):
         super().__init__()
@@ -50,25 +50,25 @@ class Keeping(nn.Module):
         return self.out(self.seen[0])
 
 
-def attending():
+def with_attention():
     layer = nn.TransformerEncoderLayer(28, 2, 32, dropout=0.0, batch_first=True)
     return nn.Sequential(nn.Flatten(1, 2), layer, nn.Flatten(), nn.Linear(784, 10))
 
 
-def dropped():
+def with_dropout():
     return nn.Sequential(nn.Flatten(), nn.Linear(784, 12), nn.Dropout(0.5), nn.Linear(12, 10))
 
 
 @pytest.fixture
 def threads():
-    """Leave the threads as they were."""
+    """Yield a function that sets the thread count, and restore the count afterwards."""
     before = torch.get_num_threads()
     yield passes.use_threads
     passes.use_threads(1)
     torch.set_num_threads(before)
 
 
-OWN = {
+SETTINGS = {
     "regime.participation": 1,
     "rounds": 2,
     "data.clients": 4,
@@ -82,28 +82,28 @@ OWN = {
     [
         config(),
         config("dfrost_pp"),
-        config("fedavg", **OWN),
-        fs.preset("fedavg", backbone=Noisy, **OWN),
-        fs.preset("fedavg", backbone=dropped, **OWN),
-        fs.preset("fedavg", backbone=Keeping, **OWN),
-        fs.preset("fedavg", backbone=attending, **{**OWN, "data.clients": 5}),
+        config("fedavg", **SETTINGS),
+        fs.preset("fedavg", backbone=Noisy, **SETTINGS),
+        fs.preset("fedavg", backbone=with_dropout, **SETTINGS),
+        fs.preset("fedavg", backbone=StoresActivations, **SETTINGS),
+        fs.preset("fedavg", backbone=with_attention, **{**SETTINGS, "data.clients": 5}),
     ],
-    ids=["prompts", "pool", "cnn", "alone", "stacked", "keeping", "attending"],
+    ids=["prompts", "pool", "cnn", "alone", "stacked", "keeping", "with_attention"],
 )
-def test_a_run_gives_the_same_bits_on_any_number_of_cpus(run, monkeypatch):
+def test_results_are_identical_for_any_number_of_cpus(run, monkeypatch):
     monkeypatch.setattr(prompts, "STEP_VALUES", (2**12, 2**18))
     for learner in (cnn, stacked):
         monkeypatch.setitem(learner.CHUNK_VALUES, "cpu", 2**10)
     passes._pool.cache_clear()
     one, three = (fs.run(run.replace({"cpus_per_worker": count})) for count in (1, 3))
-    assert passes._pool(os.getpid(), 3)._threads  # passes went there
+    assert passes._pool(os.getpid(), 3)._threads  # the thread pool was used
     assert same(one.payload, three.payload)
     assert untimed(one.rounds).equals(untimed(three.rounds))
     assert (one.summary["threads"], three.summary["threads"]) == (1, 3)
 
 
 class Noised(fs.Local):
-    """Its loss draws random numbers, and keeps how often it was called."""
+    """Uses a random loss that depends on how often it has been called."""
 
     def train(self, me):
         self.calls.clear()
@@ -118,16 +118,16 @@ class Noised(fs.Local):
     calls: ClassVar[list[int]] = []
 
 
-def test_what_a_loss_draws_does_not_depend_on_threads_or_on_earlier_draws():
-    found = []
+def test_random_losses_are_independent_of_threads_and_global_state():
+    results = []
     for count in (1, 4, 4):
         torch.rand(1)
-        keys = {**OWN, "data.clients": 12, "cpus_per_worker": count}
-        found.append(fs.run(fs.preset("fedavg", local=Noised(), **keys)).payload)
-    assert same(found[0], found[1]) and same(found[1], found[2])
+        keys = {**SETTINGS, "data.clients": 12, "cpus_per_worker": count}
+        results.append(fs.run(fs.preset("fedavg", local=Noised(), **keys)).payload)
+    assert same(results[0], results[1]) and same(results[1], results[2])
 
 
-def test_passes_run_at_the_same_time_and_answer_in_order(threads):
+def test_passes_run_concurrently_and_return_in_order(threads):
     threads(3)
     together = threading.Barrier(3, timeout=20)
 
@@ -137,20 +137,20 @@ def test_passes_run_at_the_same_time_and_answer_in_order(threads):
         return item, torch.is_grad_enabled(), torch.get_num_threads()
 
     with torch.no_grad():
-        found = list(passes.side_by_side(work, range(6), CPU))
-    assert found == [(item, False, 1) for item in range(6)]
+        results = list(passes.side_by_side(work, range(6), CPU))
+    assert results == [(item, False, 1) for item in range(6)]
 
 
-def test_no_more_answers_wait_than_are_needed(threads):
+def test_prefetching_is_bounded(threads):
     threads(2)
-    begun = []
-    stream = passes.side_by_side(begun.append, range(100), CPU)
+    started = []
+    stream = passes.side_by_side(started.append, range(100), CPU)
     next(stream)
     time.sleep(0.05)
-    assert len(begun) <= 5
+    assert len(started) <= 5
 
 
-def test_a_pass_within_a_pass_needs_no_further_thread(threads):
+def test_nested_passes_need_no_extra_thread(threads):
     threads(2)
 
     def outer(item):
@@ -159,27 +159,27 @@ def test_a_pass_within_a_pass_needs_no_further_thread(threads):
     assert list(passes.side_by_side(outer, range(8), CPU)) == [3 * item for item in range(8)]
 
 
-def test_after_an_error_no_pass_goes_on(threads):
+def test_an_error_stops_the_remaining_passes(threads):
     threads(2)
-    begun, ended = [], []
+    started, ended = [], []
 
     def work(item):
-        begun.append(item)
+        started.append(item)
         time.sleep(0.02 * item)
         ended.append(1 // item)
 
     with pytest.raises(ZeroDivisionError):
         list(passes.side_by_side(work, range(20), CPU))
-    assert len(begun) == len(ended) + 1 < 6
+    assert len(started) == len(ended) + 1 < 6
 
 
-def test_a_model_that_was_taken_home_can_be_copied():
-    model = fs.load_model(fs.run(fs.preset("fedavg", backbone=dropped, **OWN)))
+def test_a_loaded_model_can_be_deep_copied():
+    model = fs.load_model(fs.run(fs.preset("fedavg", backbone=with_dropout, **SETTINGS)))
     x = np.zeros((2, 28, 28, 3), np.uint8)
     assert torch.equal(copy.deepcopy(model)(x), model(x))
 
 
-def test_a_run_leaves_torch_its_threads(threads):
+def test_a_run_restores_the_torch_thread_count(threads):
     torch.set_num_threads(2)
     fs.run(config(rounds=1))
     assert torch.get_num_threads() == 2

@@ -1,4 +1,4 @@
-"""Networks of timm, as they are and with prompts, at every precision that can be asked for."""
+"""Prompt-tuning methods accept timm models at every precision."""
 
 import pytest
 
@@ -15,12 +15,12 @@ def data():
 
 
 @pytest.mark.parametrize("precision", ["auto", "float32", "bfloat16"])
-def test_methods_with_prompts_try_a_transformer_of_timm(data, precision):
-    tried = {}
+def test_prompt_methods_accept_a_timm_transformer(data, precision):
+    checked = {}
     for method in ("dfrost", "dpsgd_pp", "fedopal", "afl", "promptfl", "fedotp"):
         run = fs.preset(method, precision=precision, **VIT)
         key = run.backbone.learner_key(run), precision_of(run, "cpu")
-        if key not in tried:
+        if key not in checked:
             check_data(run, Problem(data, run.backbone.arrays(), data.train.grey))
-        tried[key] = method
-    assert len(tried) > 2
+        checked[key] = method
+    assert len(checked) > 2

@@ -1,4 +1,4 @@
-"""Tiny language models with random weights and a tokenizer of words, as `save_pretrained` does."""
+"""Saves tiny random language models with a word-level tokenizer in Hugging Face format."""
 
 from pathlib import Path
 
@@ -12,17 +12,17 @@ MARKS = ["[UNK]", "[CLS]", "[SEP]", "[END]"]
 
 def tokenizer(causal: bool) -> transformers.PreTrainedTokenizerFast:
     """Every word is a token; an encoder's texts begin with [CLS] and end with [SEP]."""
-    known = {word: number for number, word in enumerate([*MARKS, *WORDS])}
-    made = Tokenizer(models.WordLevel(known, "[UNK]"))
-    made.pre_tokenizer = pre_tokenizers.Whitespace()
+    vocabulary = {word: number for number, word in enumerate([*MARKS, *WORDS])}
+    backend = Tokenizer(models.WordLevel(vocabulary, "[UNK]"))
+    backend.pre_tokenizer = pre_tokenizers.Whitespace()
     if causal:
         return transformers.PreTrainedTokenizerFast(
-            tokenizer_object=made, unk_token="[UNK]", eos_token="[END]"
+            tokenizer_object=backend, unk_token="[UNK]", eos_token="[END]"
         )
     pairs = [("[CLS]", 1), ("[SEP]", 2)]
-    made.post_processor = processors.TemplateProcessing("[CLS] $A [SEP]", special_tokens=pairs)
+    backend.post_processor = processors.TemplateProcessing("[CLS] $A [SEP]", special_tokens=pairs)
     return transformers.PreTrainedTokenizerFast(
-        tokenizer_object=made, unk_token="[UNK]", cls_token="[CLS]", sep_token="[SEP]"
+        tokenizer_object=backend, unk_token="[UNK]", cls_token="[CLS]", sep_token="[SEP]"
     )
 
 

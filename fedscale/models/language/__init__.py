@@ -1,1 +1,1 @@
-"""Language models of the hub: their tokenizers, what joins them, and what clients train."""
+"""Tokenization, prompt tuning and fine-tuning for Hugging Face language models."""

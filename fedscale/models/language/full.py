@@ -1,4 +1,4 @@
-"""Language models as networks of logits, for clients that train all of one, its head, or LoRA."""
+"""Wraps language models as modules that return logits, for full, head-only or LoRA training."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 
 class Encoder(nn.Module):
-    """An encoder with a linear layer on the mean of its tokens; −1 stands behind a text's end."""
+    """A text encoder with mean pooling and a linear classifier. Token ID -1 is padding."""
 
     def __init__(self, model: Any, classes: int) -> None:
         super().__init__()
@@ -17,25 +17,25 @@ class Encoder(nn.Module):
         self.head = nn.Linear(model.get_input_embeddings().weight.shape[1], classes)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """Return logits (B, K) of tokens (B, T)."""
+        """Return class logits (B, K) for token IDs (B, T)."""
         mask = tokens >= 0
-        found = self.model(input_ids=tokens.clamp(min=0), attention_mask=mask.long())
-        real = mask[..., None].to(found.last_hidden_state)
-        mean = (found.last_hidden_state * real).sum(1) / real.sum(1).clamp(min=1)
+        output = self.model(input_ids=tokens.clamp(min=0), attention_mask=mask.long())
+        valid = mask[..., None].to(output.last_hidden_state)
+        mean = (output.last_hidden_state * valid).sum(1) / valid.sum(1).clamp(min=1)
         logits: Tensor = self.head(mean)
         return logits
 
 
 class Row(nn.Linear):
-    """A last layer whose outputs for all tokens of a sample are one row."""
+    """A linear output layer that flattens the logits of all positions into one row per sample."""
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return logits (B, T·V) of what stands at T places, (B, T, d)."""
+        """Return logits (B, T·V) for hidden states (B, T, d)."""
         return super().forward(x).flatten(1)
 
 
 class Writer(nn.Module):
-    """A causal model that returns the logits of each token but the first, (B, (T − 1)·V)."""
+    """A causal language model that returns flattened next-token logits, (B, (T − 1)·V)."""
 
     def __init__(self, model: Any) -> None:
         super().__init__()
@@ -43,23 +43,23 @@ class Writer(nn.Module):
         self.model = model
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """Return logits of tokens (B, T)."""
-        places = torch.arange(tokens.shape[1] - 1, device=tokens.device)
+        """Return the flattened next-token logits for token IDs (B, T)."""
+        positions = torch.arange(tokens.shape[1] - 1, device=tokens.device)
         mask = (tokens >= 0).long()
-        found: Tensor = self.model(
+        output: Tensor = self.model(
             input_ids=tokens.clamp(min=0),
             attention_mask=mask,
-            logits_to_keep=places,
+            logits_to_keep=positions,
             use_cache=False,
         ).logits
-        return found
+        return output
 
 
 def network(model: Any, causal: bool, classes: int, train: str) -> nn.Module:
-    """Return a network for clients; LoRA leaves embeddings and the head of tokens as they are."""
+    """Wrap a language model for training. With LoRA, the embeddings and the LM head stay frozen."""
     model.requires_grad_(True)
     if train == "lora":
-        kept = [each for each in model.modules() if isinstance(each, nn.Embedding)]
-        for layer in (*kept, *([model.get_output_embeddings()] if causal else [])):
+        embeddings = [each for each in model.modules() if isinstance(each, nn.Embedding)]
+        for layer in (*embeddings, *([model.get_output_embeddings()] if causal else [])):
             layer.requires_grad_(False)
     return Writer(model) if causal else Encoder(model, classes)

@@ -1,4 +1,4 @@
-"""Language models in use: texts in place of tokens, and texts that they write."""
+"""Tokenization and text generation for trained language models."""
 
 from __future__ import annotations
 
@@ -16,43 +16,44 @@ from fedscale.models.specs import Source
 
 
 def tokens(source: Source, texts: Sequence[str], length: int) -> np.ndarray:
-    """Return texts as a model is given them, (N, T): cut off after `length` tokens."""
+    """Tokenize N texts into a padded (N, T) array, truncating them to `length` tokens."""
     tokenizer = library.tokenizer(source)
-    found = tokenization.made(Texts.of(texts), tokenizer, marked=not source.causal)
-    marks = {*tokenizer.all_special_ids}
-    return tokenization.rows(found, length, tokenization.end_of(tokenizer), marks)
+    tokenized = tokenization.made(Texts.of(texts), tokenizer, marked=not source.causal)
+    special_ids = {*tokenizer.all_special_ids}
+    return tokenization.rows(tokenized, length, tokenization.end_of(tokenizer), special_ids)
 
 
 @torch.no_grad()
 def written(source: Source, model: Any, prompts: Tensor | None, text: str, **how: Any) -> str:
-    """Return a text and how a causal model goes on.
+    """Return `text` followed by the continuation that a causal model generates.
 
     Args:
-        source: what is known of the model.
-        model: as the library has it, with a client's weights.
-        prompts: the client's, (n, d); None = it has none.
-        text: the beginning; may be empty.
-        how: as of `generate` of the library: max_new_tokens, do_sample, temperature, …
+        source: the model's description.
+        model: the `transformers` model with a client's weights.
+        prompts: the client's prompts (n, d), or None.
+        text: the text to continue; may be empty.
+        how: arguments for `model.generate`, such as `max_new_tokens` or `temperature`.
 
     Raises:
-        BadData: the model reads fewer tokens than there would be.
+        BadData: the prompts, text and continuation exceed the model's context length.
     """
     tokenizer = library.tokenizer(source)
     ids = tokenizer(text, add_special_tokens=False)["input_ids"] or [tokenization.end_of(tokenizer)]
     new = how.setdefault("max_new_tokens", 50) or 0
-    beside = 0 if prompts is None else len(prompts)
-    if 0 < source.longest < beside + len(ids) + new:
+    n_prompts = 0 if prompts is None else len(prompts)
+    if 0 < source.longest < n_prompts + len(ids) + new:
         raise BadData(
-            f"a text of {len(ids):,} tokens: with max_new_tokens={new} {source.name} reads "
-            f"{max(0, source.longest - beside - new):,} at most"
+            f"the text has {len(ids):,} tokens, but with max_new_tokens={new} {source.name} "
+            f"accepts at most {max(0, source.longest - n_prompts - new):,}; "
+            "shorten the text or lower max_new_tokens"
         )
     head = model.get_output_embeddings()
     if isinstance(head, nn.Linear):
-        head.__class__ = nn.Linear  # of `whole.Writer` it returns the logits of a sample in a row
-    words = model.get_input_embeddings()(torch.tensor([ids], device=model.device))
+        head.__class__ = nn.Linear  # undo the flattening of logits that training uses
+    embeddings = model.get_input_embeddings()(torch.tensor([ids], device=model.device))
     if prompts is not None:
-        words = torch.cat([prompts.to(words)[None], words], 1)
-    mask = torch.ones(words.shape[:2], dtype=torch.long, device=words.device)
+        embeddings = torch.cat([prompts.to(embeddings)[None], embeddings], 1)
+    mask = torch.ones(embeddings.shape[:2], dtype=torch.long, device=embeddings.device)
     how = {"pad_token_id": tokenization.end_of(tokenizer), **how}
-    found = model.generate(inputs_embeds=words, attention_mask=mask, **how)
-    return text + str(tokenizer.decode(found[0], skip_special_tokens=True))
+    generated = model.generate(inputs_embeds=embeddings, attention_mask=mask, **how)
+    return text + str(tokenizer.decode(generated[0], skip_special_tokens=True))

@@ -1,7 +1,6 @@
-"""Language models by the `transformers` library: what is known of them, weights, tokenizers.
+"""Loads language models and tokenizers with the `transformers` library.
 
-Weights come from safetensors alone, and no code that a model brings is run: neither Python from its
-page nor compiled kernels.
+Weights are read only from safetensors files. Remote code and compiled kernels are never run.
 """
 
 from __future__ import annotations
@@ -12,66 +11,71 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from fedscale.install import install_command
 from fedscale.models import hub
-from fedscale.models.checksums import check_whole
 from fedscale.models.errors import WeightsUnavailable
+from fedscale.models.hub import check_whole
 from fedscale.models.specs import Source, Weights
 
-INSTALL = "language models need the transformers library: pip install 'fedscale-sweeps[language]'"
+INSTALL = "language models need the transformers library; install it with"
 TOKENIZER = "tokenizer.json"
 OTHERS = (
     "vocab.json", "merges.txt", "vocab.txt", "spiece.model", "tokenizer.model",
     "sentencepiece.bpe.model", "special_tokens_map.json", "added_tokens.json",
 )  # fmt: skip
-"""Files of a tokenizer; the first has all, where there is one."""
+"""Tokenizer files to look for if the model has no tokenizer.json."""
 
 
 def library() -> Any:
-    """Return the `transformers` library.
+    """Import `transformers` and silence its logging.
 
     Raises:
-        ValueError: says how to install it.
+        ValueError: it is not installed; the message gives the installation command.
     """
     try:
         import transformers
     except ImportError:
-        raise ValueError(INSTALL) from None
+        raise ValueError(f"{INSTALL}: {install_command('language')}") from None
     transformers.utils.logging.set_verbosity_error()
     transformers.utils.logging.disable_progress_bar()
     return transformers
 
 
 def source_of(name: str, repo: str, settings: Mapping[str, Any]) -> Source | None:
-    """Return what is known of a model by its settings; None = it is no language model.
+    """Describe a language model from its config.json; return None for other kinds of model.
 
     Raises:
-        ValueError: the library is not installed, or cannot build it without code from its page.
+        ValueError: `transformers` is not installed, or the model is an encoder-decoder.
     """
-    kind, made = str(settings.get("model_type", "")), settings.get("architectures") or [""]
+    kind, architectures = str(settings.get("model_type", "")), settings.get("architectures") or [""]
     if settings.get("is_encoder_decoder"):
-        raise ValueError("reads one text and writes another; allowed: encoders and causal models")
+        raise ValueError(
+            "encoder-decoder models are not supported; use an encoder or a causal model"
+        )
     library()
-    from transformers.models.auto import modeling_auto as known
+    from transformers.models.auto import modeling_auto
 
-    causal = kind in known.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
-    masked = kind in known.MODEL_FOR_MASKED_LM_MAPPING_NAMES
+    causal = kind in modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+    masked = kind in modeling_auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES
     if not (causal or masked):
         return None
-    writes = made[0].endswith(("CausalLM", "LMHeadModel")) or not masked
-    return Source(name, repo, writes, dict(settings))
+    generates = architectures[0].endswith(("CausalLM", "LMHeadModel")) or not masked
+    return Source(name, repo, generates, dict(settings))
 
 
 def build(source: Source, weights: Weights) -> Any:
-    """Return a model with these weights; without any, drawn, always the same."""
+    """Build a frozen model from `weights`, or with fixed-seed random weights if that is empty."""
     import torch
 
     if weights:
-        found, _ = _loaded(source, {name: torch.tensor(value) for name, value in weights.items()})
+        model, _ = _from_state_dict(
+            source, {name: torch.tensor(value) for name, value in weights.items()}
+        )
     else:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(0)
-            found = _drawn(source)
-    return found.eval().requires_grad_(False)
+            model = _random_model(source)
+    return model.eval().requires_grad_(False)
 
 
 def _config(source: Source) -> Any:
@@ -81,7 +85,7 @@ def _config(source: Source) -> Any:
     return AutoConfig.for_model(**source.settings)
 
 
-def _drawn(source: Source) -> Any:
+def _random_model(source: Source) -> Any:
     import torch
 
     config = _config(source)
@@ -91,13 +95,13 @@ def _drawn(source: Source) -> Any:
     return kind.from_config(config, dtype=torch.float32, trust_remote_code=False)
 
 
-def _loaded(source: Source, state: dict[str, Any]) -> tuple[Any, list[str]]:
-    """Return a model with some weights, and the names of those that it lacks."""
+def _from_state_dict(source: Source, state: dict[str, Any]) -> tuple[Any, list[str]]:
+    """Build a model from a state dict; return it with the names of the missing parameters."""
     import torch
 
     with torch.device("meta"):
-        kind = type(_drawn(source))
-    model, told = kind.from_pretrained(
+        kind = type(_random_model(source))
+    model, loading_info = kind.from_pretrained(
         None,
         config=_config(source),
         state_dict=state,
@@ -105,19 +109,19 @@ def _loaded(source: Source, state: dict[str, Any]) -> tuple[Any, list[str]]:
         output_loading_info=True,
         dtype=torch.float32,
     )
-    return model, sorted(name for name in told["missing_keys"] if "pooler" not in name)
+    return model, sorted(name for name in loading_info["missing_keys"] if "pooler" not in name)
 
 
 def arrays(source: Source, weights: str, sha256: str) -> Weights:
-    """Load weights, each once where layers share some.
+    """Load a language model's weights as NumPy arrays.
 
     Args:
-        source: the model.
-        weights: "pretrained", "random", or the path of a safetensors file.
-        sha256: of the published file, if it is known.
+        source: the model's description.
+        weights: "pretrained", "random" (returns no arrays), or the path of a safetensors file.
+        sha256: the expected checksum of the pretrained file, if known.
 
     Raises:
-        WeightsUnavailable: says how to get them.
+        WeightsUnavailableError: the file is missing, invalid or for a different model.
     """
     if weights == "random":
         return {}
@@ -128,56 +132,48 @@ def arrays(source: Source, weights: str, sha256: str) -> Weights:
         file = Path(weights)
         if weights == "pretrained":
             file = hub.fetch(source.repo, source.file)
-            check_whole(source.name, file, sha256)
-        model, lacking = _loaded(source, load_file(file))
+            check_whole(source.name, file, sha256, source.repo)
+        model, missing = _from_state_dict(source, load_file(file))
     except hub.Unavailable as error:
         raise WeightsUnavailable(f"{source.name}: {error}") from None
+    except WeightsUnavailable:
+        raise
     except (OSError, SafetensorError, RuntimeError) as error:
         text = str(error).partition("\n")[0][:160]
         raise WeightsUnavailable(f"backbone.weights={weights}: {text}") from None
-    if lacking:
+    if missing:
         raise WeightsUnavailable(
-            f"backbone.weights={weights}: lacks {len(lacking)} of {source.name}'s parameters, the "
-            f"first is {lacking[0]}"
+            f"backbone.weights={weights}: the file lacks {len(missing)} parameters of "
+            f"{source.name}, such as {missing[0]}; use weights saved from this architecture"
         )
     return {name: value.numpy() for name, value in model.state_dict().items()}
 
 
 @lru_cache(maxsize=8)
 def tokenizer(source: Source) -> Any:
-    """Return a model's own tokenizer.
+    """Load the model's tokenizer, downloading it if necessary.
 
     Raises:
-        WeightsUnavailable: it has none, or none that can be had.
+        WeightsUnavailableError: the tokenizer is missing or cannot be loaded.
     """
     config = _config(source)
     from transformers import AutoTokenizer
 
     try:
-        places = [
-            place for name in ("tokenizer_config.json", TOKENIZER) for place in _file(source, name)
-        ]
-        if not places or places[-1].name != TOKENIZER:
-            others = [place for name in OTHERS for place in _file(source, name)]
-            if not others:
-                raise WeightsUnavailable(
-                    f"{source.name}: has no tokenizer; allowed: a model with one"
-                )
-            places += others
-        folder = places[0].parent
+        hub.fetch_optional(source.repo, "tokenizer_config.json")
+        files = hub.fetch_optional(source.repo, TOKENIZER)
+        files = files or hub.fetch_optional(source.repo, *OTHERS)
+        if not files:
+            raise WeightsUnavailable(
+                f"{source.name}: the model has no tokenizer files; save a tokenizer with it or "
+                "choose another model"
+            )
+        folder = next(iter(files.values())).parent
         return AutoTokenizer.from_pretrained(
             folder, local_files_only=True, trust_remote_code=False, config=config
         )
     except hub.Unavailable as error:
-        raise WeightsUnavailable(f"{source.name}: its tokenizer: {error}") from None
+        raise WeightsUnavailable(f"{source.name}: cannot download the tokenizer: {error}") from None
     except (OSError, ValueError, KeyError, json.JSONDecodeError) as error:
         text = str(error).partition("\n")[0][:160]
-        raise WeightsUnavailable(f"{source.name}: its tokenizer cannot be read: {text}") from None
-
-
-def _file(source: Source, name: str) -> list[Path]:
-    """Return where a file of a model is, if it has one."""
-    try:
-        return [hub.fetch(source.repo, name)]
-    except hub.Absent:
-        return []
+        raise WeightsUnavailable(f"{source.name}: cannot load the tokenizer: {text}") from None

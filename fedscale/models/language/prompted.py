@@ -1,6 +1,6 @@
-"""Prompts before a frozen language model: the library's own modules compute, autograd the rest.
+"""Prompt tuning on a frozen language model, using the `transformers` modules and autograd.
 
-Prompts join the embedded tokens in front. The samples of many clients share a pass.
+Prompts are prepended to the token embeddings. Samples of many clients share a forward pass.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from fedscale.payload import Outputs, Payload
 from fedscale.tasks.base import Task
 
 OUTPUTS = {"cpu": 2**24, "cuda": 2**30}
-"""Logits of a pass: they take more memory than all else."""
+"""Maximum number of logits per forward pass, by device type. Logits dominate memory use."""
 
 
 class PromptedLanguageModel:
-    """What `PromptLearner` asks of a frozen network, for texts.
+    """A frozen language model with the backbone interface that `PromptLearner` expects.
 
-    Tokens are int64 (B, T, 1), −1 behind the end of a text: embedding them anew takes no time, and
-    as vectors they would take a thousand times as much memory.
+    Inputs are cached as int64 token IDs (B, T, 1), padded with -1. Embeddings are cheap to
+    recompute and would take far more memory.
 
     Attributes:
-        width: size d of an embedded token, and of a feature.
-        spec: of pictures; it is given none.
-        notes: what the run's warnings say.
+        width: the dimension d of embeddings and features.
+        spec: always None; only vision models have one.
+        notes: warnings to record with the run.
     """
 
     spec = None
@@ -47,22 +47,22 @@ class PromptedLanguageModel:
         self.words: Tensor = model.get_input_embeddings().weight
         self.width = int(self.words.shape[1])
         self.notes: tuple[str, ...] = ()
-        asked = inspect.signature(model.forward).parameters
-        self.chooses = "logits_to_keep" in asked
-        self.given = {"use_cache": False} if "use_cache" in asked else {}
+        parameters = inspect.signature(model.forward).parameters
+        self.chooses = "logits_to_keep" in parameters
+        self.given = {"use_cache": False} if "use_cache" in parameters else {}
 
     def tokens(self, tokens: np.ndarray) -> Tensor:
-        """Return tokens (B, T) as they are kept."""
+        """Convert token IDs (B, T) to a (B, T, 1) tensor on the model's device."""
         return torch.tensor(tokens, dtype=torch.int64, device=self.device)[..., None]
 
     def project(self, tokens: Tensor) -> Tensor:
-        """Return the tokens: nothing else is shared by clients."""
+        """Return the tokens unchanged: this implementation precomputes no attention projections."""
         return tokens
 
     def features(
         self, tokens: Tensor, prompts: Tensor | None = None, counts: Sequence[int] | None = None
     ) -> Tensor:
-        """Return the mean of a text's tokens after the last layer, (B, d) float32.
+        """Return the mean of each text's final hidden states, (B, d) float32.
 
         Args:
             tokens: (B, T, 1).
@@ -71,38 +71,38 @@ class PromptedLanguageModel:
             counts: C numbers that sum to B; None: a set of prompts per text.
         """
         longest = max(1, int((tokens >= 0).sum(1).max()))
-        x, mask, first = self._joined(tokens[:, :longest, 0], prompts, counts)
-        found = self.model(inputs_embeds=x, attention_mask=mask, **self.given)
-        rows, real = found.last_hidden_state[:, first:].float(), mask[:, first:, None].float()
-        return (rows * real).sum(1) / real.sum(1).clamp(min=1)
+        x, mask, first = self._embed_with_prompts(tokens[:, :longest, 0], prompts, counts)
+        output = self.model(inputs_embeds=x, attention_mask=mask, **self.given)
+        rows, valid = output.last_hidden_state[:, first:].float(), mask[:, first:, None].float()
+        return (rows * valid).sum(1) / valid.sum(1).clamp(min=1)
 
     def logits(
         self, tokens: Tensor, prompts: Tensor | None = None, counts: Sequence[int] | None = None
     ) -> Tensor:
-        """Return a causal model's logits of each token but the first, (B, T − 1, V) float32.
+        """Return a causal model's next-token logits, (B, T − 1, V) float32.
 
-        Args: as of `features`, with tokens (B, T).
+        The arguments are as in `features`, except that `tokens` has shape (B, T).
         """
-        x, mask, first = self._joined(tokens, prompts, counts)
-        places = torch.arange(first, x.shape[1] - 1, device=x.device)
-        more = {"logits_to_keep": places} if self.chooses else {}
-        found = self.model(inputs_embeds=x, attention_mask=mask, **more, **self.given).logits
-        logits: Tensor = found if self.chooses else found[:, places]
+        x, mask, first = self._embed_with_prompts(tokens, prompts, counts)
+        positions = torch.arange(first, x.shape[1] - 1, device=x.device)
+        more = {"logits_to_keep": positions} if self.chooses else {}
+        output = self.model(inputs_embeds=x, attention_mask=mask, **more, **self.given).logits
+        logits: Tensor = output if self.chooses else output[:, positions]
         return logits.float()
 
-    def _joined(
+    def _embed_with_prompts(
         self, tokens: Tensor, prompts: Tensor | None, counts: Sequence[int] | None
     ) -> tuple[Tensor, Tensor, int]:
-        """Return prompts and embedded tokens, which of them count, and how many are prompts."""
+        """Return the embeddings with prompts in front, the attention mask and the prompt count."""
         mask = tokens >= 0
         x = self.words[tokens.clamp(min=0)]
         if prompts is None or not prompts.shape[1]:
-            # As if they were there: what is trained may be nothing, and has gradients all the same.
+            # Adding the empty prompts' sum (0) keeps them in the autograd graph.
             return (x if prompts is None else x + prompts.sum().to(x.dtype)), mask.long(), 0
         sizes = torch.tensor(counts or [1] * len(tokens), device=x.device)
-        own = prompts.to(self.dtype).repeat_interleave(sizes, 0, output_size=len(tokens))
-        mask = torch.cat([mask.new_ones(own.shape[:2]), mask], 1)
-        return torch.cat([own, x], 1), mask.long(), own.shape[1]
+        inserted = prompts.to(self.dtype).repeat_interleave(sizes, 0, output_size=len(tokens))
+        mask = torch.cat([mask.new_ones(inserted.shape[:2]), mask], 1)
+        return torch.cat([inserted, x], 1), mask.long(), inserted.shape[1]
 
     def drawn(
         self,
@@ -111,25 +111,25 @@ class PromptedLanguageModel:
         init: Literal["shared", "per_client"],
         seed: int,
     ) -> Tensor:
-        """Return prompts before round 1, (C, n, d): embedded tokens, drawn from all there are."""
+        """Return initial prompts (C, n, d): the embeddings of randomly sampled tokens."""
         streams = seeds.first_draws(seed, "prompts", clients, init)
         rows = [rng.integers(len(self.words), size=count) for rng in streams]
         return self.words[torch.tensor(np.stack(rows), device=self.device)].float()
 
 
 class Classifier(PromptLearner):
-    """Prompts before an encoder, and a linear head on it."""
+    """Trains prompts and a linear classification head on a frozen text encoder."""
 
     def initial(self, clients: Sequence[int], **how: Any) -> Payload:
-        """Draw prompts; heads start at zero."""
-        found = super().initial(clients, **how)
-        own = self.model.drawn(clients, how["count"], how["init"], how["seed"])  # type: ignore[attr-defined]
-        return found | {"prompts": own}
+        """Return the clients' initial parameters: sampled token embeddings and zero heads."""
+        params = super().initial(clients, **how)
+        prompts = self.model.drawn(clients, how["count"], how["init"], how["seed"])  # type: ignore[attr-defined]
+        return params | {"prompts": prompts}
 
 
 @dataclass(frozen=True)
 class NextToken(Learner):
-    """Prompts before a causal model: the `local.cohort.Learner` of the next token.
+    """Trains prompts on a frozen causal language model for next-token prediction.
 
     Payload: prompts (C, n, d). Inputs: tokens (B, T); outputs (B, (T − 1)·V).
     """
@@ -141,16 +141,16 @@ class NextToken(Learner):
 
     @property
     def device(self) -> torch.device:
-        """Where payloads and gradients live."""
+        """The device that holds the parameters and gradients."""
         return self.model.device
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """What the run's warnings say."""
+        """Warnings about the backbone, to be recorded with the run."""
         return self.model.notes
 
     def inputs(self, tokens: np.ndarray) -> Tensor:
-        """Return tokens (N, T) as they are kept."""
+        """Convert token IDs (N, T) to a tensor on the model's device."""
         return self.model.tokens(tokens)[..., 0]
 
     def initial(
@@ -162,7 +162,7 @@ class NextToken(Learner):
         seed: int,
         **_: Any,
     ) -> Payload:
-        """Draw the prompts."""
+        """Initialize the clients' prompts from randomly sampled token embeddings."""
         return Payload({"prompts": self.model.drawn(clients, count, init, seed)})
 
     def gradients(
@@ -175,44 +175,44 @@ class NextToken(Learner):
         pad: int | None = None,
         chunk: int | None = None,
     ) -> tuple[Payload, Tensor]:
-        """Gradients of every client's mean loss on its own batch, and losses; see `Learner`."""
+        """Return each client's gradients and mean loss on its batch; see `Learner.gradients`."""
         prompts = payload["prompts"]
         grads, losses = torch.zeros_like(prompts), torch.zeros(len(prompts), device=self.device)
 
-        def one(piece: tuple[slice, slice, list[int]]) -> tuple[slice, Tensor, Tensor]:
-            mine, part, sizes = piece
-            own = prompts[mine].detach().requires_grad_()
-            logits = self.model.logits(inputs[part], own, sizes)
-            each = self.task.losses(logits.flatten(1), labels[part]).split(sizes)
-            batch = on_device(tuple(counts[mine]), self.device)
-            loss = torch.stack([found.sum() for found in each]) / batch
-            return mine, torch.autograd.grad(loss.sum(), own)[0], loss.detach()
+        def backward(piece: tuple[slice, slice, list[int]]) -> tuple[slice, Tensor, Tensor]:
+            clients, part, sizes = piece
+            leaf = prompts[clients].detach().requires_grad_()
+            logits = self.model.logits(inputs[part], leaf, sizes)
+            sample_losses = self.task.losses(logits.flatten(1), labels[part]).split(sizes)
+            batch = on_device(tuple(counts[clients]), self.device)
+            loss = torch.stack([values.sum() for values in sample_losses]) / batch
+            return clients, torch.autograd.grad(loss.sum(), leaf)[0], loss.detach()
 
-        pieces = chunks(counts, chunk or self._chunk(inputs))
-        for mine, found, loss in side_by_side(one, pieces, self.device):
-            grads[mine] += found
-            losses[mine] += loss
+        pieces = chunks(counts, chunk or self._chunk_size(inputs))
+        for clients, grad, loss in side_by_side(backward, pieces, self.device):
+            grads[clients] += grad
+            losses[clients] += loss
         return Payload({"prompts": grads}), losses
 
     def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
-        """Return every client's logits (C, B, K), which are the features too; inputs (C, B, T)."""
+        """Return each client's logits for inputs (C, B, T); they also serve as the features."""
         counts = [inputs.shape[1]] * len(inputs)
-        found = self.model.logits(inputs.flatten(0, 1), payload["prompts"], counts)
-        logits = found.flatten(1).unflatten(0, inputs.shape[:2])
+        output = self.model.logits(inputs.flatten(0, 1), payload["prompts"], counts)
+        logits = output.flatten(1).unflatten(0, inputs.shape[:2])
         return Outputs(logits, logits)
 
     @torch.no_grad()
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Return every client's logits (C, B, K) of the same samples."""
+        """Return each client's logits (C, B, K) on one shared batch."""
         return self.outputs(payload, inputs.expand(len(payload["prompts"]), *inputs.shape)).logits
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
-        """Return the texts of a pass; see `Learner`."""
-        return self._chunk(inputs)
+        """Return the evaluation batch size for this device."""
+        return self._chunk_size(inputs)
 
     @cached_property
-    def _most(self) -> int:
+    def _max_tokens(self) -> int:
         return OUTPUTS.get(self.device.type, OUTPUTS["cuda"]) // len(self.model.words)
 
-    def _chunk(self, inputs: Tensor) -> int:
-        return max(1, self._most // inputs.shape[1])
+    def _chunk_size(self, inputs: Tensor) -> int:
+        return max(1, self._max_tokens // inputs.shape[1])

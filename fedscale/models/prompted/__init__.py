@@ -1,1 +1,1 @@
-"""Frozen transformers, and the prompts before them."""
+"""Prompt tuning on frozen vision transformers."""

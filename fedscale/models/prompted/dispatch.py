@@ -1,4 +1,4 @@
-"""How prompts join a frozen transformer: the fast way where its blocks are known, else its own."""
+"""Chooses between the optimized and the general implementation of prompt tuning."""
 
 from __future__ import annotations
 
@@ -12,11 +12,7 @@ from fedscale.models.specs import BackboneSpec
 
 
 def with_prompts(module: Any, spec: BackboneSpec, precision: str, device: str) -> Any:
-    """Return a frozen transformer that prompts join, a `FastPrompted` or a `SlowPrompted`.
-
-    Raises:
-        Unsupported: it is none that could be computed at all.
-    """
+    """Wrap a frozen transformer in `FastPrompted` if it is supported, else in `SlowPrompted`."""
     try:
         return FastPrompted(module, spec, precision=precision, device=device)
     except Unsupported as error:
@@ -27,10 +23,10 @@ def with_prompts(module: Any, spec: BackboneSpec, precision: str, device: str) -
 
 
 def check(module: Any, name: str) -> None:
-    """Refuse a network that prompts cannot join.
+    """Check that a model supports prompt tuning.
 
     Raises:
-        Unknown: says what is allowed.
+        UnknownModelError: it does not; the message lists the alternatives.
     """
     if isinstance(module, Shipped):
         return
@@ -41,7 +37,7 @@ def check(module: Any, name: str) -> None:
             timm.check(module)
     except Unsupported:
         raise Unknown(
-            f"backbone.name={name}: takes no prompts, which join a transformer that looks at all "
-            "patches as one sequence (ViT, DeiT, DINO, CLIP, SigLIP, EVA, BEiT, ConViT); allowed: "
+            f"backbone.name={name}: prompt tuning needs a transformer with global attention "
+            "(ViT, DeiT, DINO, CLIP, SigLIP, EVA, BEiT, ConViT); choose one of these or set "
             "backbone.train=all, head or lora"
         ) from None

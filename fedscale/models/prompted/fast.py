@@ -1,4 +1,4 @@
-"""A frozen vision transformer with learnable prompts, the images of many clients in one batch."""
+"""An optimized frozen vision transformer that batches many clients' images and prompts."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ DTYPES: dict[str, torch.dtype] = {"float32": torch.float32, "bfloat16": torch.bf
 
 
 def native_bfloat16() -> bool:
-    """Return whether this machine's processor computes in bfloat16 itself."""
+    """Return whether this CPU has native bfloat16 instructions."""
     return bool(torch.cpu._is_avx512_bf16_supported() or torch.cpu._is_amx_tile_supported())
 
 
 def scaled(images: np.ndarray | Tensor, spec: BackboneSpec, device: torch.device) -> Tensor:
-    """Return uint8 images (B, H, W, 3) as a backbone was trained on them, (B, 3, S, S)."""
-    # A copy: torch warns of arrays that are read-only, as those of the object store are.
+    """Resize and normalize uint8 images (B, H, W, 3) to the backbone's input (B, 3, S, S)."""
+    # Copy, because torch warns about read-only arrays such as those in Ray's object store.
     x = torch.from_numpy(images.copy()) if isinstance(images, np.ndarray) else images
     x = x.to(device).permute(0, 3, 1, 2).float() / 255
     size = (spec.image_size, spec.image_size)
@@ -40,27 +40,26 @@ def scaled(images: np.ndarray | Tensor, spec: BackboneSpec, device: torch.device
 
 
 class FastPrompted:
-    """Frozen backbone; prompts join after the position embedding, between CLS and patches.
+    """A frozen transformer with prompts inserted between the CLS token and the patch tokens.
 
-    In a CLIP they join before the norm that precedes the blocks, in a ConViT with CLS, after the
-    blocks of positional attention. Prompts have no positions of their own.
-
-    Weights are cast to the compute type once. Prompts, features and their gradients are float32.
+    Prompts have no position embedding. In CLIP they are inserted before the initial LayerNorm, and
+    in ConViT after the positional attention blocks. Weights are cast to the compute dtype once;
+    prompts, features and their gradients are float32.
 
     Attributes:
-        width: token width d.
-        dtype: the compute type, which is also the type of cached tokens.
-        notes: what the warnings of a run with it say.
+        width: the embedding dimension d.
+        dtype: the dtype of computations and cached tokens.
+        notes: warnings to record with the run.
 
     Args:
-        backbone: a `Shipped`, a timm VisionTransformer (also DeiT and CLIP) with pre-norm blocks
-            and a CLS token, or a ConVit; put in eval mode.
-        spec: image size and normalisation.
+        backbone: a `BundledViT`, a ConViT, or a timm `VisionTransformer` (including DeiT and CLIP)
+            with pre-norm blocks and a CLS token. It is put in eval mode.
+        spec: the image size and normalization.
         precision: "float32" or "bfloat16".
-        device: where weights and computations live.
+        device: the device to compute on.
 
     Raises:
-        Unsupported: the architecture has a part whose effect is not reproduced here.
+        UnsupportedLayerError: the model has a layer that is not implemented here.
     """
 
     def __init__(
@@ -75,7 +74,7 @@ class FastPrompted:
         self.device = torch.device(device)
         self.dtype = DTYPES[precision]
         backbone.eval().requires_grad_(False).to(self.device)
-        layers = _read(backbone, self.dtype, self.device)
+        layers = _convert_layers(backbone, self.dtype, self.device)
         self.embed, self.norm_pre, self.blocks, self.last, self.norm = layers
         self.width = self.norm.width
         self.spec = spec
@@ -85,18 +84,16 @@ class FastPrompted:
     def tokens(
         self, images: np.ndarray | Tensor, *, projected: bool = False, batch: int = 128
     ) -> Tensor:
-        """Return all that prompts cannot reach, (B, T, d) in the compute type.
+        """Run the layers that do not depend on prompts; return tokens (B, T, d).
 
-        images is uint8 (B, H, W, 3) of any size; resized (bicubic, antialiased) and normalised
-        as the backbone was trained. The T tokens are CLS, registers if any, and patches, after
-        the position embedding and, where there is one, the norm before the first block; in a
-        ConViT, after the blocks of positional attention.
-        projected adds the first block's queries, keys and values, see `project`.
+        The uint8 images (B, H, W, 3) are resized (bicubic, antialiased) and normalized. The result
+        holds CLS, any register tokens and the patches after the position embedding, the initial
+        norm and ConViT's positional blocks. `projected` also applies `project`.
         """
 
         def tokens_from(start: int) -> Tensor:
             part = images[start : start + batch]
-            # A convolution may round one image alone differently from one among others.
+            # Duplicate a single image: convolutions may round differently at batch size 1.
             x = scaled(part if len(part) > 1 else part[[0, 0]], self.spec, self.device)
             x = self.embed(x).to(self.dtype)[: len(part)]
             return self.project(x) if projected else x
@@ -107,8 +104,8 @@ class FastPrompted:
     def project(self, tokens: Tensor) -> Tensor:
         """Append the first block's queries, keys and values: (B, T, d) → (B, T, 4·d).
 
-        Prompts cannot reach these either. Kept with the tokens they save 3 % of a step of a
-        shallow backbone at four times the memory; evaluation shares them over the clients.
+        They do not depend on the prompts, so evaluation shares them between clients. Caching them
+        for training saves 3 % of a shallow backbone's step but takes four times the memory.
         """
         if not self.blocks:
             return tokens
@@ -119,7 +116,7 @@ class FastPrompted:
     def features(
         self, tokens: Tensor, prompts: Tensor | None = None, counts: Sequence[int] | None = None
     ) -> Tensor:
-        """Return CLS after the final norm, (B, d) float32, differentiable in prompts.
+        """Return the CLS features, (B, d) float32, differentiable with respect to the prompts.
 
         Args:
             tokens: (B, T, d) from `tokens`, or (B, T, 4·d) from `project`.
@@ -127,10 +124,10 @@ class FastPrompted:
                 counts[1] get prompts[1], and so on. None: no prompts.
             counts: C positive numbers that sum to B; None: a set of prompts per image, C = B.
         """
-        runs = [1] * len(tokens) if counts is None else [int(n) for n in counts]
+        sizes = [1] * len(tokens) if counts is None else [int(n) for n in counts]
         if prompts is None:
-            prompts = tokens.new_empty(len(runs), 0, self.width, dtype=torch.float32)
-        rows: Tensor = _Backbone.apply(tokens, prompts, runs, self)
+            prompts = tokens.new_empty(len(sizes), 0, self.width, dtype=torch.float32)
+        rows: Tensor = _Backbone.apply(tokens, prompts, sizes, self)
         return F.layer_norm(rows, (self.width,), self.norm.weight, self.norm.bias, self.norm.eps)
 
     def _forward(
@@ -139,17 +136,19 @@ class FastPrompted:
         B, d = len(tokens), self.width
         if tokens.shape[2] == d:
             tokens = self.project(tokens)
-        own = prompts.to(self.dtype)
+        inserted = prompts.to(self.dtype)
         tapes: list[Tape] = []
         if self.norm_pre is not None:
-            own, tape = self.norm_pre.forward(own)
+            inserted, tape = self.norm_pre.forward(inserted)
             tapes.append(tape)
-        x = _join(tokens[..., :d], own, counts)
+        x = _join(tokens[..., :d], inserted, counts)
         for block in self.blocks:
             if block is self.blocks[0]:
-                # Before the first attention a client's prompts are alike for all its images.
-                y, norm = block.norm.forward(own)
-                qkv = block.qkv.forward(y.flatten(0, 1)).view(*own.shape[:2], tokens.shape[2] - d)
+                # Before the first attention layer, a client's prompts are equal for all its images.
+                y, norm = block.norm.forward(inserted)
+                qkv = block.qkv.forward(y.flatten(0, 1)).view(
+                    *inserted.shape[:2], tokens.shape[2] - d
+                )
                 x, mix = block.mix(x, _join(tokens[..., d:], qkv, counts), B)
                 tape = norm, mix
             else:
@@ -163,25 +162,25 @@ class FastPrompted:
         if n == 0:
             return g.new_empty(len(counts), 0, self.width, dtype=torch.float32)
         rest = list(tapes)
-        B, C, own = len(g), len(counts), slice(1, n + 1)
+        B, C, prompt_rows = len(g), len(counts), slice(1, n + 1)
         g = self.last.backward(rest.pop(), g)
         for block in self.blocks[:0:-1]:
             g = block.backward(rest.pop(), g)
-        through: Tensor | int = 0
+        via_attention: Tensor | int = 0
         if self.blocks:
             block = self.blocks[0]
             norm, mix = rest.pop()
-            g, gqkv = block.mix_backward(mix, g, own)
-            gqkv = _sum_runs(gqkv.view(B, n, -1), counts)
+            g, gqkv = block.mix_backward(mix, g, prompt_rows)
+            gqkv = _sum_by_client(gqkv.view(B, n, -1), counts)
             gy = block.qkv.backward(gqkv.flatten(0, 1))
-            through = block.norm.backward(norm, gy.view(C, n, -1))
-        g = _sum_runs(g.view(B, -1, self.width)[:, own], counts) + through
+            via_attention = block.norm.backward(norm, gy.view(C, n, -1))
+        g = _sum_by_client(g.view(B, -1, self.width)[:, prompt_rows], counts) + via_attention
         if self.norm_pre is not None:
             g = self.norm_pre.backward(rest.pop(), g)
         return g.float()
 
 
-def _read(backbone: Any, dtype: torch.dtype, device: torch.device) -> Layers:
+def _convert_layers(backbone: Any, dtype: torch.dtype, device: torch.device) -> Layers:
     if isinstance(backbone, Shipped):
         return backbone.read(dtype=dtype, device=device)
     from fedscale.models.prompted import timm
@@ -190,7 +189,7 @@ def _read(backbone: Any, dtype: torch.dtype, device: torch.device) -> Layers:
 
 
 class _Backbone(torch.autograd.Function):
-    """Prompts (C, n, d) float32 → CLS rows (B, d) float32 before the final norm."""
+    """The autograd function from prompts (C, n, d) to CLS outputs (B, d) before the final norm."""
 
     @staticmethod
     def forward(
@@ -207,7 +206,7 @@ class _Backbone(torch.autograd.Function):
 
 
 def _join(tokens: Tensor, prompts: Tensor, counts: list[int]) -> Tensor:
-    """Rows CLS, prompts, patches: tokens (B, T, w) and prompts (C, n, w) → (B·(T + n), w)."""
+    """Insert each client's prompts (C, n, w) after CLS: tokens (B, T, w) → (B·(T + n), w)."""
     B, T, w = tokens.shape
     n = prompts.shape[1]
     x = tokens.new_empty(B, T + n, w)
@@ -216,13 +215,13 @@ def _join(tokens: Tensor, prompts: Tensor, counts: list[int]) -> Tensor:
     if len(set(counts)) == 1:  # one copy instead of one per client
         x[:, 1 : n + 1].unflatten(0, (-1, counts[0])).copy_(prompts[:, None])
         return x.view(-1, w)
-    for part, own in zip(x[:, 1 : n + 1].split(counts), prompts, strict=True):
-        part.copy_(own)
+    for part, inserted in zip(x[:, 1 : n + 1].split(counts), prompts, strict=True):
+        part.copy_(inserted)
     return x.view(-1, w)
 
 
-def _sum_runs(g: Tensor, counts: list[int]) -> Tensor:
-    """Add the gradients (B, n, w) of each client's images, in float32: (C, n, w)."""
+def _sum_by_client(g: Tensor, counts: list[int]) -> Tensor:
+    """Sum per-image gradients (B, n, w) by client in float32, giving (C, n, w)."""
     if len(set(counts)) == 1:
         return g.unflatten(0, (-1, counts[0])).sum(1, dtype=torch.float32).to(g.dtype)
     return torch.stack([part.sum(0, dtype=torch.float32) for part in g.split(counts)]).to(g.dtype)

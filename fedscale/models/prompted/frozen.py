@@ -1,13 +1,12 @@
-"""Transformer layers whose weights never change, with their input's gradient written out.
+"""Frozen transformer layers with explicit backward passes for the input gradient.
 
-This is where a step spends its time, so it is written for speed on CPUs: linear layers run in
-oneDNN with weights laid out once (on processors with AVX2 alone PyTorch's own product is faster),
-attention is a plain product–softmax–product (the fused kernel is slow at a few dozen tokens),
-and the gradients of frozen weights are never formed. `forward` returns the output and a tape,
-the tensors that `backward` needs; `backward(tape, g)` maps the gradient of the output to that of
-the input. On GPUs, and where oneDNN is missing, PyTorch's public operators take their place.
+These layers dominate training time, so they are optimized for CPUs. Linear layers use oneDNN with
+prepacked weights (except on AVX2-only CPUs, where PyTorch is faster). Attention is an explicit
+matmul, softmax and matmul, because the fused kernel is slow for a few dozen tokens. Weight
+gradients are never computed. On GPUs or without oneDNN, PyTorch's public operators are used.
 
-Rows: the N tokens of B images are one matrix (B·N, d), image by image.
+`forward` returns the output and a tape: the tensors saved for `backward(tape, g)`, which maps the
+output gradient to the input gradient. The N tokens of each of B images form one (B·N, d) matrix.
 """
 
 from __future__ import annotations
@@ -23,8 +22,10 @@ Tape = tuple[Any, ...]
 Activation = Literal["gelu", "gelu_tanh", "quick_gelu"]
 
 ATTENTION_BYTES = 3 * 2**20
-"""Bytes of queries, keys and values that attention works on at a time, so that they stay in the
-processor's cache. Measured on 1 MiB of L2: the best of 0.25–8 MiB, by 2 % of a step."""
+"""Bytes of queries, keys and values processed at a time, so that they stay in the CPU cache.
+
+With 1 MiB of L2 cache this was the fastest size from 0.25 to 8 MiB, by 2 % of a training step.
+"""
 
 
 class FrozenLinear:
@@ -39,7 +40,7 @@ class FrozenLinear:
         self.weight = w if self.packed is None else None
 
     def forward(self, x: Tensor, residual: Tensor | None = None) -> Tensor:
-        """Map x (M, in) to (M, out), plus residual (M, out)."""
+        """Apply the linear layer to x (M, in) and add the optional residual (M, out)."""
         if self.packed is not None:
             return _product(x, residual, self.packed[0], self.bias)
         assert self.weight is not None
@@ -47,7 +48,7 @@ class FrozenLinear:
         return y if residual is None else y.add_(residual)
 
     def backward(self, g: Tensor) -> Tensor:
-        """Map the gradient (M, out) of y to that of x, (M, in)."""
+        """Return the input gradient (M, in) for the output gradient g (M, out)."""
         if self.packed is not None:
             return _product(g, None, self.packed[1], None)
         assert self.weight is not None
@@ -65,7 +66,7 @@ def _product(x: Tensor, residual: Tensor | None, packed: Tensor, bias: Tensor | 
 
 
 def _pack(weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor] | None:
-    """Return the weight laid out for `forward` and for `backward`, None where oneDNN is no gain."""
+    """Prepack a weight and its transpose for oneDNN; return None if that is unusable or slower."""
     if weight.device.type != "cpu" or not torch.backends.mkldnn.is_available():
         return None
     # Measured on an AMD EPYC: a step takes 1.1 to 1.2 times as long with oneDNN.
@@ -74,14 +75,14 @@ def _pack(weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor] | None:
     try:
         pack = torch.ops.mkldnn._reorder_linear_weight
         pair = pack(weight, None), pack(weight.t().contiguous(), None)
-        # These operators are not public: trust them only as far as a small trial goes.
+        # These operators are private, so verify them on a small input.
         x = torch.eye(2, weight.shape[1], dtype=weight.dtype)
         expected = F.linear(x, weight, bias)
         products = _product(x, expected, pair[0], bias), _product(expected, None, pair[1], None)
     except (AttributeError, RuntimeError, TypeError):
         return None
-    right = expected.float() * 2, expected.float() @ weight.float()
-    for a, b in zip(products, right, strict=True):
+    references = expected.float() * 2, expected.float() @ weight.float()
+    for a, b in zip(products, references, strict=True):
         if not torch.allclose(a.float(), b, rtol=0, atol=0.03 * float(b.abs().max())):
             return None
     return pair
@@ -102,7 +103,7 @@ class FrozenNorm:
         return y, (x, mean, rstd)
 
     def backward(self, tape: Tape, g: Tensor) -> Tensor:
-        """Map the gradient of y to that of x."""
+        """Return the input gradient for the output gradient g."""
         x, mean, rstd = tape
         gx: Tensor = torch.ops.aten.native_layer_norm_backward.default(
             g, x, (self.width,), mean, rstd, self.weight, self.bias, (True, False, False)
@@ -112,7 +113,7 @@ class FrozenNorm:
 
 @dataclass(frozen=True)
 class FrozenMLP:
-    """x + fc2(activation(fc1(norm(x)))), row by row."""
+    """A frozen residual MLP: x + fc2(activation(fc1(norm(x))))."""
 
     norm: FrozenNorm
     fc1: FrozenLinear
@@ -120,7 +121,7 @@ class FrozenMLP:
     fc2: FrozenLinear
 
     def forward(self, x: Tensor) -> tuple[Tensor, Tape]:
-        """Map x (M, d) to (M, d)."""
+        """Apply the MLP to x (M, d); return the output and the tensors saved for `backward`."""
         y, norm = self.norm.forward(x)
         h = self.fc1.forward(y)
         if self.activation == "quick_gelu":
@@ -130,7 +131,7 @@ class FrozenMLP:
         return self.fc2.forward(a, x), (norm, h)
 
     def backward(self, tape: Tape, g: Tensor) -> Tensor:
-        """Map the gradient of the output to that of x."""
+        """Return the input gradient for the output gradient g."""
         norm, h = tape
         ga = self.fc2.backward(g)
         if self.activation == "quick_gelu":
@@ -175,7 +176,7 @@ def _plain_attention(z: Tensor) -> tuple[Tensor, Tape]:
 
 
 def attention_backward(tape: Tape, g: Tensor, rows: slice = slice(None)) -> Tensor:
-    """Map the gradient (B·N, d) of `attention`'s output to that of qkv at `rows` of each image."""
+    """Return the gradient of qkv at token positions `rows`, given the output gradient (B·N, d)."""
     if isinstance(tape[0], Tensor):
         z, out = tape
         B, H, N, e = out.shape
@@ -192,7 +193,7 @@ def attention_backward(tape: Tape, g: Tensor, rows: slice = slice(None)) -> Tens
         gq = torch.bmm(gs[:, rows], k)
         gk = torch.bmm(gs[:, :, rows].transpose(1, 2), q)
         gv = torch.bmm(weights[:, :, rows].transpose(1, 2), go)
-        # One cat of the heads is faster than a copy from the transposed tensor.
+        # Concatenating the heads is faster than copying from the transposed tensor.
         pieces = [x for y in (gq, gk, gv) for x in y.view(len(part), H, -1, e).unbind(1)]
         torch.cat(pieces, -1, out=target)
     return gz.view(-1, 3 * H * e)
@@ -200,7 +201,7 @@ def attention_backward(tape: Tape, g: Tensor, rows: slice = slice(None)) -> Tens
 
 @dataclass(frozen=True)
 class FrozenBlock:
-    """A pre-norm transformer block; queries carry the factor 1/sqrt(e)."""
+    """A frozen pre-norm transformer block with the attention scale folded into its queries."""
 
     norm: FrozenNorm
     qkv: FrozenLinear
@@ -209,19 +210,19 @@ class FrozenBlock:
     heads: int
 
     def forward(self, x: Tensor, images: int) -> tuple[Tensor, Tape]:
-        """Map x (B·N, d) to (B·N, d)."""
+        """Apply the block to x (B·N, d); return the output and the tensors saved for `backward`."""
         y, norm = self.norm.forward(x)
         out, mix = self.mix(x, self.qkv.forward(y), images)
         return out, (norm, mix)
 
     def backward(self, tape: Tape, g: Tensor) -> Tensor:
-        """Map the gradient of the output to that of x."""
+        """Return the input gradient for the output gradient g."""
         norm, mix = tape
         gx, gqkv = self.mix_backward(mix, g)
         return self.norm.backward(norm, self.qkv.backward(gqkv)).add_(gx)
 
     def mix(self, x: Tensor, qkv: Tensor, images: int) -> tuple[Tensor, Tape]:
-        """Add to x what attention over qkv (B·N, 3·d) brings, then the MLP."""
+        """Apply attention and the MLP to x, given its queries, keys and values (B·N, 3·d)."""
         a, attend = attention(qkv, images, self.heads)
         out, mlp = self.mlp.forward(self.proj.forward(a, x))
         return out, (attend, mlp)
@@ -229,7 +230,7 @@ class FrozenBlock:
     def mix_backward(
         self, tape: Tape, g: Tensor, rows: slice = slice(None)
     ) -> tuple[Tensor, Tensor]:
-        """Return the gradients of x (all rows) and of qkv (`rows` of each image)."""
+        """Backpropagate through `mix`: return the gradients of x and of qkv at positions `rows`."""
         attend, mlp = tape
         gx = self.mlp.backward(mlp, g)
         return gx, attention_backward(attend, self.proj.backward(gx), rows)
@@ -237,7 +238,7 @@ class FrozenBlock:
 
 @dataclass(frozen=True)
 class FrozenLastBlock:
-    """The last block as far as the CLS row needs it: only that row's query, output and MLP.
+    """The last transformer block, which computes only the output of the CLS token.
 
     Keys and values are not formed. With y the normalised rows and q_h = Q_h y_0 + b the query of
     head h, the score of row j is q_h·(K_h y_j) = (K_hᵀ q_h)·y_j up to a constant that softmax
@@ -252,7 +253,7 @@ class FrozenLastBlock:
     heads: int
 
     def forward(self, x: Tensor, images: int) -> tuple[Tensor, Tape]:
-        """Map x (B·N, d) to the new CLS rows (B, d)."""
+        """Return the CLS outputs (B, d) for x (B·N, d), and the tensors saved for `backward`."""
         y, norm = self.norm.forward(x)
         y = y.view(images, -1, x.shape[1])
         probes = self.probe.forward(y[:, 0].contiguous()).view(images, self.heads, -1)
@@ -263,7 +264,7 @@ class FrozenLastBlock:
         return result, (norm, y, probes, p, mlp)
 
     def backward(self, tape: Tape, g: Tensor) -> Tensor:
-        """Map the gradient (B, d) of the CLS rows to that of all rows x."""
+        """Return the gradient of all input tokens for the gradient g (B, d) of the CLS outputs."""
         norm, y, probes, p, mlp = tape
         g_cls = self.mlp.backward(mlp, g)
         g_means = self.gather.backward(g_cls).view(probes.shape)

@@ -1,8 +1,7 @@
-"""Prompts before a transformer of timm: its own modules compute, autograd does the rest.
+"""Prompt tuning with timm's own modules and autograd, for blocks that `prompted.fast` lacks.
 
-The slow way, for blocks that `prompted.fast` does not know; both give the same gradients. Prompts
-stand behind CLS and have no positions: where blocks turn tokens by their positions (EVA) they are
-not turned, where blocks prefer some distances (BEiT) all are alike to them.
+Both implementations give the same gradients. Prompts follow the CLS token and have no position:
+rotary embeddings (EVA) do not rotate them, and their relative position bias (BEiT) is zero.
 """
 
 from __future__ import annotations
@@ -25,119 +24,130 @@ from fedscale.models.prompted.fast import DTYPES, scaled
 from fedscale.models.specs import BackboneSpec
 
 TRANSFORMERS = VisionTransformer, Eva, Beit, VisionTransformerRelPos
-"""Classes whose blocks look at all tokens as one sequence."""
+"""The timm architectures whose blocks attend over all tokens."""
 
 
 class SlowPrompted:
-    """What `FastPrompted` is, with the same attributes and methods."""
+    """A frozen transformer with prompts that uses autograd; it has `FastPrompted`'s interface."""
 
     def __init__(
         self, vit: Any, spec: BackboneSpec, *, precision: str, device: str, reason: str = ""
     ) -> None:
-        """Take one of `TRANSFORMERS`; reason: why the fast way is none for it."""
+        """Wrap `vit`. `reason` names the feature that `FastPrompted` does not support."""
         self.device, self.dtype, self.spec = torch.device(device), DTYPES[precision], spec
         vit = vit.eval().requires_grad_(False).to(self.device)
-        self.first = _with_blocks(vit, [_Exit()])
+        self.first = _with_blocks(vit, [_CaptureTokens()])
         self.width, self.prefix_tokens = int(vit.embed_dim), vit.num_prefix_tokens
         self.norm_pre = getattr(vit, "norm_pre", None)
-        picture = torch.zeros(1, 3, spec.image_size, spec.image_size, device=self.device)
-        places = [_Place() for _ in vit.blocks]
+        image = torch.zeros(1, 3, spec.image_size, spec.image_size, device=self.device)
+        recorders = [_RecordArguments() for _ in vit.blocks]
         with torch.no_grad():
-            _with_blocks(vit, places).forward_features(picture)
-            self.beside = [_biases(b, p.beside) for b, p in zip(vit.blocks, places, strict=True)]
+            _with_blocks(vit, recorders).forward_features(image)
+            self.block_kwargs = [
+                _biases(b, p.block_kwargs) for b, p in zip(vit.blocks, recorders, strict=True)
+            ]
         self.rest = copy.deepcopy(vit).to(self.dtype)
-        for block in self.rest.blocks:  # what `beside` has now
+        for block in self.rest.blocks:  # these biases are now passed as block arguments
             for name in ("relative_position_bias_table", "rel_pos"):
                 if hasattr(block.attn, name):
                     setattr(block.attn, name, None)
-        self.notes = (f"{spec.name}: computed by its own modules, which is slower ({reason})",)
+        self.notes = (
+            f"{spec.name}: using the slower general implementation, because the optimized one "
+            f"does not support models with {reason}",
+        )
 
     @torch.no_grad()
     def tokens(self, images: np.ndarray | Tensor, *, batch: int = 128) -> Tensor:
-        """Return the tokens before the first block, (B, T, d) in the compute type."""
+        """Embed images as the first block's input tokens, (B, T, d) in the compute dtype."""
 
         def tokens_from(start: int) -> Tensor:
             try:
                 self.first.forward_features(scaled(images[start : start + batch], *where))
-            except _Entered as entered:
+            except _TokensCapturedError as entered:
                 return entered.tokens.to(self.dtype)
-            raise AssertionError("it has blocks")
+            raise AssertionError("the forward pass never reached a transformer block")
 
         where = self.spec, self.device
         return torch.cat([*side_by_side(tokens_from, range(0, len(images), batch), self.device)])
 
     def project(self, tokens: Tensor) -> Tensor:
-        """Return the tokens: nothing else is shared by clients."""
+        """Return the tokens unchanged: this implementation precomputes no attention projections."""
         return tokens
 
     def features(
         self, tokens: Tensor, prompts: Tensor | None = None, counts: Sequence[int] | None = None
     ) -> Tensor:
-        """Return what the network's last layer reads, (B, d) float32; as `FastPrompted.features`.
+        """Return the pooled features, (B, d) float32; see `FastPrompted.features`.
 
-        Prompts are left out again after the last block: where tokens are pooled they do not count.
+        Prompts are removed after the last block, so they are excluded from pooling.
         """
         x, vit, at, count = tokens, self.rest, self.prefix_tokens, 0
         if prompts is not None and prompts.shape[1]:
             count = prompts.shape[1]
-            own = prompts.to(self.dtype)
-            own = vit.norm_pre(own) if hasattr(vit, "norm_pre") else own
-            sizes = torch.tensor(counts or [1] * len(tokens), device=own.device)
-            own = own.repeat_interleave(sizes, 0, output_size=len(tokens))
-            x = torch.cat([x[:, :at], own, x[:, at:]], 1)
-        for block, beside in zip(vit.blocks, self.beside, strict=True):
-            x = block(x, **{name: _widened(name, v, at, count) for name, v in beside.items()})
+            inserted = prompts.to(self.dtype)
+            inserted = vit.norm_pre(inserted) if hasattr(vit, "norm_pre") else inserted
+            sizes = torch.tensor(counts or [1] * len(tokens), device=inserted.device)
+            inserted = inserted.repeat_interleave(sizes, 0, output_size=len(tokens))
+            x = torch.cat([x[:, :at], inserted, x[:, at:]], 1)
+        for block, block_kwargs in zip(vit.blocks, self.block_kwargs, strict=True):
+            x = block(
+                x,
+                **{
+                    name: _extend_for_prompts(name, v, at, count)
+                    for name, v in block_kwargs.items()
+                },
+            )
         x = torch.cat([x[:, :at], x[:, at + count :]], 1)
         pooled: Tensor = vit.forward_head(vit.norm(x), pre_logits=True)
-        return pooled.float()
+        return pooled.to(torch.float32, copy=True)  # a view of CLS would keep all tokens in memory
 
 
-class _Entered(Exception):
+class _TokensCapturedError(Exception):
     def __init__(self, tokens: Tensor) -> None:
         self.tokens = tokens
 
 
-class _Exit(nn.Module):
-    """Stands where the first block was, and ends the pass."""
+class _CaptureTokens(nn.Module):
+    """Replaces the first block and aborts the forward pass to capture its input tokens."""
 
     def forward(self, tokens: Tensor, **_: Any) -> Tensor:
-        raise _Entered(tokens)
+        raise _TokensCapturedError(tokens)
 
 
-class _Place(nn.Module):
-    """Stands where a block was, and keeps what it is given beside the tokens."""
+class _RecordArguments(nn.Module):
+    """Replaces a block and records the tensors passed to it as keyword arguments."""
 
-    def forward(self, tokens: Tensor, **beside: Any) -> Tensor:
-        self.beside = {name: v for name, v in beside.items() if isinstance(v, Tensor)}
+    def forward(self, tokens: Tensor, **block_kwargs: Any) -> Tensor:
+        self.block_kwargs = {name: v for name, v in block_kwargs.items() if isinstance(v, Tensor)}
         return tokens
 
 
 def _with_blocks(vit: Any, blocks: Sequence[nn.Module]) -> Any:
-    """Return a network with the same layers but the blocks."""
+    """Return a shallow copy of a transformer with its blocks replaced."""
     other = copy.copy(vit)
     other._modules = {**vit._modules, "blocks": nn.Sequential(*blocks)}
     return other
 
 
-def _biases(block: Any, beside: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return what a block is to be given, with the biases that its attention has itself."""
+def _biases(block: Any, block_kwargs: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return a block's keyword arguments, including its own relative position bias."""
     attn = block.attn
     if getattr(attn, "relative_position_bias_table", None) is not None:  # BEiT's
-        shared = beside.get("shared_rel_pos_bias", 0)
+        shared = block_kwargs.get("shared_rel_pos_bias", 0)
         return {"shared_rel_pos_bias": attn._get_rel_pos_bias() + shared}
     if getattr(attn, "rel_pos", None) is not None:
         return {"shared_rel_pos": attn.rel_pos.get_bias()}
-    return beside
+    return block_kwargs
 
 
-def _widened(name: str, value: Tensor, at: int, count: int) -> Tensor:
-    """Return what a block is given, for tokens with so many prompts from a place on."""
+def _extend_for_prompts(name: str, value: Tensor, at: int, count: int) -> Tensor:
+    """Extend a rotary embedding or attention bias for `count` prompts inserted at index `at`."""
     if not count:
         return value
-    if name == "rope":  # sines and cosines (…, T, 2·e) of the tokens from that place on
-        still = value.new_zeros(*value.shape[:-2], count, value.shape[-1])
-        still[..., value.shape[-1] // 2 :] = 1
-        return torch.cat([still, value], -2)
+    if name == "rope":  # sines and cosines (…, T, 2·e) of the patch tokens
+        identity = value.new_zeros(*value.shape[:-2], count, value.shape[-1])
+        identity[..., value.shape[-1] // 2 :] = 1
+        return torch.cat([identity, value], -2)
     first, rest = value[..., :at, :], value[..., at:, :]  # biases (1, H, T, T)
     value = torch.cat([first, first.new_zeros(*first.shape[:-2], count, first.shape[-1]), rest], -2)
     return torch.cat([value[..., :at], F.pad(value[..., at:], (count, 0))], -1)

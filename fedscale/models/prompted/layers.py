@@ -1,4 +1,4 @@
-"""A transformer's blocks as frozen layers, read from modules with timm's names for their parts."""
+"""Converts transformer blocks with timm's attribute names to optimized frozen layers."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from fedscale.models.prompted.frozen import (
 
 
 class Unsupported(ValueError):
-    """An architecture whose forward pass is not reproduced here; one line."""
+    """The model has a layer that the optimized prompt-tuning implementation does not support."""
 
 
 class Layers(NamedTuple):
-    """A backbone cut where prompts join.
+    """A backbone split at the point where prompts are inserted.
 
     Attributes:
-        embed: normalised images (B, 3, S, S) → tokens (B, T, d), CLS first: all that prompts
-            cannot reach. It runs the backbone's own modules, where these are.
-        norm_pre: the norm of prompts before they join, the one that `embed` ends with; or None.
-        blocks: the blocks from there on, but the last.
+        embed: maps normalized images (B, 3, S, S) to tokens (B, T, d), CLS first, with the
+            backbone's original modules. It does not depend on the prompts.
+        norm_pre: the norm at the end of `embed`, if any, which is also applied to prompts.
+        blocks: the remaining blocks except the last.
         last: the last block.
-        norm: the norm after it, in float32.
+        norm: the final norm, in float32.
     """
 
     embed: Callable[[Tensor], Tensor]
@@ -44,16 +44,16 @@ class Layers(NamedTuple):
 def stack(
     blocks: Any, norm: Any, dtype: torch.dtype, device: torch.device
 ) -> tuple[list[FrozenBlock], FrozenLastBlock, FrozenNorm]:
-    """Return all blocks but the last, the last, and the norm after it in float32.
+    """Convert blocks to frozen layers; return (all but the last, the last, the final norm).
 
-    The blocks' parts must be of kinds that are understood, see `vit.check_block`.
+    The blocks must be supported; see `prompted.timm.check_supported`. The norm stays float32.
     """
     first = [_block(block, dtype, device) for block in blocks[:-1]]
     last = _last(blocks[-1], dtype, device)
     return first, last, norm_of(norm, torch.float32, device)
 
 
-_OF_TIMM: dict[str, Activation] = {
+_TIMM_ACTIVATIONS: dict[str, Activation] = {
     "GELU": "gelu",
     "GELUTanh": "gelu_tanh",
     "QuickGELU": "quick_gelu",
@@ -61,15 +61,15 @@ _OF_TIMM: dict[str, Activation] = {
 
 
 def activation(act: nn.Module) -> Activation | None:
-    """Name an activation layer; None if it is not one of those with a written gradient."""
+    """Return an activation layer's name, or None if its backward pass is not implemented here."""
     if isinstance(act, nn.GELU):
         return "gelu" if act.approximate == "none" else "gelu_tanh"
     kind = type(act)
-    return _OF_TIMM.get(kind.__name__) if kind.__module__.startswith("timm.") else None
+    return _TIMM_ACTIVATIONS.get(kind.__name__) if kind.__module__.startswith("timm.") else None
 
 
 def scale_of(block: nn.Module, number: int) -> Any:
-    """Return the first or second LayerScale; blocks of other transformers have none."""
+    """Return a block's first or second LayerScale, or an identity if it has none."""
     return getattr(block, f"ls{number}", nn.Identity())
 
 
@@ -78,15 +78,15 @@ def _gamma(block: nn.Module, number: int) -> Tensor | None:
 
 
 def norm_of(norm: nn.LayerNorm, dtype: torch.dtype, device: torch.device) -> FrozenNorm:
-    """Return a norm in the given type."""
+    """Convert a LayerNorm to a `FrozenNorm` with the given dtype and device."""
     weight, bias = (
         None if p is None else p.detach().to(device, dtype) for p in (norm.weight, norm.bias)
     )
     return FrozenNorm(weight, bias, norm.eps, norm.normalized_shape[0])
 
 
-def _scaled(linear: nn.Linear, scale: Tensor | None) -> tuple[Tensor, Tensor | None]:
-    """Weight and bias of a linear layer whose outputs are then multiplied by scale."""
+def _fold_scale(linear: nn.Linear, scale: Tensor | None) -> tuple[Tensor, Tensor | None]:
+    """Return a linear layer's weight and bias with a per-output scale folded in."""
     w, b = linear.weight.detach(), None if linear.bias is None else linear.bias.detach()
     if scale is None:
         return w, b
@@ -103,8 +103,8 @@ def _block(block: Any, dtype: torch.dtype, device: torch.device) -> FrozenBlock:
     attn = block.attn
     return FrozenBlock(
         norm=norm_of(block.norm1, dtype, device),
-        qkv=FrozenLinear(*_scaled(attn.qkv, _query_scale(attn)), dtype=dtype, device=device),
-        proj=FrozenLinear(*_scaled(attn.proj, _gamma(block, 1)), dtype=dtype, device=device),
+        qkv=FrozenLinear(*_fold_scale(attn.qkv, _query_scale(attn)), dtype=dtype, device=device),
+        proj=FrozenLinear(*_fold_scale(attn.proj, _gamma(block, 1)), dtype=dtype, device=device),
         mlp=_mlp(block, dtype, device),
         heads=attn.num_heads,
     )
@@ -112,9 +112,9 @@ def _block(block: Any, dtype: torch.dtype, device: torch.device) -> FrozenBlock:
 
 def _last(block: Any, dtype: torch.dtype, device: torch.device) -> FrozenLastBlock:
     attn, H = block.attn, block.attn.num_heads
-    w, b = _scaled(attn.qkv, _query_scale(attn))
+    w, b = _fold_scale(attn.qkv, _query_scale(attn))
     Q, K, V = (part.unflatten(0, (H, -1)) for part in w.double().chunk(3))  # (H, e, d)
-    w, bias = _scaled(attn.proj, _gamma(block, 1))
+    w, bias = _fold_scale(attn.proj, _gamma(block, 1))
     P = w.double().unflatten(1, (H, -1))  # (d, H, e)
     probe, gather = torch.einsum("hei,hej->hij", K, Q), torch.einsum("dhe,hei->dhi", P, V)
     probe_bias, gather_bias = None, None if bias is None else bias.double()
@@ -134,11 +134,11 @@ def _last(block: Any, dtype: torch.dtype, device: torch.device) -> FrozenLastBlo
 
 def _mlp(block: Any, dtype: torch.dtype, device: torch.device) -> FrozenMLP:
     act = activation(block.mlp.act)
-    assert act is not None, "checked before"
-    fc2 = _scaled(block.mlp.fc2, _gamma(block, 2))
+    assert act is not None, "unsupported activations are rejected before conversion"
+    fc2 = _fold_scale(block.mlp.fc2, _gamma(block, 2))
     return FrozenMLP(
         norm=norm_of(block.norm2, dtype, device),
-        fc1=FrozenLinear(*_scaled(block.mlp.fc1, None), dtype=dtype, device=device),
+        fc1=FrozenLinear(*_fold_scale(block.mlp.fc1, None), dtype=dtype, device=device),
         activation=act,
         fc2=FrozenLinear(*fc2, dtype=dtype, device=device),
     )

@@ -1,7 +1,7 @@
-"""Prompts and a linear head on a frozen backbone, as a Learner for the cohort.
+"""Trains prompts and linear heads on a frozen backbone, for many clients at once.
 
-A step is walked in chunks of images that suit the cache. Nothing is padded but the linear heads
-(and, where clients hold different numbers of prompts, the prompts' tensor).
+Each step is split into chunks of images that fit the CPU cache. Only the heads' inputs are padded,
+and the prompt tensor if clients have different numbers of prompts.
 """
 
 from __future__ import annotations
@@ -25,29 +25,34 @@ from fedscale.tasks.base import Task, no_label
 from fedscale.tasks.classification import CLASSES
 
 CHUNK_VALUES = {"cpu": 2**21, "cuda": 2**23}
-"""Values of the residual stream (images · rows · width) per chunk. CPU: measured, see
-benchmarks/local_update.py; CUDA: bounds the memory of a chunk's activations (about 2 GB for a
-ViT-B in bfloat16), since several workers may share a GPU."""
+"""Chunk size by device type, in activation values (images × tokens × width).
+
+The CPU value was tuned with benchmarks/local_update.py. The CUDA value limits activations to about
+2 GB for ViT-B in bfloat16, because several workers may share a GPU.
+"""
 STEP_VALUES, PASSES = (2**16, 2**19), 8
-"""A training step on a CPU is cut into about 8 passes, of 2**16 to 2**19 values where possible.
-Measured: 16 images of `nano` in a pass cost 13 % more than 128, 40 cost 4 %; a ViT-B has the same
-speed from 4 images on."""
+"""A CPU training step is split into about 8 passes of 2**16 to 2**19 activation values.
+
+For `nano`, passes of 16 images are 13 % slower per image than passes of 128, and passes of 40 are 4
+% slower. ViT-B reaches full speed at 4 images.
+"""
 
 
 @dataclass(frozen=True)
 class PromptLearner(Learner):
-    """Payload: prompts (C, n, d), head.weight (C, K, d), head.bias (C, K).
+    """Trains `prompts` (C, n, d), `head.weight` (C, K, d) and `head.bias` (C, K) for C clients.
 
-    With `selected` > 0 the prompts are a pool: every image is given the `selected` prompts whose
-    cosine with its query is largest, in that order. The query is the CLS feature of an unprompted
-    pass; prompts are their own keys, and the loss has −pull · Σ cosines of the selected ones.
+    With `selected` > 0 the prompts form a pool. Each image uses the prompts with the highest cosine
+    similarity to its query (its CLS feature without prompts), in descending order. The prompts are
+    their own keys, and `pull` times the sum of the selected similarities is subtracted from the
+    loss.
 
     Attributes:
         model: the frozen backbone.
-        selected: prompts per image of a pool; 0 = every image is given all prompts.
-        pull: weight of the pull term.
-        normalise: scale features to unit norm.
-        task: what is learnt.
+        selected: the number of prompts selected per image; 0 uses all prompts.
+        pull: the weight of the similarity term.
+        normalise: whether to scale features to unit norm.
+        task: defines the loss and the evaluation score.
     """
 
     model: FastPrompted
@@ -58,29 +63,29 @@ class PromptLearner(Learner):
 
     @property
     def device(self) -> torch.device:
-        """Where payloads and gradients live."""
+        """The device that holds the parameters and gradients."""
         return self.model.device
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """What the run's warnings say."""
+        """Warnings about the backbone, to be recorded with the run."""
         return self.model.notes
 
     @property
     def width(self) -> int:
-        """Size d of a feature."""
+        """The feature dimension d."""
         return self.model.width
 
     def inputs(self, images: np.ndarray) -> Tensor:
-        """Return what training caches of uint8 images (N, H, W, 3): tokens (N, T, d).
+        """Embed uint8 images (N, H, W, 3) as tokens (N, T, d), which are cached for training.
 
-        A pool adds one row, the query.
+        With a prompt pool, each image's query is appended as an extra token.
         """
         tokens = self.model.tokens(images)
         if not self.selected:
             return tokens
         with torch.no_grad():
-            parts = tokens.split(_chunk(self.model, tokens, 0))
+            parts = tokens.split(_chunk_size(self.model, tokens, 0))
             queries = torch.cat([*side_by_side(self.model.features, parts, self.device)])
         return torch.cat([tokens, queries[:, None].to(tokens.dtype)], 1)
 
@@ -94,10 +99,10 @@ class PromptLearner(Learner):
         init: Literal["shared", "per_client"] = "shared",
         seed: int,
     ) -> Payload:
-        """Prompts drawn from U(-v, v), v = sqrt(6 / (3·patch² + width)), and heads of zeros.
+        """Return zero heads and prompts sampled from U(-v, v), v = sqrt(6 / (3·patch² + width)).
 
-        clients are global numbers; the leading axis of the payload follows them. "shared" gives
-        every client the same draw, "per_client" each its own.
+        The leading axis follows the client IDs in `clients`. With `init="shared"` all clients get
+        the same prompts.
         """
         width = self.model.width
         v = (6 / (3 * patch * patch + width)) ** 0.5
@@ -121,25 +126,27 @@ class PromptLearner(Learner):
         pad: int | None = None,
         chunk: int | None = None,
     ) -> tuple[Payload, Tensor]:
-        """Gradients of every client's mean loss on its own batch; see `Learner`.
+        """Return each client's gradients and mean loss on its batch; see `Learner.gradients`.
 
-        A client's batch is cut only when it is larger than a chunk.
+        A client's batch is split only if it is larger than a chunk.
         """
         pad = pad or max(counts)
-        chunk = chunk or _share(self.model, inputs, payload["prompts"].shape[1], pad)
+        chunk = chunk or _training_chunk_size(self.model, inputs, payload["prompts"].shape[1], pad)
         names = [name for name in payload if name != PROMPT_COUNTS]
         grads = Payload({name: torch.zeros_like(payload[name]) for name in names})
         losses = torch.zeros(len(counts), device=inputs.device)
 
         def backward(piece: tuple[slice, slice, list[int]]) -> tuple[slice, Payload, Tensor]:
-            mine, part, sizes = piece
-            leaves = {name: payload[name][mine].detach().requires_grad_() for name in names}
+            clients, part, sizes = piece
+            leaves = {name: payload[name][clients].detach().requires_grad_() for name in names}
             prompt_counts = (
-                payload[PROMPT_COUNTS][mine].tolist() if PROMPT_COUNTS in payload else None
+                payload[PROMPT_COUNTS][clients].tolist() if PROMPT_COUNTS in payload else None
             )
-            features, pulled = self._features(inputs[part], leaves["prompts"], sizes, prompt_counts)
+            features, similarity = self._features(
+                inputs[part], leaves["prompts"], sizes, prompt_counts
+            )
             features = normalise(features) if self.normalise else features
-            owners, index = _places(tuple(sizes), pad, features.device)
+            owners, index = _padded_indices(tuple(sizes), pad, features.device)
             rows = features.new_zeros(len(sizes) * pad, features.shape[1]).index_copy(
                 0, index, features
             )
@@ -149,24 +156,24 @@ class PromptLearner(Learner):
             rows = rows.view(len(sizes), pad, -1)
             logits = torch.baddbmm(bias[:, None], rows, weight.transpose(1, 2))
             sample_losses = self.task.padded(logits.flatten(0, 1), targets)
-            batch = on_device(tuple(counts[mine]), sample_losses.device)
+            batch = on_device(tuple(counts[clients]), sample_losses.device)
             loss = sample_losses.view(len(sizes), pad).sum(1) / batch
             total = loss.sum()
-            if pulled is not None:
-                total = total - self.pull * (pulled / batch[owners]).sum()
+            if similarity is not None:
+                total = total - self.pull * (similarity / batch[owners]).sum()
             part_grads = torch.autograd.grad(total, list(leaves.values()))
-            return mine, Payload(zip(leaves, part_grads, strict=True)), loss.detach()
+            return clients, Payload(zip(leaves, part_grads, strict=True)), loss.detach()
 
-        for mine, part_grads, loss in side_by_side(backward, chunks(counts, chunk), self.device):
+        for clients, part_grads, loss in side_by_side(backward, chunks(counts, chunk), self.device):
             for name, g in part_grads.items():
-                grads[name][mine] += g
-            losses[mine] += loss
+                grads[name][clients] += g
+            losses[clients] += loss
         return grads, losses
 
     def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
-        """Return every client's logits (C, B, K) and features (C, B, d); inputs (C, B, T, d).
+        """Return each client's logits (C, B, K) and features (C, B, d) for inputs (C, B, T, d).
 
-        training changes nothing here: a pool's pull on its prompts is no part of them.
+        `training` has no effect, and a prompt pool's similarity loss is not included.
         """
         prompt_counts = payload[PROMPT_COUNTS].tolist() if PROMPT_COUNTS in payload else None
         counts = [inputs.shape[1]] * len(inputs)
@@ -180,19 +187,21 @@ class PromptLearner(Learner):
         )
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
-        """Return the images of a pass; see `Learner`."""
-        return _chunk(self.model, inputs, payload["prompts"].shape[1])
+        """Return the evaluation batch size for this device."""
+        return _chunk_size(self.model, inputs, payload["prompts"].shape[1])
 
     @torch.no_grad()
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Return every client's logits (C, B, K) of the same samples."""
+        """Return each client's logits (C, B, K) on one shared batch."""
         rows: list[list[Tensor]] = [[] for _ in payload["head.bias"]]
-        for _, c, features in self._walk(payload, inputs):
+        for _, c, features in self._iter_features(payload, inputs):
             rows[c].append(F.linear(features, payload["head.weight"][c], payload["head.bias"][c]))
         return torch.stack([torch.cat(each) for each in rows])
 
-    def _walk(self, payload: Payload, inputs: Tensor) -> Iterator[tuple[slice, int, Tensor]]:
-        """Yield (rows of inputs, client, that client's features of them)."""
+    def _iter_features(
+        self, payload: Payload, inputs: Tensor
+    ) -> Iterator[tuple[slice, int, Tensor]]:
+        """Yield (input slice, client index, features) for every chunk and every client."""
         prompts = payload["prompts"]
         prompt_counts = (
             payload[PROMPT_COUNTS].tolist()
@@ -206,15 +215,17 @@ class PromptLearner(Learner):
             query = x[:, -1:] if self.selected else x[:, :0]
             x = x[:, :-1] if self.selected else x
             if x.shape[2] == self.model.width:
-                x = self.model.project(x)  # once for these clients
+                x = self.model.project(x)  # shared by these clients
             rows = []
             for c in range(clients.start, clients.stop):
-                own = prompts[c : c + 1, : int(prompt_counts[c])]
+                active_prompts = prompts[c : c + 1, : int(prompt_counts[c])]
                 if self.selected:
-                    chosen, _ = self._select(query[:, 0, : self.model.width], own, [len(x)])
+                    chosen, _ = self._select(
+                        query[:, 0, : self.model.width], active_prompts, [len(x)]
+                    )
                     features = self.model.features(x, chosen)
                 else:
-                    features = self.model.features(x, own, [len(x)])
+                    features = self.model.features(x, active_prompts, [len(x)])
                 rows.append((part, c, normalise(features) if self.normalise else features))
             return rows
 
@@ -226,22 +237,22 @@ class PromptLearner(Learner):
     def features(
         self, payload: Payload, inputs: Tensor, client: int
     ) -> Iterator[tuple[slice, Tensor]]:
-        """Yield (rows of inputs, features (b, d)) under the prompts of one client, in chunks."""
-        own = payload.at(slice(client, client + 1))
-        for part, _, features in self._walk(own, inputs):
+        """Yield (input slice, features) chunk by chunk, using one client's prompts."""
+        client_params = payload.at(slice(client, client + 1))
+        for part, _, features in self._iter_features(client_params, inputs):
             yield part, features
 
     def _features(
         self, inputs: Tensor, prompts: Tensor, counts: list[int], prompt_counts: list[int] | None
     ) -> tuple[Tensor, Tensor | None]:
-        """Return features (B, d) and, of a pool, the sum of the selected cosines (B,)."""
+        """Return the features (B, d) and, for a pool, the summed similarity of selected prompts."""
         if self.selected:
             query = inputs[:, -1, : self.model.width]
-            chosen, pulled = self._select(query, prompts, counts)
-            return self.model.features(inputs[:, :-1], chosen), pulled
+            chosen, similarity = self._select(query, prompts, counts)
+            return self.model.features(inputs[:, :-1], chosen), similarity
         if prompt_counts is None or len(set(prompt_counts)) == 1:
-            own = prompts if prompt_counts is None else prompts[:, : prompt_counts[0]]
-            return self.model.features(inputs, own, counts), None
+            active_prompts = prompts if prompt_counts is None else prompts[:, : prompt_counts[0]]
+            return self.model.features(inputs, active_prompts, counts), None
         # Clients with equal numbers of prompts go through the backbone together.
         pieces = list(inputs.split(counts))
         rows: list[Tensor] = [inputs] * len(counts)
@@ -257,8 +268,8 @@ class PromptLearner(Learner):
     def _select(
         self, query: Tensor, prompts: Tensor, counts: Sequence[int]
     ) -> tuple[Tensor, Tensor]:
-        """Return the selected prompts (B, selected, d) and the sum of their cosines (B,)."""
-        owners, _ = _places(tuple(counts), max(counts), prompts.device)
+        """Select each image's most similar prompts; return them and their summed similarity."""
+        owners, _ = _padded_indices(tuple(counts), max(counts), prompts.device)
         keys = F.normalize(prompts, dim=-1)[owners]
         cosine = torch.einsum("bd,bnd->bn", F.normalize(query.float(), dim=-1), keys)
         best, index = cosine.topk(min(self.selected, prompts.shape[1]), dim=1)
@@ -267,37 +278,39 @@ class PromptLearner(Learner):
 
 @lru_cache(256)
 def on_device(values: tuple[int, ...], device: torch.device) -> Tensor:
-    """Return numbers on a device. Kept: a copy at every step would wait for a GPU each time."""
+    """Return `values` as a tensor on `device`, cached to avoid a GPU synchronization per step."""
     return torch.tensor(values, device=device)
 
 
 @lru_cache(256)
-def _places(sizes: tuple[int, ...], pad: int, device: torch.device) -> tuple[Tensor, Tensor]:
-    """Return the client of each image, and its row where every client has `pad` rows."""
+def _padded_indices(
+    sizes: tuple[int, ...], pad: int, device: torch.device
+) -> tuple[Tensor, Tensor]:
+    """Return each image's client index and its row when all batches are padded to `pad` rows."""
     owners = np.repeat(np.arange(len(sizes)), sizes)
     rows = np.concatenate([c * pad + np.arange(n) for c, n in enumerate(sizes)])
     return torch.tensor(owners, device=device), torch.tensor(rows, device=device)
 
 
-def _chunk(model: FastPrompted, tokens: Tensor, prompts: int) -> int:
+def _chunk_size(model: FastPrompted, tokens: Tensor, prompts: int) -> int:
     values = CHUNK_VALUES.get(model.device.type, CHUNK_VALUES["cuda"])
     return max(1, values // ((tokens.shape[1] + prompts) * model.width))
 
 
-def _share(model: FastPrompted, tokens: Tensor, prompts: int, pad: int) -> int:
-    """Return the images of a pass of a training step; on a CPU several run side by side.
+def _training_chunk_size(model: FastPrompted, tokens: Tensor, prompts: int, pad: int) -> int:
+    """Return the number of images per training pass. On a CPU, passes run in parallel threads.
 
-    Whether a client's batch is cut depends on pad alone, not on the batches of others.
+    Whether a client's batch is split depends only on `pad`, not on the other clients' batches.
     """
     if model.device.type != "cpu":
-        return _chunk(model, tokens, prompts)
+        return _chunk_size(model, tokens, prompts)
     least, most = (max(1, v // ((tokens.shape[1] + prompts) * model.width)) for v in STEP_VALUES)
     equal = -(-len(tokens) // max(1, min(PASSES, len(tokens) // least)))
     return min(most, max(pad, equal))
 
 
 def chunks(counts: Sequence[int], size: int) -> Iterator[tuple[slice, slice, list[int]]]:
-    """Cut clients' batches into passes: the clients, their images, how many each has of them."""
+    """Split clients' batches into chunks of (client slice, sample slice, samples per client)."""
     done, first, sizes = 0, 0, list[int]()
 
     def cut() -> tuple[slice, slice, list[int]]:
@@ -322,7 +335,7 @@ def chunks(counts: Sequence[int], size: int) -> Iterator[tuple[slice, slice, lis
 
 
 def normalise(h: Tensor) -> Tensor:
-    """Scale the rows of h (…, d) to unit length at any magnitude; rows of zeros stay."""
+    """Scale the rows of h (…, d) to unit length without overflow; zero rows stay zero."""
     largest = h.abs().amax(dim=-1, keepdim=True)
-    # Squares of float32 features beyond 1e±19 leave float32's range, hence the division first.
+    # Divide first, because squaring values beyond 1e±19 overflows or underflows float32.
     return F.normalize(h / largest.where(largest > 0, 1), dim=-1)

@@ -1,4 +1,4 @@
-"""Prompts that begin as what a frozen transformer sees: patches of pictures."""
+"""Initializes prompts from the patch embeddings of synthetic images."""
 
 from __future__ import annotations
 
@@ -13,30 +13,33 @@ from fedscale.part import Clients
 
 
 def first(me: Clients) -> Tensor:
-    """Return the clients' prompts before round 1, (C, n, d)."""
+    """Return the initial prompts (C, n, d) of a worker's C clients."""
     prompts, ids = me.run.prompts, list(me.ids)
-    different = ids[:1] if prompts.init == "shared" else ids
-    streams = seeds.first_draws(me.run.seed, "prompts", different, prompts.init)
-    found = [drawn(me.model.model, prompts.held, rng) for rng in streams]
-    return torch.stack(found * (len(ids) // len(found)))
+    distinct_ids = ids[:1] if prompts.init == "shared" else ids
+    streams = seeds.first_draws(me.run.seed, "prompts", distinct_ids, prompts.init)
+    samples = [drawn(me.model.model, prompts.held, rng) for rng in streams]
+    return torch.stack(samples * (len(ids) // len(samples)))
 
 
 def drawn(model: Any, count: int, rng: np.random.Generator) -> Tensor:
-    """Return prompts (n, d): each from a picture of its own, of four colours that merge.
+    """Sample prompts (n, d), each a patch embedding of a different random four-colour gradient.
 
-    They lie as far apart as the patches of photographs do, so that merges tell them apart.
+    They are as far apart as patches of photographs, so aggregation by matching can distinguish
+    them.
     """
-    places = (model.spec.image_size // model.spec.patch) ** 2
+    patch_count = (model.spec.image_size // model.spec.patch) ** 2
 
-    def one_of_each(pictures: np.ndarray, where: np.ndarray) -> Tensor:
-        tokens: Tensor = model.tokens(pictures)[:, -places:]
-        return tokens[torch.arange(len(where)), torch.from_numpy(where)].float().cpu()
+    def embed_patches(images: np.ndarray, positions: np.ndarray) -> Tensor:
+        tokens: Tensor = model.tokens(images)[:, -patch_count:]
+        return tokens[torch.arange(len(positions)), torch.from_numpy(positions)].float().cpu()
 
-    pictures = rng.integers(256, size=(count, 2, 2, 3), dtype=np.uint8)
-    where = np.concatenate([rng.permutation(places) for _ in range(-(-count // places))])[:count]
-    parts = (np.split(values, range(128, count, 128)) for values in (pictures, where))
-    found = torch.cat([one_of_each(*part) for part in zip(*parts, strict=True)])
-    # Prompts pass the norm that patches have passed already: what it gives back is `found`.
+    images = rng.integers(256, size=(count, 2, 2, 3), dtype=np.uint8)
+    positions = np.concatenate(
+        [rng.permutation(patch_count) for _ in range(-(-count // patch_count))]
+    )[:count]
+    parts = (np.split(values, range(128, count, 128)) for values in (images, positions))
+    prompts = torch.cat([embed_patches(*part) for part in zip(*parts, strict=True)])
+    # Prompts will pass through `norm_pre`, as these patches already have: undo its affine map.
     scale, shift = (getattr(model.norm_pre, name, None) for name in ("weight", "bias"))
-    found = found if shift is None else found - shift.float().cpu()
-    return found if scale is None else found / scale.float().cpu()
+    prompts = prompts if shift is None else prompts - shift.float().cpu()
+    return prompts if scale is None else prompts / scale.float().cpu()

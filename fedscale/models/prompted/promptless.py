@@ -1,4 +1,4 @@
-"""A frozen transformer before which nobody trains prompts: it looks at every sample once."""
+"""Caches the features of a frozen transformer for runs that train no prompts."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ import torch
 from torch import Tensor
 
 PART = 128
-"""Samples that are looked at together."""
+"""Number of samples per forward pass."""
 KEPT = 4
-"""Sets of samples whose features are kept: training and test samples of a sweep's runs."""
+"""Number of sample sets, such as training and test sets, whose features stay cached."""
 
 
 class Promptless:
-    """What `FastPrompted` is, with the same attributes; features are kept in place of tokens.
+    """A frozen backbone with `FastPrompted`'s interface that caches features instead of tokens.
 
-    So heads are fitted, trained and scored without another pass, and runs that share a worker share
-    the features: they follow from the set of samples, whoever holds which.
+    Heads are then trained and evaluated without running the backbone again. The cache ignores
+    sample order, so runs on one worker share it even if they partition the data differently.
     """
 
     def __init__(self, model: Any) -> None:
@@ -30,13 +30,14 @@ class Promptless:
 
     @torch.no_grad()
     def tokens(self, images: np.ndarray) -> Tensor:
-        """Return the features of uint8 images (B, H, W, 3) or of texts (B, T), (B, 1, d) float32.
+        """Return float32 features (B, 1, d) for uint8 images (B, H, W, 3) or token IDs (B, T).
 
-        Always in the same batches, so that they round alike. Texts of one length share a batch.
+        Samples are sorted by hash, and texts also by length, so that batching and rounding do not
+        depend on their order.
         """
         keys = np.array([hashlib.sha256(image.tobytes()).digest() for image in images])
         order = np.argsort(keys, kind="stable")
-        if images.ndim == 2:  # texts; −1 is behind the end of one
+        if images.ndim == 2:  # token IDs, padded with -1
             order = order[np.argsort((images[order] >= 0).sum(1), kind="stable")]
         name = hashlib.sha256(keys[order].tobytes()).digest()
         if name not in self.seen:
@@ -48,12 +49,12 @@ class Promptless:
         return self.seen[name][torch.from_numpy(np.argsort(order)).to(self.device), None]
 
     def project(self, tokens: Tensor) -> Tensor:
-        """Return the features: nothing else is shared by clients."""
+        """Return the cached features unchanged; there is nothing more to precompute."""
         return tokens
 
     def features(
         self, tokens: Tensor, prompts: Tensor | None = None, counts: Sequence[int] | None = None
     ) -> Tensor:
-        """Return the features (B, d); the arguments are those of `FastPrompted.features`."""
-        # The sum of no prompts is 0, and has a gradient, as learners ask for.
+        """Return the cached features (B, d); see `FastPrompted.features` for the arguments."""
+        # Adding the empty prompts' sum (0) keeps them in the autograd graph, as learners expect.
         return tokens[:, 0] if prompts is None else tokens[:, 0] + prompts.sum()

@@ -1,7 +1,7 @@
-"""The vision transformer that this package trains and ships: `nano` and `skills`.
+"""The architecture of the bundled vision transformers `nano` and `skills`.
 
-It computes what timm's `VisionTransformer` does and has its names, but needs no timm,
-whose import takes longer than a small run.
+It matches timm's `VisionTransformer` in outputs and parameter names but avoids importing timm,
+which takes longer than a small run.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from fedscale.models.prompted.layers import Layers, stack
 
 SIDE, PATCH = 32, 8
-"""Pixels of an image's side, and of the square behind one token."""
+"""The image size and patch size in pixels."""
 
 
 class Shipped(nn.Module):
-    """Normalised images (B, 3, 32, 32) → the CLS feature after the final norm (B, d).
+    """A small ViT that maps normalized images (B, 3, 32, 32) to CLS features (B, d).
 
     Args:
         width: token width d.
@@ -34,13 +34,13 @@ class Shipped(nn.Module):
         self.pos_embed = nn.Parameter(torch.empty(1, 1 + (SIDE // PATCH) ** 2, width))
         self.blocks = nn.Sequential(*(Block(width, heads) for _ in range(depth)))
         self.norm = nn.LayerNorm(width, eps=1e-6)
-        if self.cls_token.is_meta:  # torch would import its compiler, which takes a second
+        if self.cls_token.is_meta:  # initializing meta tensors imports torch's compiler (1 s)
             return
-        _draw(self.pos_embed)
+        _init_normal(self.pos_embed)
         nn.init.normal_(self.cls_token, std=1e-6)
         for module in self.modules():
             if isinstance(module, nn.Linear):
-                _draw(module.weight)
+                _init_normal(module.weight)
                 nn.init.zeros_(module.bias)
 
     def embed(self, images: Tensor) -> Tensor:
@@ -57,13 +57,13 @@ class Shipped(nn.Module):
         return self.forward_features(images)[:, 0]
 
     def read(self, *, dtype: torch.dtype, device: torch.device) -> Layers:
-        """Return the layers after the position embedding in the given type."""
+        """Convert the transformer blocks to optimized frozen layers of the given dtype."""
         return Layers(self.embed, None, *stack(self.blocks, self.norm, dtype, device))
 
 
 @torch.no_grad()
-def _draw(values: Tensor) -> None:
-    """Draw from a normal distribution of deviation .02, by its inverse, as the recipes did."""
+def _init_normal(values: Tensor) -> None:
+    """Fill a tensor from N(0, 0.02²) by inverse transform sampling, as timm does."""
     values.uniform_(-1, 1).erfinv_().mul_(0.02 * math.sqrt(2)).clamp_(-2, 2)
 
 
@@ -95,7 +95,7 @@ class ConvStem(nn.Module):
 
 
 class Block(nn.Module):
-    """Attention and an MLP, each after a norm and added to its input."""
+    """A pre-norm transformer block: residual self-attention followed by a residual MLP."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -123,13 +123,13 @@ class Attention(nn.Module):
     def forward(self, x: Tensor) -> Tensor:  # noqa: D102
         B, T, d = x.shape
         q, k, v = self.qkv(x).reshape(B, T, 3, self.num_heads, -1).permute(2, 0, 3, 1, 4).unbind(0)
-        share = ((q * self.scale) @ k.transpose(-2, -1)).softmax(dim=-1)
-        out: Tensor = self.proj((share @ v).transpose(1, 2).reshape(B, T, d))
+        attention = ((q * self.scale) @ k.transpose(-2, -1)).softmax(dim=-1)
+        out: Tensor = self.proj((attention @ v).transpose(1, 2).reshape(B, T, d))
         return out
 
 
 class MLP(nn.Module):
-    """Two linear layers, four times as wide between them."""
+    """A two-layer MLP with GELU and an expansion ratio of 4."""
 
     def __init__(self, width: int) -> None:
         super().__init__()

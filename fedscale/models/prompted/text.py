@@ -1,10 +1,11 @@
-"""Prompts before a text tower: PromptFL and FedOTP.
+"""Text-encoder prompts: PromptFL and FedOTP.
 
-PromptFL: Guo et al. 2022, arXiv:2208.11625. FedOTP: Li et al. 2024, arXiv:2403.00041. Both are made
-for CLIP, whose text tower g turns a prompt p and the name of class k into the class vector
-w_k = g(p, c_k). Images never meet the prompts: p moves the class vectors and nothing else.
+PromptFL (Guo et al. 2022, arXiv:2208.11625) and FedOTP (Li et al. 2024, arXiv:2403.00041) are
+designed for CLIP, whose text encoder g maps a prompt p and the name of class k to the class
+embedding w_k = g(p, c_k). Prompts affect only these embeddings, not the image features.
 
-timm has CLIP's image tower alone. So g is a stand-in at both scales, see `prompted.tower`.
+timm provides only CLIP's image encoder, so g is a random substitute at every scale; see
+`prompted.tower`.
 """
 
 from __future__ import annotations
@@ -20,50 +21,57 @@ from fedscale.part import Fraction, Positive, RunSettings, Step
 
 
 class Text(Prompts):
-    """softmax over k of cos(h, g(p, c_k)) / τ; h is the image's feature, p has `count` tokens."""
+    """PromptFL: tunes text prompts and classifies images by similarity to the class embeddings.
+
+    The logit of class k is cos(h, g(p, c_k)) / τ for image features h and `count` prompt tokens p.
+    """
 
     key: ClassVar[str] = "text"
     needs: ClassVar[Set[str]] = {"classes"}
 
     tau: Positive = 0.05
-    """τ. CLIP's is 0.01."""
+    """Softmax temperature τ. CLIP uses 0.01."""
 
     def suited(self, backbone: Backbone) -> Text:
-        """They join texts: whatever reads the pictures does not matter."""
+        """Return these settings unchanged: text prompts do not depend on the image backbone."""
         return self
 
     def check(self, run: RunSettings) -> None:
-        """Refuse what belongs to a classifier beside the class vectors."""
+        """Reject settings that need visual prompts or a separate classifier head."""
         name = self.as_setting
         if not self.count:
             raise ValueError(f"prompts.count=0: must be at least 1 when {name}")
         if self.start != "noise":
-            raise ValueError(f"prompts.start={self.start}: {name} joins texts; allowed: noise")
+            raise ValueError(
+                f"prompts.start={self.start}: {name} cannot start from image patches; "
+                "use prompts.start=noise"
+            )
         if run.head.key != "trained" or run.head.normalise:
             word = (
                 "normalise=True" if run.head.key == "trained" else f"name={run.head.display_name}"
             )
             raise ValueError(
-                f"head.{word}: {name} makes the classifier; allowed: head.name=trained"
+                f"head.{word}: {name} derives the classifier from the prompts; "
+                "use head.name=trained and head.normalise=False"
             )
         if run.merge.head != "mixed":
             raise ValueError(f"merge.head={run.merge.head}: must be mixed when {name}")
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """The tower is drawn with the run's seed."""
+        """Return the learner's cache key, including the seed that initializes the text encoder."""
         return self.key, *self.model_dump().values(), run.seed
 
     def learner(
         self, run: RunSettings, problem: Problem, module: Any, precision: str, device: str
     ) -> Any:
-        """Return the learner of text prompts."""
+        """Create the PromptFL learner."""
         from fedscale.models.prompted import tower
 
         return tower.TextLearner.of(run, problem, module, precision, device)
 
 
 class Aligned(Text):
-    """A common prompt and one of the client's own share out an image's patches by transport.
+    """FedOTP: matches image patches to a global and a personalized prompt by optimal transport.
 
     With s_vi = cos(h_v, w_ki) of V patches and the two class vectors, the logit of class k is
     Σ T_vi s_vi / τ, where T minimises Σ T_vi (1 − s_vi) + ε Σ T_vi (log T_vi − 1) among plans with
@@ -73,18 +81,18 @@ class Aligned(Text):
     key: ClassVar[str] = "aligned"
 
     gamma: Fraction = 0.8
-    """γ, the share of the patches that prompts must account for."""
+    """Fraction γ of the patches' total mass that is transported to the prompts."""
     epsilon: Positive = 0.1
-    """ε."""
+    """Entropic regularization ε of the optimal transport problem."""
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Keep the clients' own prompts."""
+        """Exclude the personalized prompts from communication."""
         return (f"{OWN}.",)
 
     def learner(
         self, run: RunSettings, problem: Problem, module: Any, precision: str, device: str
     ) -> Any:
-        """Return the learner of both prompts."""
+        """Create the FedOTP learner, which trains global and personalized prompts."""
         from fedscale.models.prompted import tower
 
         return tower.AlignedLearner.of(run, problem, module, precision, device)

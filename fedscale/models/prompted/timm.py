@@ -1,9 +1,8 @@
-"""timm's transformers as frozen layers: reads what it understands, refuses the rest.
+"""Converts supported timm transformers to the optimized layers of `prompted.frozen`.
 
-A ConViT begins with blocks that attend among patches by a learned mixture of content and relative
-position (d'Ascoli et al., arXiv 2103.10697, eq. 7–9). CLS enters after them, so prompts, which
-stand between CLS and the patches, enter there too: the positional attention is defined on the grid
-of patches alone, and nothing before that point depends on prompts.
+ConViT starts with gated positional attention blocks, which are defined only on the patch grid
+(d'Ascoli et al., arXiv 2103.10697, eq. 7–9). The CLS token and the prompts are inserted after these
+blocks, so their output does not depend on the prompts.
 """
 
 from __future__ import annotations
@@ -29,15 +28,18 @@ from fedscale.models.prompted.layers import (
 )
 
 NORMS = (nn.LayerNorm, LayerNorm, LayerNormFp32)
+GPU_BATCH_SIZE = 32
+"""Images per GPU pass through ConViT's positional blocks. Each of ConViT-Base's attention maps then
+takes 79 MB (32 images × 16 heads × 196² float32 values)."""
 
 
 def read(model: Any, *, dtype: torch.dtype, device: torch.device) -> Layers:
-    """Return the layers from where prompts join in the given type, the last norm in float32.
+    """Convert the layers that process prompts to `dtype`; the final norm stays float32.
 
-    1/sqrt(e) is folded into the queries' weights and LayerScale into the layer before it.
+    The attention scale is folded into the query weights, and LayerScale into the preceding layer.
 
     Raises:
-        Unsupported: a part whose effect would be lost, named.
+        UnsupportedLayerError: the model has a layer that cannot be converted exactly.
     """
     check(model)
     if isinstance(model, ConVit):
@@ -50,36 +52,35 @@ def read(model: Any, *, dtype: torch.dtype, device: torch.device) -> Layers:
 
 
 def embed(vit: Any, images: Tensor) -> Tensor:
-    """Return the tokens that enter the blocks: CLS, registers if any, patches."""
+    """Embed images as the first block's input: CLS, any register tokens, and patches."""
     tokens: Tensor = vit.norm_pre(vit._pos_embed(vit.patch_embed(images)))
     return tokens
 
 
 def positional(model: Any, images: Tensor) -> Tensor:
-    """Return CLS and the patches after a ConViT's positional blocks: (B, 3, S, S) → (B, T + 1, d).
+    """Run ConViT's positional blocks and prepend CLS: (B, 3, S, S) → (B, T + 1, d).
 
-    CLS is the learned token itself: it has no position and has seen no image yet.
+    The CLS token has no position embedding.
     """
     x = model.patch_embed(images)
     if model.use_pos_embed:
         x = x + model.pos_embed
-    # Image by image: a product's rounding depends on its rows, and the attention over all pairs of
-    # patches takes several hundred megabytes at a hundred images.
+    # On a CPU, one image per pass keeps the rounding independent of the batch size.
     rows = []
-    for one in x.split(1):
+    for batch in x.split(1 if x.device.type == "cpu" else GPU_BATCH_SIZE):
         for block in model.blocks[: model.local_up_to_layer]:
-            one = block(one)
-        rows.append(torch.cat([model.cls_token, one], 1))
+            batch = block(batch)
+        rows.append(torch.cat([model.cls_token.expand(len(batch), -1, -1), batch], 1))
     return torch.cat(rows)
 
 
 def check(model: Any) -> None:
-    """Refuse what `read` does not carry over from timm's forward pass.
+    """Check that the optimized layers can reproduce a timm model's forward pass.
 
     Raises:
-        Unsupported: the first part that is not understood.
+        UnsupportedLayerError: names the first unsupported feature.
     """
-    need(type(model) in (VisionTransformer, ConVit), model, "a forward pass of its own")
+    need(type(model) in (VisionTransformer, ConVit), model, "a custom forward pass")
     if type(model) is ConVit:
         need(model.global_pool != "avg", model, "average pooling")
         blocks = model.blocks[model.local_up_to_layer :]
@@ -114,17 +115,13 @@ def _check_block(model: nn.Module, block: Any) -> None:
 
 
 def need(holds: bool, model: nn.Module, what: str) -> None:
-    """Refuse a model with `what` unless `holds`.
-
-    Raises:
-        Unsupported: one line with the class of `model` and `what`.
-    """
+    """Raise `UnsupportedLayerError` naming the model's feature `what`, unless `holds` is true."""
     if not holds:
         raise Unsupported(f"backbone {kind(model)} with {what} is not supported")
 
 
 def kind(module: Any) -> str:
-    """Name the class of a module."""
+    """Return the name of a module's class."""
     return type(module).__name__
 
 

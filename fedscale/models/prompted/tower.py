@@ -1,8 +1,8 @@
-"""A small text tower, and what trains prompts before it.
+"""A small substitute for CLIP's text encoder, and the PromptFL and FedOTP learners.
 
-The tower is one block of a transformer with random frozen weights. Its sequence is the prompt and
-then one token for the class, random too. What the block makes of that last token is the class
-vector. CLIP's tower knows the names of the classes, this one does not: without training it guesses.
+The encoder is one frozen, randomly initialized transformer block. Its input is the prompt followed
+by a random token for the class, and its output at that token is the class embedding. Unlike CLIP it
+does not know class names, so its zero-shot accuracy is at chance level.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 HEAD = 64
 """Width of an attention head, as in CLIP."""
 ITERATIONS = 50
-"""Of the scaling that finds transport plans."""
+"""Number of Sinkhorn iterations per transport plan."""
 CHUNK = 256
-"""Images that are scored at once."""
+"""Number of images per forward pass."""
 
 
 class TextSettings(Protocol):
@@ -54,17 +54,17 @@ class TransportSettings(TextSettings, Protocol):
 
 
 class Tower:
-    """Prompts (C, n, d) → unit class vectors (C, K, d).
+    """A random text encoder from C clients' prompts (C, n, d) to unit class embeddings (C, K, d).
 
     Attributes:
-        names: (K, d) the classes' tokens.
-        layers: matrices (in, out) drawn from N(0, 1/in), without biases.
+        names: one token per class, (K, d).
+        layers: weight matrices (in, out) sampled from N(0, 1/in). There are no biases.
     """
 
     def __init__(self, width: int, classes: int, seed: int, device: torch.device) -> None:
         rng = seeds.own_stream(seed, type(self).__name__)
 
-        def drawn(rows: int, columns: int, scale: float = 1.0) -> Tensor:
+        def sample(rows: int, columns: int, scale: float = 1.0) -> Tensor:
             values = scale * rng.standard_normal((rows, columns))
             return torch.from_numpy(values.astype(np.float32)).to(device)
 
@@ -77,23 +77,23 @@ class Tower:
             "down": (4, 1),
         }
         self.heads = max(1, width // HEAD)
-        self.names = drawn(classes, width)
+        self.names = sample(classes, width)
         self.layers = {
-            name: drawn(a * width, b * width, (a * width) ** -0.5)
+            name: sample(a * width, b * width, (a * width) ** -0.5)
             for name, (a, b) in shapes.items()
         }
 
     def __call__(self, prompts: Tensor) -> Tensor:
-        """Return the class vectors; the class's token reads the prompt and itself."""
+        """Return the class embeddings; each class token attends to the prompt and to itself."""
         width, w = self.names.shape[1:], self.layers
         name, prompt = F.layer_norm(self.names, width), F.layer_norm(prompts, width)
         q, k, v = (self._split(name @ w[each]) for each in ("q", "k", "v"))  # (H, K, e)
         keys, values = self._split(prompt @ w["k"]), self._split(prompt @ w["v"])  # (C, H, n, e)
-        itself = (q * k).sum(-1, keepdim=True).expand(len(prompts), -1, -1, -1)
-        scores = torch.cat([q @ keys.mT, itself], -1) / math.sqrt(q.shape[-1])
-        share = scores.softmax(-1)
-        read = share[..., :-1] @ values + share[..., -1:] * v
-        x = self.names + read.transpose(1, 2).flatten(2) @ w["out"]
+        self_scores = (q * k).sum(-1, keepdim=True).expand(len(prompts), -1, -1, -1)
+        scores = torch.cat([q @ keys.mT, self_scores], -1) / math.sqrt(q.shape[-1])
+        attention = scores.softmax(-1)
+        attended = attention[..., :-1] @ values + attention[..., -1:] * v
+        x = self.names + attended.transpose(1, 2).flatten(2) @ w["out"]
         x = x + F.gelu(F.layer_norm(x, width) @ w["up"]) @ w["down"]
         return F.normalize(F.layer_norm(x, width), dim=-1)
 
@@ -103,15 +103,15 @@ class Tower:
 
 
 class TextLearner(Learner):
-    """PromptFL's; payload: prompts (C, n, d).
+    """Trains PromptFL's text prompts, (C, n, d), for C clients at once.
 
     Attributes:
-        names: entries of the payload that are prompts.
+        names: the payload entries that hold prompts.
     """
 
     names: ClassVar[tuple[str, ...]] = ("prompts",)
     device: torch.device
-    sharing = sys.maxsize  # the tower reads the prompts of all at once
+    sharing = sys.maxsize  # all clients' prompts are encoded in one pass
 
     def __init__(
         self,
@@ -122,7 +122,7 @@ class TextLearner(Learner):
         dtype: torch.dtype,
         task: Task = CLASSES,
     ) -> None:
-        """Take a frozen transformer; images go through it once."""
+        """Store the frozen image encoder `module` and the text encoder `tower`."""
         self.device, self.read_as = tower.names.device, dtype
         self.module = module.to(self.device, dtype)
         self.part, self.spec, self.tower, self.task = part, spec, tower, task
@@ -131,11 +131,11 @@ class TextLearner(Learner):
     def of(
         cls, run: RunSettings, problem: Problem, module: Any, precision: str, device: str
     ) -> Self:
-        """Return the learner of a run."""
+        """Create the learner from a run's settings."""
         if module.cls_token is None:
             raise ValueError(
-                f"{run.prompts.as_setting}: compares the classes with a network's CLS "
-                f"token, and {run.backbone.display_name} has none"
+                f"{run.prompts.as_setting}: text prompts need a CLS token, which "
+                f"{run.backbone.display_name} lacks; choose another backbone"
             )
         spec, place = run.backbone.spec, torch.device(device)
         tower = Tower(spec.width, problem.dataset.num_classes, run.seed, place)
@@ -143,16 +143,16 @@ class TextLearner(Learner):
 
     @torch.no_grad()
     def inputs(self, images: np.ndarray) -> Tensor:
-        """Return what is scored of uint8 images (N, H, W, 3): CLS (N, 1, d)."""
+        """Encode uint8 images (N, H, W, 3) as CLS features, or as patch features for FedOTP."""
 
         def read_from(start: int) -> Tensor:
             x = scaled(images[start : start + CHUNK], self.spec, self.device).to(self.read_as)
-            return self._chosen(self.module.forward_features(x))
+            return self._select_tokens(self.module.forward_features(x))
 
         return torch.cat([*side_by_side(read_from, range(0, len(images), CHUNK), self.device)])
 
-    def _chosen(self, tokens: Tensor) -> Tensor:
-        return tokens[:, :1]
+    def _select_tokens(self, tokens: Tensor) -> Tensor:
+        return tokens[:, :1].clone()  # a view would keep all patch tokens in memory
 
     def initial(
         self,
@@ -164,7 +164,7 @@ class TextLearner(Learner):
         init: Literal["shared", "per_client"] = "shared",
         seed: int,
     ) -> Payload:
-        """Draw prompts from N(0, 0.02²); arguments as of `PromptLearner.initial`."""
+        """Sample initial prompts from N(0, 0.02²); see `PromptLearner.initial`."""
         shape = (len(self.names), count, self.spec.width)
         streams = seeds.first_draws(seed, "prompts", clients, init)
         draws = [0.02 * rng.standard_normal(shape) for rng in streams]
@@ -172,15 +172,15 @@ class TextLearner(Learner):
         return Payload(zip(self.names, prompts, strict=True))
 
     def vectors(self, payload: Payload) -> Tensor:
-        """Return the class vectors of each prompt, (C, i, K, d)."""
+        """Return the embeddings (C, i, K, d) of K classes for each client's i prompts."""
         return torch.stack([self.tower(payload[name]) for name in self.names], 1)
 
     def scores(self, vectors: Tensor, inputs: Tensor) -> Tensor:
-        """Return the logits (B, K) of one client, (i, K, d) and (B, V, d)."""
+        """Return one client's logits (B, K) from class embeddings and image features (B, V, d)."""
         h = F.normalize(inputs.to(self.device).float(), dim=-1)
-        return self._alike(torch.einsum("bvd,ikd->ivbk", h, vectors)) / self.part.tau
+        return self._similarity(torch.einsum("bvd,ikd->ivbk", h, vectors)) / self.part.tau
 
-    def _alike(self, cosines: Tensor) -> Tensor:
+    def _similarity(self, cosines: Tensor) -> Tensor:
         return cosines[0, 0]
 
     def gradients(
@@ -193,7 +193,7 @@ class TextLearner(Learner):
         pad: int | None = None,
         chunk: int | None = None,
     ) -> tuple[Payload, Tensor]:
-        """Gradients of every client's mean loss on its own batch; see `Learner`."""
+        """Return each client's gradients and mean loss on its batch; see `Learner.gradients`."""
         leaves = {name: payload[name].detach().requires_grad_() for name in self.names}
         batches = zip(
             self.vectors(Payload(leaves)),
@@ -208,41 +208,41 @@ class TextLearner(Learner):
         return Payload(zip(leaves, grads, strict=True)), losses.detach()
 
     def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
-        """Return every client's logits (C, B, K), and features (C, B, d) that are not trained."""
+        """Return each client's logits (C, B, K) and the frozen image features (C, B, d)."""
         pairs = zip(self.vectors(payload), inputs, strict=True)
         return Outputs(torch.stack([self.scores(w, x) for w, x in pairs]), inputs.float().mean(2))
 
     @torch.no_grad()
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Return every client's logits (C, B, K) of the same samples."""
+        """Return each client's logits (C, B, K) on one shared batch."""
         parts = inputs.split(CHUNK)
         return torch.stack(
             [torch.cat([self.scores(w, x) for x in parts]) for w in self.vectors(payload)]
         )
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
-        """Return the number of images: `logits` cuts them; see `Learner`."""
+        """Return the evaluation batch size: all images, because `logits` splits them itself."""
         return len(inputs)
 
 
 class AlignedLearner(TextLearner):
-    """FedOTP's; payload: prompts (C, n, d) and own.prompts (C, n, d)."""
+    """Trains FedOTP's global `prompts` and personalized `own.prompts`, each (C, n, d)."""
 
     part: TransportSettings
     names = ("prompts", f"{OWN}.prompts")
 
-    def _chosen(self, tokens: Tensor) -> Tensor:
+    def _select_tokens(self, tokens: Tensor) -> Tensor:
         return tokens[:, -self.spec.patches :]
 
-    def _alike(self, cosines: Tensor) -> Tensor:
+    def _similarity(self, cosines: Tensor) -> Tensor:
         plan = transport(cosines.detach(), self.part.gamma, self.part.epsilon)
         return (plan * cosines).sum((0, 1))
 
 
 def transport(cosines: Tensor, gamma: float, epsilon: float) -> Tensor:
-    """Return the plans T (i, V, …) of `text.Aligned`, by scaling both sides in turns.
+    """Compute FedOTP's transport plans (prompts, patches, …) with Sinkhorn iterations.
 
-    Many small plans are computed at once; with their axes first this is five times as fast.
+    Many small problems are solved at once; putting the batch axes last is five times as fast.
     """
     prompts, patches = cosines.shape[:2]
     kernel = torch.exp((cosines - 1) / epsilon)

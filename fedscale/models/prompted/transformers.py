@@ -1,4 +1,4 @@
-"""Vision transformers in the format of `transformers`, as timm's with the same tensors."""
+"""Loads vision transformers saved by the `transformers` library as equivalent timm models."""
 
 from __future__ import annotations
 
@@ -16,8 +16,13 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 VISION = ("vit", "deit", "dinov2", "dinov2_with_registers", "clip", "clip_vision_model")
-"""Values of `model_type` that share their blocks with timm's."""
+"""The values of `model_type` that can be converted to timm's `VisionTransformer`."""
 IMAGENET: tuple[Channels, Channels] = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
+CLIP_NORMALIZATION: tuple[Channels, Channels] = (
+    (0.48145466, 0.4578275, 0.40821073),
+    (0.26862954, 0.26130258, 0.27577711),
+)
+"""The default mean and standard deviation of `transformers.CLIPImageProcessor`."""
 
 NAMES = (
     (r"embeddings\.(cls_token|class_embedding)", "cls_token"),
@@ -37,60 +42,91 @@ PARTS = (
     (r"(output\.dense|mlp\.weights_out)", "mlp.fc2"),
     (r"layer_scale(?P<number>[12])\.lambda1", "ls{number}.gamma"),
 )
-"""Of a block; the others have timm's names."""
+"""Renaming rules for the layers inside a block. Unlisted layers already have timm's names."""
 LEFT = ("embeddings.mask_token", "embeddings.position_ids", "pooler.", "classifier.")
-"""What a frozen transformer does not need."""
+"""Prefixes of tensors that feature extraction does not need."""
 
 
 def model(name: str, repo: str, config: Mapping[str, Any]) -> Model:
-    """Return what the settings of a model on the hub describe.
+    """Describe a vision or language model from its `transformers` configuration.
 
     Raises:
-        Unknown: it is none that can be built.
-        Unavailable: what says how pictures are given to it cannot be had.
+        UnknownModelError: the architecture is not supported.
+        HubError: the image processor's configuration cannot be downloaded or read.
     """
     kind = str(config.get("model_type", "none"))
     if kind not in VISION:
         from fedscale.models.language import library
 
         try:
-            known = library.source_of(name, repo, config)
+            source = library.source_of(name, repo, config)
         except ValueError as error:
             raise Unknown(str(error)) from None
-        if known is not None:
-            return known
+        if source is not None:
+            return source
         raise Unknown(
-            f"its model_type={kind} is neither a language model nor a vision transformer that can "
-            f"be built here; of the latter: {', '.join(VISION)}, or a model in timm's format"
+            f"model_type={kind} is not supported; use a language model, a model exported by timm, "
+            f"or one of these vision transformers: {', '.join(VISION)}"
         )
-    pictures = hub.settings(repo, "preprocessor_config.json", need=False)
-    usual = IMAGENET if kind.startswith(("dinov2", "deit")) else (HALF, HALF)
-    mean, std = (
-        channels(pictures.get(key, value))
-        for key, value in zip(("image_mean", "image_std"), usual, strict=True)
-    )
+    (mean, std), legacy = _normalization(repo, kind)
     arguments = arguments_of(kind, config.get("vision_config", config))
-    make = partial(_built, arguments)
+    make = partial(_build, arguments)
     antialias = kind == "dinov2_with_registers"
     side = arguments["img_size"]
-    return Network(name, make, side, mean, std, repo, hub.WEIGHTS, antialias=antialias)
+    return Network(
+        name,
+        make,
+        side,
+        mean,
+        std,
+        repo,
+        hub.WEIGHTS,
+        antialias=antialias,
+        legacy_normalization=legacy,
+    )
 
 
-def _built(arguments: Mapping[str, Any], classes: int) -> Any:
+def _normalization(
+    repo: str, kind: str
+) -> tuple[tuple[Channels, Channels], tuple[Channels, Channels] | None]:
+    """Return the mean and std of a model's image processor, and its `legacy_normalization`."""
+    names = "preprocessor_config.json", "processor_config.json"
+    files = hub.fetch_optional(repo, *names)
+    standalone, combined = (hub.settings(repo, name) if name in files else {} for name in names)
+    processor = combined.get("image_processor") or standalone  # the precedence in transformers
+    defaults = IMAGENET if kind.startswith(("dinov2", "deit")) else (HALF, HALF)
+    current = _mean_and_std(processor, CLIP_NORMALIZATION if kind.startswith("clip") else defaults)
+    if processor.get("do_normalize") is False:
+        current = channels(0), channels(1)
+    legacy = _mean_and_std(standalone, defaults)
+    return current, None if legacy == current else legacy
+
+
+def _mean_and_std(
+    processor: Mapping[str, Any], defaults: tuple[Channels, Channels]
+) -> tuple[Channels, Channels]:
+    mean, std = processor.get("image_mean"), processor.get("image_std")
+    return (
+        defaults[0] if mean is None else channels(mean),
+        defaults[1] if std is None else channels(std),
+    )
+
+
+def _build(arguments: Mapping[str, Any], classes: int) -> Any:
     import timm
     from timm.models.vision_transformer import VisionTransformer
 
-    own = dict(arguments)
-    norm = partial(timm.layers.LayerNorm, eps=own.pop("eps"))
-    if own.pop("gated"):
-        own["mlp_layer"] = timm.layers.SwiGLUPacked
-    return VisionTransformer(num_classes=classes, norm_layer=norm, **own)
+    options = dict(arguments)
+    norm = partial(timm.layers.LayerNorm, eps=options.pop("eps"))
+    if options.pop("gated"):
+        options["mlp_layer"] = timm.layers.SwiGLUPacked
+    return VisionTransformer(num_classes=classes, norm_layer=norm, **options)
 
 
 def arguments_of(kind: str, config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of timm's `VisionTransformer` for settings of `transformers`.
+    """Convert a `transformers` configuration to arguments for timm's `VisionTransformer`.
 
-    `eps` is of its norms; `gated`: its MLPs are SwiGLU's.
+    There are two extra keys: `eps` for LayerNorm, and `gated` for SwiGLU MLPs.
     """
     dino, clip = kind.startswith("dinov2"), kind.startswith("clip")
     width = config.get("hidden_size", 768)
@@ -122,17 +158,17 @@ def arguments_of(kind: str, config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def from_transformers(state: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return tensors under timm's names; as they are if their format is another.
+    """Rename a `transformers` state dict to timm's names; other formats are returned unchanged.
 
-    Of a model of pictures and text, those for pictures.
+    Of a vision-language model, only the image encoder is kept.
     """
-    marks = ("embeddings.cls_token", "embeddings.class_embedding")
-    first = next((name for name in state if name.endswith(marks)), None)
+    cls_names = ("embeddings.cls_token", "embeddings.class_embedding")
+    first = next((name for name in state if name.endswith(cls_names)), None)
     if first is None:
         return state
     prefix = first[: first.rindex("embeddings.")]
-    own = {k.removeprefix(prefix): v for k, v in state.items() if k.startswith(prefix)}
-    renamed = {_renamed(k): v for k, v in own.items() if not k.startswith(LEFT)}
+    vision = {k.removeprefix(prefix): v for k, v in state.items() if k.startswith(prefix)}
+    renamed = {_timm_name(k): v for k, v in vision.items() if not k.startswith(LEFT)}
     for name in [name for name in renamed if re.fullmatch(r"blocks\.\d+\.q\.(weight|bias)", name)]:
         block, _, kind = name.rpartition(".q.")
         parts = [renamed.pop(f"{block}.{each}.{kind}", None) for each in "qkv"]
@@ -140,22 +176,24 @@ def from_transformers(state: dict[str, Tensor]) -> dict[str, Tensor]:
     renamed["cls_token"] = renamed["cls_token"].view(1, 1, -1)
     if "pos_embed" in renamed:
         renamed["pos_embed"] = renamed["pos_embed"].view(1, -1, renamed["cls_token"].shape[2])
-        if "embeddings.register_tokens" in own:  # which have no positions; timm's CLS has none
+        if "embeddings.register_tokens" in vision:  # timm then has no position embedding for CLS
             renamed["cls_token"] = renamed["cls_token"] + renamed["pos_embed"][:, :1]
             renamed["pos_embed"] = renamed["pos_embed"][:, 1:]
     return renamed
 
 
-def _renamed(name: str) -> str:
-    for pattern, own in NAMES:
+def _timm_name(name: str) -> str:
+    for pattern, template in NAMES:
         if match := re.match(pattern, name):
             rest = name[match.end() :]
-            return own.format(**match.groupdict()) + (_part(rest) if "block" in own else rest)
+            return template.format(**match.groupdict()) + (
+                _timm_block_name(rest) if "block" in template else rest
+            )
     return name
 
 
-def _part(name: str) -> str:
-    for pattern, own in PARTS:
+def _timm_block_name(name: str) -> str:
+    for pattern, template in PARTS:
         if match := re.match(pattern, name):
-            return own.format(**match.groupdict()) + name[match.end() :]
+            return template.format(**match.groupdict()) + name[match.end() :]
     return name

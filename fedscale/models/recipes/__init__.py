@@ -1,1 +1,1 @@
-"""How the shipped weights were made; no run imports this."""
+"""Scripts that pretrain and evaluate the bundled backbones. Federated runs do not use them."""

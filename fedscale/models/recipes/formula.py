@@ -1,13 +1,13 @@
-"""Images made by formula: the only pictures that `nano` is pre-trained on.
+"""Generates the synthetic images that are the only pretraining data of `nano`.
 
-Two kinds of objects, one class each:
+Each object is a class. There are two kinds:
 
 * 300 closed contours, r(θ) = 1 + Σ_k a_k cos(kθ + φ_k); a class is its amplitudes and phases;
 * 40 symbols rendered from the fonts that matplotlib bundles: the letters K L M N P Q R S T U V W
   X Y Z m n q r t, the signs & # % ? @ $ + = < > * !, and Γ Θ Π Σ Φ Ψ Ω λ. No letter A–J in either
   case, no digit, and neither O, o nor l, which many fonts draw like digits.
 
-Both are held as signed distances, so that weight, outlines and blur are one formula for all. An
+Both are stored as signed distance fields, so they share the code for strokes and blur. An
 object is placed, warped and drawn over a background of gratings, noise and smooth random fields,
 half of the time by absolute difference. No photograph and no image of a data set is read.
 """
@@ -39,7 +39,7 @@ _HALF = 22
 
 @dataclass(frozen=True)
 class Shapes:
-    """The classes' geometry.
+    """The geometry of all contour and symbol classes.
 
     Attributes:
         radius: (300, 256) contour radii over one turn, the largest of a class is 1.
@@ -56,7 +56,7 @@ class Shapes:
 
 
 def shapes(seed: int) -> Shapes:
-    """Return the shapes of a seed: its contour classes and the rendered symbols."""
+    """Sample the contour classes for a seed and render the symbols."""
     rng = stream(seed, "pretrain")
     order = np.arange(1, HARMONICS + 1)
     amplitude = rng.normal(size=(CONTOURS, HARMONICS)) * 0.55 / np.sqrt(order)
@@ -68,7 +68,7 @@ def shapes(seed: int) -> Shapes:
     turn = order[:, None] * angle + phase[..., None]
     radius = 1 + (amplitude[..., None] * np.cos(turn)).sum(1)
     slope = -(amplitude[..., None] * order[:, None] * np.sin(turn)).sum(1)
-    # A soft floor keeps the outline simple: radius → a smooth positive function of itself.
+    # A smooth lower bound keeps the radius positive, so the outline never crosses itself.
     root = np.sqrt(radius**2 + 0.09)
     soft = (radius + root) / 2
     slope = slope * (1 + radius / root) / 2
@@ -78,7 +78,7 @@ def shapes(seed: int) -> Shapes:
 
 
 def labels_of(rng: np.random.Generator, count: int) -> np.ndarray:
-    """Draw labels (count,): a symbol with probability 0.25, classes of one kind equally likely."""
+    """Sample `count` labels: symbols with probability 0.25, and uniformly within each kind."""
     contour = rng.integers(0, CONTOURS, size=count)
     symbol = rng.integers(CONTOURS, CLASSES, size=count)
     return np.where(rng.random(count) < SYMBOL_SHARE, symbol, contour)
@@ -87,14 +87,14 @@ def labels_of(rng: np.random.Generator, count: int) -> np.ndarray:
 def batch(
     known: Shapes, seed: int, step: int, count: int, easy: float = 0.0
 ) -> tuple[Tensor, Tensor]:
-    """Render the images of one step; equal arguments give equal images in every process.
+    """Render the batch of one training step, deterministically.
 
     Args:
-        known: `shapes(seed)`.
+        known: the class geometry from `make_shapes`.
         seed: the run's seed.
         step: number of the step, from 1.
-        count: images B.
-        easy: share of the images that are a grey object on black, with no camera between.
+        count: the batch size B.
+        easy: the fraction of images that show a grey object on black, without augmentation.
 
     Returns:
         Images (B, 3, 32, 32) float32 in 0..1 and labels (B,) int64.
@@ -105,20 +105,20 @@ def batch(
 
 
 def render(known: Shapes, labels: np.ndarray, rng: np.random.Generator, easy: float) -> Tensor:
-    """Return an image (B, 3, 32, 32) of every label (B,); for `easy` see `batch`."""
+    """Render one image (3, 32, 32) per label; a fraction `easy` is plain grey on black."""
     count = len(labels)
     mask = _mask(_field(known, labels, rng), labels, rng)[:, None]
     back, front = texture(count, rng, plain=0.35), texture(count, rng, plain=0.6)
-    front = _apart(front, back)
+    front = _ensure_contrast(front, back)
     over = back * (1 - mask) + front * mask
     difference = (back - mask * (0.4 + 0.6 * front)).abs()
-    images = torch.where(_coin(rng, count, 0.5), over, difference)
+    images = torch.where(_bernoulli(rng, count, 0.5), over, difference)
     shaded = mask * (0.3 + 0.7 * front.mean(1, keepdim=True))
-    return torch.where(_coin(rng, count, easy), shaded, _camera(images, rng))
+    return torch.where(_bernoulli(rng, count, easy), shaded, _augment(images, rng))
 
 
-def _field(known: Shapes, labels: np.ndarray, rng: np.random.Generator) -> Tensor:
-    """Signed distance (B, 32, 32) to the placed object's outline, pixels, positive inside."""
+def _field(geometry: Shapes, labels: np.ndarray, rng: np.random.Generator) -> Tensor:
+    """Place each object randomly; return its signed distance field in pixels, positive inside."""
     count = len(labels)
     where = _coordinates(count, rng)
     size = _uniform(rng, count, 7.0, 14.5)
@@ -135,29 +135,29 @@ def _field(known: Shapes, labels: np.ndarray, rng: np.random.Generator) -> Tenso
     field = torch.empty(count, SIDE, SIDE)
     round_ = torch.from_numpy(labels < CONTOURS)
     kind = torch.from_numpy(labels)[round_]
-    field[round_] = _contour(known, kind, x[round_], y[round_])
+    field[round_] = _contour(geometry, kind, x[round_], y[round_])
     symbol = labels[labels >= CONTOURS] - CONTOURS
-    low, high = known.first[symbol], known.first[symbol + 1]
+    low, high = geometry.first[symbol], geometry.first[symbol + 1]
     pick = torch.from_numpy(rng.integers(low, high))
     grid = torch.stack((x[~round_], y[~round_]), dim=-1) * (2 * _HALF / _CELL)
-    drawn = grid_sample(known.symbols[pick], grid, padding_mode="border", align_corners=False)
+    drawn = grid_sample(geometry.symbols[pick], grid, padding_mode="border", align_corners=False)
     field[~round_] = drawn[:, 0]
     return field * size[:, None, None]
 
 
-def _contour(known: Shapes, kind: Tensor, x: Tensor, y: Tensor) -> Tensor:
+def _contour(geometry: Shapes, kind: Tensor, x: Tensor, y: Tensor) -> Tensor:
     distance = (x.square() + y.square()).sqrt()
     place = torch.atan2(y, x) * (ANGLES / (2 * torch.pi))
     index = (place.floor().long() % ANGLES).flatten(1)
-    radius = known.radius[kind].gather(1, index).view_as(x)
-    slope = known.slope[kind].gather(1, index).view_as(x)
+    radius = geometry.radius[kind].gather(1, index).view_as(x)
+    slope = geometry.slope[kind].gather(1, index).view_as(x)
     # (r(θ) − ρ) / |∇(r(θ) − ρ)| is the distance to the outline, to first order.
     steep = slope / distance.clamp(min=0.15)
     return (radius - distance) * (1 + steep.square()).rsqrt()
 
 
 def _mask(field: Tensor, labels: np.ndarray, rng: np.random.Generator) -> Tensor:
-    """Coverage (B, 32, 32) in 0..1: filled, outlined, or (contours) filled with nested rings."""
+    """Return alpha masks (B, 32, 32) that draw objects filled, outlined or with nested rings."""
     count = len(labels)
     view = (count, 1, 1)
     weight = _uniform(rng, view, -0.5, 1.3)
@@ -176,12 +176,12 @@ def _mask(field: Tensor, labels: np.ndarray, rng: np.random.Generator) -> Tensor
 
 
 def texture(count: int, rng: np.random.Generator, *, plain: float) -> Tensor:
-    """Surfaces (B, 3, 32, 32): a colour, smooth fields, a grating, noise; any may be absent."""
+    """Sample textures (B, 3, 32, 32) that mix a colour, smooth fields, a grating and noise."""
     view = (count, 1, 1, 1)
     colour = _uniform(rng, (count, 3, 1, 1), 0, 1)
     grey = _uniform(rng, view, 0, 1)
-    grey = torch.where(_coin(rng, count, 0.4), (4 * grey - 1.5).clamp(0, 1), grey)
-    colour = torch.where(_coin(rng, count, 0.35), grey.expand_as(colour), colour)
+    grey = torch.where(_bernoulli(rng, count, 0.4), (4 * grey - 1.5).clamp(0, 1), grey)
+    colour = torch.where(_bernoulli(rng, count, 0.35), grey.expand_as(colour), colour)
     smooth = interpolate(
         _normal(rng, (count, 3, 5, 5)), size=(SIDE, SIDE), mode="bilinear", align_corners=True
     )
@@ -196,37 +196,39 @@ def texture(count: int, rng: np.random.Generator, *, plain: float) -> Tensor:
     grating = grating * _uniform(rng, view, 0, 1.5).exp()
     grating = grating.clamp(-1, 1) * _uniform(rng, (count, 3, 1, 1), -0.5, 0.5)
     noise = _normal(rng, (count, 3, SIDE, SIDE))
-    busy = _amount(rng, count, 0.7, 0.35) * smooth + _amount(rng, count, 0.5, 0.25) * rough
-    busy = busy + _amount(rng, count, 0.4, 1.0) * grating + _amount(rng, count, 0.3, 0.2) * noise
-    return (colour + busy * _coin(rng, count, 1 - plain)).clamp(0, 1)
+    busy = _strength(rng, count, 0.7, 0.35) * smooth + _strength(rng, count, 0.5, 0.25) * rough
+    busy = (
+        busy + _strength(rng, count, 0.4, 1.0) * grating + _strength(rng, count, 0.3, 0.2) * noise
+    )
+    return (colour + busy * _bernoulli(rng, count, 1 - plain)).clamp(0, 1)
 
 
-def _apart(front: Tensor, back: Tensor) -> Tensor:
-    """Shift the colours (B, 3, 32, 32) of objects that would vanish in their backgrounds."""
+def _ensure_contrast(front: Tensor, back: Tensor) -> Tensor:
+    """Shift foreground colours that are too close to their background."""
     mean = back.mean((2, 3), keepdim=True)
     gap = front.mean((2, 3), keepdim=True) - mean
     lost = gap.square().sum(1, keepdim=True).sqrt() < 0.35
     return (front + torch.where(mean < 0.5, 0.45, -0.45) * lost).clamp(0, 1)
 
 
-def _camera(images: Tensor, rng: np.random.Generator) -> Tensor:
-    """Low resolution, contrast, inversion, loss of colour and noise, each for some images."""
+def _augment(images: Tensor, rng: np.random.Generator) -> Tensor:
+    """Randomly apply downsampling, greyscale, inversion, contrast changes and noise."""
     count = len(images)
     coarse = interpolate(avg_pool2d(images, 4), scale_factor=4, mode="bilinear")
     half = interpolate(avg_pool2d(images, 2), scale_factor=2, mode="bilinear")
     draw = torch.from_numpy(rng.random(count)).view(count, 1, 1, 1)
     images = torch.where(draw < 0.15, coarse, torch.where(draw < 0.3, half, images))
     grey = images.mean(1, keepdim=True).expand_as(images)
-    images = torch.where(_coin(rng, count, 0.3), grey, images)
-    images = torch.where(_coin(rng, count, 0.2), 1 - images, images)
+    images = torch.where(_bernoulli(rng, count, 0.3), grey, images)
+    images = torch.where(_bernoulli(rng, count, 0.2), 1 - images, images)
     gain, offset = _uniform(rng, (count, 1, 1, 1), 0.6, 1.3), _uniform(rng, (count, 1, 1, 1), 0, 1)
     images = images * gain + offset * (1 - gain).clamp(min=0)
-    noise = _normal(rng, tuple(images.shape)) * _amount(rng, count, 0.4, 0.08)
+    noise = _normal(rng, tuple(images.shape)) * _strength(rng, count, 0.4, 0.08)
     return (images + noise).clamp(0, 1)
 
 
 def _coordinates(count: int, rng: np.random.Generator) -> Tensor:
-    """Pixel positions (B, 2, 32, 32) from the centre, bent by a smooth random field."""
+    """Return centred pixel coordinates (B, 2, 32, 32), warped by a smooth random field."""
     bend = _normal(rng, (count, 2, 4, 4)) * _uniform(rng, (count, 1, 1, 1), 0, 1.0)
     bend = interpolate(bend, size=(SIDE, SIDE), mode="bilinear", align_corners=True)
     return _plane() + bend
@@ -260,12 +262,12 @@ def _distances(symbol: str, file: Path) -> np.ndarray:
 
     font = ImageFont.truetype(str(file), 96)
     left, top, right, bottom = font.getbbox(symbol)
-    picture = Image.new("L", (int(right - left), int(bottom - top)))
-    ImageDraw.Draw(picture).text((-left, -top), symbol, fill=255, font=font)
-    scale = 2 * _HALF / max(picture.size)
-    width, height = (max(1, round(side * scale)) for side in picture.size)
+    glyph = Image.new("L", (int(right - left), int(bottom - top)))
+    ImageDraw.Draw(glyph).text((-left, -top), symbol, fill=255, font=font)
+    scale = 2 * _HALF / max(glyph.size)
+    width, height = (max(1, round(side * scale)) for side in glyph.size)
     cell = Image.new("L", (_CELL, _CELL))
-    cell.paste(picture.resize((width, height)), ((_CELL - width) // 2, (_CELL - height) // 2))
+    cell.paste(glyph.resize((width, height)), ((_CELL - width) // 2, (_CELL - height) // 2))
     inside = np.asarray(cell) > 127
     distance = distance_transform_edt(inside) - distance_transform_edt(~inside)
     return distance.reshape(_CELL // 2, 2, _CELL // 2, 2).mean((1, 3)) / _HALF
@@ -285,10 +287,10 @@ def _normal(rng: np.random.Generator, shape: tuple[int, ...]) -> Tensor:
     return torch.from_numpy(rng.standard_normal(shape, dtype=np.float32))
 
 
-def _coin(rng: np.random.Generator, count: int, share: float) -> Tensor:
+def _bernoulli(rng: np.random.Generator, count: int, share: float) -> Tensor:
     return torch.from_numpy(rng.random(count) < share).view(count, 1, 1, 1)
 
 
-def _amount(rng: np.random.Generator, count: int, share: float, most: float) -> Tensor:
-    """Strengths (B, 1, 1, 1): 0 with probability 1 − share, else uniform up to `most`."""
-    return _coin(rng, count, share) * _uniform(rng, (count, 1, 1, 1), 0, most)
+def _strength(rng: np.random.Generator, count: int, share: float, most: float) -> Tensor:
+    """Sample strengths (B, 1, 1, 1): uniform in [0, most] with probability `share`, else 0."""
+    return _bernoulli(rng, count, share) * _uniform(rng, (count, 1, 1, 1), 0, most)

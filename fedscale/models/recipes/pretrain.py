@@ -1,11 +1,11 @@
-"""Pre-training of `nano` on images made by formula, and the probe that shows what it is worth.
+"""Pretrains the `nano` backbone on synthetic images and evaluates it with a linear probe.
 
     python -m fedscale.models.recipes.pretrain --images 1000000 --out nano.safetensors --seed 0
     python -m fedscale.models.recipes.pretrain --probe [PATH]
 
-The network classifies the objects of `formula.py` (formula-driven supervised learning: contours
-with harmonic outlines after Kataoka et al. 2022, arXiv:2206.09132); the classifier is then thrown
-away. The run that made the shipped file is written in the file and printed by `--probe`.
+The model learns to classify the objects of `formula.py` (formula-driven supervised learning, after
+Kataoka et al. 2022, arXiv:2206.09132), and the classifier is then discarded. The weights file
+records the training command, which `--probe` prints.
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ _EMBEDDINGS = ("pos_embed", "cls_token")
 
 @dataclass(frozen=True)
 class Recipe:
-    """Settings of a pre-training run.
+    """Hyperparameters for pretraining `nano`.
 
     Attributes:
-        images: images seen, rounded up to whole batches; every image is new.
-        batch: images per step.
-        lr: peak learning rate of AdamW, reached after `warmup`, then a half cosine to 0.
-        decay: weight decay of the matrices (not of norms, biases and embeddings).
-        warmup: share of the steps with a linearly growing learning rate.
-        easy: share of easy images at the end; it starts at 1 and falls over the first 40 % of the
-            steps. Without easy images at first, CLS stays the same for all images.
-        patches: weight of a second classifier's loss, on the mean of the patches; it teaches the
-            blocks before CLS has learnt where to look, and is thrown away with the first.
-        thumbnail: weight of a third head's loss: CLS → the image's grey levels at 16×16, squared
-            error; without it CLS knows shapes only and forgets light and shade.
-        seed: seed of the shapes, the images and the initial weights.
+        images: the number of training images, rounded up to whole batches. None is repeated.
+        batch: the batch size.
+        lr: AdamW's peak learning rate, followed by cosine decay to 0.
+        decay: weight decay, not applied to norms, biases and embeddings.
+        warmup: the fraction of steps with linear warmup.
+        easy: the final fraction of plain grey-on-black images. It falls from 1 over the first 40 %
+            of steps; without this curriculum the CLS feature collapses to a constant.
+        patches: the weight of an auxiliary classification loss on the mean patch token, which
+            trains the blocks before CLS has learned where to attend.
+        thumbnail: the weight of an auxiliary MSE loss that reconstructs a 16×16 greyscale image
+            from CLS. Without it, CLS encodes shape but not brightness.
+        seed: seeds the shapes, the images and the initial weights.
     """
 
     images: int = 1_000_000
@@ -72,12 +72,12 @@ class Recipe:
         return math.ceil(self.images / self.batch)
 
     def easy_share(self, step: int) -> float:
-        """Return the share of easy images of a step in 1..steps."""
+        """Return the fraction of plain, unaugmented images at a step (counted from 1)."""
         passed = min(1.0, max(0.0, step / self.steps - 0.08) / 0.32)
         return 1 - (1 - self.easy) * passed
 
     def rate(self, step: int) -> float:
-        """Return the learning rate of a step in 1..steps."""
+        """Return the learning rate at a step (counted from 1)."""
         rise = max(1, round(self.warmup * self.steps))
         if step <= rise:
             return self.lr * step / rise
@@ -89,14 +89,14 @@ def train(
 ) -> Shipped:
     """Train `nano` from its seeded random initialisation; return it frozen.
 
-    Matrix products run in bfloat16 where the processor has it, the weights stay float32.
+    Matrix products run in bfloat16 if the CPU supports it; the weights stay float32.
 
     Args:
-        recipe: the run.
+        recipe: the hyperparameters.
         on_step: called after every step with (step, loss, accuracy on the batch, the model).
     """
     model: Any = weights.drawn(Nano().network, recipe.seed).requires_grad_(True).train()
-    with torch.random.fork_rng(devices=[]):  # the layers draw weights before they are zeroed
+    with torch.random.fork_rng(devices=[]):  # nn.Linear consumes global random numbers
         outputs = (formula.CLASSES, formula.CLASSES, THUMBNAIL**2)
         heads = nn.ModuleList(nn.Linear(model.embed_dim, count) for count in outputs)
     for values in heads.parameters():
@@ -115,21 +115,21 @@ def train(
         betas=(0.9, 0.98),
         fused=True,
     )
-    known = formula.shapes(recipe.seed)
+    geometry = formula.shapes(recipe.seed)
     half = native_bfloat16()
     for step in range(1, recipe.steps + 1):
         easy = recipe.easy_share(step)
-        images, labels = formula.batch(known, recipe.seed, step, recipe.batch, easy)
+        images, labels = formula.batch(geometry, recipe.seed, step, recipe.batch, easy)
         for group in optimizer.param_groups:
             group["lr"] = recipe.rate(step)
         with torch.autocast("cpu", torch.bfloat16, enabled=half):
             tokens = model.forward_features(normalise(images))
             logits = heads[0](tokens[:, 0]).float()
             patches = heads[1](tokens[:, 1:].mean(1)).float()
-            drawn = heads[2](tokens[:, 0]).float()
+            reconstruction = heads[2](tokens[:, 0]).float()
         loss = nn.functional.cross_entropy(logits, labels)
         loss = loss + recipe.patches * nn.functional.cross_entropy(patches, labels)
-        loss = loss + recipe.thumbnail * nn.functional.mse_loss(drawn, thumbnails(images))
+        loss = loss + recipe.thumbnail * nn.functional.mse_loss(reconstruction, thumbnails(images))
         optimizer.zero_grad()
         loss.backward()
         nn.utils.clip_grad_norm_([p for _, p in parameters], 1.0)
@@ -142,9 +142,9 @@ def train(
 
 
 def thumbnails(images: Tensor) -> Tensor:
-    """Return grey levels (B, 256) at 16×16 of images (B, 3, S, S) in 0..1, scaled to −2..2.
+    """Return reconstruction targets (B, 256): the images in greyscale at 16×16 pixels.
 
-    The scale gives the levels of training images a variance near 1.
+    Values are scaled from [0, 1] to [-2, 2], which gives a variance near 1.
     """
     grey = images.mean(1, keepdim=True)
     return 4 * nn.functional.adaptive_avg_pool2d(grey, THUMBNAIL).flatten(1) - 2
@@ -162,13 +162,13 @@ def save(model: nn.Module, path: str | Path, notes: dict[str, str]) -> None:
     path = Path(path)
     path.parent.mkdir(parents=True, exist_ok=True)
     state = {key: value.detach().half().contiguous() for key, value in model.state_dict().items()}
-    beside = path.with_name(f".{path.name}.part")
-    save_file(state, beside, metadata=notes)
-    os.replace(beside, path)
+    temporary = path.with_name(f".{path.name}.part")
+    save_file(state, temporary, metadata=notes)
+    os.replace(temporary, path)
 
 
 def provenance(recipe: Recipe, step: int, seconds: float, accuracy: float) -> dict[str, str]:
-    """Return the notes kept in the weights file."""
+    """Return the training metadata to store in the weights file."""
     return {
         "command": f"python -m fedscale.models.recipes.pretrain --images {recipe.images} "
         f"--seed {recipe.seed} --batch {recipe.batch} --lr {recipe.lr:g}",
@@ -184,7 +184,7 @@ def provenance(recipe: Recipe, step: int, seconds: float, accuracy: float) -> di
 
 
 def versions() -> dict[str, str]:
-    """Return the versions that a training's numbers depend on."""
+    """Return the Python, PyTorch and NumPy versions, which affect training results."""
     return {
         "python": platform.python_version(),
         "torch": torch.__version__,
@@ -227,13 +227,13 @@ def _run(recipe: Recipe, out: Path, every: int) -> None:
     "--out", default="nano.safetensors", show_default=True, type=click.Path(path_type=Path)
 )
 @click.option("--every", default=250, show_default=True, help="Steps between checkpoints.")
-@click.option("--threads", default=0, help="Threads of torch; 0 leaves its own choice.")
+@click.option("--threads", default=0, help="Number of PyTorch threads; 0 uses the default.")
 @click.option(
     "--probe",
     "probed",
     is_flag=False,
     flag_value="pretrained",
-    help="Train nothing: print the probe table of PATH (default: the shipped weights).",
+    help="Skip training and evaluate a linear probe on PATH (default: the bundled weights).",
 )
 def main(
     images: int,
@@ -245,13 +245,13 @@ def main(
     threads: int,
     probed: str | None,
 ) -> None:
-    """Pre-train `nano` on images made by formula, or probe what a training made."""
+    """Pretrain `nano` on synthetic images, or evaluate its weights with a linear probe."""
     if threads:
         torch.set_num_threads(threads)
     if probed is None:
         _run(Recipe(images=images, batch=batch, lr=lr, seed=seed), out, every)
         return
-    from fedscale.models.recipes import probe  # the only part that reads data sets
+    from fedscale.models.recipes import probe  # only the probe reads datasets
 
     console = Console()
     try:

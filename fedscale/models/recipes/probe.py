@@ -1,7 +1,7 @@
-"""What frozen backbones are worth to a head alone, and to a head with prompts.
+"""Evaluates frozen backbones by linear probing and by centralized prompt tuning.
 
-`pretrain.py --probe` prints the linear probe of each offline domain. This command prints what one
-client with all data reaches with and without prompts, on the offline domains and on scenes:
+`pretrain.py --probe` prints the linear probe accuracy for each offline domain. This command prints
+the accuracy with and without prompts on the `offline` and `scenes` datasets:
 
     python -m fedscale.models.recipes.probe
 """
@@ -33,8 +33,8 @@ from fedscale.models.prompted.shipped import Shipped
 STRENGTHS = (0.001, 0.01, 0.1, 0.3, 1.0, 3.0)
 PROTOCOL = (
     "Logistic regression (scikit-learn, L2) on CLS features in float32, standardised by the "
-    f"training set; C is the one of {STRENGTHS} that is best on a stratified fifth of the training "
-    "set (seed 0, the smallest of equals); then all training images are used."
+    f"training set; C is selected from {STRENGTHS} on a stratified fifth of the training "
+    "set (seed 0, ties go to the smallest); the final fit uses all training images."
 )
 
 BATCH, HEAD_LR = 64, 3e-3
@@ -43,7 +43,7 @@ DATA = ("offline", "scenes")
 
 @dataclass(frozen=True)
 class Row:
-    """One domain: images of its two splits, and test accuracy and C of every model by name."""
+    """Linear probe results for one domain: split sizes, and each model's accuracy and chosen C."""
 
     domain: str
     train: int
@@ -59,7 +59,7 @@ def probe(
     train_size: int = 0,
     test_size: int = 0,
 ) -> list[Row]:
-    """Probe every model on every domain of the offline dataset.
+    """Evaluate a linear probe for every model on every domain of the `offline` dataset.
 
     Args:
         name: the models' backbone, a key of `KNOWN`.
@@ -93,13 +93,14 @@ def features(name: str, model: Shipped, images: np.ndarray) -> np.ndarray:
     Images are resized and normalised as in a run; the blocks are the model's own.
     """
     tokens = FastPrompted(model, KNOWN[name]().spec).tokens(images)
-    return np.concatenate([model.norm(model.blocks(x))[:, 0].numpy() for x in tokens.split(512)])
+    batches = [model.norm(model.blocks(x))[:, 0].clone() for x in tokens.split(512)]
+    return torch.cat(batches).numpy()
 
 
 def linear_probe(
     fit_x: np.ndarray, fit_y: np.ndarray, test_x: np.ndarray, test_y: np.ndarray
 ) -> tuple[float, float]:
-    """Return (test accuracy, C) by `PROTOCOL`, of features (N, d) and labels (N,)."""
+    """Fit logistic regression to features (N, d); return the test accuracy and the chosen C."""
     scaler = StandardScaler().fit(fit_x)
     fit_x, test_x = scaler.transform(fit_x), scaler.transform(test_x)
     x, held_x, y, held_y = train_test_split(
@@ -114,12 +115,14 @@ def linear_probe(
 
 
 def table(rows: list[Row]) -> Table:
-    """Return the rows as a table for the terminal."""
-    drawn = Table("domain", "train", "test", *rows[0].accuracy, title="Linear probe, test accuracy")
+    """Format linear probe results as a terminal table."""
+    result = Table(
+        "domain", "train", "test", *rows[0].accuracy, title="Linear probe, test accuracy"
+    )
     for row in rows:
         cells = [f"{score:.3f} (C={row.strength[key]:g})" for key, score in row.accuracy.items()]
-        drawn.add_row(row.domain, str(row.train), str(row.test), *cells)
-    return drawn
+        result.add_row(row.domain, str(row.train), str(row.test), *cells)
+    return result
 
 
 def with_prompts(
@@ -133,22 +136,19 @@ def with_prompts(
     seed: int = 0,
     first: Tensor | None = None,
 ) -> np.ndarray:
-    """Train a head and `count` prompts on all domains at once; return test accuracies (1 + D,).
+    """Train a head and prompts centrally; return the overall and per-domain test accuracies.
 
-    The first is that of all test images, the others are the domains'.
-
-    Adam, learning rates that fall to zero. Without prompts the features are
-    computed once, so that many epochs cost little.
+    Training uses Adam with linear learning rate decay. Without prompts, features are computed once.
 
     Args:
         model: the frozen backbone.
-        data: the domains, with their training and test images.
-        count: number of prompts, shared by all images.
-        epochs: passes over the training images.
-        lr: first learning rate of the prompts; that of the head is 0.003.
-        batch: training images of a step.
-        seed: seed of the prompts' start and of the batches.
-        first: prompts (count, d) to begin with; None: noise.
+        data: the dataset; all its domains are trained together.
+        count: the number of prompts.
+        epochs: the number of epochs.
+        lr: the prompts' initial learning rate; the head's is 0.003.
+        batch: the batch size.
+        seed: seeds the prompt initialization and the batch order.
+        first: initial prompts (count, d); None initializes them randomly.
     """
     start = PromptLearner(model).initial(
         [0], count=count, patch=model.spec.patch, num_classes=data.num_classes, seed=seed
@@ -160,7 +160,7 @@ def with_prompts(
     optimizer = torch.optim.Adam(groups)
     tokens, labels = _tokens(model, data.train), torch.from_numpy(data.train.labels)
     steps = epochs * -(-len(labels) // batch)
-    falling = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / steps)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / steps)
     fixed = None if count else _without_gradients(model, tokens, prompts)
     rng = seeds.stream(seed, "batches")
     for _ in range(epochs):
@@ -170,11 +170,11 @@ def with_prompts(
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
-            falling.step()
+            scheduler.step()
     x = _without_gradients(model, _tokens(model, data.test), prompts)
     hits = (F.linear(x, weight, bias).argmax(1).numpy() == data.test.labels).astype(float)
-    each = np.bincount(data.test.domains, hits) / np.bincount(data.test.domains)
-    return np.array([hits.mean(), *each])
+    per_domain = np.bincount(data.test.domains, hits) / np.bincount(data.test.domains)
+    return np.array([hits.mean(), *per_domain])
 
 
 def _tokens(model: FastPrompted, split: catalogue.Split) -> Tensor:
@@ -192,11 +192,11 @@ def _without_gradients(model: FastPrompted, tokens: Tensor, prompts: Tensor) -> 
 
 @dataclass(frozen=True)
 class Gain:
-    """Accuracies of one backbone on one dataset, as `with_prompts` returns them.
+    """One backbone's test accuracies on a dataset, overall and for each of D domains.
 
     Attributes:
-        head: (1 + D,) of a head alone.
-        prompted: (S, 1 + D) of a head with prompts, a row for each seed.
+        head: (1 + D,) without prompts.
+        prompted: (S, 1 + D) with prompts, for S seeds.
     """
 
     data: str
@@ -214,14 +214,14 @@ def gains(
     seeds: int = 3,
     threads: int = 2,
 ) -> list[Gain]:
-    """Measure every backbone (of `nano`'s architecture) on every dataset."""
+    """Evaluate each backbone on each dataset, with and without prompts."""
 
     def measure(job: tuple[str, str, int]) -> np.ndarray:
         data, model, seed = job
-        ready = FastPrompted(models[model], Nano().spec, precision=precision)
+        backbone = FastPrompted(models[model], Nano().spec, precision=precision)
         if seed < 0:
-            return with_prompts(ready, datasets[data], 0, epochs=10 * epochs)
-        return with_prompts(ready, datasets[data], count, epochs=epochs, seed=seed)
+            return with_prompts(backbone, datasets[data], 0, epochs=10 * epochs)
+        return with_prompts(backbone, datasets[data], count, epochs=epochs, seed=seed)
 
     precision = "bfloat16" if native_bfloat16() else "float32"
     jobs = [(d, m, seed) for d in datasets for m in models for seed in range(-1, seeds)]
@@ -237,15 +237,15 @@ def gains(
 
 
 def gains_table(rows: list[Gain]) -> Table:
-    """Return the rows as a table for the terminal, in %; domains are in the dataset's order."""
-    drawn = Table("data", "backbone", "head alone", "head and prompts", "seeds", "domains")
+    """Format the accuracies with and without prompts as a terminal table, in percent."""
+    result = Table("data", "backbone", "head alone", "head and prompts", "seeds", "domains")
     for row in rows:
         cells = (row.head[:1], row.prompted[:, 0].mean(keepdims=True), row.prompted[:, 0])
         values = (*cells, row.prompted[:, 1:].mean(0))
-        drawn.add_row(
+        result.add_row(
             row.data, row.model, *(" ".join(f"{100 * v:.1f}" for v in cell) for cell in values)
         )
-    return drawn
+    return result
 
 
 @click.command()
@@ -253,9 +253,9 @@ def gains_table(rows: list[Gain]) -> Table:
 @click.option("--epochs", default=4, show_default=True, type=click.IntRange(1))
 @click.option("--seeds", default=3, show_default=True, type=click.IntRange(1))
 @click.option("--size", default=0, help="Training images per domain; 0 = all.")
-@click.option("--weights", multiple=True, help="More weights of nano's architecture: a file.")
+@click.option("--weights", multiple=True, help="An additional nano weights file to evaluate.")
 def main(prompts: int, epochs: int, seeds: int, size: int, weights: tuple[str, ...]) -> None:
-    """Print what prompts add to a head: test accuracy in %, on the offline domains and scenes."""
+    """Print the test accuracy (%) with and without prompts on `offline` and `scenes`."""
     models = {
         "untrained": Nano(weights="random").module(),
         "nano": Nano().module(),

@@ -1,8 +1,8 @@
-"""Scenes made by formula: four small objects in a picture, of which marks select one.
+"""Generates synthetic scenes of four objects, one of which is selected by its attributes.
 
-An object is an image of `formula.py`, grey, at half its size. It has one of eight hues and may be
-a negative or stand in a frame: ten marks in all. A scene comes with the marks that are relevant;
-exactly one of its objects has any of them. No image of a data set is read.
+Each object is a half-size greyscale image from `formula.py`. There are ten attributes (`marks`):
+eight hues, inverted and framed. A scene lists some attributes as relevant, and exactly one object,
+the target, has any of them. No dataset is read.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ MARKS = HUES + 2
 TILE = formula.SIDE // 2
 MOST = 4
 CONTOURS = 60
-"""Contour classes in scenes; at half the size more of them are hard to tell apart."""
+"""Number of contour classes in scenes. More would be hard to distinguish at half size."""
 
 
 @dataclass(frozen=True)
 class Objects:
-    """Objects to compose scenes of.
+    """A pool of rendered objects from which scenes are composed.
 
     Attributes:
         grey: (N, 16, 16) uint8.
@@ -41,16 +41,16 @@ class Objects:
 
 @dataclass(frozen=True)
 class Scenes:
-    """A batch of scenes; quadrants count from the upper left, by rows.
+    """A batch of scenes with one object per quadrant, in row-major order.
 
     Attributes:
-        images: (B, 3, 32, 32) float32 in 0..1.
-        grey: (B, 4, 16, 16) the objects without marks, 0..1.
-        labels: (B, 4) classes of the objects.
-        marks: (B, 4, 10) bool, the marks of each object.
-        relevant: (B, 4) marks, the first `count` of which are relevant.
+        images: (B, 3, 32, 32) float32 in [0, 1].
+        grey: (B, 4, 16, 16) the objects before their attributes are applied.
+        labels: (B, 4) the objects' classes.
+        marks: (B, 4, 10) bool, each object's attributes (hue, inverted, framed).
+        relevant: (B, 4) attribute indices; the first `count` select the target object.
         count: (B,) from 1 to 4.
-        place: (B,) quadrant of the object that has a relevant mark.
+        place: (B,) the target object's quadrant.
     """
 
     images: Tensor
@@ -63,7 +63,7 @@ class Scenes:
 
 
 def objects(known: formula.Shapes, seed: int, count: int) -> Objects:
-    """Render objects: most on black, a fifth as the difference from a texture."""
+    """Render `count` objects: 80 % on black and 20 % blended with a texture."""
     grey, labels = [], []
     for part in range(0, count, 1000):
         rng = stream(seed, "pretrain", part, client=1)
@@ -79,7 +79,7 @@ def objects(known: formula.Shapes, seed: int, count: int) -> Objects:
 
 
 def compose(known: Objects, rng: np.random.Generator, count: int, most: int = MOST) -> Scenes:
-    """Compose scenes with one to `most` relevant marks each."""
+    """Compose `count` scenes, each with 1 to `most` attributes that select its target object."""
     rows = np.arange(count)
     pick = torch.from_numpy(rng.integers(0, len(known.grey), (count, 4)))
     grey = known.grey[pick].float() / 255
@@ -87,7 +87,7 @@ def compose(known: Objects, rng: np.random.Generator, count: int, most: int = MO
     number = rng.integers(1, most + 1, count)
     relevant = np.zeros((count, MARKS), bool)
     np.put_along_axis(relevant, order, np.arange(MARKS) < number[:, None], axis=1)
-    # Other objects have other marks: a hue that is not relevant, rarely a negative or a frame.
+    # Distractors get only irrelevant attributes: a hue, and occasionally inversion or a frame.
     chance = rng.random((count, 4, HUES)) - relevant[:, None, :HUES]
     marks = np.zeros((count, 4, MARKS), bool)
     np.put_along_axis(marks, chance.argmax(2)[..., None], True, axis=2)
@@ -109,10 +109,10 @@ def compose(known: Objects, rng: np.random.Generator, count: int, most: int = MO
 
 
 def paint(grey: Tensor, marks: np.ndarray, rng: np.random.Generator) -> Tensor:
-    """Return pictures (B, 3, 32, 32) of objects (B, 4, 16, 16) with marks (B, 4, 10)."""
+    """Render scenes (B, 3, 32, 32) from objects (B, 4, 16, 16) and their attributes (B, 4, 10)."""
     count = len(grey)
     hue = marks[..., :HUES].argmax(2) + rng.uniform(-0.25, 0.25, (count, 4))
-    # Red, green and blue are three cosines a third of a turn apart, cut off.
+    # Convert hue to RGB with three clipped cosines, 120 degrees apart.
     turn = 2 * np.pi * (hue[..., None] / HUES - np.arange(3) / 3)
     colour = _tensor(np.clip(0.5 + np.cos(turn), 0, 1))
     pale = _tensor(rng.uniform(0, 0.25, (count, 4, 1)))

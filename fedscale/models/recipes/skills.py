@@ -1,11 +1,11 @@
-"""Pre-training of `skills`: `nano` learns to tell what its prompts select.
+"""Pretrains the `skills` backbone: `nano` learns to classify the object its prompts select.
 
     python -m fedscale.models.recipes.skills --steps 1200 --out skills.safetensors
 
-It goes on from the weights of `nano`. Every step shows scenes with tokens that name the relevant
-marks (see `scenes.py`), and images of `formula.py` without tokens. CLS must name and draw what is
-selected: the one object that has a relevant mark, or the whole image. The tokens of the marks are
-learnt too; like the heads they are thrown away, and prompts must find their places.
+Each step uses scenes with prompt tokens for the target object's attributes (see `scenes.py`), and
+single-object images without prompts. The CLS feature is trained to classify and reconstruct the
+target or the whole image. The learned attribute tokens and the heads are then discarded, so prompt
+tuning has to rediscover the tokens.
 """
 
 from __future__ import annotations
@@ -31,25 +31,24 @@ from fedscale.models.recipes import formula, pretrain, scenes
 from fedscale.seeds import stream
 
 VARIANTS = 4
-"""Learnt tokens of each mark."""
+"""Number of learned prompt tokens per object attribute."""
 
 PARTS = (8, 4, 0, 4)
-"""Tokens in each part of a step; the part without tokens has images, the others have scenes."""
+"""Number of prompt tokens in each micro-batch of a step; 0 uses single objects, not scenes."""
 
 
 @dataclass(frozen=True)
 class Recipe:
-    """Settings of a run.
+    """Hyperparameters for pretraining `skills`.
 
     Attributes:
-        steps: optimizer steps.
-        part: images in each of the four parts of a step.
-        lr: peak learning rate of AdamW, reached after `warmup` steps, then a half cosine to 0;
-            the tokens of the marks learn ten times as fast.
-        warmup: steps with a growing learning rate.
-        decay: weight decay of the backbone's matrices.
-        objects: number of small objects that scenes are composed of.
-        seed: seed of the shapes, the images and the tokens' start.
+        steps: the number of optimizer steps.
+        part: the size of each of a step's four micro-batches.
+        lr: AdamW's peak learning rate, with cosine decay to 0. Attribute tokens use 10 times this.
+        warmup: the number of warmup steps.
+        decay: weight decay for the backbone's matrices.
+        objects: the size of the object pool for scenes.
+        seed: seeds the shapes, the images and the initial tokens.
     """
 
     steps: int = 1200
@@ -61,13 +60,13 @@ class Recipe:
     seed: int = 0
 
     def rate(self, step: int) -> float:
-        """Return the learning rate of a step in 1..steps."""
+        """Return the learning rate at a step (counted from 1)."""
         rise = min(1.0, step / self.warmup)
         return self.lr * rise * (1 + math.cos(math.pi * step / self.steps)) / 2
 
 
 class Student(nn.Module):
-    """The backbone, the tokens of the marks (10, 4, d), and heads that are zero at first."""
+    """The backbone with learned attribute tokens (10, 4, d) and zero-initialized training heads."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -81,19 +80,19 @@ class Student(nn.Module):
             "early": scenes.MARKS,
             "late": scenes.MARKS,
         }
-        with torch.random.fork_rng(devices=[]):  # layers draw weights before they are zeroed
+        with torch.random.fork_rng(devices=[]):  # nn.Linear consumes global random numbers
             self.heads = nn.ModuleDict({key: nn.Linear(width, n) for key, n in outputs.items()})
         for values in self.heads.parameters():
             nn.init.zeros_(values)
         rng = stream(seed, "pretrain", client=2)
-        self.marks = nn.Parameter(_start(rng, (scenes.MARKS, VARIANTS, width)))
+        self.marks = nn.Parameter(_random_prompts(rng, (scenes.MARKS, VARIANTS, width)))
 
     def forward(self, images: Tensor, tokens: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Return CLS (B, d) and the quadrants (B, 4, d) before and after all blocks but the last.
+        """Return CLS (B, d) and the quadrant means (B, 4, d) entering the first and last blocks.
 
         Args:
             images: (B, 3, 32, 32) in 0..1.
-            tokens: (B, n, d), put where prompts go.
+            tokens: (B, n, d), inserted as prompts.
         """
         x = self.body.embed(pretrain.normalise(images))
         early = _quadrants(x)
@@ -106,7 +105,7 @@ class Student(nn.Module):
     def tokens(
         self, known: scenes.Scenes, n: int, level: float, rng: np.random.Generator
     ) -> Tensor:
-        """Return tokens (B, n, d): every relevant mark, then marks again or noise alone."""
+        """Return prompts (B, n, d): a token per relevant attribute, then repeats or noise."""
         slot, count = np.arange(n), known.count[:, None]
         again = (rng.random((len(count), n)) * count).astype(int)
         mark = np.take_along_axis(known.relevant, np.where(slot < count, slot, again), 1)
@@ -114,12 +113,12 @@ class Student(nn.Module):
         variant = rng.integers(0, VARIANTS, mark.shape)
         shown = torch.from_numpy(named)[..., None]
         chosen = self.marks[torch.from_numpy(mark), torch.from_numpy(variant)]
-        noise = _start(rng, (*mark.shape, self.marks.shape[2]), 1.2)
+        noise = _random_prompts(rng, (*mark.shape, self.marks.shape[2]), 1.2)
         return chosen * shown + noise * torch.where(shown, level, 1.0)
 
 
-def _start(rng: np.random.Generator, shape: tuple[int, ...], most: float = 0.0) -> Tensor:
-    """Vectors (..., d) as prompts start; with `most`, each times a factor up to that."""
+def _random_prompts(rng: np.random.Generator, shape: tuple[int, ...], most: float = 0.0) -> Tensor:
+    """Sample vectors like initial prompts, each scaled by U(0, most) if `most` is nonzero."""
     x = rng.uniform(-1, 1, shape) * math.sqrt(6 / (3 * 8 * 8 + shape[-1]))
     if most:
         x *= rng.uniform(0, most, (*shape[:-1], 1))
@@ -127,13 +126,13 @@ def _start(rng: np.random.Generator, shape: tuple[int, ...], most: float = 0.0) 
 
 
 def _quadrants(x: Tensor) -> Tensor:
-    """Means (B, 4, d) of each quadrant's patches, the last 16 of tokens (B, T, d)."""
+    """Average the 16 patch tokens in x (B, T, d) by image quadrant, giving (B, 4, d)."""
     width = x.shape[2]
     return x[:, -16:].reshape(-1, 2, 2, 2, 2, width).mean((2, 4)).view(-1, 4, width)
 
 
 def _cls(block: Any, x: Tensor) -> Tensor:
-    """Return what a block makes of CLS, (B, d), without computing the other tokens (B, T, d)."""
+    """Compute a block's output for the CLS token only: (B, T, d) → (B, d)."""
     attention, (count, length, width) = block.attn, x.shape
     weight, bias = attention.qkv.weight, attention.qkv.bias
     y = block.norm1(x)
@@ -146,48 +145,55 @@ def _cls(block: Any, x: Tensor) -> Tensor:
     return x + block.mlp(block.norm2(x))
 
 
-def _on_images(
+def _image_loss(
     student: Student, shapes: formula.Shapes, count: int, rng: np.random.Generator
 ) -> tuple[Tensor, dict[str, float]]:
     labels = formula.labels_of(rng, count)
     images = formula.render(shapes, labels, rng, easy=0.15)
     truth = torch.from_numpy(labels)
     cls, _, late = student(images, torch.zeros(count, 0, student.marks.shape[2]))
-    names = student.heads["names"](cls).float()
-    loss = F.cross_entropy(names, truth)
+    logits = student.heads["names"](cls).float()
+    loss = F.cross_entropy(logits, truth)
     loss = loss + 0.5 * F.cross_entropy(student.heads["parts"](late.mean(1)).float(), truth)
-    drawing = student.heads["drawing"](cls).float()
-    loss = loss + F.mse_loss(drawing, pretrain.thumbnails(images))
-    return loss, {"images named": _share(names, truth)}
+    reconstruction = student.heads["drawing"](cls).float()
+    loss = loss + F.mse_loss(reconstruction, pretrain.thumbnails(images))
+    return loss, {"image class": _accuracy(logits, truth)}
 
 
-def _on_scenes(
-    student: Student, known: scenes.Scenes, n: int, level: float, rng: np.random.Generator
+def _scene_loss(
+    student: Student, batch: scenes.Scenes, n: int, level: float, rng: np.random.Generator
 ) -> tuple[Tensor, dict[str, float]]:
-    heads, place, rows = student.heads, known.place, torch.arange(len(known.place))
-    cls, early, late = student(known.images, student.tokens(known, n, level, rng))
-    names = heads["names"](cls).float()
-    # CLS alone would not find out what the tokens mean: the patches are taught their objects'
-    # classes and marks, and whether they are meant.
+    heads, place, rows = student.heads, batch.place, torch.arange(len(batch.place))
+    cls, early, late = student(batch.images, student.tokens(batch, n, level, rng))
+    logits = heads["names"](cls).float()
+    # The CLS loss alone is too weak to learn the tokens, so each quadrant also predicts its
+    # object's class and attributes, and whether it is the target.
     parts = heads["parts"](late).float()
-    loss = 0.5 * F.cross_entropy(parts.flatten(0, 1), known.labels.flatten())
+    loss = 0.5 * F.cross_entropy(parts.flatten(0, 1), batch.labels.flatten())
     marks = heads["early"](F.layer_norm(early, early.shape[2:])), heads["late"](late)
-    loss = loss + 0.5 * _of_marks(marks[0], known.marks) + 0.25 * _of_marks(marks[1], known.marks)
-    label = known.labels[rows, place]
-    loss = loss + F.cross_entropy(names, label)
+    loss = (
+        loss
+        + 0.5 * _attribute_loss(marks[0], batch.marks)
+        + 0.25 * _attribute_loss(marks[1], batch.marks)
+    )
+    label = batch.labels[rows, place]
+    loss = loss + F.cross_entropy(logits, label)
     chosen = heads["chosen"](late).float()[..., 0]
     loss = loss + F.cross_entropy(chosen, place)
-    drawing = heads["drawing"](cls).float()
-    loss = loss + F.mse_loss(drawing, 4 * known.grey[rows, place].flatten(1) - 2)
-    return loss, {"objects found": _share(chosen, place), "objects named": _share(names, label)}
+    reconstruction = heads["drawing"](cls).float()
+    loss = loss + F.mse_loss(reconstruction, 4 * batch.grey[rows, place].flatten(1) - 2)
+    return loss, {
+        "object location": _accuracy(chosen, place),
+        "object class": _accuracy(logits, label),
+    }
 
 
-def _share(logits: Tensor, truth: Tensor) -> float:
+def _accuracy(logits: Tensor, truth: Tensor) -> float:
     return float((logits.argmax(1) == truth).float().mean())
 
 
-def _of_marks(logits: Tensor, marks: Tensor) -> Tensor:
-    """Loss of logits (B, 4, 10): one of the hues, and each of the other marks or not."""
+def _attribute_loss(logits: Tensor, marks: Tensor) -> Tensor:
+    """Return the attribute loss: cross-entropy for the hue, binary cross-entropy for the rest."""
     hues, others = logits.float().flatten(0, 1).tensor_split([scenes.HUES], 1)
     hue, other = marks.flatten(0, 1).float().tensor_split([scenes.HUES], 1)
     return F.cross_entropy(hues, hue.argmax(1)) + F.binary_cross_entropy_with_logits(others, other)
@@ -203,22 +209,21 @@ def _groups(student: Student, recipe: Recipe) -> list[dict[str, Any]]:
     ]
 
 
-TOLD = ("objects found", "objects named", "images named")
-"""Accuracies on the batch: which object is meant, its class, the class of a whole image."""
+TOLD = ("object location", "object class", "image class")
+"""Names of the training accuracies: target location, target class and single-image class."""
 
 Report = Callable[[int, dict[str, float], Shipped], None]
 
 
 def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> Shipped:
-    """Train from the weights of `nano`; return the backbone, frozen.
+    """Train `skills` from the weights of `nano` and return the frozen backbone.
 
-    Matrix products run in bfloat16 where the processor has it, the weights stay float32. The
-    parts of a step are shared out over threads, which does not change the result.
+    Matrix products run in bfloat16 if the CPU supports it; the weights stay float32.
 
     Args:
-        recipe: the run.
-        on_step: called after every step with (step, accuracies by name, the backbone).
-        threads: parts computed at once, each by one thread.
+        recipe: the hyperparameters.
+        on_step: called after each step with the step, the accuracies by name and the backbone.
+        threads: the number of micro-batches computed in parallel; it does not affect the result.
     """
     student = Student(recipe.seed)
     shapes = formula.shapes(recipe.seed)
@@ -227,18 +232,18 @@ def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> Sh
     parameters = [p for group in groups for p in group["params"]]
     optimizer = torch.optim.AdamW(groups, weight_decay=0.0, betas=(0.9, 0.98), fused=True)
     half = native_bfloat16()
-    level, share_found = 0.0, 0.25
+    level, location_accuracy = 0.0, 0.25
 
     def part(number: int) -> tuple[tuple[Tensor | None, ...], dict[str, float]]:
         rng, n = stream(recipe.seed, "pretrain", step, client=3 + number), PARTS[number]
-        # Without the cache: threads would share its casts, and with them their graphs.
+        # Disable the autocast cache: threads would share its tensors and their autograd graphs.
         with torch.autocast("cpu", torch.bfloat16, enabled=half, cache_enabled=False):
             if n:
-                known = scenes.compose(objects, rng, recipe.part, 1 + int(3 * level))
-                loss, told = _on_scenes(student, known, n, level, rng)
+                batch = scenes.compose(objects, rng, recipe.part, 1 + int(3 * level))
+                loss, accuracies = _scene_loss(student, batch, n, level, rng)
             else:
-                loss, told = _on_images(student, shapes, recipe.part, rng)
-        return torch.autograd.grad(loss, parameters, allow_unused=True), told
+                loss, accuracies = _image_loss(student, shapes, recipe.part, rng)
+        return torch.autograd.grad(loss, parameters, allow_unused=True), accuracies
 
     with ThreadPoolExecutor(threads, initializer=torch.set_num_threads, initargs=(1,)) as pool:
         for step in range(1, recipe.steps + 1):
@@ -249,10 +254,10 @@ def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> Sh
                 group["lr"] = recipe.rate(step) * group["times"]
             nn.utils.clip_grad_norm_(parameters, 1.0)
             optimizer.step()
-            told = {key: [each[key] for _, each in done if key in each] for key in TOLD}
-            means = {key: float(np.mean(values)) for key, values in told.items()}
-            share_found = 0.95 * share_found + 0.05 * means["objects found"]
-            if share_found > 0.7:  # harder: up to four relevant marks, and noise on all tokens
+            accuracies = {key: [each[key] for _, each in done if key in each] for key in TOLD}
+            means = {key: float(np.mean(values)) for key, values in accuracies.items()}
+            location_accuracy = 0.95 * location_accuracy + 0.05 * means["object location"]
+            if location_accuracy > 0.7:  # curriculum: up to four attributes, and noisier tokens
                 level = min(1.0, level + 0.01)
             if on_step:
                 on_step(step, means, student.body)
@@ -260,7 +265,7 @@ def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> Sh
 
 
 def provenance(recipe: Recipe, step: int, began: tuple[float, float], told: str) -> dict[str, str]:
-    """Return the notes kept in the weights file; `began`: wall clock and CPU time at the start."""
+    """Return the metadata for the weights file; `began` is the wall and CPU time at the start."""
     clock, cpu = (time.perf_counter() - began[0]) / 60, (time.process_time() - began[1]) / 60
     return {
         "command": f"python -m fedscale.models.recipes.skills --steps {recipe.steps} "
@@ -284,13 +289,13 @@ def provenance(recipe: Recipe, step: int, began: tuple[float, float], told: str)
 @click.option("--every", default=100, show_default=True, help="Steps between checkpoints.")
 @click.option("--threads", default=2, show_default=True, type=click.IntRange(1, 4))
 def main(steps: int, seed: int, out: Path, every: int, threads: int) -> None:
-    """Train `skills` from the weights of `nano`, on pictures made by formula."""
+    """Train `skills` on synthetic images, starting from the weights of `nano`."""
     recipe = Recipe(steps=steps, seed=seed)
     began = time.perf_counter(), time.process_time()
     sums: dict[str, float] = {}
 
-    def on_step(step: int, told: dict[str, float], model: Shipped) -> None:
-        for key, value in told.items():
+    def on_step(step: int, accuracies: dict[str, float], model: Shipped) -> None:
+        for key, value in accuracies.items():
             sums[key] = sums.get(key, 0) + value
         if step % every and step != recipe.steps:
             return

@@ -1,4 +1,4 @@
-"""Language models: prompts before them beside the library's own forward pass, and whole runs."""
+"""Language models: prompt gradients compared with `transformers`, and complete runs."""
 
 import json
 import runpy
@@ -23,12 +23,12 @@ RNG = np.random.default_rng(0)
 
 @pytest.fixture(scope="module")
 def models(tmp_path_factory):
-    """Folders of an encoder and a causal model, and these models as the library has them."""
+    """Maps `causal` to a saved model's folder and the `transformers` model itself."""
     folders = {causal: tmp_path_factory.mktemp("model") for causal in (False, True)}
     return {causal: (folder, languages.write(folder, causal)) for causal, folder in folders.items()}
 
 
-def joined(models, causal):
+def load_prompted(models, causal):
     folder, _ = models[causal]
     settings = json.loads((folder / "config.json").read_text())
     source = library.source_of("x", str(folder), settings)
@@ -38,70 +38,75 @@ def joined(models, causal):
 
 
 def padded(lengths, most=7):
-    """Tokens (B, most), −1 behind the end of each text."""
+    """Return random token IDs (B, most), padded with -1."""
     tokens = RNG.integers(4, 40, (len(lengths), most))
     return np.where(np.arange(most) < np.array(lengths)[:, None], tokens, -1)
 
 
-def alone(model, row, prompts):
-    """What the library makes of one text without padding, prompts in front."""
+def reference_forward(model, row, prompts):
+    """Run the `transformers` model on one unpadded text with prompts prepended."""
     words = model.get_input_embeddings()(torch.tensor(row[row >= 0]))
     return model(inputs_embeds=torch.cat([prompts, words])[None])
 
 
-def test_an_encoder_without_prompts_reads_texts_of_any_length_as_its_library(models):
+def test_padded_encoder_features_match_transformers(models):
     tokens = np.array([[9, 8, 7, 6], [5, -1, -1, -1], [12, 30, 4, -1], [21, 6, -1, -1]])
     model = models[False][1]
-    found = Promptless(joined(models, False)).tokens(tokens)[:, 0]
-    none = torch.zeros(0, found.shape[1])
-    right = [alone(model, row, none).last_hidden_state[0].mean(0) for row in tokens]
-    torch.testing.assert_close(found, torch.stack(right), rtol=1e-4, atol=1e-5)
+    actual = Promptless(load_prompted(models, False)).tokens(tokens)[:, 0]
+    none = torch.zeros(0, actual.shape[1])
+    expected = [reference_forward(model, row, none).last_hidden_state[0].mean(0) for row in tokens]
+    torch.testing.assert_close(actual, torch.stack(expected), rtol=1e-4, atol=1e-5)
 
 
-def test_prompts_before_an_encoder_have_the_gradients_of_its_library(models):
+def test_encoder_prompt_gradients_match_transformers(models):
     model, counts = models[False][1], [2, 3]
     tokens, labels = padded([7, 2, 5, 1, 4]), torch.tensor([0, 1, 1, 0, 1])
-    learner = prompted.Classifier(joined(models, False))
+    learner = prompted.Classifier(load_prompted(models, False))
     payload = learner.initial([0, 1], count=3, patch=1, num_classes=2, init="per_client", seed=0)
     payload["head.weight"] = torch.randn(payload["head.weight"].shape)
     grads, losses = learner.gradients(payload, learner.inputs(tokens), labels, counts)
     for client, rows in enumerate(([0, 1], [2, 3, 4])):
-        own = {name: value[client].clone().requires_grad_() for name, value in payload.items()}
-        hidden = [alone(model, tokens[r], own["prompts"]).last_hidden_state[0, 3:] for r in rows]
+        params = {name: value[client].clone().requires_grad_() for name, value in payload.items()}
+        hidden = [
+            reference_forward(model, tokens[r], params["prompts"]).last_hidden_state[0, 3:]
+            for r in rows
+        ]
         means = torch.stack([each.mean(0) for each in hidden])
-        loss = F.cross_entropy(F.linear(means, own["head.weight"], own["head.bias"]), labels[rows])
+        loss = F.cross_entropy(
+            F.linear(means, params["head.weight"], params["head.bias"]), labels[rows]
+        )
         assert losses[client] == pytest.approx(loss.item(), rel=1e-5)
-        for name, grad in zip(own, torch.autograd.grad(loss, [*own.values()]), strict=True):
+        for name, grad in zip(params, torch.autograd.grad(loss, [*params.values()]), strict=True):
             torch.testing.assert_close(grads[name][client], grad, rtol=1e-4, atol=1e-6)
 
 
-def test_prompts_before_a_causal_model_have_the_gradients_of_its_library(models):
+def test_causal_prompt_gradients_match_transformers(models):
     model, counts = models[True][1], [1, 3]
     tokens = padded([7, 2, 5, 4])
-    learner = prompted.NextToken(joined(models, True), Tokens())
+    learner = prompted.NextToken(load_prompted(models, True), Tokens())
     payload = learner.initial([0, 1], count=3, init="per_client", seed=0)
     labels = torch.tensor(np.where(tokens[:, 1:] < 0, -100, tokens[:, 1:]))
     grads, losses = learner.gradients(payload, learner.inputs(tokens), labels, counts, chunk=2)
     scores, tested = learner.evaluate(payload, learner.inputs(tokens), labels)
     for client, rows in enumerate(([0], [1, 2, 3])):
         prompts = payload["prompts"][client].clone().requires_grad_()
-        each, right = [], []
+        each, expected = [], []
         for row in range(len(tokens)):
             text = torch.tensor(tokens[row][tokens[row] >= 0])
-            logits = alone(model, tokens[row], prompts).logits[0, 3:-1]
+            logits = reference_forward(model, tokens[row], prompts).logits[0, 3:-1]
             each.append(F.cross_entropy(logits, text[1:]))
-            right.append((logits.argmax(1) == text[1:]).float().mean().item())
+            expected.append((logits.argmax(1) == text[1:]).float().mean().item())
         loss = torch.stack([each[row] for row in rows]).mean()
         assert losses[client] == pytest.approx(loss.item(), rel=1e-5)
         assert tested[client] == pytest.approx(torch.stack(each).mean().item(), rel=1e-5)
-        assert scores[client].tolist() == pytest.approx(right)
+        assert scores[client].tolist() == pytest.approx(expected)
         (grad,) = torch.autograd.grad(loss, prompts)
         torch.testing.assert_close(grads["prompts"][client], grad, rtol=1e-4, atol=1e-6)
 
 
 @pytest.fixture(scope="module")
 def texts(tmp_path_factory):
-    """A file of 96 texts of 4 clients: texts of one class have other words than those of two."""
+    """A file with 96 texts from 4 clients; the two classes use disjoint words."""
     file = tmp_path_factory.mktemp("data") / "texts.jsonl"
     kinds = languages.WORDS[:26], languages.WORDS[26:]
     rows = [
@@ -147,13 +152,13 @@ def test_methods_learn_from_texts(models, texts, method, causal, more):
     if causal:
         assert last["perplexity"] > 1
         start = "ba be bi"
-        found = model.generate(start, max_new_tokens=5, do_sample=False)
-        assert found.startswith(start) and found != start
+        actual = model.generate(start, max_new_tokens=5, do_sample=False)
+        assert actual.startswith(start) and actual != start
     else:
         assert model(["ba be", "so to ta"]).shape == (2, 2)
 
 
-def test_a_saved_model_goes_on_writing(models, texts, tmp_path):
+def test_a_saved_model_generates_the_same_text(models, texts, tmp_path):
     run = fs.run(config(models, texts, "fedprompt", True))
     fs.save_model(run, tmp_path / "m.safetensors")
     texts = [
@@ -161,7 +166,7 @@ def test_a_saved_model_goes_on_writing(models, texts, tmp_path):
         for source in (run, tmp_path / "m.safetensors")
     ]
     assert texts[0] == texts[1]
-    with pytest.raises(BadData, match=r"a text of 70 tokens: with max_new_tokens=9 .* reads 52"):
+    with pytest.raises(BadData, match=r"70 tokens, but with max_new_tokens=9 .* at most 52"):
         fs.load_model(run).generate("ba " * 70, max_new_tokens=9)
 
 
@@ -169,16 +174,24 @@ REFUSED = {
     "a causal model asked for classes": (
         True,
         {"task.name": "classes"},
-        "task.name=classes: .* predicts the next token; allowed: tokens",
+        "task.name=classes: .* is a causal language model; use task.name=causal_lm",
     ),
-    "an encoder asked for the next token": (False, {"task.name": "tokens"}, "allowed: classes"),
+    "an encoder asked for the next token": (
+        False,
+        {"task.name": "tokens"},
+        "use task.name=classification",
+    ),
     "more tokens than the model reads": (
         False,
         {"backbone.length": 100},
-        "backbone.length=100: .* reads 64 tokens, 3 of them prompts; allowed: 2 to 61",
+        "backbone.length=100: .* at most 64 tokens, including 3 prompts; use a length from 2 to 61",
     ),
-    "pictures": (False, {"data.name": "fashion"}, "reads texts; data.name=fashion has none"),
-    "prompts for pictures": (False, {"prompts.name": "pool"}, "prompts.name=pool: is for"),
+    "images": (False, {"data.name": "fashion"}, "reads texts; data.name=fashion has none"),
+    "prompts for images": (
+        False,
+        {"prompts.name": "pool"},
+        "prompts.name=pool: these prompts need",
+    ),
     "a head in closed form": (
         True,
         {"head.name": "ridge"},
@@ -187,38 +200,38 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize("what", REFUSED)
-def test_what_does_not_fit_is_one_line(models, texts, what):
-    causal, more, message = REFUSED[what]
+@pytest.mark.parametrize("case", REFUSED)
+def test_incompatible_settings_give_one_line_errors(models, texts, case):
+    causal, more, message = REFUSED[case]
     partition = {"data.partition": "iid", "data.clients": 4} if "data.name" in more else {}
     with pytest.raises(fs.ConfigError, match=message) as error:
         config(models, texts, "fedprompt", causal, **partition, **more)
     assert "\n" not in str(error.value)
 
 
-def test_texts_that_a_model_cannot_read_are_one_line(models, texts, tmp_path):
+def test_an_unsuitable_or_missing_tokenizer_is_rejected(models, texts, tmp_path):
     foreign = tmp_path / "foreign.jsonl"
     rows = [{"text": f"ein anderer Satz {n}", "label": n % 2, "user": n % 4} for n in range(40)]
     foreign.write_text("\n".join(map(json.dumps, rows)))
     with pytest.raises(fs.ConfigError, match="% of the tokens are unknown"):
         fs.run(config(models, str(foreign), "fedprompt"))
-    mute = tmp_path / "mute"
-    mute.mkdir()
+    no_tokenizer = tmp_path / "no_tokenizer"
+    no_tokenizer.mkdir()
     for file in models[False][0].glob("*"):
         if "token" not in file.name:
-            (mute / file.name).write_bytes(file.read_bytes())
+            (no_tokenizer / file.name).write_bytes(file.read_bytes())
     with pytest.raises(fs.ConfigError, match="has no tokenizer"):
-        fs.run(config(models, texts, "fedprompt", **{"backbone.name": f"hf:{mute}"}))
+        fs.run(config(models, texts, "fedprompt", **{"backbone.name": f"hf:{no_tokenizer}"}))
 
 
-def test_long_texts_are_cut_off_and_keep_their_end(models):
+def test_truncation_keeps_the_final_special_token(models):
     folder = models[False][0]
     source = library.source_of("x", str(folder), json.loads((folder / "config.json").read_text()))
-    found = inference.tokens(source, ["ba be bi bo", "", "da"], 4)
-    assert found.tolist() == [[1, 4, 5, 2], [1, 2, -1, -1], [1, 8, 2, -1]]
+    actual = inference.tokens(source, ["ba be bi bo", "", "da"], 4)
+    assert actual.tolist() == [[1, 4, 5, 2], [1, 2, -1, -1], [1, 8, 2, -1]]
 
 
-def test_the_sweep_over_merges_is_valid(models, tmp_path, monkeypatch):
+def test_the_example_sweep_is_valid(models, tmp_path, monkeypatch):
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     (tmp_path / "shakespeare").mkdir()

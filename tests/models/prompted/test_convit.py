@@ -1,4 +1,4 @@
-"""ConViT: positional blocks before the prompts, what is read of it, what is refused."""
+"""Prompt tuning on ConViT, whose positional attention blocks precede the prompts."""
 
 import numpy as np
 import pytest
@@ -12,6 +12,7 @@ from fedscale.models.base import Nano
 from fedscale.models.prompted import timm as reader
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.layers import Unsupported
+from tests.support.fake_gpu import pretended_gpu
 
 SPEC = Nano().spec
 SMALL = {"img_size": 32, "patch_size": 8, "embed_dim": 12, "depth": 4, "num_heads": 2}
@@ -34,8 +35,8 @@ def pixels(batch):
     return (torch.from_numpy(batch).permute(0, 3, 1, 2).float() / 255 - 0.5) / 0.5
 
 
-def plain(module, x, prompts):
-    """The forward pass statement by statement, prompts (B, n, d) with CLS at its block."""
+def reference_forward(module, x, prompts):
+    """Reference forward pass that inserts prompts (B, n, d) together with CLS."""
     x = module.patch_embed(x)
     if module.use_pos_embed:
         x = x + module.pos_embed
@@ -71,25 +72,25 @@ VARIANTS = {
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_features_and_gradients_are_those_of_timms_modules(variant):
+def test_features_and_gradients_match_timm(variant):
     module, batch, counts = small(**VARIANTS[variant]), images(6), [2, 3, 1]
     model, x = FastPrompted(module, SPEC), pixels(batch)
-    own, weights = torch.randn(3, 4, 24), torch.randn(6, 24)
-    expected = own.clone().requires_grad_()
-    out = plain(module, x, expected.repeat_interleave(torch.tensor(counts), 0))
-    (right,) = torch.autograd.grad((out * weights).sum(), expected)
+    initial, weights = torch.randn(3, 4, 24), torch.randn(6, 24)
+    expected = initial.clone().requires_grad_()
+    out = reference_forward(module, x, expected.repeat_interleave(torch.tensor(counts), 0))
+    (expected_gradient,) = torch.autograd.grad((out * weights).sum(), expected)
     assert_close(model.features(model.tokens(batch)), module.forward_features(x)[:, 0])
     for projected in (False, True):
-        mine = own.clone().requires_grad_()
-        found = model.features(model.tokens(batch, projected=projected), mine, counts)
-        (gradient,) = torch.autograd.grad((found * weights).sum(), mine)
-        assert_close(found.detach(), out.detach())
-        assert_close(gradient, right)
+        leaf = initial.clone().requires_grad_()
+        features = model.features(model.tokens(batch, projected=projected), leaf, counts)
+        (gradient,) = torch.autograd.grad((features * weights).sum(), leaf)
+        assert_close(features.detach(), out.detach())
+        assert_close(gradient, expected_gradient)
         assert float(gradient.abs().amax(2).min()) > 0
 
 
-def test_cls_enters_as_it_was_learned():
-    """Without a position, and behind the positional blocks."""
+def test_cls_token_is_inserted_unchanged():
+    """CLS has no position embedding and skips the positional blocks."""
     module = small()
     tokens = FastPrompted(module, SPEC).tokens(images(3))
     assert torch.equal(tokens[:, 0], module.cls_token[0].expand(3, -1))
@@ -99,7 +100,7 @@ def test_cls_enters_as_it_was_learned():
 
 @pytest.mark.parametrize("gate", [-40.0, 40.0])
 def test_the_gate_chooses_between_content_and_position(gate):
-    """Equations 7–9: closed, attention is that of content; open, that of the grid alone."""
+    """Equations 7–9: a closed gate gives content attention, an open one positional attention."""
     module, d = small(local_up_to_layer=1), 24
     attention, batch = module.blocks[0].attn, images(2)
     attention.gating_param.data[:] = gate
@@ -119,7 +120,7 @@ def test_the_gate_chooses_between_content_and_position(gate):
     assert_close(FastPrompted(module, SPEC).tokens(batch)[:, 1:], x)
 
 
-def test_an_image_has_the_same_tokens_in_any_company():
+def test_tokens_do_not_depend_on_the_batch():
     module = small()
     x = pixels(images(7))
     together = reader.positional(module, x)
@@ -131,42 +132,42 @@ def test_an_image_has_the_same_tokens_in_any_company():
     assert model.tokens(images(1)).shape == (1, 17, 24)
 
 
-def test_the_published_sizes_are_understood():
+def test_standard_sizes_are_supported():
     for name in ("convit_tiny", "convit_small"):
         with torch.device("meta"):
             assert reader.check(timm.create_model(name, pretrained=False)) is None
 
 
 class Another(ConVit):
-    """Of another class, hence of an unknown forward pass."""
+    """A subclass, whose forward pass could differ."""
 
 
-def refused(what):
-    if what == "a forward pass of its own":
+def unsupported_model(feature):
+    if feature == "a custom forward pass":
         return Another(**SMALL)
-    module = small(**{"average pooling": {"global_pool": "avg"}}.get(what, {}))
+    module = small(**{"average pooling": {"global_pool": "avg"}}.get(feature, {}))
     block = module.blocks[3]
-    if what == "no CLS token":
+    if feature == "no CLS token":
         module = small(local_up_to_layer=4)
-    elif what == "final norm Identity":
+    elif feature == "final norm Identity":
         module.norm = nn.Identity()
-    elif what == "blocks Sequential":
+    elif feature == "blocks Sequential":
         module.blocks[3] = nn.Sequential()
-    elif what == "attention GPSA":
+    elif feature == "attention GPSA":
         block.attn = module.blocks[0].attn
-    elif what == "activation ReLU":
+    elif feature == "activation ReLU":
         block.mlp.act = nn.ReLU()
-    elif what == "norm Identity":
+    elif feature == "norm Identity":
         block.norm2 = nn.Identity()
-    elif what == "normalised queries":
+    elif feature == "normalised queries":
         block.attn.q_norm = LayerNorm(12)
     return module
 
 
 @pytest.mark.parametrize(
-    "what",
+    "feature",
     [
-        "a forward pass of its own",
+        "a custom forward pass",
         "average pooling",
         "no CLS token",
         "final norm Identity",
@@ -177,9 +178,9 @@ def refused(what):
         "normalised queries",
     ],
 )
-def test_what_is_not_understood_is_refused_in_one_line(what):
-    with pytest.raises(Unsupported, match=what) as error:
-        FastPrompted(refused(what), SPEC)
+def test_unsupported_layers_give_one_line_errors(feature):
+    with pytest.raises(Unsupported, match=feature) as error:
+        FastPrompted(unsupported_model(feature), SPEC)
     assert "\n" not in str(error.value)
 
 
@@ -188,3 +189,13 @@ def test_a_pruned_model_has_no_cls_token():
     module.prune_intermediate_layers([0])
     with pytest.raises(Unsupported, match="no CLS token"):
         FastPrompted(module, SPEC)
+
+
+def test_positional_blocks_are_batched_on_a_gpu():
+    module, x, batch_sizes = small(), pixels(images(40)), []
+    expected = reader.positional(module, x)
+    module.blocks[0].register_forward_pre_hook(lambda _, args: batch_sizes.append(len(args[0])))
+    with pretended_gpu():
+        tokens = reader.positional(module.to("cuda"), x.to("cuda")).cpu()
+    assert batch_sizes == [32, 8]
+    assert_close(tokens, expected)

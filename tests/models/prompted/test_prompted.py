@@ -1,3 +1,5 @@
+"""The optimized prompt-tuning implementation, compared with timm and autograd."""
+
 from dataclasses import replace
 from functools import partial
 
@@ -20,7 +22,7 @@ SMALL = {"img_size": 32, "patch_size": 8, "embed_dim": 24, "depth": 3, "num_head
 
 
 def vit(seed=0, **options):
-    """A small timm model whose norms, biases and scales are not at their trivial start."""
+    """Build a small timm ViT with perturbed norms, biases and scales."""
     torch.manual_seed(seed)
     module = VisionTransformer(**{**SMALL, "num_classes": 0, **options})
     for p in module.parameters():
@@ -78,28 +80,28 @@ def module(request):
     return vit(**ARCHITECTURES[request.param])
 
 
-def test_unprompted_features_are_timms(module):
+def test_unprompted_features_match_timm(module):
     batch = images(5)
     model = FastPrompted(module, SPEC)
     assert_close(model.features(model.tokens(batch)), module.forward_features(pixels(batch))[:, 0])
 
 
-def test_prompted_features_and_gradients_are_those_of_timms_modules(module):
+def test_prompted_features_and_gradients_match_timm(module):
     batch, counts = images(9), [4, 1, 3, 1]
     model = FastPrompted(module, SPEC)
-    own, seeds = torch.randn(4, 3, 24), torch.randn(9, 24)
-    expected = own.clone().requires_grad_()
+    prompt_values, seeds = torch.randn(4, 3, 24), torch.randn(9, 24)
+    expected = prompt_values.clone().requires_grad_()
     out = plain(module, pixels(batch), expected.repeat_interleave(torch.tensor(counts), 0))
-    (right,) = torch.autograd.grad((out * seeds).sum(), expected)
+    (target,) = torch.autograd.grad((out * seeds).sum(), expected)
     for projected in (False, True):
-        mine = own.clone().requires_grad_()
+        candidate = prompt_values.clone().requires_grad_()
         tokens = model.tokens(batch, projected=projected)
-        features = model.features(tokens, mine, counts)
-        (found,) = torch.autograd.grad((features * seeds).sum(), mine)
+        features = model.features(tokens, candidate, counts)
+        (actual,) = torch.autograd.grad((features * seeds).sum(), candidate)
         assert_close(features.detach(), out.detach())
-        assert_close(found, right)
+        assert_close(actual, target)
         # A gradient reaches every prompt.
-        assert float(found.abs().amax(2).min()) > 0
+        assert float(actual.abs().amax(2).min()) > 0
 
 
 def test_numerical_gradient_of_a_prompt():
@@ -136,11 +138,11 @@ def test_the_order_of_prompts_does_not_matter():
 
 
 @pytest.mark.parametrize("precision", ["float32", "bfloat16"])
-def test_public_operators_take_over_where_onednn_is_missing(precision, monkeypatch):
-    module, batch, own = vit(depth=4), images(6), torch.randn(2, 3, 24)
+def test_fallback_without_onednn_gives_the_same_result(precision, monkeypatch):
+    module, batch, prompt_values = vit(depth=4), images(6), torch.randn(2, 3, 24)
 
     def run(model):
-        p = own.clone().requires_grad_()
+        p = prompt_values.clone().requires_grad_()
         out = model.features(model.tokens(batch), p, [4, 2])
         return out.detach(), torch.autograd.grad(out.square().sum(), p)[0]
 
@@ -152,11 +154,11 @@ def test_public_operators_take_over_where_onednn_is_missing(precision, monkeypat
 
 
 def test_attention_does_not_depend_on_its_groups(monkeypatch):
-    model, own = FastPrompted(vit(), SPEC), torch.randn(1, 3, 24)
+    model, prompt_values = FastPrompted(vit(), SPEC), torch.randn(1, 3, 24)
     tokens = model.tokens(images(7))
 
     def run():
-        p = own.clone().requires_grad_()
+        p = prompt_values.clone().requires_grad_()
         out = model.features(tokens, p, [7])
         return out.detach(), torch.autograd.grad(out.square().sum(), p)[0]
 
@@ -166,21 +168,21 @@ def test_attention_does_not_depend_on_its_groups(monkeypatch):
         assert_close(a, b, 1e-6)
 
 
-def test_fused_attention_is_the_plain_one():
-    """The way of GPUs, on the CPU."""
+def test_fused_attention_matches_explicit_attention():
+    """Run the GPU code path on the CPU."""
     z, g = torch.randn(5, 7, 3, 2, 8), torch.randn(35, 16)
     for rows in (slice(None), slice(1, 4)):
         (a, tape), (b, other) = frozen._plain_attention(z), frozen._fused_attention(z)
         assert_close(b, a)
-        mine, right = (frozen.attention_backward(t, g, rows) for t in (other, tape))
-        assert_close(mine, right)
+        candidate, target = (frozen.attention_backward(t, g, rows) for t in (other, tape))
+        assert_close(candidate, target)
 
 
 def test_bfloat16_is_near_float32():
-    module, batch, own = vit(), images(6), torch.randn(2, 3, 24)
+    module, batch, prompt_values = vit(), images(6), torch.randn(2, 3, 24)
     exact, rough = (FastPrompted(module, SPEC, precision=p) for p in ("float32", "bfloat16"))
     assert rough.tokens(batch).dtype == torch.bfloat16
-    p, q = own.clone().requires_grad_(), own.clone().requires_grad_()
+    p, q = prompt_values.clone().requires_grad_(), prompt_values.clone().requires_grad_()
     a = exact.features(exact.tokens(batch), p, [3, 3])
     b = rough.features(rough.tokens(batch), q, [3, 3])
     assert b.dtype == torch.float32
@@ -231,21 +233,21 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize("words", REFUSED)
-def test_what_is_not_understood_is_refused_in_one_line(words):
-    module = VisionTransformer(**{**SMALL, "num_classes": 0, **REFUSED[words]})
-    with pytest.raises(Unsupported, match=words) as error:
+@pytest.mark.parametrize("message", REFUSED)
+def test_unsupported_layers_give_one_line_errors(message):
+    module = VisionTransformer(**{**SMALL, "num_classes": 0, **REFUSED[message]})
+    with pytest.raises(Unsupported, match=message) as error:
         FastPrompted(module, SPEC)
     assert "\n" not in str(error.value)
 
 
-def test_models_with_another_forward_are_refused():
+def test_custom_forward_passes_are_rejected():
     for name in ("deit_tiny_distilled_patch16_224", "cait_xxs24_224", "eva02_tiny_patch14_224"):
-        with pytest.raises(Unsupported, match="forward pass of its own"):
-            FastPrompted(timm.create_model(name, pretrained=False), SPEC)
+        with pytest.raises(Unsupported, match="custom forward pass"):
+            FastPrompted(timm.create_model(name, depth=1), SPEC)
 
 
-# The contract: every backbone, small, as timm builds it under its published name.
+# The following tests cover a reduced version of every built-in backbone.
 
 
 @pytest.fixture(params=list(KNOWN))
@@ -268,22 +270,22 @@ def width(module):
     return module.norm.normalized_shape[0]
 
 
-def joins(module):
-    """The module of timm's forward that CLS, prompts and patches enter together."""
+def insertion_point(module):
+    """Return the timm module at whose input prompts are inserted."""
     if isinstance(module, ConVit):
         return module.blocks[module.local_up_to_layer]
     return getattr(module, "norm_pre", module.blocks[0])
 
 
-def through_timm(module, x, own=None):
+def through_timm(module, x, prompt_values=None):
     """timm's own forward_features, prompts (B, n, d) put in between CLS and patches."""
 
     def put(_, args):
-        return torch.cat([args[0][:, :1], own, args[0][:, 1:]], 1)
+        return torch.cat([args[0][:, :1], prompt_values, args[0][:, 1:]], 1)
 
-    if own is None:
+    if prompt_values is None:
         return module.forward_features(x)[:, 0]
-    with joins(module).register_forward_pre_hook(put):
+    with insertion_point(module).register_forward_pre_hook(put):
         return module.forward_features(x)[:, 0]
 
 
@@ -292,48 +294,48 @@ def normalised(spec, batch):
     return (torch.from_numpy(batch).permute(0, 3, 1, 2).float() / 255 - mean) / std
 
 
-def features_and_gradient(function, own, weights):
-    own = own.clone().requires_grad_()
-    out = function(own)
-    return out.detach(), torch.autograd.grad((out * weights).sum(), own)[0]
+def features_and_gradient(function, prompt_values, weights):
+    prompt_values = prompt_values.clone().requires_grad_()
+    out = function(prompt_values)
+    return out.detach(), torch.autograd.grad((out * weights).sum(), prompt_values)[0]
 
 
-def test_the_unprompted_path_is_timms_forward(family):
+def test_every_backbone_matches_timm_without_prompts(family):
     _, module, spec = family
     batch = images(5)
     model = FastPrompted(module, spec)
-    found = model.features(model.tokens(batch))
-    assert_close(found, module.forward_features(normalised(spec, batch))[:, 0])
-    assert_close(found, module(normalised(spec, batch)))
+    actual = model.features(model.tokens(batch))
+    assert_close(actual, module.forward_features(normalised(spec, batch))[:, 0])
+    assert_close(actual, module(normalised(spec, batch)))
 
 
 @pytest.mark.parametrize("precision", ["float32", "bfloat16"])
 @pytest.mark.parametrize("count", [1, 5])
-def test_prompts_join_where_they_must_and_all_get_a_gradient(family, precision, count):
+def test_every_backbone_matches_timm_with_prompts(family, precision, count):
     _, module, spec = family
     batch, counts = images(7), [3, 1, 3]
-    own, weights = torch.randn(3, count, width(module)), torch.randn(7, width(module))
+    prompt_values, weights = torch.randn(3, count, width(module)), torch.randn(7, width(module))
     each, x = torch.tensor(counts), normalised(spec, batch)
 
     def reference(p):
         return through_timm(module, x, p.repeat_interleave(each, 0))
 
-    out, right = features_and_gradient(reference, own, weights)
+    out, target = features_and_gradient(reference, prompt_values, weights)
     assert float((out - through_timm(module, x)).norm() / out.norm()) > 1e-2
     model = FastPrompted(module, spec, precision=precision)
     exact = precision == "float32"
     for projected in (False, True):
         tokens = model.tokens(batch, projected=projected)
-        found, gradient = features_and_gradient(
-            lambda p, tokens=tokens: model.features(tokens, p, counts), own, weights
+        actual, gradient = features_and_gradient(
+            lambda p, tokens=tokens: model.features(tokens, p, counts), prompt_values, weights
         )
-        assert_close(found, out, 1e-5 if exact else 3e-2)
-        assert_close(gradient, right, 1e-5 if exact else 6e-2)
+        assert_close(actual, out, 1e-5 if exact else 3e-2)
+        assert_close(gradient, target, 1e-5 if exact else 6e-2)
         assert float(gradient.abs().amax(2).min()) > 0
 
 
-def test_no_prompts_and_prompts_that_are_not_finite(family):
-    """Zero prompts are the unprompted path; a client's NaN stays its own."""
+def test_empty_and_nan_prompts(family):
+    """Zero prompts give the unprompted features, and one client's NaN does not affect others."""
     _, module, spec = family
     model = FastPrompted(module, spec)
     tokens, none = model.tokens(images(4)), torch.zeros(2, 0, width(module))
@@ -341,17 +343,17 @@ def test_no_prompts_and_prompts_that_are_not_finite(family):
         lambda p: model.features(tokens, p, [2, 2]), none, torch.ones(4, model.width)
     )
     assert torch.equal(out, model.features(tokens)) and gradient.shape == none.shape
-    own = torch.randn(2, 3, model.width)
-    right = model.features(tokens, own, [2, 2])
-    own[0, 1, 0] = float("nan")
-    found = model.features(tokens, own, [2, 2])
-    assert found[:2].isnan().all() and torch.equal(found[2:], right[2:])
+    prompt_values = torch.randn(2, 3, model.width)
+    target = model.features(tokens, prompt_values, [2, 2])
+    prompt_values[0, 1, 0] = float("nan")
+    actual = model.features(tokens, prompt_values, [2, 2])
+    assert actual[:2].isnan().all() and torch.equal(actual[2:], target[2:])
 
 
-def test_rows_are_cls_prompts_patches():
+def test_token_order_is_cls_prompts_patches():
     tokens = torch.arange(3 * 4).view(3, 4, 1)
-    own = 100 + torch.arange(2 * 2).view(2, 2, 1)
-    rows = fast._join(tokens, own, [1, 2]).view(3, -1).tolist()
+    prompt_values = 100 + torch.arange(2 * 2).view(2, 2, 1)
+    rows = fast._join(tokens, prompt_values, [1, 2]).view(3, -1).tolist()
     assert rows == [
         [0, 100, 101, 1, 2, 3],
         [4, 102, 103, 5, 6, 7],
@@ -359,52 +361,54 @@ def test_rows_are_cls_prompts_patches():
     ]
 
 
-def test_tokens_are_what_enters_the_blocks_with_cls_first(family):
+def test_tokens_equal_the_first_blocks_input(family):
     _, module, spec = family
     batch, seen = images(4), []
-    entry = joins(module) if isinstance(module, ConVit) else module.blocks[0]
+    entry = insertion_point(module) if isinstance(module, ConVit) else module.blocks[0]
     with entry.register_forward_pre_hook(lambda _, args: seen.append(args[0])):
         module.forward_features(normalised(spec, batch))
     tokens = FastPrompted(module, spec).tokens(batch)
     assert_close(tokens, seen[0])
     assert tokens.shape == (4, 1 + 16, width(module))
-    # CLS has seen no image yet; every patch has seen its own.
+    # At this point the patch tokens depend on the image, but CLS does not.
     assert torch.equal(tokens[0, 0], tokens[1, 0])
     assert float((tokens[0, 1:] - tokens[1, 1:]).norm(dim=1).min()) > 0
 
 
-def test_patches_and_prompts_are_sets_past_their_positions(family):
-    """Positions are in the tokens; prompts have none; CLS is told apart by its place alone."""
+def test_features_are_invariant_to_patch_and_prompt_order(family):
+    """Permuting embedded patches or prompts has no effect, but moving CLS does."""
     _, module, spec = family
     model = FastPrompted(module, spec)
-    tokens, own = model.tokens(images(3)), torch.randn(1, 5, model.width)
+    tokens, prompt_values = model.tokens(images(3)), torch.randn(1, 5, model.width)
     weights, patches, order = torch.randn(3, model.width), torch.randperm(16), torch.randperm(5)
 
-    def run(tokens, own):
-        return features_and_gradient(lambda p: model.features(tokens, p, [3]), own, weights)
+    def run(tokens, prompt_values):
+        return features_and_gradient(
+            lambda p: model.features(tokens, p, [3]), prompt_values, weights
+        )
 
-    out, gradient = run(tokens, own)
+    out, gradient = run(tokens, prompt_values)
     shuffled = torch.cat([tokens[:, :1], tokens[:, 1:][:, patches]], 1)
-    again, same = run(shuffled, own[:, order])
+    again, same = run(shuffled, prompt_values[:, order])
     assert_close(again, out)
     assert_close(same, gradient[:, order])
-    swapped, _ = run(tokens[:, [1, 0, *range(2, 17)]], own)
+    swapped, _ = run(tokens[:, [1, 0, *range(2, 17)]], prompt_values)
     assert float((swapped - out).norm() / out.norm()) > 1e-2
 
 
 @pytest.mark.parametrize("family", sorted({*KNOWN} - {"nano", "skills"}), indirect=True)
-def test_patches_of_an_image_move_with_their_positions(family):
-    """Where patches meet in attention alone: not in ConViT's grid (nor in nano's stem)."""
+def test_permuting_patches_with_their_positions_has_no_effect(family):
+    """This holds only if patches interact through plain attention, so not for ConViT."""
     _, module, spec = family
     order = torch.randperm(16).tolist()
-    batch, own = images(3), torch.randn(1, 4, width(module))
+    batch, prompt_values = images(3), torch.randn(1, 4, width(module))
     squares = batch.reshape(3, 4, 8, 4, 8, 3).transpose(0, 1, 3, 2, 4, 5).reshape(3, 16, 8, 8, 3)
     moved = squares[:, order].reshape(3, 4, 4, 8, 8, 3).transpose(0, 1, 3, 2, 4, 5)
     moved = np.ascontiguousarray(moved.reshape(3, 32, 32, 3))
 
     def run(batch):
         model = FastPrompted(module, spec)
-        return model.features(model.tokens(batch), own, [3])
+        return model.features(model.tokens(batch), prompt_values, [3])
 
     out, image_alone = run(batch), run(moved)
     first = module.pos_embed.shape[1] - 16
@@ -418,12 +422,14 @@ def test_patches_of_an_image_move_with_their_positions(family):
         assert_close(together, out)
 
 
-def test_only_clips_norm_sees_a_prompt_before_the_blocks(family):
-    """A norm forgets scale and shift: prompts that join before it are blind to both."""
+def test_only_clip_normalizes_prompts_before_the_blocks(family):
+    """Prompts that pass through LayerNorm first are invariant to scale and shift."""
     name, module, spec = family
     model = FastPrompted(module, spec)
-    tokens, own = model.tokens(images(3)), 30 * torch.randn(1, 4, model.width)
-    change = model.features(tokens, 3 * own + 20, [3]) - model.features(tokens, own, [3])
+    tokens, prompt_values = model.tokens(images(3)), 30 * torch.randn(1, 4, model.width)
+    change = model.features(tokens, 3 * prompt_values + 20, [3]) - model.features(
+        tokens, prompt_values, [3]
+    )
     assert (float(change.norm()) < 1e-3) == (name == "clip_b16")
 
 
@@ -431,18 +437,22 @@ FULL = [name if name == "nano" else pytest.param(name, marks=pytest.mark.slow) f
 
 
 @pytest.mark.parametrize("name", FULL)
-def test_every_backbone_of_the_package_at_its_full_size(name):
+def test_every_backbone_matches_timm_at_full_size(name):
     spec = KNOWN[name]().spec
     module = KNOWN[name](weights="random").module()
     model = FastPrompted(module, spec)
     rng = np.random.default_rng(0)
     batch = rng.integers(0, 256, (2, spec.image_size, spec.image_size, 3), dtype=np.uint8)
     x, tokens = normalised(spec, batch), model.tokens(batch)
-    own, weights = 0.1 * torch.randn(2, 4, spec.width), torch.randn(2, spec.width)
+    prompt_values, weights = 0.1 * torch.randn(2, 4, spec.width), torch.randn(2, spec.width)
     with torch.no_grad():
         assert_close(model.features(tokens), module(x))
-    out, right = features_and_gradient(lambda p: through_timm(module, x, p), own, weights)
-    found, gradient = features_and_gradient(lambda p: model.features(tokens, p), own, weights)
-    assert_close(found, out)
-    assert_close(gradient, right, 1e-4)
+    out, target = features_and_gradient(
+        lambda p: through_timm(module, x, p), prompt_values, weights
+    )
+    actual, gradient = features_and_gradient(
+        lambda p: model.features(tokens, p), prompt_values, weights
+    )
+    assert_close(actual, out)
+    assert_close(gradient, target, 1e-4)
     assert float(gradient.abs().amax(2).min()) > 0

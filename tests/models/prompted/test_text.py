@@ -1,4 +1,6 @@
-"""PromptFL, FedOTP and FedPrompt, beside plain loops written from their equations."""
+"""PromptFL, FedOTP and FedPrompt, compared with plain loops written from their equations."""
+
+import weakref
 
 import numpy as np
 import pytest
@@ -20,8 +22,8 @@ WIDTH, CLASSES, TOKENS = 192, 5, 3
 def learner(part):
     module, spec = Nano(weights="random").module(), Nano().spec
     kind = tower.AlignedLearner if isinstance(part, Aligned) else tower.TextLearner
-    made = tower.Tower(WIDTH, CLASSES, 0, torch.device("cpu"))
-    return kind(part, module, spec, made, torch.float32)
+    encoder = tower.Tower(WIDTH, CLASSES, 0, torch.device("cpu"))
+    return kind(part, module, spec, encoder, torch.float32)
 
 
 def images(count, seed=0):
@@ -33,10 +35,10 @@ def norm(x):
     return x / (x.square().mean() + 1e-5).sqrt()
 
 
-def class_vector(made, prompt, k):
-    """One class, its sequence token by token, head by head."""
-    w = {name: value.double() for name, value in made.layers.items()}
-    sequence = [*prompt, made.names[k].double()]
+def class_vector(encoder, prompt, k):
+    """Compute the embedding of class k with explicit loops over tokens and heads."""
+    w = {name: value.double() for name, value in encoder.layers.items()}
+    sequence = [*prompt, encoder.names[k].double()]
     read, last = [], norm(sequence[-1])
     for head in range(3):
         part = slice(64 * head, 64 * head + 64)
@@ -50,7 +52,7 @@ def class_vector(made, prompt, k):
 
 
 def best_plan(cosines, gamma, epsilon):
-    """The plan (V, 2) of FedOTP by a general solver."""
+    """Solve FedOTP's transport problem (V, 2) with a general-purpose optimizer."""
     patches, cost = len(cosines), 1 - cosines
 
     def value(t):
@@ -63,79 +65,82 @@ def best_plan(cosines, gamma, epsilon):
     ]
     start = np.full(cosines.size, gamma / cosines.size)
     options = {"ftol": 1e-12, "maxiter": 500}
-    found = minimize(
+    result = minimize(
         value, start, bounds=[(1e-9, 1)] * len(start), constraints=limits, options=options
     )
-    assert found.success
-    return found.x.reshape(cosines.shape)
+    assert result.success
+    return result.x.reshape(cosines.shape)
 
 
-def test_plans_are_the_best_ones():
+def test_transport_plans_are_optimal():
     cosines = np.random.default_rng(0).uniform(-0.3, 0.3, (3, 6, 2))
     for gamma in (0.5, 0.8, 1.0):
-        found = tower.transport(torch.tensor(cosines).permute(2, 1, 0), gamma, 0.1).permute(2, 1, 0)
-        for each, plan in zip(cosines, found.numpy(), strict=True):
+        result = tower.transport(torch.tensor(cosines).permute(2, 1, 0), gamma, 0.1).permute(
+            2, 1, 0
+        )
+        for each, plan in zip(cosines, result.numpy(), strict=True):
             np.testing.assert_allclose(plan, best_plan(each, gamma, 0.1), atol=1e-3)
 
 
 @pytest.mark.parametrize("part", [Text(count=TOKENS), Aligned(count=TOKENS)], ids=lambda p: p.key)
-def test_gradients_are_those_of_plain_loops(part):
-    made, counts = learner(part), [2, 1]
+def test_gradients_match_plain_loops(part):
+    text_learner, counts = learner(part), [2, 1]
     shape = {"count": TOKENS, "patch": 8, "num_classes": CLASSES, "init": "per_client", "seed": 1}
-    payload = made.initial([0, 1], **shape)
-    x, y = made.inputs(images(3)), torch.tensor([0, 4, 2])
-    grads, losses = made.gradients(payload, x, y, counts)
+    payload = text_learner.initial([0, 1], **shape)
+    x, y = text_learner.inputs(images(3)), torch.tensor([0, 4, 2])
+    grads, losses = text_learner.gradients(payload, x, y, counts)
     plain = {name: value.double().requires_grad_() for name, value in payload.items()}
-    total, place = [], 0
+    total, sample = [], 0
     for client, count in enumerate(counts):
         w = [
-            [class_vector(made.tower, p[client], k) for k in range(CLASSES)] for p in plain.values()
+            [class_vector(text_learner.tower, p[client], k) for k in range(CLASSES)]
+            for p in plain.values()
         ]
         loss = 0
         for _ in range(count):
-            h = [row / row.norm() for row in x[place].double()]
+            h = [row / row.norm() for row in x[sample].double()]
             logits = []
             for k in range(CLASSES):
                 s = torch.stack([torch.stack([each[k] @ row for each in w]) for row in h])
-                alike = s[0, 0]
+                similarity = s[0, 0]
                 if isinstance(part, Aligned):
                     plan = tower.transport(s.detach().T[..., None], 0.8, 0.1)[..., 0].T
-                    alike = (plan * s).sum()
-                logits.append(alike / part.tau)
-            loss = loss + torch.logsumexp(torch.stack(logits), 0) - logits[y[place]]
-            place += 1
+                    similarity = (plan * s).sum()
+                logits.append(similarity / part.tau)
+            loss = loss + torch.logsumexp(torch.stack(logits), 0) - logits[y[sample]]
+            sample += 1
         total.append(loss / count)
-    right = torch.autograd.grad(sum(total), list(plain.values()))
+    expected = torch.autograd.grad(sum(total), list(plain.values()))
     torch.testing.assert_close(losses.double(), torch.stack(total).detach(), rtol=1e-4, atol=1e-4)
-    for name, g in zip(plain, right, strict=True):
+    for name, g in zip(plain, expected, strict=True):
         torch.testing.assert_close(grads[name].double(), g, rtol=1e-3, atol=1e-4)
 
 
 def test_text_prompts_are_the_weights_of_a_linear_head():
-    """FedOPAL's remark: with frozen features they move the class vectors and nothing else."""
-    made = learner(Text(count=TOKENS))
-    payload = made.initial([0], count=TOKENS, patch=8, num_classes=CLASSES, seed=0)
+    """As FedOPAL notes, text prompts on frozen features only change the class embeddings."""
+    text_learner = learner(Text(count=TOKENS))
+    payload = text_learner.initial([0], count=TOKENS, patch=8, num_classes=CLASSES, seed=0)
     frozen = FastPrompted(Nano(weights="random").module(), Nano().spec)
     head = Payload(
         {
             "prompts": torch.zeros(1, 0, WIDTH),
-            "head.weight": made.vectors(payload)[:, 0] / made.part.tau,
+            "head.weight": text_learner.vectors(payload)[:, 0] / text_learner.part.tau,
             "head.bias": torch.zeros(1, CLASSES),
         }
     )
     linear = PromptLearner(frozen, normalise=True)
-    found = linear.logits(head, linear.inputs(images(20)))
-    right = made.logits(payload, made.inputs(images(20)))
-    torch.testing.assert_close(found, right, rtol=1e-3, atol=1e-3)
+    result = linear.logits(head, linear.inputs(images(20)))
+    expected = text_learner.logits(payload, text_learner.inputs(images(20)))
+    torch.testing.assert_close(result, expected, rtol=1e-3, atol=1e-3)
 
 
 @pytest.mark.parametrize(
     ("method", "own"), [("fedotp", "own.prompts"), ("fedprompt", "head.weight")]
 )
-def test_prompts_alone_travel(method, own):
-    found = finish(run(config(method)))
-    payload, c = found.payload(), found.config
-    row = found.tables["rounds"][-1]
+def test_only_global_prompts_are_communicated(method, own):
+    result = finish(run(config(method)))
+    payload, c = result.payload(), result.config
+    row = result.tables["rounds"][-1]
     one = 4 * c.prompts.count * WIDTH
     assert row["bytes_sent"] == row["bytes_prompts"] == c.data.clients * one
     assert (payload["prompts"] == payload["prompts"][:1]).all()
@@ -143,15 +148,28 @@ def test_prompts_alone_travel(method, own):
 
 
 @pytest.mark.parametrize(
-    ("keys", "told"),
+    ("keys", "message"),
     [
         ({"prompts.count": 0}, "prompts.count=0: must be at least 1 when prompts.name=text"),
-        ({"head.name": "ridge"}, "head.name=ridge: prompts.name=text makes the classifier"),
-        ({"head.normalise": True}, "head.normalise=True: prompts.name=text makes the classifier"),
+        ({"head.name": "ridge"}, "head.name=ridge: prompts.name=text derives the classifier"),
+        ({"head.normalise": True}, "head.normalise=True: prompts.name=text derives the classifier"),
         ({"merge.head": "local"}, "merge.head=local: must be mixed when prompts.name=text"),
         ({"merge.name": "pfpt"}, "prompts.name=text: must be all when merge.name=pfpt"),
     ],
 )
-def test_what_text_prompts_have_no_use_for_is_refused(keys, told):
-    with pytest.raises(ConfigError, match=told):
+def test_incompatible_settings_are_rejected(keys, message):
+    with pytest.raises(ConfigError, match=message):
         config("promptfl", **keys)
+
+
+def test_encoding_does_not_keep_the_patch_tokens_of_earlier_batches(monkeypatch):
+    monkeypatch.setattr(tower, "CHUNK", 2)
+    text_learner, storages, alive = learner(Text(count=TOKENS)), [], []
+
+    def record(module, args, tokens):
+        alive.append(sum(storage() is not None for storage in storages))
+        storages.append(weakref.ref(tokens.untyped_storage()))
+
+    text_learner.module.norm.register_forward_hook(record)
+    assert text_learner.inputs(images(6)).shape == (6, 1, WIDTH)
+    assert alive == [0, 0, 0]

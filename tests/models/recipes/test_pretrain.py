@@ -1,6 +1,7 @@
-"""Pre-training of `nano`: its images, its loop, its file, its probe."""
+"""Pretraining of `nano`: synthetic images, training loop, weights file and linear probe."""
 
 import dataclasses
+import hashlib
 import subprocess
 import sys
 
@@ -25,31 +26,30 @@ HASH = (
 
 
 @pytest.fixture(scope="module")
-def known():
+def geometry():
     return formula.shapes(0)
 
 
-def test_a_batch_depends_on_seed_and_step_alone(known):
-    images, labels = formula.batch(known, 0, 5, 32)
-    formula.batch(known, 0, 6, 32)
-    again, same_labels = formula.batch(known, 0, 5, 32)
+def test_a_batch_depends_only_on_seed_and_step(geometry):
+    images, labels = formula.batch(geometry, 0, 5, 32)
+    formula.batch(geometry, 0, 6, 32)
+    again, same_labels = formula.batch(geometry, 0, 5, 32)
     assert torch.equal(images, again) and torch.equal(labels, same_labels)
     for seed, step in ((0, 6), (1, 5)):
-        other, other_labels = formula.batch(known, seed, step, 32)
+        other, other_labels = formula.batch(geometry, seed, step, 32)
         assert not torch.equal(images, other) and not torch.equal(labels, other_labels)
-    assert not torch.equal(known.radius, formula.shapes(1).radius)
+    assert not torch.equal(geometry.radius, formula.shapes(1).radius)
 
 
 def test_a_fresh_process_makes_the_same_images():
-    runs = [
-        subprocess.run([sys.executable, "-c", HASH], capture_output=True, text=True, check=True)
-        for _ in range(2)
-    ]
-    assert runs[0].stdout == runs[1].stdout != ""
+    x, y = formula.batch(formula.shapes(3), 3, 7, 24, 0.2)
+    expected = hashlib.sha256((x * 255).round().byte().numpy().tobytes() + y.numpy().tobytes())
+    output = subprocess.check_output([sys.executable, "-c", HASH], text=True)
+    assert output.strip() == expected.hexdigest()
 
 
-def test_images_and_labels_have_their_ranges(known):
-    images, labels = formula.batch(known, 0, 1, 200)
+def test_images_and_labels_are_in_range(geometry):
+    images, labels = formula.batch(geometry, 0, 1, 200)
     assert images.shape == (200, 3, 32, 32) and images.dtype == torch.float32
     assert labels.shape == (200,) and labels.dtype == torch.int64
     assert images.min() >= 0 and images.max() <= 1 and images.isfinite().all()
@@ -58,11 +58,11 @@ def test_images_and_labels_have_their_ranges(known):
     assert (flat > 0.01).float().mean() > 0.95, "blank images"
 
 
-def test_easy_images_are_bright_objects_on_black(known):
-    images, _ = formula.batch(known, 0, 1, 100, easy=1.0)
+def test_easy_images_are_bright_objects_on_black(geometry):
+    images, _ = formula.batch(geometry, 0, 1, 100, easy=1.0)
     assert torch.equal(images[:, 0], images[:, 1]) and torch.equal(images[:, 0], images[:, 2])
     assert images[:, 0, ::31, ::31].mean() < 0.1 < images[:, 0, 8:24, 8:24].mean()
-    mixed, _ = formula.batch(known, 0, 1, 400, easy=0.25)
+    mixed, _ = formula.batch(geometry, 0, 1, 400, easy=0.25)
     grey = (mixed[:, 0] == mixed[:, 1]).flatten(1).all(1)
     plain = grey & (mixed[:, 0, 0, 0] < 0.05)
     assert 0.15 < plain.float().mean() < 0.5
@@ -70,23 +70,23 @@ def test_easy_images_are_bright_objects_on_black(known):
 
 def test_labels_are_balanced_within_contours_and_symbols():
     labels = formula.labels_of(stream(0, "pretrain", 1), 170_000)
-    held = np.bincount(labels, minlength=formula.CLASSES)
-    contours, symbols = held[: formula.CONTOURS], held[formula.CONTOURS :]
-    assert symbols.sum() / held.sum() == pytest.approx(formula.SYMBOL_SHARE, abs=0.01)
+    counts = np.bincount(labels, minlength=formula.CLASSES)
+    contours, symbols = counts[: formula.CONTOURS], counts[formula.CONTOURS :]
+    assert symbols.sum() / counts.sum() == pytest.approx(formula.SYMBOL_SHARE, abs=0.01)
     for part in (contours, symbols):
         # Counts of a fair draw have variance of about their mean.
         assert part.var() < 2 * part.mean()
         assert np.abs(part - part.mean()).max() < 6 * np.sqrt(part.mean())
 
 
-def test_no_symbol_is_a_letter_of_the_glyphs_or_a_digit():
+def test_symbols_exclude_the_evaluation_classes():
     forbidden = set("ABCDEFGHIJabcdefghij0123456789OolI")
     assert not forbidden & set(formula.SYMBOLS)
     assert len(set(formula.SYMBOLS)) == len(formula.SYMBOLS) == 40
 
 
 def test_no_dataset_is_read():
-    """The generator loads no module that could hand it an image of a data set."""
+    """The generator imports no module that provides datasets."""
     code = (
         "import sys; from fedscale.models.recipes import formula as f; "
         "f.batch(f.shapes(0), 0, 1, 4); "
@@ -97,8 +97,8 @@ def test_no_dataset_is_read():
     assert done.stdout.strip() == "[]"
 
 
-def test_contours_are_closed_positive_and_their_slope_is_the_derivative(known):
-    radius, slope = known.radius.double(), known.slope.double()
+def test_contours_are_closed_positive_and_their_slope_is_the_derivative(geometry):
+    radius, slope = geometry.radius.double(), geometry.slope.double()
     assert radius.shape == slope.shape == (300, 256)
     assert (radius > 0).all() and torch.allclose(radius.max(dim=1).values, torch.ones(300).double())
     step = 2 * torch.pi / formula.ANGLES
@@ -109,17 +109,17 @@ def test_contours_are_closed_positive_and_their_slope_is_the_derivative(known):
     assert apart.min() > 0.1, "two classes have one outline"
 
 
-def test_a_circles_distance_is_exact(known):
-    circle = dataclasses.replace(known, radius=torch.ones(1, 256), slope=torch.zeros(1, 256))
+def test_a_circles_distance_is_exact(geometry):
+    circle = dataclasses.replace(geometry, radius=torch.ones(1, 256), slope=torch.zeros(1, 256))
     x, y = torch.randn(2, 1, 8, 8, generator=torch.Generator().manual_seed(0))
     distance = formula._contour(circle, torch.tensor([0]), x, y)
     assert torch.allclose(distance, 1 - torch.hypot(x, y), atol=1e-6)
 
 
-def test_symbols_are_signed_distances(known):
-    fields = known.symbols[:, 0]
-    assert known.first[0] == 0 and known.first[-1] == len(fields)
-    assert (np.diff(known.first) >= 8).all(), "a symbol has hardly any font"
+def test_symbols_are_signed_distances(geometry):
+    fields = geometry.symbols[:, 0]
+    assert geometry.first[0] == 0 and geometry.first[-1] == len(fields)
+    assert (np.diff(geometry.first) >= 8).all(), "a symbol has hardly any font"
     assert (fields[:, 0, 0] < 0).all() and (fields.amax((1, 2)) > 0).all()
     # Half the larger side is 1: no ink is further than that from the centre, nor deeper.
     assert fields.max() < 1
@@ -128,7 +128,7 @@ def test_symbols_are_signed_distances(known):
     assert along.max() <= 3 / formula._HALF + 1e-5, "steeper than a distance can be"
 
 
-def test_the_rate_rises_to_its_peak_and_falls_to_zero():
+def test_learning_rate_warms_up_and_decays_to_zero():
     recipe = Recipe(images=256_000, lr=2e-3)
     rates = [recipe.rate(step) for step in range(1, recipe.steps + 1)]
     assert recipe.steps == 1000 and np.argmax(rates) == 39
@@ -136,7 +136,7 @@ def test_the_rate_rises_to_its_peak_and_falls_to_zero():
     assert np.all(np.diff(rates[:40]) > 0) and np.all(np.diff(rates[39:]) < 0)
 
 
-def test_easy_images_give_way_to_hard_ones():
+def test_fraction_of_easy_images_decreases():
     recipe = Recipe(images=256_000)
     shares = [recipe.easy_share(step) for step in range(1, recipe.steps + 1)]
     assert shares[0] == 1 and shares[-1] == pytest.approx(recipe.easy)
@@ -152,11 +152,11 @@ def one_thread():
 
 
 def test_twenty_steps_lower_the_loss(monkeypatch, one_thread):
-    """On the same 32 images at every step, so that the fall is not a matter of luck."""
+    """Every step uses the same 32 images, so the decrease is not due to sampling."""
     drawn = formula.batch
 
-    def fixed(known, seed, step, count, easy):
-        return drawn(known, seed, 1, count, easy)
+    def fixed(geometry, seed, step, count, easy):
+        return drawn(geometry, seed, 1, count, easy)
 
     monkeypatch.setattr(formula, "batch", fixed)
     losses, hits = [], []
@@ -177,7 +177,7 @@ def test_twenty_steps_lower_the_loss(monkeypatch, one_thread):
     assert not any(module.training for module in model.modules())
 
 
-def test_training_is_reproducible_and_leaves_the_random_state_alone(one_thread):
+def test_training_is_reproducible_and_preserves_the_random_state(one_thread):
     before = torch.random.get_rng_state()
     recipe = Recipe(images=3 * 8, batch=8)
     first, second = (pretrain.train(recipe).state_dict() for _ in range(2))
@@ -185,7 +185,7 @@ def test_training_is_reproducible_and_leaves_the_random_state_alone(one_thread):
     assert torch.equal(before, torch.random.get_rng_state())
 
 
-def test_the_command_writes_weights_that_load_and_their_notes(tmp_path):
+def test_command_writes_loadable_weights_with_metadata(tmp_path):
     out = tmp_path / "new folder" / "w.safetensors"
     options = ["--images", "12", "--batch", "4", "--seed", "5", "--every", "2", "--out", str(out)]
     done = CliRunner().invoke(pretrain.main, options)
@@ -201,7 +201,7 @@ def test_the_command_writes_weights_that_load_and_their_notes(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "message"),
     [
         (["--images", "0"], "--images"),
         (["--lr", "0"], "--lr"),
@@ -209,13 +209,13 @@ def test_the_command_writes_weights_that_load_and_their_notes(tmp_path):
         (["--probe", "absent.safetensors"], "absent.safetensors: there is no such file"),
     ],
 )
-def test_bad_options_end_in_one_line(options, words):
+def test_bad_options_give_one_line_errors(options, message):
     done = CliRunner().invoke(pretrain.main, options)
     assert done.exit_code in (1, 2)
-    assert words in done.output.splitlines()[-1] and "Traceback" not in done.output
+    assert message in done.output.splitlines()[-1] and "Traceback" not in done.output
 
 
-def test_the_probe_finds_what_is_linear_and_nothing_else():
+def test_probe_fits_linear_signal_but_not_noise():
     rng = np.random.default_rng(0)
     labels = np.arange(600) % 3
     x = rng.normal(size=(600, 5)) * 100

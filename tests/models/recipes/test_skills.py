@@ -1,4 +1,4 @@
-"""Pre-training of `skills`: its scenes, its loop, its file."""
+"""Pretraining of `skills`: synthetic scenes, training loop and weights file."""
 
 import subprocess
 import sys
@@ -24,38 +24,38 @@ def objects():
 
 
 @pytest.fixture(scope="module")
-def many(objects):
+def batch(objects):
     return scenes.compose(objects, stream(0, "pretrain", 1), 4000)
 
 
-def relevant(known):
-    """Return which marks are relevant, (B, 10)."""
-    named = np.zeros((len(known.count), scenes.MARKS), bool)
-    for row, (marks, count) in enumerate(zip(known.relevant, known.count, strict=True)):
+def relevant(batch):
+    """Return a mask (B, 10) of the attributes that select each scene's target."""
+    named = np.zeros((len(batch.count), scenes.MARKS), bool)
+    for row, (marks, count) in enumerate(zip(batch.relevant, batch.count, strict=True)):
         named[row, marks[:count]] = True
     return named
 
 
-def test_one_object_of_a_scene_has_relevant_marks(many):
-    assert many.images.shape == (4000, 3, 32, 32)
-    assert many.images.min() >= 0 and many.images.max() <= 1
-    assert (many.marks[..., : scenes.HUES].sum(2) == 1).all(), "an object has one hue"
-    found = (many.marks.numpy() & relevant(many)[:, None]).any(2)
-    assert (found.sum(1) == 1).all()
-    assert np.array_equal(found.argmax(1), many.place.numpy())
-    assert set(many.count) == {1, 2, 3, 4}
+def test_exactly_one_object_has_relevant_attributes(batch):
+    assert batch.images.shape == (4000, 3, 32, 32)
+    assert batch.images.min() >= 0 and batch.images.max() <= 1
+    assert (batch.marks[..., : scenes.HUES].sum(2) == 1).all(), "an object has one hue"
+    matches = (batch.marks.numpy() & relevant(batch)[:, None]).any(2)
+    assert (matches.sum(1) == 1).all()
+    assert np.array_equal(matches.argmax(1), batch.place.numpy())
+    assert set(batch.count) == {1, 2, 3, 4}
 
 
 @pytest.mark.parametrize("mark", range(scenes.HUES))
-def test_no_hue_tells_the_object_without_the_tokens(many, mark):
-    """Where one object alone has a hue, it is the meant one about as often as any."""
-    has = many.marks[..., mark]
+def test_hue_alone_does_not_reveal_the_target(batch, mark):
+    """An object with a unique hue is the target about as often as chance predicts."""
+    has = batch.marks[..., mark]
     alone = has.sum(1) == 1
-    right = (has.float().argmax(1) == many.place)[alone].float().mean()
-    assert 0.15 < right < 0.4
+    target_rate = (has.float().argmax(1) == batch.place)[alone].float().mean()
+    assert 0.15 < target_rate < 0.4
 
 
-def test_scenes_depend_on_the_stream_alone(objects):
+def test_scenes_depend_only_on_the_random_stream(objects):
     first, second = (scenes.compose(objects, stream(0, "pretrain", 5), 8) for _ in range(2))
     other = scenes.compose(objects, stream(0, "pretrain", 6), 8)
     assert torch.equal(first.images, second.images) and torch.equal(first.marks, second.marks)
@@ -63,7 +63,7 @@ def test_scenes_depend_on_the_stream_alone(objects):
 
 
 def test_no_data_set_is_read():
-    """A whole training loads no module that could hand it an image of a data set."""
+    """Training imports no module that provides datasets."""
     code = (
         "import sys; from fedscale.models.recipes import skills as s; "
         "s.train(s.Recipe(steps=1, part=2, objects=10), threads=1); "
@@ -74,16 +74,16 @@ def test_no_data_set_is_read():
     assert done.stdout.strip() == "[]"
 
 
-def test_no_object_is_an_image_of_the_catalogue(objects):
-    made = objects.grey.flatten(1).float() / 255
+def test_objects_differ_from_the_evaluation_images(objects):
+    generated = objects.grey.flatten(1).float() / 255
     for train in (True, False):
         theirs = torch.from_numpy(catalogued._objects(train)[0]).flatten(1).float() / 255
-        nearest = torch.cdist(made, theirs).min(1).values / 16
-        visible = made.std(1) > 0.1
+        nearest = torch.cdist(generated, theirs).min(1).values / 16
+        visible = generated.std(1) > 0.1
         assert nearest[visible].min() > 0.02, "root mean square difference of grey levels"
 
 
-def test_the_short_last_block_is_the_whole_one():
+def test_cls_only_block_matches_the_full_block():
     student = Student(0)
     x = torch.randn(3, 21, 192, generator=torch.Generator().manual_seed(0))
     block = student.body.blocks[-1]
@@ -96,16 +96,16 @@ def test_quadrants_are_means_of_their_patches():
     assert means.flatten().tolist() == [2.5, 4.5, 10.5, 12.5]
 
 
-def test_tokens_name_every_relevant_mark(many):
+def test_tokens_cover_every_relevant_attribute(batch):
     student = Student(0)
-    tokens = student.tokens(many, 8, 0.0, stream(0, "pretrain", 2)).detach()
+    tokens = student.tokens(batch, 8, 0.0, stream(0, "pretrain", 2)).detach()
     assert tokens.shape == (4000, 8, 192)
     learnt = student.marks.detach().flatten(0, 1)
     mark = (tokens.flatten(0, 1) @ learnt.T).argmax(1).view(4000, 8).numpy() // skills.VARIANTS
     assert set(map(bytes, tokens[:9].flatten(0, 1).numpy())) <= set(map(bytes, learnt.numpy()))
     named = np.zeros((4000, scenes.MARKS), bool)
     np.put_along_axis(named, mark, True, 1)
-    assert np.array_equal(named, relevant(many))
+    assert np.array_equal(named, relevant(batch))
 
 
 def test_training_does_not_depend_on_threads():
@@ -117,13 +117,13 @@ def test_training_does_not_depend_on_threads():
     assert before[1] == torch.get_num_threads()
 
 
-def test_the_rate_rises_and_falls_to_zero():
+def test_learning_rate_warms_up_and_decays_to_zero():
     recipe = Recipe(steps=1000, warmup=100)
     rates = [recipe.rate(step) for step in range(1, 1001)]
     assert np.argmax(rates) == 99 and rates[-1] == pytest.approx(0, abs=1e-12)
 
 
-def test_the_command_writes_weights_that_load_and_their_notes(tmp_path, monkeypatch, objects):
+def test_command_writes_loadable_weights_with_metadata(tmp_path, monkeypatch, objects):
     monkeypatch.setattr(scenes, "objects", lambda *_: objects)
     out = tmp_path / "new" / "w.safetensors"
     done = CliRunner().invoke(skills.main, ["--steps", "1", "--seed", "3", "--out", str(out)])
@@ -134,7 +134,7 @@ def test_the_command_writes_weights_that_load_and_their_notes(tmp_path, monkeypa
     assert Skills(weights=str(out)).module().pos_embed.dtype == torch.float32
 
 
-def test_the_shipped_weights_are_those_of_the_recipe():
+def test_bundled_weights_match_the_recipe():
     file = weights.ASSETS / "skills.safetensors"
     notes = weights.metadata(file)
     recipe = Recipe()
@@ -143,7 +143,7 @@ def test_the_shipped_weights_are_those_of_the_recipe():
     assert file.stat().st_size < 5 * 2**20
     shipped, start = Skills().module().state_dict(), Nano().module().state_dict()
     assert shipped.keys() == start.keys()
-    # It went on from `nano`: its matrices still resemble that one's.
+    # Training started from `nano`, so the weights are still correlated.
     key = "blocks.0.mlp.fc1.weight"
     both = torch.stack([shipped[key].flatten(), start[key].flatten()])
     assert 0.2 < torch.corrcoef(both)[0, 1] < 0.999
