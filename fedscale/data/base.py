@@ -125,7 +125,7 @@ class Extreme(_MayBeEmpty):
                 )
         if deficit := partitioning.lacking(table, self.floor):
             log.warning(
-                "data.partition=extreme: some classes of domain %d are too small for their clients; "
+                "data.partition=extreme: some classes of domain %d have too few samples; "
                 "moved %d of %d samples from the largest clients to the empty ones",
                 domain, deficit, len(labels),
             )  # fmt: skip
@@ -272,7 +272,7 @@ class Natural(Data):
     def _count(self) -> Natural:
         """Take the number of clients from the data."""
         facts = self.facts
-        if facts and self.clients in (0, facts.clients):
+        if facts and not self._synthetic and self.clients in (0, facts.clients):
             self.__dict__["clients"] = facts.clients
             self.model_fields_set.discard("clients")
         return self
@@ -281,7 +281,7 @@ class Natural(Data):
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
         """Keep the number of clients unless the dataset changes."""
         found = super().inherit(old, found, new)
-        if "name" not in new and isinstance(old, Natural):
+        if "name" not in new and isinstance(old, Natural) and not old._synthetic:
             found = {**found, "clients": old.clients}
         return found
 

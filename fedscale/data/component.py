@@ -1,4 +1,4 @@
-"""Data: which images there are, how they are read, and who holds them."""
+"""The `Data` component: selects a dataset, loads it and partitions it among clients."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy as np
 from pydantic import BeforeValidator, Field, model_validator
 
 from fedscale import seeds
-from fedscale.data import catalogue, partitioning
+from fedscale.data import catalogue, partitioning, synthetic
 from fedscale.data.custom import loading
 from fedscale.data.custom.values import FLAT
 from fedscale.data.partitioning import Partition
@@ -17,82 +17,117 @@ from fedscale.part import Part, RunSettings
 
 Rows = list[np.ndarray]
 STANDARDISED = (
-    "its numbers are standardised, each feature by the training samples (data.scale=none leaves "
-    "them as they are)"
+    "features are standardized with the training set's mean and standard deviation; set "
+    "data.scale=none to disable this"
 )
 
 
-def _word(value: Any) -> Any:
-    return str(value) if type(value) is int else value  # a column's number
+_SYNTHETIC_SETTINGS = ("synthetic_alpha", "synthetic_beta", "synthetic_iid", "synthetic_samples")
+
+
+def _column_name(value: Any) -> Any:
+    return str(value) if type(value) is int else value  # Column names may be numbers.
 
 
 class Data(Part):
-    """A dataset, of the catalogue or a user's, shared out by `share` within each of its domains."""
+    """A dataset and its partition among clients. Subclasses implement `share`.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> import numpy as np
+        >>> class SortedShards(fs.Data):
+        ...     def share(self, labels, clients, rng):
+        ...         return np.array_split(np.argsort(labels), clients)
+        >>> data = SortedShards(name="fashion", clients=5, train_size=100)
+        >>> data.partition_of(data.load().train, seed=0).sizes.tolist()
+        [20, 20, 20, 20, 20]
+    """
 
     slot: ClassVar[str] = "data"
     selector: ClassVar[str] = "partition"
     derived: ClassVar[tuple[str, ...]] = ("amounts",)
     least: ClassVar[int] = 1
-    """Images that every client needs."""
+    """Minimum number of training samples per client."""
 
     name: str = "five"
-    """A dataset of `fedscale data list`, or your own: a folder of pictures, a .csv, .parquet, .npz
-    or .json file, or `hf:NAME` of the `datasets` library."""
-    label: Annotated[str, BeforeValidator(_word)] = ""
-    """Column of the labels in your own table; empty = by its usual names."""
-    text: Annotated[str, BeforeValidator(_word)] = ""
-    """Column of the texts in your own table; empty = the one that holds some, where no column is of
-    use as a number or category."""
+    """A built-in dataset (see `fedscale data list`), `synthetic`, a folder, a .csv, .parquet, .npz
+    or .json file, or `hf:NAME` for a Hugging Face dataset."""
+    label: Annotated[str, BeforeValidator(_column_name)] = ""
+    """Name of the label column of a custom table. If empty, common names are tried."""
+    text: Annotated[str, BeforeValidator(_column_name)] = ""
+    """Name of the text column of a custom table. If empty, it is detected when the table has no
+    numeric or categorical features."""
     image_size: Annotated[int, Field(ge=0, le=4096)] = 0
-    """Side of the squares that pictures are cut and resized to, once, as they are read; 0 = as they
-    are."""
+    """Crop and resize images to this side length when loading; 0 keeps their size."""
     amounts: bool = False
-    """Whether whole numbers as labels of your own table are amounts; follows from the task."""
+    """Whether integer labels of custom data are regression targets. Derived from the task."""
     scale: Literal["auto", "standard", "none"] = "auto"
-    """standard: each feature of your own numbers gets mean 0 and deviation 1 over the training
-    samples; auto: where the numbers are too large or too small to learn from."""
+    """Feature scaling. `standard` gives each numeric feature zero mean and unit variance on the
+    training set; `auto` does so if the values are very large or very small."""
     clients: Annotated[int, Field(ge=1, le=10**6)] = 50
-    """How many share the training images."""
+    """Total number of clients."""
     train_size: Annotated[int, Field(ge=0, le=10**9)] = 0
-    """Training images per domain, balanced over classes; 0 = the catalogue's size."""
+    """Training samples per domain, balanced over classes; 0 uses the dataset's default size."""
     test_size: Annotated[int, Field(ge=0, le=10**9)] = 0
-    """Test images per domain; 0 = the catalogue's size."""
+    """Test samples per domain; 0 uses the dataset's default size."""
     validation: Annotated[float, Field(ge=0, lt=1)] = 0
-    """Share of the training images that is held out and tested on: to choose settings."""
+    """Fraction of the training set that is held out and evaluated instead of the test set, for
+    hyperparameter tuning."""
     eval_size: Annotated[int, Field(ge=0, le=10**9)] = 0
-    """Test images that a measured round scores, drawn anew for each; 0 = all. The last round
-    always scores all."""
+    """Number of test samples drawn for each evaluation; 0 uses all. The final round always uses
+    all."""
+    eval_clients: Annotated[int, Field(ge=0, le=10**9)] = 0
+    """Number of clients in the fixed, seeded sample used for per-client evaluation; 0 uses all
+    clients up to 1,000, and a sample of 1,000 above that."""
+    synthetic_alpha: Annotated[float, Field(ge=0, le=1e6)] = 1.0
+    """α of `data.name=synthetic`: standard deviation of the mean of a client's true weights. As in
+    the FedProx paper, it shifts all logits equally and does not change the labels."""
+    synthetic_beta: Annotated[float, Field(ge=0, le=1e6)] = 1.0
+    """β of `data.name=synthetic`: standard deviation of the feature shift between clients."""
+    synthetic_iid: bool = False
+    """Generate the IID variant of `data.name=synthetic`, with one distribution for all clients."""
+    synthetic_samples: Annotated[int, Field(ge=0, le=10**6)] = 0
+    """Expected samples per client of `data.name=synthetic`; 0 uses the paper's 453 up to 5,000
+    clients, and 20 above that."""
     sha256: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
-    """Of what is in your own data, taken when the configuration is made: it stands for them in the
-    run's name. Other data under the same name are refused."""
+    """Content hash of a custom dataset, computed automatically. It identifies the data in the run
+    ID, and data with a different hash is rejected."""
 
     @model_validator(mode="after")
-    def _look(self) -> Data:
-        """Look at a user's data, unless it is known what must be in them."""
-        if self.name in catalogue.CATALOGUE:
-            for key, value in (
-                ("label", self.read_options.label),
-                ("text", self.read_options.text),
-            ):
-                if value:
-                    raise ValueError(f"data.{key}={value}: is for tables of your own")
-            return self._follow(None)
+    def _inspect_dataset(self) -> Data:
+        """Inspect and hash a custom dataset, unless its hash is already known."""
+        generated = self.name == synthetic.NAME and not (self.sha256 or loading.exists(self.name))
+        if generated or self.name in catalogue.CATALOGUE:
+            for key in ("label", "text"):
+                if value := getattr(self.read_options, key):
+                    raise ValueError(
+                        f"data.{key}={value}: applies only to custom tables; remove it"
+                    )
+            if not generated:
+                return self._resolve_scale(None)
+            if side := self.read_options.side:
+                raise ValueError(f"data.image_size={side}: synthetic data has no images; remove it")
+            self.__dict__["clients"] = self.clients or synthetic.DEFAULT_CLIENTS
+            facts = synthetic.describe(self._synthetic_parameters())
+            self.__dict__["sha256"] = facts.sha256
+            loading.say(self.name, facts, *facts.notes)
         if self.sha256:
-            return self._follow(self.facts)
+            return self._resolve_scale(self.facts)
         if not loading.exists(self.name):
             raise ValueError(
-                f"data.name={self.name!r}: unknown; allowed: {', '.join(catalogue.CATALOGUE)}, or "
-                "your own: a folder, a .csv, .parquet, .npz or .json file, hf:NAME"
+                f"data.name={self.name!r}: unknown dataset or missing path; choose from "
+                f"{', '.join(catalogue.CATALOGUE)}, {synthetic.NAME}, or give a folder, a .csv, "
+                ".parquet, .npz or .json file, or hf:NAME"
             )
         try:
-            found = loading.look(self.name, self.read_options)
+            facts = loading.look(self.name, self.read_options)
         except loading.BadData as error:
             raise ValueError(f"data.name={self.name}: {error}") from None
-        self.__dict__["sha256"] = found.sha256  # it follows from the name: not set, not handed on
-        return self._follow(found)
+        self.__dict__["sha256"] = facts.sha256  # Bypasses model_fields_set: not inherited.
+        return self._resolve_scale(facts)
 
-    def _follow(self, facts: loading.Facts | None) -> Data:
-        """Set what follows from the data; like their hash it is not handed on to others."""
+    def _resolve_scale(self, facts: loading.Facts | None) -> Data:
+        """Resolve `scale="auto"` for this dataset, without marking it as set by the user."""
         if self.scale == "auto":
             self.__dict__["scale"] = "standard" if facts and not facts.in_scale else "none"
             self.model_fields_set.discard("scale")
@@ -100,9 +135,28 @@ class Data(Part):
                 loading.say(self.name, facts, STANDARDISED)
         return self
 
+    def _synthetic_parameters(self) -> synthetic.Synthetic:
+        values = (getattr(self, key) for key in _SYNTHETIC_SETTINGS)
+        return synthetic.Synthetic(self.clients, *values)
+
+    @property
+    def _synthetic(self) -> synthetic.Synthetic | None:
+        """The parameters of generated data; None for other data, such as a folder `synthetic`."""
+        if self.name != synthetic.NAME:
+            return None
+        spec = self._synthetic_parameters()
+        return spec if self.sha256 in ("", spec.sha256) else None
+
+    def implied_settings(self, new: Mapping[str, Any]) -> dict[str, Any]:
+        """Return defaults implied by overrides: synthetic data uses its natural partition."""
+        selected = new.get("name") == synthetic.NAME != self.name
+        if selected and not self.origin and not loading.exists(synthetic.NAME):
+            return {"partition": "natural"}
+        return {}
+
     @classmethod
     def settings_for(cls, value: Any) -> Mapping[str, Any]:
-        """Take data as objects: arrays, or a dataset of torchvision's kind."""
+        """Register in-memory arrays or a dataset object and return the settings that select it."""
         try:
             return {"name": loading.give(value)}
         except loading.BadData as error:
@@ -110,12 +164,15 @@ class Data(Part):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Keep what is known of a user's data; sizes of other data say nothing of them."""
+        """Keep the hash if the data is unchanged; drop subset sizes when switching to custom
+        data."""
         assert isinstance(old, Data)
-        if "amounts" not in old._theirs:
+        if "amounts" not in old._subclass_fields:
             found = {"amounts": old.amounts, **found}
         name = new.get("name", old.name)
-        if name == old.name and not new.keys() & {"label", "text", "image_size", "amounts"}:
+        if name == old.name and old._synthetic:  # Its hash depends on the other settings.
+            found = {**found, "clients": old.clients}
+        elif name == old.name and not new.keys() & {"label", "text", "image_size", "amounts"}:
             return {**found, "sha256": old.sha256}
         found = {key: value for key, value in found.items() if key != "sha256"}
         if name != old.name and name not in catalogue.CATALOGUE:
@@ -123,51 +180,58 @@ class Data(Part):
         return found
 
     @property
-    def _theirs(self) -> set[str]:
-        """Settings of classes that had them before this one had others of the same names."""
+    def _subclass_fields(self) -> set[str]:
+        """Names of the fields declared by subclasses, which may shadow fields of `Data`."""
         kinds = type(self).__mro__[: type(self).__mro__.index(Data)]
         return {name for kind in kinds for name in vars(kind).get("__annotations__", ())}
 
     @property
     def read_options(self) -> loading.ReadOptions:
-        """How a user's data are read."""
-        theirs = self._theirs
-        label, text = ("" if key in theirs else getattr(self, key) for key in ("label", "text"))
-        side = 0 if "image_size" in theirs else self.image_size
-        return loading.ReadOptions(label, side, text, "amounts" not in theirs and self.amounts)
+        """The options for reading a custom dataset."""
+        shadowed = self._subclass_fields
+        label, text = ("" if key in shadowed else getattr(self, key) for key in ("label", "text"))
+        side = 0 if "image_size" in shadowed else self.image_size
+        return loading.ReadOptions(label, side, text, "amounts" not in shadowed and self.amounts)
 
     def reading(self, amounts: bool) -> Self:
-        """Return it with whole numbers as labels taken for amounts or not; not looked at again."""
-        if self.read_options.amounts == amounts or "amounts" in self._theirs:
+        """Return a copy that treats integer labels as regression targets or as classes.
+
+        The data is not read again until the copy is validated.
+        """
+        if self.read_options.amounts == amounts or "amounts" in self._subclass_fields:
             return self
         return self.model_copy(update={"amounts": amounts, "sha256": ""})
 
     @property
     def labels_are(self) -> str | None:
-        """What the labels are, as `Task.takes` has it; None = these data are not known here."""
+        """The label type (see `Task.takes`), or None if the data is unavailable on this machine."""
         if self.name in catalogue.CATALOGUE:
             return "classes"
         return self.facts.labels_are if self.facts else None
 
     @property
     def facts(self) -> loading.Facts | None:
-        """What is known of a user's data; None of the catalogue's, or on another machine."""
+        """Metadata of custom or synthetic data; None for other datasets or if unavailable here."""
+        if self.sha256 and (spec := self._synthetic):
+            return synthetic.describe(spec)
         return loading.known(self.sha256, self.read_options) if self.sha256 else None
 
     def load(self) -> catalogue.Dataset:
         """Load the dataset.
 
         Raises:
-            DataUnavailable: it cannot be had on this machine.
+            DataUnavailableError: the dataset cannot be found or downloaded.
         """
-        if self.sha256:
+        if spec := self._synthetic:
+            dataset = spec.generate(self.train_size, self.test_size)
+        elif self.sha256:
             sizes = self.train_size, self.test_size
-            found = loading.load(self.name, self.sha256, self.read_options, *sizes)
+            dataset = loading.load(self.name, self.sha256, self.read_options, *sizes)
         else:
-            found = catalogue.load(self.name, self.train_size, self.test_size)
-            found = found.resized(self.read_options.side) if self.read_options.side else found
-        found = found.validating(self.validation) if self.validation else found
-        return found.standardised() if self.scale == "standard" else found
+            dataset = catalogue.load(self.name, self.train_size, self.test_size)
+            dataset = dataset.resized(self.read_options.side) if self.read_options.side else dataset
+        dataset = dataset.validating(self.validation) if self.validation else dataset
+        return dataset.standardised() if self.scale == "standard" else dataset
 
     def share(self, labels: np.ndarray, clients: int, rng: np.random.Generator) -> Rows:
         """Partition one domain: return disjoint positions in `labels`, one array per client.
@@ -253,45 +317,55 @@ class Data(Part):
         return partitioning.sort_rows(parts)
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Runs may be scored on other images."""
-        return {"test_size": f"data.validation={self.validation:g}"} if self.validation else {}
+        """Return the settings that have no effect in this run, each with the reason."""
+        ignored = {"test_size": f"data.validation={self.validation:g}"} if self.validation else {}
+        if not self._synthetic:
+            changed = self.model_fields_set.intersection(_SYNTHETIC_SETTINGS)
+            return ignored | dict.fromkeys(sorted(changed), f"data.name={self.name}")
+        if self.synthetic_iid:
+            return ignored | dict.fromkeys(_SYNTHETIC_SETTINGS[:2], "data.synthetic_iid=True")
+        return ignored
 
     def check(self, run: RunSettings) -> None:
-        """Refuse more clients than images, networks for other data, samples that are of no use."""
+        """Check that the data suits the model, the scaling and the number of clients."""
         facts = self.facts
         texts = facts is not None and facts.texts
         if texts != run.backbone.texts and (facts or not self.sha256):
-            reads = "reads texts" if run.backbone.texts else "reads no texts"
-            what = "has none"
             if texts:
-                what = "has texts; allowed: a language model, backbone.name=hf:OWNER/NAME or lstm"
-            more = "; data.text=NAME takes those of a column" if facts and not texts else ""
+                raise ValueError(
+                    f"{run.backbone.as_setting}: cannot process the text in data.name={self.name}; "
+                    "use a language model (backbone.name=hf:OWNER/NAME or lstm)"
+                )
+            hint = "select a text column with data.text=NAME" if facts else "use a text dataset"
             raise ValueError(
-                f"{run.backbone.as_setting}: {reads}; data.name={self.name} {what}{more}"
+                f"{run.backbone.as_setting}: needs text, but data.name={self.name} has none; {hint}"
             )
         if facts and run.backbone.pictures and not facts.pictures:
             flat = FLAT.get(facts.shape[0]) if len(facts.shape) == 1 else None
-            more = f", or data.image_size={flat[1]} if these are pixels" if flat else ""
-            more = ", or (N, 1, H, W) if these are grey pictures" if len(facts.shape) == 2 else more
+            hint = f", or data.image_size={flat[1]} if these are pixels" if flat else ""
+            hint = ", or shape (N, 1, H, W) for grayscale images" if len(facts.shape) == 2 else hint
             raise ValueError(
-                f"{run.backbone.as_setting}: takes pictures; data.name={self.name} has "
-                f"{facts.dtype} {facts.shape}; allowed: backbone.name=mlp, a network of your own"
-                f"{more}"
+                f"{run.backbone.as_setting}: needs images, but data.name={self.name} has "
+                f"{facts.dtype} {facts.shape}; use backbone.name=mlp or a custom model"
+                f"{hint}"
             )
         if self.scale == "standard" and (facts.dtype != "float32" if facts else not self.sha256):
-            what = "pictures" if not facts or facts.pictures else "tokens"
-            raise ValueError(f"data.scale=standard: {self.name} has {what}; allowed: none, auto")
+            kind = "images" if not facts or facts.pictures else "tokens"
+            raise ValueError(
+                f"data.scale=standard: {self.name} has {kind}, not numeric features; "
+                "use data.scale=none or auto"
+            )
         if self.eval_size == 1:
             raise ValueError(
-                "data.eval_size=1: one image has no confidence interval; allowed: 0 (all) or at "
+                "data.eval_size=1: one sample gives no confidence interval; use 0 (all) or at "
                 "least 2"
             )
         self.check_images()
 
     def check_images(self) -> None:
-        """Refuse more clients than images."""
+        """Check the requested split sizes and that there are enough samples for all clients."""
         facts = self.facts
-        if self.sha256 and not facts:  # planned elsewhere, where they were checked
+        if self.sha256 and not facts:  # Already checked where the run was planned.
             return
         domains = (facts.domain(self.name),) if facts else catalogue.CATALOGUE[self.name]
         sizes = [round((1 - self.validation) * d.size(True, self.train_size)) for d in domains]
@@ -300,24 +374,24 @@ class Data(Part):
         self.check_sizes(domains, sizes)
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
-        """Refuse more clients than a domain's images allow; sizes: training images of each."""
+        """Check the number of clients against `sizes`, the training samples of each domain."""
         if self.clients < len(domains):
             raise ValueError(
                 f"data.clients={self.clients}: {self.name} has {len(domains)} domains and each "
-                "needs a client"
+                "needs a client; raise data.clients"
             )
         for index, (domain, size) in enumerate(zip(domains, sizes, strict=True)):
-            many = self.clients // len(domains) + (index < self.clients % len(domains))
-            if many * self.least > size:
-                fewer = ""
-                if self.least > 1 and many <= size:
-                    fewer = f"data.min_size={size // many}, "
+            clients = self.clients // len(domains) + (index < self.clients % len(domains))
+            if clients * self.least > size:
+                hint = ""
+                if self.least > 1 and clients <= size:
+                    hint = f"data.min_size={size // clients}, "
                 raise ValueError(
-                    f"data.clients={self.clients}: {many} clients share domain {domain.name} and "
-                    f"need {many * self.least} of its {size} training images; allowed: at most "
-                    f"{size // self.least} clients per domain, {fewer}or a larger data.train_size"
+                    f"data.clients={self.clients}: {clients} clients share domain {domain.name} and "
+                    f"need {clients * self.least} of its {size} training samples; use at most "
+                    f"{size // self.least} clients per domain, {hint}or a larger data.train_size"
                 )
-            self.check_domain(domain, many)
+            self.check_domain(domain, clients)
 
     def check_domain(self, domain: catalogue.Domain, clients: int) -> None:
-        """Refuse what cannot be shared among so many clients."""
+        """Raise a ValueError if a domain cannot be partitioned among this many clients."""

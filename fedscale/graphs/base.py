@@ -1,4 +1,4 @@
-"""Who can talk to whom: the base of graphs, and the families that the papers use."""
+"""Communication topologies: the `Graph` component and the built-in graph families."""
 
 from __future__ import annotations
 
@@ -10,209 +10,273 @@ import numpy as np
 from pydantic import AfterValidator, Field
 
 from fedscale import seeds
-from fedscale.graphs import topology
-from fedscale.graphs.topology import NotConnected, graph_of
+from fedscale.graphs import generators, topology
+from fedscale.graphs.topology import EdgeList, NotConnected
 from fedscale.lazy import nx
 from fedscale.part import Count, Part, Probability, RunSettings
 
 CONNECT_DRAWS = 100
+MAX_EDGES = 50_000_000
 
 
 class Graph(Part):
-    """An undirected graph on the clients."""
+    """The communication topology of decentralized training. Subclasses implement `draw`.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> import networkx as nx
+        >>> class Star(fs.Graph):
+        ...     def draw(self, clients, rng):
+        ...         return nx.star_graph(clients - 1)
+        >>> list(Star().draw(3, None).edges)
+        [(0, 1), (0, 2)]
+    """
 
     slot: ClassVar[str] = "graph"
 
     resample: bool = True
     """Draw a new graph each round."""
     connect: Literal["allow", "bridge", "resample"] = "allow"
-    """Of a disconnected graph: keep it, add the fewest edges, or draw again."""
+    """How to handle a disconnected graph: allow it, bridge it with the fewest extra edges, or
+    resample it."""
     link_drop: Probability = 0.0
     """Probability that an edge fails in a round."""
 
     @property
     def offers(self) -> Set[str]:
-        """Whether it stays the same."""
+        """The capabilities of this component: "one graph" if the topology is static."""
         return frozenset() if self.resample or self.link_drop else {"one graph"}
 
     def draw(self, clients: int, rng: np.random.Generator) -> nx.Graph | np.ndarray:
-        """Return one graph on the nodes 0 … clients − 1: of networkx, or as an (M, M) array."""
-        raise NotImplementedError(f"{type(self).__name__} has no draw")
+        """Sample a topology on the nodes 0 … clients − 1.
+
+        Return an undirected NetworkX graph or an (M, M) adjacency matrix, dense or sparse, to get
+        Metropolis weights. For directed or weighted gossip, return a mixing matrix instead: row u
+        holds the fractional weights with which client u averages, and sums to 1.
+        """
+        return self._draw_edges(clients, rng).to_networkx()
+
+    def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
+        """Sample the edges of a built-in topology without building a NetworkX graph."""
+        raise NotImplementedError(f"{type(self).__name__} must implement draw()")
+
+    def _mean_degree(self, clients: int) -> float:
+        """Return the approximate mean degree of a built-in topology that can be dense, else 0."""
+        return 0
 
     def among(self, clients: int) -> Graph | None:
-        """Return what is drawn anew among so many clients when the others sit a round out.
+        """Return the topology to sample when only this many clients participate in a round.
 
-        None = the graph of all, without links to those. Where pairs are linked independently that
-        is the same.
+        None means that the full graph is sampled and the edges of idle clients are removed, which
+        is equivalent if edges are independent.
         """
         return None
 
     def network(self, run: RunSettings, round: int = 0) -> nx.Graph:
-        """Return the graph of a round, without the links that fail in it; 0 = no link fails.
+        """Return a round's NetworkX graph without its failed links; none fail in round 0.
 
         Raises:
-            NotConnected: `connect` is resample, and none of 100 draws was connected.
+            NotConnectedError: `connect` is "resample" and none of 100 draws was connected.
         """
-        clients = run.data.clients
-        rng = seeds.stream(run.seed, "graph", round if self.resample else 0)
-        network = _graph(self.draw(clients, rng), clients, type(self))
-        if self.connect == "resample":
-            for _ in range(CONNECT_DRAWS - 1):
-                if nx.is_connected(network):
-                    break
-                network = _graph(self.draw(clients, rng), clients, type(self))
-            if not nx.is_connected(network):
-                raise NotConnected(
-                    f"graph.connect=resample: none of {CONNECT_DRAWS} draws of "
-                    f"{self.display_name} on {clients} clients was connected; allowed are "
-                    "denser graphs, or graph.connect=bridge"
-                )
-        if self.connect == "bridge":
-            network = topology.bridged(network, rng)
-        if self.link_drop and round:
-            rng = seeds.stream(run.seed, "link_drop", round)
-            network = topology.drop_links(network, self.link_drop, rng)
-        return network
+        drawn = sample_graph(self, run, round)
+        return drawn if isinstance(drawn, nx.Graph) else EdgeList.of(drawn).to_networkx()
 
     def check(self, run: RunSettings) -> None:
-        """Refuse what cannot be drawn; where a draw may fail, try the first."""
+        """Check the number of edges and, if required, that a connected graph can be sampled."""
+        clients = run.data.clients
+        edges = clients * self._mean_degree(clients) / 2
+        if edges > MAX_EDGES:
+            raise ValueError(
+                f"{self.as_setting}: {clients:,} clients would have about {edges:,.0f} edges, and "
+                f"the limit is {MAX_EDGES:,}; use a sparser graph or lower data.clients"
+            )
         if self.connect == "resample":
             self.network(run, 1)
 
 
-def _graph(drawn: Any, clients: int, kind: type[Graph]) -> nx.Graph:
-    if isinstance(drawn, np.ndarray):
-        drawn = nx.from_numpy_array(np.asarray(drawn) != 0)
-    if not isinstance(drawn, nx.Graph) or set(drawn) != set(range(clients)):
-        raise ValueError(
-            f"{kind.__name__}.draw: returned {type(drawn).__name__} that is no graph on the nodes "
-            f"0 to {clients - 1}"
+def draw_graph(graph: Graph, clients: int, rng: np.random.Generator) -> Any:
+    """Draw and validate one topology: an `EdgeList`, a NetworkX graph or a CSR matrix."""
+    from scipy import sparse
+
+    if type(graph).draw is Graph.draw:
+        return graph._draw_edges(clients, rng)
+    drawn: Any = graph.draw(clients, rng)
+    if isinstance(drawn, np.ndarray) or sparse.issparse(drawn):
+        if drawn.shape == (clients, clients):
+            matrix = sparse.csr_array(drawn.astype(np.float64))
+            matrix.sum_duplicates()
+            matrix.eliminate_zeros()
+            return matrix
+    elif isinstance(drawn, nx.Graph) and set(drawn) == set(range(clients)):
+        return drawn
+    raise ValueError(
+        f"{type(graph).__name__}.draw: returned {type(drawn).__name__}, but must return a graph on "
+        f"the nodes 0 to {clients - 1} or a {clients} × {clients} matrix"
+    )
+
+
+def sample_graph(graph: Graph, run: RunSettings, round: int) -> Any:
+    """Return a round's topology after applying `connect` and `link_drop`.
+
+    The result is an `EdgeList`, or a custom topology's NetworkX graph or CSR mixing matrix.
+    """
+    clients = run.data.clients
+    rng = seeds.stream(run.seed, "graph", round if graph.resample else 0)
+    for _ in range(CONNECT_DRAWS):
+        drawn = draw_graph(graph, clients, rng)
+        acceptable = graph.connect == "allow" or len(EdgeList.of(drawn).components()) == 1
+        if acceptable or graph.connect == "bridge":
+            break
+    else:
+        raise NotConnected(
+            f"graph.connect=resample: none of {CONNECT_DRAWS} draws of {graph.display_name} on "
+            f"{clients} clients was connected; use a denser graph or graph.connect=bridge"
         )
+    if weighted := topology.is_mixing_matrix(drawn):
+        drawn.data /= np.repeat(drawn.sum(axis=1), np.diff(drawn.indptr))  # float32 rounding
+    elif hasattr(drawn, "tocsr"):
+        drawn = EdgeList.of(drawn)
+    if not acceptable:
+        if weighted:
+            raise ValueError(
+                f"graph.connect=bridge: cannot add edges to the disconnected mixing matrix of "
+                f"{graph.display_name}; use graph.connect=allow or resample"
+            )
+        drawn = EdgeList.of(drawn).bridged(rng)
+    if graph.link_drop and round:
+        rng = seeds.stream(run.seed, "link_drop", round)
+        edges = EdgeList.of(drawn).drop_links(graph.link_drop, rng)
+        return topology.mask_links(drawn, edges) if weighted else edges
     return drawn
 
 
 class _Placed(Graph):
-    """A graph without randomness, but for who sits where."""
+    """A fixed graph structure on whose nodes the clients are placed at random."""
 
     def shape(self, clients: int) -> nx.Graph:
-        """Return it before the clients take their places."""
+        """Return the graph before the clients are assigned to its nodes."""
+        return self._shape_edges(clients).to_networkx()
+
+    def _shape_edges(self, clients: int) -> EdgeList:
         raise NotImplementedError
 
-    def draw(self, clients: int, rng: np.random.Generator) -> nx.Graph:
-        """Put the clients on its nodes, every order equally likely."""
-        place = rng.permutation(clients).tolist()
-        return graph_of(clients, ((place[u], place[v]) for u, v in self.shape(clients).edges))
+    def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
+        shape = self._shape_edges if type(self).shape is _Placed.shape else self.shape
+        return EdgeList.of(shape(clients)).relabelled(rng.permutation(clients), clients)
 
     def among(self, clients: int) -> Graph:
-        """Its shape fits any number."""
+        """Return this topology, which is defined for any number of clients."""
         return self
 
 
 class Ring(_Placed):
-    """A cycle."""
+    """A ring: every client has two neighbours."""
 
     key: ClassVar[str] = "ring"
 
-    def shape(self, clients: int) -> nx.Graph:
-        """Link every node to the next."""
-        return graph_of(clients, ((u, (u + 1) % clients) for u in range(clients)))
+    def _shape_edges(self, clients: int) -> EdgeList:
+        nodes = np.arange(clients)
+        return EdgeList.from_pairs(clients, np.stack([nodes, np.roll(nodes, 1)], axis=1))
 
 
 class Grid(_Placed):
-    """A lattice, as square as the number of clients allows."""
+    """A two-dimensional grid, as close to square as the number of clients allows."""
 
     key: ClassVar[str] = "grid"
 
-    def shape(self, clients: int) -> nx.Graph:
-        """Take as many rows as the largest divisor up to the root."""
+    def _shape_edges(self, clients: int) -> EdgeList:
         rows = max(r for r in range(1, math.isqrt(clients) + 1) if clients % r == 0)
-        return nx.convert_node_labels_to_integers(nx.grid_2d_graph(rows, clients // rows))
+        nodes = np.arange(clients).reshape(rows, -1)
+        pairs = [np.stack([a[:-1].ravel(), a[1:].ravel()], axis=1) for a in (nodes, nodes.T)]
+        return EdgeList.from_pairs(clients, np.concatenate(pairs))
 
 
 class Complete(Graph):
-    """Every pair."""
+    """The complete graph: every pair of clients is connected."""
 
     key: ClassVar[str] = "complete"
 
-    def draw(self, clients: int, rng: np.random.Generator) -> nx.Graph:
-        """Link all."""
-        return nx.complete_graph(clients)
+    def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
+        return generators.complete(clients)
+
+    def _mean_degree(self, clients: int) -> float:
+        return clients - 1
 
 
 class _Degree(Graph):
     degree: Count = 5
-    """Neighbours per client; of `erdos_renyi` their expected number."""
+    """Number of neighbours per client (the expected number for `erdos_renyi`)."""
 
     def check_degree(self, clients: int) -> None:
-        """Refuse more neighbours than there are."""
+        """Check that the degree is smaller than the number of clients."""
         if clients < 2:
             raise ValueError(f"data.clients={clients}: {self.as_setting} needs at least 2 clients")
         if self.degree >= clients:
             raise ValueError(
-                f"graph.degree={self.degree}: {self.key} on {clients} clients takes a whole number "
+                f"graph.degree={self.degree}: {self.key} on {clients} clients needs an integer "
                 f"from 1 to {clients - 1}"
             )
 
 
 class Regular(_Degree):
-    """Uniform over the graphs in which every client has `degree` neighbours."""
+    """A random regular graph: every client has exactly `degree` neighbours."""
 
     key: ClassVar[str] = "regular"
 
     def check(self, run: RunSettings) -> None:
-        """Refuse a degree that not all can have."""
+        """Check that a regular graph with this degree and number of clients exists."""
         clients = run.data.clients
         self.check_degree(clients)
         if clients * self.degree % 2:
             raise ValueError(
-                f"graph.degree={self.degree}: regular on {clients} clients takes an even number "
-                f"from 2 to {clients - 1}, because degree × clients counts every edge twice"
+                f"graph.degree={self.degree}: regular on {clients} clients needs an even degree "
+                f"from 2 to {clients - 1}, because degree × clients must be even"
             )
         super().check(run)
 
-    def draw(self, clients: int, rng: np.random.Generator) -> nx.Graph:
-        """Draw by networkx, a dense graph as what the links of a sparse one leave out."""
-        # networkx pairs stubs until the graph is simple, which takes minutes for dense graphs
-        # (95 s at degree 45 of 50); the complement of a uniform regular graph is one as well.
-        few = min(self.degree, clients - 1 - self.degree)
-        sparse = graph_of(clients, nx.random_regular_graph(few, clients, seed=rng).edges)
-        return sparse if few == self.degree else graph_of(clients, nx.complement(sparse).edges)
+    def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
+        return generators.regular(clients, self.degree, rng)
+
+    def _mean_degree(self, clients: int) -> float:
+        return self.degree
 
     def among(self, clients: int) -> Graph:
-        """Link all where they are too few; one neighbour more where both numbers are odd."""
+        """Cap the degree at clients − 1, and add 1 if degree × clients is odd."""
         degree = min(self.degree, clients - 1)
         return self.model_copy(update={"degree": degree + degree * clients % 2})
 
 
 class ErdosRenyi(_Degree):
-    """Each pair with the same probability."""
+    """An Erdős–Rényi graph: each pair is connected independently with the same probability."""
 
     key: ClassVar[str] = "erdos_renyi"
 
     probability: Annotated[
         float, Field(ge=0, le=1, allow_inf_nan=False), AfterValidator(lambda value: value + 0.0)
     ] = 0.0
-    """Of an edge; 0 = degree / (clients − 1)."""
+    """Edge probability; 0 uses degree / (clients − 1)."""
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """A degree that is given takes the place of a probability that is not."""
+        """Drop an inherited edge probability when a degree is set explicitly."""
         return {k: v for k, v in found.items() if k != "probability" or "degree" not in new}
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """A probability decides alone."""
+        """Report that `degree` is ignored when an edge probability is set."""
         return {"degree": f"graph.probability={self.probability:g}"} if self.probability else {}
 
     def check(self, run: RunSettings) -> None:
-        """Refuse a degree that nobody can have, where it counts."""
+        """Validate the degree, unless an edge probability replaces it."""
         if not self.probability:
             self.check_degree(run.data.clients)
         super().check(run)
 
-    def draw(self, clients: int, rng: np.random.Generator) -> nx.Graph:
-        """Draw every pair by itself."""
+    def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
         probability = self.probability or self.degree / (clients - 1)
-        return graph_of(clients, nx.gnp_random_graph(clients, probability, seed=rng).edges)
+        return generators.erdos_renyi(clients, probability, rng)
+
+    def _mean_degree(self, clients: int) -> float:
+        return self.probability * (clients - 1) or self.degree
 
     def among(self, clients: int) -> Graph | None:
         """Keep the expected degree, unless a probability is given."""
@@ -220,56 +284,59 @@ class ErdosRenyi(_Degree):
 
 
 class BarabasiAlbert(Graph):
-    """Clients join one by one, preferably to such with many links."""
+    """A Barabási–Albert scale-free graph, grown by preferential attachment."""
 
     key: ClassVar[str] = "barabasi_albert"
 
     attachments: Count = 1
-    """Links of a client that joins; 1 = a tree."""
+    """Number of edges added with each new client; 1 gives a tree."""
 
     def check(self, run: RunSettings) -> None:
-        """Refuse more links than there are clients to link to."""
+        """Check that `attachments` is smaller than the number of clients."""
         clients = run.data.clients
         if self.attachments >= max(2, clients):
             raise ValueError(
-                f"graph.attachments={self.attachments}: barabasi_albert on {clients} clients takes "
-                f"a whole number from 1 to {max(1, clients - 1)}"
+                f"graph.attachments={self.attachments}: barabasi_albert on {clients} clients needs "
+                f"an integer from 1 to {max(1, clients - 1)}"
             )
         super().check(run)
 
-    def draw(self, clients: int, rng: np.random.Generator) -> nx.Graph:
-        """Draw by networkx, which takes no single node."""
-        if clients == 1:
-            return nx.empty_graph(1)
-        grown = nx.barabasi_albert_graph(clients, self.attachments, seed=rng)
-        return graph_of(clients, grown.edges)
+    def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
+        if clients == 1:  # NetworkX rejects a single node.
+            return generators.complete(1)
+        return EdgeList.of(nx.barabasi_albert_graph(clients, self.attachments, seed=rng))
+
+    def _mean_degree(self, clients: int) -> float:
+        return 2 * self.attachments * (1 - self.attachments / clients)
 
 
 class RandomGeometric(Graph):
-    """Clients in a unit square, linked up to a distance."""
+    """A random geometric graph: clients lie in the unit square and nearby ones are connected."""
 
     key: ClassVar[str] = "random_geometric"
 
     radius: Annotated[float, Field(ge=0, le=2)] = 0.2
     """Distance in the unit square up to which two clients are linked."""
 
-    def draw(self, clients: int, rng: np.random.Generator) -> nx.Graph:
-        """Draw the clients' places."""
-        return graph_of(clients, nx.random_geometric_graph(clients, self.radius, seed=rng).edges)
+    def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
+        return generators.geometric(clients, self.radius, rng)
+
+    def _mean_degree(self, clients: int) -> float:
+        return min(1, math.pi * self.radius**2) * (clients - 1)
 
 
 class WattsStrogatz(Graph):
-    """A cycle with several neighbours, some edges rewired."""
+    """A Watts–Strogatz small-world graph: a ring lattice with randomly rewired edges."""
 
     key: ClassVar[str] = "watts_strogatz"
 
     neighbours: Annotated[int, Field(ge=0, le=10**6)] = 3
-    """Nearest ones on a ring that a client starts with."""
+    """Number of nearest neighbours of each client in the initial ring lattice."""
     rewiring: Annotated[float, Field(ge=0, le=1)] = 0.2
     """Probability that an edge is rewired."""
 
     def check(self, run: RunSettings) -> None:
-        """Refuse more neighbours than there are."""
+        """Check that `neighbours` is smaller than the number of clients."""
         if run.data.clients <= self.neighbours:
             raise ValueError(
                 f"data.clients={run.data.clients}: {self.as_setting} needs more than "
@@ -277,29 +344,8 @@ class WattsStrogatz(Graph):
             )
         super().check(run)
 
-    def draw(self, clients: int, rng: np.random.Generator) -> nx.Graph:
-        """Draw with any number of neighbours k, odd ones too.
+    def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
+        return generators.watts_strogatz(clients, self.neighbours, self.rewiring, rng)
 
-        Every node is linked to the ⌊k/2⌋ next ones on a cycle. An odd k adds a matching, where
-        networkx takes k − 1 without a word: with s = ⌊k/2⌋ + 1, node i to node i + s inside blocks
-        of 2s nodes in a row; the last block takes the rest, m < 4s nodes, and links i to i + ⌊m/2⌋.
-        So every node has k links, only one node has k − 1 where the clients and k are both odd.
-        Then every link u–v is replaced with probability `rewiring` by u–w, w uniform over the nodes
-        that u has no link to.
-        """
-        steps = range(1, self.neighbours // 2 + 1)
-        near = [(u, (u + step) % clients) for step in steps for u in range(clients)]
-        if self.neighbours % 2:
-            block = self.neighbours + 1
-            for first in range(0, clients - block + 1, block):
-                half = (block if first + 2 * block <= clients else clients - first) // 2
-                near += [(first + i, first + i + half) for i in range(half)]
-        graph = graph_of(clients, near)
-        for u, v in list(graph.edges):
-            if rng.random() >= self.rewiring:
-                continue
-            free = [w for w in range(clients) if w != u and not graph.has_edge(u, w)]
-            if free:
-                graph.remove_edge(u, v)
-                graph.add_edge(u, int(rng.choice(free)))
-        return graph_of(clients, graph.edges)
+    def _mean_degree(self, clients: int) -> float:
+        return self.neighbours

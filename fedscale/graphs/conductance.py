@@ -12,6 +12,7 @@ import numpy as np
 from scipy.sparse import issparse
 from scipy.sparse.csgraph import connected_components
 
+from fedscale.compat.decorators import backward_compatible
 from fedscale.graphs.fiedler import Matrix
 
 EXACT = 14
@@ -21,6 +22,7 @@ NOISE = 1e-12
 """Entries up to this share of the largest are rounding noise, not links."""
 
 
+@backward_compatible("calls.conductance")
 def conductance(A: Matrix, order: np.ndarray) -> float:
     """Return Φ = min over proper non-empty V of cut(V) / min(vol V, vol V̄), equations (2), (3).
 

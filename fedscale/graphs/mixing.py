@@ -32,7 +32,7 @@ def metropolis(graph: nx.Graph | EdgeList, lazy: bool = False) -> np.ndarray:
     Raises:
         ValueError: the graph is directed, or its nodes are not 0 … M−1.
 
-    Example:
+    Examples:
         >>> import networkx as nx
         >>> import fedscale as fs
         >>> fs.metropolis(nx.path_graph(2)).tolist()

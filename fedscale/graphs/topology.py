@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import chain, pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -42,14 +42,16 @@ class EdgeList:
         return EdgeList(nodes, np.stack(np.divmod(keys, nodes), axis=1))
 
     @staticmethod
-    def of(graph: nx.Graph | EdgeList) -> EdgeList:
-        """Convert a NetworkX graph; an `EdgeList` is returned unchanged.
+    def of(graph: nx.Graph | EdgeList | csr_array) -> EdgeList:
+        """Convert a NetworkX graph or the nonzero pattern of a sparse matrix.
 
         Raises:
             ValueError: the graph is directed, or its nodes are not 0 … n−1.
         """
         if isinstance(graph, EdgeList):
             return graph
+        if hasattr(graph, "tocsr"):
+            return EdgeList.from_pairs(graph.shape[0], np.transpose(graph.nonzero()))
         if graph.is_directed() or set(graph) != set(range(len(graph))):
             raise ValueError(
                 f"graph={graph}: only undirected graphs on the nodes 0 … M-1 are supported"
@@ -100,6 +102,21 @@ class EdgeList:
     def relabelled(self, labels: np.ndarray, nodes: int) -> EdgeList:
         """Rename node u to `labels[u]` in a graph with the given number of nodes."""
         return EdgeList.from_pairs(nodes, labels[self.pairs])
+
+
+def is_mixing_matrix(drawn: Any) -> bool:
+    """Return whether this is a sparse row-stochastic matrix other than a 0/1 adjacency matrix."""
+    if not hasattr(drawn, "tocsr") or (drawn.data == 1).all():
+        return False
+    return bool((drawn.data >= 0).all() and np.abs(drawn.sum(axis=1) - 1).max() < 1e-6)
+
+
+def mask_links(weights: csr_array, edges: EdgeList) -> csr_array:
+    """Restrict a mixing matrix to `edges`; each client keeps the weight of its missing links."""
+    from scipy.sparse import diags_array
+
+    kept = weights.multiply(edges.adjacency())
+    return kept + diags_array(np.maximum(1 - kept.sum(axis=1), 0), format="csr")
 
 
 def graph_of(n: int, edges: Iterable[tuple[int, int]]) -> nx.Graph:

@@ -1,0 +1,169 @@
+"""The Synthetic(α, β) dataset of FedProx (Li et al. 2020, arXiv:1812.06127).
+
+Client k labels its samples x ~ N(v_k, diag(j^−1.2)) with y = argmax(W_k x + b_k). The entries of
+W_k and b_k are drawn from N(u_k, 1) with u_k ~ N(0, α²), and those of v_k from N(B_k, 1) with
+B_k ~ N(0, β²). Reading α and β as standard deviations, the client sizes and the 90/10 split follow
+the authors' generator (github.com/litian96/FedProx).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import os
+from collections.abc import Iterator
+from functools import lru_cache
+from itertools import pairwise
+from typing import NamedTuple
+
+import numpy as np
+
+from fedscale import machine, seeds
+from fedscale.data.catalogue import Dataset, DataUnavailable, Split
+from fedscale.data.custom.metadata import Facts
+from fedscale.data.partitioning import balanced
+
+NAME = "synthetic"
+FEATURES, CLASSES, DEFAULT_CLIENTS = 60, 10, 30
+MAX_FULL_SIZE_CLIENTS, REDUCED_SAMPLES = 5_000, 20
+"""Above this many clients, the mean client size is reduced by default to save memory."""
+
+_MEAN_SIZE = 50 + math.exp(4 + 2**2 / 2)
+_BYTES_PER_SAMPLE = 4 * FEATURES + 32
+_BATCH = 1024
+_SIZES, _SHIFTS, _MODELS, _CENTERS, _FEATURES = range(5)
+
+
+class Synthetic(NamedTuple):
+    """The parameters of a synthetic dataset.
+
+    The data does not depend on the run's seed. For a given mean size, a client's samples do not
+    depend on the number of clients either.
+
+    Attributes:
+        clients: the number of clients.
+        alpha, beta: α and β of the paper.
+        iid: whether all clients share one labelling model and have v_k = 0.
+        samples: the expected number of samples per client, test samples included; 0 = the default.
+    """
+
+    clients: int
+    alpha: float = 1.0
+    beta: float = 1.0
+    iid: bool = False
+    samples: int = 0
+
+    @property
+    def sha256(self) -> str:
+        """A hash of the parameters, which identifies the data in run IDs and caches."""
+        return hashlib.sha256(f"{NAME} {tuple(self)}".encode()).hexdigest()
+
+    @property
+    def reduced(self) -> bool:
+        """Whether clients are smaller than in the paper because there are many of them."""
+        return not self.samples and self.clients > MAX_FULL_SIZE_CLIENTS
+
+    def sizes(self) -> tuple[np.ndarray, np.ndarray]:
+        """Return the number of training samples and of test samples of each client."""
+        total = 50 + _stream(_SIZES).lognormal(4, 2, self.clients).astype(np.int64)
+        if mean := REDUCED_SAMPLES if self.reduced else self.samples:
+            total = np.maximum(2, np.rint(total * (mean / _MEAN_SIZE))).astype(np.int64)
+        train = total * 9 // 10
+        return train, total - train
+
+    def generate(self, train_size: int = 0, test_size: int = 0) -> Dataset:
+        """Generate the dataset; a size other than 0 selects a class-balanced subset of a split.
+
+        Raises:
+            DataUnavailable: the dataset does not fit in this machine's memory.
+        """
+        facts = describe(self)
+        needed = (facts.train + facts.test) * _BYTES_PER_SAMPLE
+        physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        if needed > 0.8 * min(physical, machine.memory_limit() or physical):
+            raise DataUnavailable(
+                f"data.clients={self.clients}: the synthetic dataset needs {needed / 1e9:,.1f} GB, "
+                "which does not fit in memory; lower data.clients or data.synthetic_samples"
+            )
+        sizes = self.sizes()
+        splits = [_allocate(per_client) for per_client in sizes]
+        for first, models, centers in self._distributions():
+            for number, split in enumerate(splits):
+                _fill(split, first, models, centers, _stream(_FEATURES + number, first))
+        for number, requested in enumerate((train_size, test_size)):
+            size, split = facts.domain(NAME).size(number == 0, requested), splits[number]
+            if size < len(split):
+                splits[number] = split.at(balanced(split.labels, size))
+        return Dataset(NAME, (NAME,), (CLASSES,), *splits)
+
+    def _distributions(self) -> Iterator[tuple[int, np.ndarray, np.ndarray]]:
+        """Yield batches of clients: the first ID, weights with a last row of biases, and means."""
+        from rich.console import Console
+        from rich.progress import track
+
+        batches = range(0, self.clients, _BATCH)
+        quiet, console = describe(self).train < 5_000_000, Console(stderr=True)
+        for first in (
+            batches if quiet else track(batches, "Generating synthetic data", console=console)
+        ):
+            count = min(_BATCH, self.clients - first)
+            shape = count, FEATURES + 1, CLASSES
+            if self.iid:
+                shared = _stream(_MODELS).standard_normal(shape[1:])
+                yield first, np.broadcast_to(shared, shape), np.zeros((count, FEATURES))
+                continue
+            shifts = _stream(_SHIFTS, first).standard_normal((count, 2))
+            models = _stream(_MODELS, first).standard_normal(shape)
+            models += self.alpha * shifts[:, 0, None, None]
+            centers = _stream(_CENTERS, first).standard_normal((count, FEATURES))
+            yield first, models, centers + self.beta * shifts[:, 1:]
+
+
+@lru_cache(maxsize=256)
+def describe(spec: Synthetic) -> Facts:
+    """Return the metadata of a synthetic dataset without generating its samples."""
+    notes = []
+    if spec.reduced:
+        notes.append(
+            f"above {MAX_FULL_SIZE_CLIENTS:,} clients, a client has {REDUCED_SAMPLES} samples on "
+            f"average instead of {_MEAN_SIZE:.0f}; set data.synthetic_samples to change this"
+        )
+    if spec.alpha not in (spec.beta, 1) and not spec.iid:
+        notes.append(
+            "as in the FedProx paper, data.synthetic_alpha shifts all logits equally and so does "
+            "not change the labels; vary data.synthetic_beta or data.synthetic_iid instead"
+        )
+    train, test = (int(sizes.sum()) for sizes in spec.sizes())
+    classes = tuple(map(str, range(CLASSES)))
+    return Facts(
+        spec.sha256, classes, train, test, spec.clients, (FEATURES,), "float32", tuple(notes)
+    )
+
+
+def _stream(quantity: int, first_client: int = 0) -> np.random.Generator:
+    return seeds.stream(0, "synthetic", quantity, first_client)
+
+
+def _allocate(sizes: np.ndarray) -> Split:
+    clients = np.repeat(np.arange(len(sizes)), sizes)
+    features: np.ndarray = np.empty((len(clients), FEATURES), np.float32)
+    return Split((features,), np.empty_like(clients), np.zeros(len(clients), np.int64), clients)
+
+
+def _fill(
+    split: Split, first: int, models: np.ndarray, centers: np.ndarray, rng: np.random.Generator
+) -> None:
+    """Write the features and labels of a batch of clients into a split."""
+    assert split.clients is not None
+    offsets = np.searchsorted(split.clients, first + np.arange(len(models) + 1))
+    rows = slice(offsets[0], offsets[-1])
+    features: np.ndarray = split.images[0][rows]
+    rng.standard_normal(dtype=np.float32, out=features)
+    features *= (np.arange(1, FEATURES + 1) ** -0.6).astype(np.float32)
+    features += np.repeat(centers.astype(np.float32), np.diff(offsets), axis=0)
+    logits = np.empty((len(features), CLASSES))
+    bounds = pairwise((offsets - offsets[0]).tolist())
+    for weights, (start, stop) in zip(models[:, :-1], bounds, strict=True):
+        np.dot(features[start:stop], weights, out=logits[start:stop])
+    logits += np.repeat(models[:, -1], np.diff(offsets), axis=0)
+    split.labels[rows] = logits.argmax(axis=1)

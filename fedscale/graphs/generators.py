@@ -1,0 +1,136 @@
+"""Random graph generators whose memory is proportional to the number of edges."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import numpy as np
+
+from fedscale.graphs.topology import EdgeList
+
+MAX_PAIRWISE_NODES = 10_000
+"""Up to this size, an Erdős–Rényi graph uses one random number per pair of nodes."""
+
+_CHUNK = 1 << 20
+
+
+def complete(nodes: int) -> EdgeList:
+    """Return the complete graph."""
+    return EdgeList(nodes, np.stack(np.triu_indices(nodes, 1), axis=1))
+
+
+def erdos_renyi(nodes: int, probability: float, rng: np.random.Generator) -> EdgeList:
+    """Sample G(n, p); up to 10,000 nodes the result equals `networkx.gnp_random_graph`."""
+    total = nodes * (nodes - 1) // 2
+    if probability >= 1 or not total:
+        return complete(nodes)
+    if nodes <= MAX_PAIRWISE_NODES:
+        chunks = [
+            start + np.flatnonzero(rng.random(min(_CHUNK, total - start)) < probability)
+            for start in range(0, total, _CHUNK)
+        ]
+        ranks = np.concatenate(chunks)
+    else:
+        ranks = np.sort(rng.choice(total, rng.binomial(total, probability), replace=False))
+    row_ends = np.cumsum(np.arange(nodes - 1, 0, -1))
+    u = np.searchsorted(row_ends, ranks, side="right")
+    return EdgeList(nodes, np.stack([u, nodes + ranks - row_ends[u]], axis=1))
+
+
+def geometric(nodes: int, radius: float, rng: np.random.Generator) -> EdgeList:
+    """Place nodes uniformly in the unit square and connect those within `radius`."""
+    from scipy.spatial import KDTree
+
+    tree = KDTree(rng.random((nodes, 2)))
+    return EdgeList.from_pairs(nodes, tree.query_pairs(radius, output_type="ndarray"))
+
+
+def regular(nodes: int, degree: int, rng: np.random.Generator) -> EdgeList:
+    """Sample a regular graph by Steger–Wormald pairing, which is asymptotically uniform.
+
+    For sparse graphs this consumes the same random numbers and returns the same graph as
+    `networkx.random_regular_graph`, without its per-edge overhead.
+    """
+    if not 0 <= degree < nodes or nodes * degree % 2:
+        raise ValueError(f"graph.degree={degree}: no such regular graph on {nodes} clients exists")
+    if degree > nodes - 1 - degree:  # Pairing rarely succeeds for dense graphs: use the complement.
+        absent = regular(nodes, nodes - 1 - degree, rng).adjacency().toarray()
+        return EdgeList(nodes, np.argwhere(np.triu(absent == 0, 1)))
+    while True:
+        keys = np.array([nodes * nodes])  # Sorted edges as u · nodes + v, followed by a sentinel.
+        stubs = np.tile(np.arange(nodes, dtype=np.int32), degree)
+        while len(stubs):
+            _shuffle(stubs, rng)
+            pairs = np.sort(stubs.reshape(-1, 2), axis=1).astype(np.int64)
+            new, first = np.unique(pairs[:, 0] * nodes + pairs[:, 1], return_index=True)
+            positions = np.searchsorted(keys, new)
+            valid = (new // nodes != new % nodes) & (keys[positions] != new)
+            keys = np.insert(keys, positions[valid], new[valid])
+            unpaired = Counter(np.delete(pairs, first[valid], axis=0).ravel().tolist())
+            if unpaired and _is_stuck(list(unpaired), keys, nodes):
+                break
+            stubs = np.fromiter(unpaired.elements(), np.int32)
+        else:
+            return EdgeList(nodes, np.stack(np.divmod(keys[:-1], nodes), axis=1))
+
+
+def _shuffle(values: np.ndarray, rng: np.random.Generator) -> None:
+    """Shuffle in place like `random.shuffle` does when its bits come from `rng.bytes`."""
+    view, last = values.data, len(values) - 1
+    while last:
+        bits = (last + 1).bit_length()
+        # Every position needs at least one word, so none is wasted and `bits` stays constant.
+        count = min(last + 2 - (1 << (bits - 1)), 1 << 14)
+        for other in (np.frombuffer(rng.bytes(4 * count), ">u4") >> (32 - bits)).tolist():
+            if other <= last:
+                view[last], view[other] = view[other], view[last]
+                last -= 1
+
+
+def _is_stuck(unpaired: list[int], keys: np.ndarray, nodes: int) -> bool:
+    """Return whether to restart the pairing; examines the same node pairs as NetworkX."""
+    for low in unpaired:
+        for other in unpaired:
+            if low == other:
+                break
+            low, high = sorted((low, other))
+            if keys[np.searchsorted(keys, low * nodes + high)] != low * nodes + high:
+                return False
+    return True
+
+
+def watts_strogatz(
+    nodes: int, neighbours: int, rewiring: float, rng: np.random.Generator
+) -> EdgeList:
+    """Sample a small-world graph, for even or odd k = `neighbours`.
+
+    Every node is connected to the next ⌊k/2⌋ nodes of a ring. NetworkX rounds an odd k down; here
+    it adds a matching between the two halves of each block of k + 1 consecutive nodes (the last
+    block absorbs the remainder). One node has degree k − 1 if both k and the node count are odd.
+    With probability `rewiring`, each edge u–v is then replaced by u–w for a uniformly chosen
+    non-neighbour w.
+    """
+    steps = range(1, neighbours // 2 + 1)
+    lattice = [(u, (u + step) % nodes) for step in steps for u in range(nodes)]
+    if neighbours % 2:
+        block = neighbours + 1
+        for first in range(0, nodes - block + 1, block):
+            half = (block if first + 2 * block <= nodes else nodes - first) // 2
+            lattice += [(first + i, first + i + half) for i in range(half)]
+    sources, targets = EdgeList.from_pairs(nodes, lattice).pairs.T.tolist()
+    excluded = [[u] for u in range(nodes)]
+    for u, v in zip(sources, targets, strict=True):
+        excluded[u].append(v)
+        excluded[v].append(u)
+    for edge, (u, v) in enumerate(zip(sources, targets, strict=True)):
+        if rng.random() >= rewiring or len(excluded[u]) == nodes:
+            continue
+        w = int(rng.integers(nodes - len(excluded[u])))
+        for node in sorted(excluded[u]):  # Convert a rank among the non-neighbours to a node.
+            w += node <= w
+        excluded[u].remove(v)
+        excluded[v].remove(u)
+        excluded[u].append(w)
+        excluded[w].append(u)
+        targets[edge] = w
+    return EdgeList.from_pairs(nodes, np.transpose([sources, targets]))

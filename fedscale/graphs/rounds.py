@@ -1,0 +1,103 @@
+"""The edges and the mixing matrix of a round, from a built-in or custom topology."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedscale.graphs.base import Graph, draw_graph, sample_graph
+from fedscale.graphs.mixing import sparse_metropolis
+from fedscale.graphs.topology import EdgeList, is_mixing_matrix, mask_links
+from fedscale.lazy import nx
+from fedscale.part import RunSettings
+
+if TYPE_CHECKING:
+    from scipy.sparse import csr_array
+
+
+def _sample(graph: Graph, run: RunSettings, round: int) -> Any:
+    if type(graph).network is Graph.network:
+        return sample_graph(graph, run, round)
+    return graph.network(run, round)
+
+
+def round_edges(run: RunSettings, round: int = 0) -> EdgeList:
+    """Return the edges of `run.graph.network(run, round)` without building a NetworkX graph."""
+    return EdgeList.of(_sample(run.graph, run, round))
+
+
+def gossip_matrix(
+    run: RunSettings, active: np.ndarray, round: int, lazy: bool = False
+) -> csr_array:
+    """Return the (M, M) mixing matrix of a gossip round.
+
+    The weights are Metropolis weights, unless a custom topology returns its own mixing matrix.
+
+    Args:
+        run: the run's configuration.
+        active: (M,) mask of the participating clients; all others are isolated.
+        round: the round number, from 1.
+        lazy: return (I + W) / 2.
+    """
+    from scipy import sparse
+
+    graph, members = run.graph, np.flatnonzero(active)
+    clients = len(active)
+    smaller = graph.among(len(members)) if graph.resample and len(members) < clients else None
+    if smaller is not None:
+        data = run.data.model_copy(update={"clients": len(members)})
+        graph, run = smaller, run.model_copy(update={"data": data})
+    drawn = _sample(graph, run, round)
+    if not sparse.issparse(drawn):
+        edges = EdgeList.of(drawn)
+        edges = edges.induced(active) if smaller is None else edges.relabelled(members, clients)
+        return sparse_metropolis(edges, lazy)
+    if smaller is not None:
+        entries = drawn.tocoo()
+        positions = members[entries.row], members[entries.col]
+        drawn = sparse.csr_array((entries.data, positions), shape=(clients, clients))
+    weights = mask_links(drawn, EdgeList.of(drawn).induced(active))
+    return (weights + sparse.eye_array(clients, format="csr")) / 2 if lazy else weights
+
+
+def _first_custom_draw(run: RunSettings) -> Any:
+    """Return what a custom topology draws in round 1, or None if there is no such draw."""
+    graph = run.graph
+    if graph is None or type(graph).draw is Graph.draw:
+        return None
+    try:
+        return draw_graph(graph, run.data.clients, run.stream("graph", int(graph.resample)))
+    except Exception:  # The run reports the error, with its location, when it draws the graph.
+        return None
+
+
+def _accepts_matrix(run: RunSettings) -> bool:
+    return run.regime.key == "gossip" and type(run.graph).network is Graph.network
+
+
+def uses_custom_weights(run: RunSettings) -> bool:
+    """Return whether the run mixes with a matrix returned by a custom topology."""
+    return is_mixing_matrix(_first_custom_draw(run)) and _accepts_matrix(run)
+
+
+def topology_warnings(run: RunSettings) -> list[str]:
+    """Return a warning if the run ignores the directions or weights of a custom topology."""
+    drawn = _first_custom_draw(run)
+    if drawn is None or isinstance(drawn, EdgeList):
+        return []
+    if is_mixing_matrix(drawn) and _accepts_matrix(run):
+        return []
+    if isinstance(drawn, nx.Graph):  # A custom protocol receives it unchanged.
+        directed = False
+        weighted = run.regime.key and any(w != 1 for *_, w in drawn.edges(data="weight", default=1))
+    else:
+        directed, weighted = ((drawn != 0) != (drawn.T != 0)).nnz, (drawn.data != 1).any()
+    changes = ["directed edges are made symmetric"] if directed else []
+    changes += ["edge weights are ignored"] if weighted else []
+    if not changes:
+        return []
+    return [
+        f"{run.graph.as_setting}: {' and '.join(changes)}; to keep them, use regime.name=gossip "
+        "and return a mixing matrix from draw() (fractional weights, each row summing to 1)"
+    ]
