@@ -8,6 +8,7 @@ from fedscale import seeds
 from fedscale.engine import devices
 from fedscale.local import cohort
 from fedscale.local.base import Train
+from fedscale.local.batching import BatchSchedule, client_streams
 from fedscale.local.optimizers import SGD, Adam
 from fedscale.models.base import Nano
 from fedscale.models.prompted.fast import FastPrompted
@@ -86,45 +87,50 @@ def pick(start, clients):
     return {name: value[list(clients)] for name, value in start.items()}
 
 
-def plain_loss(module, tokens, labels, own):
+def plain_loss(module, tokens, labels, weights):
     """Loss of one client's batch through timm's own blocks."""
-    prompts = own["prompts"].expand(len(tokens), -1, -1)
+    prompts = weights["prompts"].expand(len(tokens), -1, -1)
     x = module.norm(module.blocks(torch.cat([tokens[:, :1], prompts, tokens[:, 1:]], 1)))
-    return F.cross_entropy(F.linear(x[:, 0], own["head.weight"], own["head.bias"]), labels)
+    return F.cross_entropy(F.linear(x[:, 0], weights["head.weight"], weights["head.bias"]), labels)
 
 
-def relative(a, b):
+def relative_error(a, b):
     return float((a - b).norm() / b.norm())
 
 
-def test_gradients_of_one_step_are_the_plain_loops(model, module):
+def test_gradients_match_a_plain_loop(model, module):
     samples, start = data(model), payload()
     clients = [c for c, size in enumerate(SIZES) if size]
     flat = torch.from_numpy(np.concatenate([samples.rows[c] for c in clients]))
     counts = [SIZES[c] for c in clients]
     tokens, labels = samples.inputs[flat], samples.labels[flat]
-    found, losses = PromptLearner(model).gradients(pick(start, clients), tokens, labels, counts)
+    actual, losses = PromptLearner(model).gradients(pick(start, clients), tokens, labels, counts)
     parts = zip(tokens.split(counts), labels.split(counts), strict=True)
     for i, (x, y) in enumerate(parts):
-        own = {k: v[clients[i]].clone().requires_grad_() for k, v in start.items()}
-        loss = plain_loss(module, x, y, own)
+        weights = {k: v[clients[i]].clone().requires_grad_() for k, v in start.items()}
+        loss = plain_loss(module, x, y, weights)
         assert float(losses[i]) == pytest.approx(float(loss.detach()), rel=1e-5)
-        for k, right in zip(own, torch.autograd.grad(loss, list(own.values())), strict=True):
-            assert relative(found[k][i], right) < 1e-5
+        for k, expected in zip(
+            weights, torch.autograd.grad(loss, list(weights.values())), strict=True
+        ):
+            assert relative_error(actual[k][i], expected) < 1e-5
 
 
 @pytest.mark.parametrize("rule", [ADAM, MOMENTUM], ids=["adam", "momentum"])
-def test_training_is_one_plain_run_per_client(model, module, rule):
-    # With seed 1 a gradient is as small as Adam's ε, and its step is the processor's rounding.
+def test_training_matches_a_plain_loop_per_client(model, module, rule):
+    # With seed 1 a gradient is as small as Adam's ε, so its step depends on rounding.
     samples, start = data(model), payload(seed=2)
     before = {k: v.clone() for k, v in start.items()}
     fit = train(model, start, samples, rule)
     assert all(torch.equal(start[k], before[k]) for k in start)
     for c, rows in enumerate(samples.rows):
-        own = {k: v[c].clone().requires_grad_() for k, v in start.items()}
-        groups = [  # the second round: both rates fell once
-            {"params": [own["prompts"]], "lr": LOCAL.prompt_lr * LOCAL.decay},
-            {"params": [own["head.weight"], own["head.bias"]], "lr": LOCAL.lr * LOCAL.decay},
+        weights = {k: v[c].clone().requires_grad_() for k, v in start.items()}
+        groups = [  # In round 2, both learning rates have decayed once.
+            {"params": [weights["prompts"]], "lr": LOCAL.prompt_lr * LOCAL.decay},
+            {
+                "params": [weights["head.weight"], weights["head.bias"]],
+                "lr": LOCAL.lr * LOCAL.decay,
+            },
         ]
         if rule is ADAM:
             optimizer = torch.optim.Adam(groups)
@@ -135,7 +141,7 @@ def test_training_is_one_plain_run_per_client(model, module, rule):
             order = torch.from_numpy(rows[rng.permutation(len(rows))])
             for batch in order.split(BATCH) if len(order) else ():
                 optimizer.zero_grad()
-                loss = plain_loss(module, samples.inputs[batch], samples.labels[batch], own)
+                loss = plain_loss(module, samples.inputs[batch], samples.labels[batch], weights)
                 loss.backward()
                 optimizer.step()
                 losses.append(float(loss.detach()))
@@ -144,42 +150,44 @@ def test_training_is_one_plain_run_per_client(model, module, rule):
             assert torch.isnan(fit.loss[c])
             continue
         assert float(fit.loss[c]) == pytest.approx(np.mean(losses), rel=1e-4)
-        for k, right in own.items():
-            moved = right.detach() - start[k][c]
-            assert relative(fit.params[k][c] - start[k][c], moved) < 1e-3
+        for k, expected in weights.items():
+            moved = expected.detach() - start[k][c]
+            assert relative_error(fit.params[k][c] - start[k][c], moved) < 1e-3
 
 
-def test_a_client_does_not_depend_on_who_shares_its_cohort(any_model):
-    """To the bit on the machines seen; the tolerance is for kernels that mind the row count."""
+def test_results_do_not_depend_on_the_cohort(any_model):
+    """The tolerance allows for kernels whose rounding depends on the number of rows."""
     samples, start = data(any_model), payload()
     together = train(any_model, start, samples, MOMENTUM)
     tolerance = 1e-5 if any_model.precision == "float32" else 1e-2
     for clients in ([0], [5], [2, 3], [4, 0, 5]):
         numbers = [10 + c for c in clients]
-        mine, few = pick(start, clients), only(samples, clients)
-        alone = train(any_model, mine, few, MOMENTUM, clients=numbers)
+        selected, subset = pick(start, clients), only(samples, clients)
+        alone = train(any_model, selected, subset, MOMENTUM, clients=numbers)
         for k in start:
             assert (
-                relative(alone.params[k] - mine[k], together.params[k][clients] - mine[k])
+                relative_error(
+                    alone.params[k] - selected[k], together.params[k][clients] - selected[k]
+                )
                 < tolerance
             )
         torch.testing.assert_close(alone.loss, together.loss[clients], rtol=tolerance, atol=0)
 
 
 @pytest.mark.parametrize("chunk", [1, 3, 4, 9, 10**6])
-def test_the_chunk_does_not_matter(model, chunk):
+def test_gradients_do_not_depend_on_the_pass_size(model, chunk):
     samples, start = data(model), payload()
     clients = [c for c, size in enumerate(SIZES) if size]
     flat = torch.from_numpy(np.concatenate([samples.rows[c] for c in clients]))
     args = (samples.inputs[flat], samples.labels[flat], [SIZES[c] for c in clients])
     whole, losses = PromptLearner(model).gradients(pick(start, clients), *args)
-    found, other = PromptLearner(model).gradients(pick(start, clients), *args, chunk=chunk)
+    actual, other = PromptLearner(model).gradients(pick(start, clients), *args, chunk=chunk)
     torch.testing.assert_close(other, losses, rtol=1e-6, atol=0)
     for k in whole:
-        assert relative(found[k], whole[k]) < 2e-6
+        assert relative_error(actual[k], whole[k]) < 2e-6
 
 
-def test_projected_tokens_give_the_same(any_model):
+def test_projected_tokens_give_the_same_result(any_model):
     samples, start = data(any_model), payload()
     wide = cohort.CohortData(any_model.project(samples.inputs), samples.labels, samples.rows)
     a, b = (train(any_model, start, each).params for each in (samples, wide))
@@ -187,25 +195,50 @@ def test_projected_tokens_give_the_same(any_model):
         torch.testing.assert_close(a[k], b[k], rtol=1e-6, atol=1e-6)
 
 
-def test_every_sample_once_per_epoch():
+def test_each_epoch_uses_every_sample_once():
     rows = np.arange(100, 111)
     options = {"batch_size": 4, "seed": 0, "round": 1, "client": 7}
-    cuts = cohort.batches(rows, epochs=3, **options)
-    assert [len(c) for c in cuts] == [4, 4, 3] * 3
-    epochs = [np.concatenate(cuts[i : i + 3]) for i in (0, 3, 6)]
+    batches = cohort.batches(rows, epochs=3, **options)
+    assert [len(c) for c in batches] == [4, 4, 3] * 3
+    epochs = [np.concatenate(batches[i : i + 3]) for i in (0, 3, 6)]
     for epoch in epochs:
         assert sorted(epoch) == list(rows)
     assert len({tuple(epoch) for epoch in epochs}) == 3
-    # Fewer epochs are a prefix; another key is another order.
+    # Fewer epochs are a prefix; a different key gives a different order.
     short = cohort.batches(rows, epochs=1, **options)
-    assert all(np.array_equal(a, b) for a, b in zip(short, cuts, strict=False))
+    assert all(np.array_equal(a, b) for a, b in zip(short, batches, strict=False))
     for change in ({"round": 2}, {"client": 8}, {"seed": 1}):
         other = cohort.batches(rows, epochs=1, **{**options, **change})
         assert not np.array_equal(np.concatenate(other), epochs[0])
 
 
-def test_the_batches_of_a_round_are_the_keyed_ones(model, monkeypatch):
-    """The images a step sees are those of `batches`, in order of clients by their steps."""
+@pytest.mark.parametrize("seed", [0, 7, 2**32, 2**128 - 1, 2**128, 2**200])
+@pytest.mark.parametrize("clients", [[], range(3), np.array([2**32 - 1, 999_999, 0])], ids=len)
+def test_client_streams_match_numpy_seeding(seed, clients):
+    for purpose, round in (("batches", 0), ("dropout", 10**6)):
+        for client, rng in zip(clients, client_streams(seed, purpose, round, clients), strict=True):
+            expected = seeds.stream(seed, purpose, round, int(client))
+            assert rng.bit_generator.state == expected.bit_generator.state
+
+
+@pytest.mark.parametrize("limit", [0, 1, 5])
+@pytest.mark.parametrize("size", [1, 4, 100])
+def test_schedule_matches_per_client_batches(size, limit):
+    rows = np.split(np.arange(sum(SIZES), dtype=np.int32)[::-1], np.cumsum(SIZES)[:-1])
+    active, local = np.arange(6) != 3, Train(batch_size=size, epochs=3, steps=limit)
+    schedule = BatchSchedule(rows, active, local, client_streams(1, "batches", 2, range(6)))
+    actual = [[] for _ in rows]
+    for indices, counts in schedule:
+        for position, batch in enumerate(np.split(indices, np.cumsum(counts)[:-1])):
+            actual[schedule.order[position]].append(batch.tolist())
+    options = {"batch_size": size, "limit": limit, "seed": 1, "round": 2}
+    for c in range(6):
+        expected = cohort.batches(rows[c], epochs=3 * active[c], client=c, **options)
+        assert actual[c] == [batch.tolist() for batch in expected]
+
+
+def test_steps_use_the_seeded_batches(model, monkeypatch):
+    """Each step uses the samples from `batches`, with clients sorted by their step count."""
     samples, start, seen = data(model), payload(), []
     plain = PromptLearner.gradients
 
@@ -253,9 +286,9 @@ def diverged(fit):
     return ((fit.steps > 0) & ~fit.loss.isfinite()).tolist()
 
 
-def test_a_diverged_client_is_reported_and_harms_nobody(any_model):
+def test_a_diverged_client_does_not_affect_others(any_model):
     samples, start = data(any_model), payload()
-    right = train(any_model, start, samples).params
+    expected = train(any_model, start, samples).params
     broken = {k: v.clone() for k, v in start.items()}
     broken["prompts"][2, 0, 0] = torch.nan
     fit = train(any_model, broken, samples)
@@ -263,16 +296,16 @@ def test_a_diverged_client_is_reported_and_harms_nobody(any_model):
     assert torch.isnan(fit.params["prompts"][2]).any()
     others = [c for c in range(6) if c != 2]
     for k in start:
-        torch.testing.assert_close(fit.params[k][others], right[k][others], rtol=1e-6, atol=1e-6)
+        torch.testing.assert_close(fit.params[k][others], expected[k][others], rtol=1e-6, atol=1e-6)
 
 
-def test_a_huge_rate_ends_in_a_reported_loss(model):
+def test_a_huge_learning_rate_gives_a_non_finite_loss(model):
     local = Train(lr=1e30, epochs=2, batch_size=BATCH)
-    found = diverged(train(model, payload(), data(model), MOMENTUM, local=local))
-    assert found[0] and found[2]
+    actual = diverged(train(model, payload(), data(model), MOMENTUM, local=local))
+    assert actual[0] and actual[2]
 
 
-def test_prompts_move_with_the_other_rate_when_theirs_is_zero(model):
+def test_prompt_lr_zero_falls_back_to_lr(model):
     samples, start = data(model), payload()
     rates = (Train(lr=1e-2, prompt_lr=r, epochs=2, batch_size=BATCH) for r in (0.0, 1e-2))
     a, b = (train(model, start, samples, local=local).params for local in rates)
@@ -280,7 +313,7 @@ def test_prompts_move_with_the_other_rate_when_theirs_is_zero(model):
     assert not torch.equal(a["prompts"], train(model, start, samples).params["prompts"])
 
 
-def test_moments_start_afresh_unless_they_are_given(model):
+def test_optimizer_state_resets_unless_given(model):
     samples, start = data(model), payload()
     first, again = (train(model, start, samples, MOMENTUM) for _ in range(2))
     assert all(torch.equal(first.params[k], again.params[k]) for k in start)
@@ -289,37 +322,39 @@ def test_moments_start_afresh_unless_they_are_given(model):
     assert on.moments["steps"].tolist() == (2 * first.steps).tolist()
 
 
-def test_what_corrects_gradients_sees_each_client_beside_its_own(model):
-    """g + mu (p − w): the slope of plain SGD is the mean of what was followed."""
+def test_correction_arguments_are_aligned_with_clients(model):
+    """With plain SGD, `Fit.slope` equals the mean of the corrected gradients."""
     samples, start, seen = data(model), payload(), []
 
-    def correct(grads, params, own):
-        seen.append({k: (own[k] == start[k][order[: len(own[k])]]).all() for k in own})
-        return {k: own[k] for k in grads}
+    def correct(grads, params, weights):
+        seen.append({k: (weights[k] == start[k][order[: len(weights[k])]]).all() for k in weights})
+        return {k: weights[k] for k in grads}
 
     order = np.argsort([-2 * -(-size // BATCH) for size in SIZES], kind="stable")
-    fit = train(model, start, samples, SGD(), correct=correct, aligned={"own": Payload(start)})
+    fit = train(model, start, samples, SGD(), correct=correct, aligned={"weights": Payload(start)})
     assert len(seen) == 8 and all(all(each.values()) for each in seen)
     for k, value in fit.slope.items():
-        mine = fit.steps > 0
-        torch.testing.assert_close(value[mine], start[k][mine], rtol=1e-3, atol=1e-3)
+        selected = fit.steps > 0
+        torch.testing.assert_close(value[selected], start[k][selected], rtol=1e-3, atol=1e-3)
 
 
 @pytest.mark.parametrize("chunk", [None, 1, 5])
-def test_evaluation_is_the_plain_count(any_model, module, chunk):
-    samples, own = data(any_model), payload()
+def test_evaluation_matches_a_plain_loop(any_model, module, chunk):
+    samples, weights = data(any_model), payload()
     tokens, labels = samples.inputs, samples.labels
     for x in (tokens, any_model.project(tokens)):
-        right, loss = PromptLearner(any_model).evaluate(own, x, labels, chunk=chunk)
+        expected, loss = PromptLearner(any_model).evaluate(weights, x, labels, chunk=chunk)
         for c in range(len(SIZES)):
             with torch.no_grad():
-                h = any_model.features(tokens, own["prompts"][c : c + 1], [len(tokens)])
-                logits = F.linear(h, own["head.weight"][c], own["head.bias"][c])
-            assert torch.equal(right[c], logits.argmax(1) == labels)
+                h = any_model.features(tokens, weights["prompts"][c : c + 1], [len(tokens)])
+                logits = F.linear(h, weights["head.weight"][c], weights["head.bias"][c])
+            assert torch.equal(expected[c], logits.argmax(1) == labels)
             assert float(loss[c]) == pytest.approx(float(F.cross_entropy(logits, labels)), rel=1e-5)
             if any_model.precision == "float32":
                 with torch.no_grad():
-                    plain = plain_loss(module, tokens, labels, {k: v[c] for k, v in own.items()})
+                    plain = plain_loss(
+                        module, tokens, labels, {k: v[c] for k, v in weights.items()}
+                    )
                 assert float(loss[c]) == pytest.approx(float(plain), rel=1e-5)
 
 
@@ -329,10 +364,10 @@ def test_evaluation_of_a_diverged_client():
         img_size=32, patch_size=8, embed_dim=WIDTH, depth=1, num_heads=3, num_classes=0
     )
     model = FastPrompted(vit, SPEC)
-    own = payload(2)
-    own["prompts"][0] = torch.inf
+    weights = payload(2)
+    weights["prompts"][0] = torch.inf
     samples = data(model)
-    _, loss = PromptLearner(model).evaluate(own, samples.inputs, samples.labels)
+    _, loss = PromptLearner(model).evaluate(weights, samples.inputs, samples.labels)
     assert not torch.isfinite(loss[0])
     assert torch.isfinite(loss[1])
 
@@ -348,15 +383,15 @@ def test_initial_payload(model):
     assert 0.8 * bound < float(shared["prompts"].abs().max()) <= bound
     assert not shared["head.weight"].any()
     assert (shared["prompts"] == shared["prompts"][0]).all()
-    own = PromptLearner(model).initial(range(4), **sizes, init="per_client", seed=5)["prompts"]
-    assert len({tuple(p.flatten().tolist()) for p in own}) == 4
+    weights = PromptLearner(model).initial(range(4), **sizes, init="per_client", seed=5)["prompts"]
+    assert len({tuple(p.flatten().tolist()) for p in weights}) == 4
     block = PromptLearner(model).initial([2, 3], **sizes, init="per_client", seed=5)["prompts"]
-    assert torch.equal(block, own[2:])
+    assert torch.equal(block, weights[2:])
     other = PromptLearner(model).initial(range(4), **sizes, seed=6)["prompts"]
     assert not torch.equal(other, shared["prompts"])
 
 
-def test_memory_is_left_alone_without_glibc(monkeypatch):
+def test_allocator_is_unchanged_without_glibc(monkeypatch):
     assert isinstance(devices.keep_freed_memory(), bool)
     monkeypatch.setattr(devices.platform, "libc_ver", lambda: ("", ""))
     assert devices.keep_freed_memory() is False

@@ -11,7 +11,7 @@ from fedscale.payload import Payload
 
 RULES = {
     "adam": (Adam(), lambda p, lr: torch.optim.Adam(p, lr=lr)),
-    "adam, other moments": (
+    "adam, other betas": (
         Adam(beta1=0.5, beta2=0.9),
         lambda p, lr: torch.optim.Adam(p, lr=lr, betas=(0.5, 0.9)),
     ),
@@ -27,7 +27,7 @@ def stacked(clients, seed=0, dtype=torch.float64):
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_each_row_moves_as_torch_moves_it_alone(name):
+def test_each_client_matches_torch_optim(name):
     rule, reference = RULES[name]
     params, rates = stacked(3), {"prompts": 0.1, "head.weight": 0.01, "head.bias": 0.01}
     alone = [{k: v[c].clone().requires_grad_() for k, v in params.items()} for c in range(3)]
@@ -47,21 +47,21 @@ def test_each_row_moves_as_torch_moves_it_alone(name):
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_reach_is_how_far_a_constant_gradient_moves(momentum):
+def test_reach_is_the_distance_under_a_constant_gradient(momentum):
     rule, steps = SGD(momentum=momentum), torch.tensor([1, 2, 9])
     params = {"w": torch.zeros(3, 4, dtype=torch.float64)}
     moments, grads = rule.init(params), {"w": torch.full((3, 4), 2.0, dtype=torch.float64)}
     for step in range(9):
         live = int((steps > step).sum())
         rows = slice(3 - live, 3)
-        own = {k: v[rows] for k, v in params.items()}
-        rule.update(own, {"w": grads["w"][rows]}, moments.at(rows), {"w": 0.1}, step + 1)
+        weights = {k: v[rows] for k, v in params.items()}
+        rule.update(weights, {"w": grads["w"][rows]}, moments.at(rows), {"w": 0.1}, step + 1)
     expected = -0.1 * 2.0 * rule.reach(steps)[:, None].expand(3, 4)
     torch.testing.assert_close(params["w"], expected.to(torch.float64), rtol=1e-5, atol=0)
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_a_slice_of_clients_moves_like_the_whole(name):
+def test_updating_a_prefix_matches_updating_all_clients(name):
     rule, _ = RULES[name]
     whole, part = stacked(4, dtype=torch.float32), stacked(4, dtype=torch.float32)
     rates = dict.fromkeys(whole, 0.1)
@@ -82,27 +82,27 @@ def test_a_slice_of_clients_moves_like_the_whole(name):
 
 
 class OneLayer:
-    """Logits are the samples times one matrix of each client."""
+    """A linear model with one weight matrix per client."""
 
     random, num_classes = False, 2
 
     def gradients(self, payload, inputs, labels, counts, **_):
         w = payload["w"].clone().requires_grad_()
         parts = zip(w, inputs.split(counts), labels.split(counts), strict=True)
-        losses = torch.stack([F.cross_entropy(x @ own, y) for own, x, y in parts])
+        losses = torch.stack([F.cross_entropy(x @ weights, y) for weights, x, y in parts])
         return Payload(w=torch.autograd.grad(losses.sum(), w)[0]), losses.detach()
 
 
 @pytest.mark.parametrize("kind", ["SGD", "Adam"])
-def test_weights_decay_as_in_torch(kind):
+def test_weight_decay_matches_torch_optim(kind):
     rule = {"SGD": SGD(momentum=0.9, weight_decay=0.1), "Adam": Adam(weight_decay=0.1)}[kind]
     rng = torch.Generator().manual_seed(0)
     inputs, labels = torch.randn(8, 3, generator=rng), torch.arange(8) % 2
     start = torch.randn(1, 3, 2, generator=rng)
     data = CohortData(inputs, labels, [np.arange(8)])
     local, on = Train(lr=0.1, epochs=5, batch_size=8), np.array([True])
-    how = {"seed": 0, "round": 1, "clients": [0], "active": on}
-    found = train(OneLayer(), Payload(w=start), data, local, rule, **how).params["w"][0]
+    options = {"seed": 0, "round": 1, "clients": [0], "active": on}
+    actual = train(OneLayer(), Payload(w=start), data, local, rule, **options).params["w"][0]
     w = start[0].clone().requires_grad_()
     more = {"momentum": 0.9} if kind == "SGD" else {}
     reference = getattr(torch.optim, kind)([w], lr=0.1, weight_decay=0.1, **more)
@@ -110,23 +110,23 @@ def test_weights_decay_as_in_torch(kind):
         reference.zero_grad()
         F.cross_entropy(inputs @ w, labels).backward()
         reference.step()
-    torch.testing.assert_close(found, w.detach(), rtol=1e-5, atol=1e-6)
+    torch.testing.assert_close(actual, w.detach(), rtol=1e-5, atol=1e-6)
 
 
 class Decoupled(SGD):
-    """A setting of the same name, which the class itself applies."""
+    """Redefines `weight_decay`, and so is responsible for applying it."""
 
     weight_decay: float = 0.5
 
 
-def test_a_part_with_a_decay_of_its_own_gets_plain_gradients():
+def test_redefined_weight_decay_is_not_applied_twice():
     params, grads = Payload(w=torch.ones(2, 3)), Payload(w=torch.zeros(2, 3))
     assert float(SGD(weight_decay=0.5).decayed(params, grads)["w"].sum()) == 3
     assert Decoupled().decayed(params, grads) is grads
 
 
 class Assigned(SGD):
-    """Momentum as one would write it first: new tensors in the place of the old ones."""
+    """Momentum SGD that reassigns tensors instead of updating them in place."""
 
     def update(self, params, grads, moments, rates, step):
         for name in params:
@@ -134,8 +134,8 @@ class Assigned(SGD):
             params[name] = params[name] - rates[name] * moments[f"b.{name}"]
 
 
-class Before(Assigned):
-    """It keeps where the parameters were: in `last` the view of what is then overwritten."""
+class KeepsPrevious(Assigned):
+    """Stores a view of the previous parameters, which the update then overwrites."""
 
     def init(self, params, me=None):
         return super().init(params) | {f"last.{name}": value + 0 for name, value in params.items()}
@@ -146,35 +146,35 @@ class Before(Assigned):
         super().update(params, grads, moments, rates, step)
 
 
-class Late(SGD):
+class AddsState(SGD):
     def update(self, params, grads, moments, rates, step):
         moments.setdefault("extra", grads["head.bias"])
 
 
-def test_what_an_optimizer_assigns_counts_as_if_it_was_changed_in_place():
-    class Slopes:
-        def gradients(self, payload, inputs, labels, counts, **how):
+def test_reassigned_tensors_count_as_in_place_updates():
+    class QuadraticLearner:
+        def gradients(self, payload, inputs, labels, counts, **options):
             return payload.trained * 0.1, torch.zeros(len(counts))
 
     def trained(rule):
         rows = [np.arange(4), np.arange(4, 6)]
         data = CohortData(torch.zeros(6, 1), torch.zeros(6, dtype=torch.int64), rows)
-        how = {"seed": 0, "round": 1, "clients": [0, 1], "active": np.ones(2, bool)}
+        options = {"seed": 0, "round": 1, "clients": [0, 1], "active": np.ones(2, bool)}
         local = Train(batch_size=1, lr=0.1, epochs=2)
-        return train(Slopes(), Payload(stacked(2)), data, local, rule, **how)
+        return train(QuadraticLearner(), Payload(stacked(2)), data, local, rule, **options)
 
     new, old = trained(Assigned(momentum=0.9)), trained(SGD(momentum=0.9))
     for name, value in old.params.items():
         torch.testing.assert_close(new.params[name], value)
         torch.testing.assert_close(new.moments[f"b.{name}"], old.moments[f"b.{name}"])
-    moved = trained(Before(momentum=0.9))
+    moved = trained(KeepsPrevious(momentum=0.9))
     for name in old.params:
         assert (moved.moments[f"last.{name}"] != moved.params[name]).all()
-    with pytest.raises(ValueError, match="update: extra is new; `init` must return all moments"):
-        trained(Late(momentum=0.9))
+    with pytest.raises(ValueError, match="added the optimizer state extra; create it in init"):
+        trained(AddsState(momentum=0.9))
 
 
-def test_gradients_are_left_as_they_are():
+def test_gradients_are_not_modified():
     for rule, _ in RULES.values():
         params, grads = stacked(2), stacked(2, seed=1)
         before = {k: v.clone() for k, v in grads.items()}
@@ -196,7 +196,7 @@ def test_gradients_are_left_as_they_are():
     ],
     ids=str,
 )
-def test_bad_settings_are_named(words):
+def test_errors_name_the_invalid_setting(words):
     key, value = list(words.items())[-1]
     with pytest.raises(ConfigError) as error:
         typed = {f"optimizer.{name}": each for name, each in words.items()}

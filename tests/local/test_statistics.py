@@ -37,8 +37,8 @@ partitions = st.fixed_dictionaries(
 )
 
 
-def shares(keys):
-    """The clients' rows under a partition of the images, in an order that depends on the seed."""
+def partition_rows(keys):
+    """Partition the images and return each client's sample indices, in a seeded order."""
     kind = choices(Data)[keys["partition"]]
     known = {key: value for key, value in keys.items() if key in kind.model_fields}
     parts = kind(**known).rows(*pooled_images()[1:], keys["seed"])
@@ -46,13 +46,13 @@ def shares(keys):
     return [torch.from_numpy(parts[client]) for client in order]
 
 
-def each_clients(h, y, rows, chunk=400):
-    """The statistics of clients that hold these rows, with a leading axis of clients."""
-    found = [
-        statistics.client_statistics(((h[part], y[part]) for part in own.split(chunk)), 36, 40)
-        for own in rows
+def stacked_statistics(h, y, rows, chunk=400):
+    """Return the statistics of each client, stacked along a leading dimension."""
+    actual = [
+        statistics.client_statistics(((h[part], y[part]) for part in value.split(chunk)), 36, 40)
+        for value in rows
     ]
-    return statistics.Statistics(*(torch.stack(each) for each in zip(*found, strict=True)))
+    return statistics.Statistics(*(torch.stack(each) for each in zip(*actual, strict=True)))
 
 
 @settings(deadline=None, max_examples=40)
@@ -63,7 +63,7 @@ def each_clients(h, y, rows, chunk=400):
     parts=st.integers(1, 7),
     seed=st.integers(0, 999),
 )
-def test_sums_over_parts_are_the_sums_over_all(n, d, k, parts, seed):
+def test_partial_sums_add_up_to_the_total(n, d, k, parts, seed):
     rng = np.random.default_rng(seed)
     h = torch.from_numpy(rng.normal(size=(n, d)).astype(np.float32))
     y = torch.from_numpy(rng.integers(0, k, n))
@@ -83,21 +83,21 @@ def test_sums_over_parts_are_the_sums_over_all(n, d, k, parts, seed):
 
 @settings(deadline=None, max_examples=40)
 @given(keys=partitions, chunk=st.integers(1, 400))
-def test_clients_sums_are_the_pooled_ones_for_every_partition(keys, chunk):
+def test_client_sums_match_pooled_sums_for_every_partition(keys, chunk):
     h, labels, _ = pooled_images()
     y = torch.from_numpy(labels)
-    rows = shares(keys)
-    found = each_clients(h, y, rows, chunk)
+    rows = partition_rows(keys)
+    actual = stacked_statistics(h, y, rows, chunk)
     R, C = statistics.sufficient_statistics(h, y, 40)
-    assert found.gram.shape == (keys["clients"], 36 * 37 // 2)
-    pooled = statistics.unpack_symmetric(found.gram.sum(0))
+    assert actual.gram.shape == (keys["clients"], 36 * 37 // 2)
+    pooled = statistics.unpack_symmetric(actual.gram.sum(0))
     torch.testing.assert_close(pooled, R, rtol=1e-12, atol=1e-12)
-    torch.testing.assert_close(found.sums.sum(0), C, rtol=1e-12, atol=1e-12)
-    np.testing.assert_array_equal(found.counts, counts(labels, [r.numpy() for r in rows], 40))
+    torch.testing.assert_close(actual.sums.sum(0), C, rtol=1e-12, atol=1e-12)
+    np.testing.assert_array_equal(actual.counts, counts(labels, [r.numpy() for r in rows], 40))
     last = statistics.sufficient_statistics(h[rows[-1]], y[rows[-1]], 40)
-    own = statistics.unpack_symmetric(found.gram[-1])
-    torch.testing.assert_close(own, last[0], rtol=1e-12, atol=1e-12)
-    torch.testing.assert_close(found.sums[-1], last[1], rtol=1e-12, atol=1e-12)
+    value = statistics.unpack_symmetric(actual.gram[-1])
+    torch.testing.assert_close(value, last[0], rtol=1e-12, atol=1e-12)
+    torch.testing.assert_close(actual.sums[-1], last[1], rtol=1e-12, atol=1e-12)
 
 
 def test_one_chunk_is_held_at_a_time():
@@ -115,7 +115,7 @@ def test_one_chunk_is_held_at_a_time():
 
 
 @pytest.mark.parametrize("d", [1, 2, 7, 30])
-def test_packing_keeps_the_matrix_in_half_the_numbers(d):
+def test_packing_round_trips(d):
     x = torch.randn(3, d, d, dtype=torch.float64)
     x = x + x.mT
     packed = statistics.pack_symmetric(x)
@@ -123,7 +123,7 @@ def test_packing_keeps_the_matrix_in_half_the_numbers(d):
     assert torch.equal(statistics.unpack_symmetric(packed), x)
 
 
-def test_a_mean_of_packed_matrices_is_the_packed_mean():
+def test_packing_commutes_with_averaging():
     weights = torch.tensor([[0.5, 0.5, 0.0], [0.25, 0.5, 0.25]], dtype=torch.float64)
     x = torch.randn(3, 4, 4, dtype=torch.float64)
     x = x + x.mT
@@ -154,9 +154,9 @@ def test_absent_classes_one_sample_and_no_sample():
     R, C = statistics.sufficient_statistics(h, y, 9)
     assert R.tolist() == [[1, 2], [2, 4]]
     assert C[:, 6].tolist() == [1, 2] and C.count_nonzero() == 2
-    found = statistics.client_statistics([(h, y)], 2, 9)
-    assert found.gram.tolist() == [1, 2, 4]
-    assert found.counts.nonzero().tolist() == [[6]]
+    actual = statistics.client_statistics([(h, y)], 2, 9)
+    assert actual.gram.tolist() == [1, 2, 4]
+    assert actual.counts.nonzero().tolist() == [[6]]
     nothing = statistics.client_statistics([], 2, 9)
     assert not nothing.gram.any() and nothing.sums.shape == (2, 9)
 
@@ -167,12 +167,12 @@ H, Y = torch.ones(3, 2), torch.tensor([0, 1, 5])
 @pytest.mark.parametrize(
     ("h", "y", "k", "message"),
     [
-        (torch.tensor([[1.0], [math.inf]]), Y[:2], 6, r"features\[1\]: allowed are finite"),
-        (torch.tensor([[math.nan], [1.0]]), Y[:2], 6, r"features\[0\]: allowed are finite"),
-        (H.double() * 1e200, Y, 6, "features=1e.200: allowed are up to"),
+        (torch.tensor([[1.0], [math.inf]]), Y[:2], 6, r"features\[1\]: contains NaN"),
+        (torch.tensor([[math.nan], [1.0]]), Y[:2], 6, r"features\[0\]: contains NaN"),
+        (H.double() * 1e200, Y, 6, "features=1e.200: too large to square"),
     ],
 )
-def test_bad_samples_are_one_line(h, y, k, message):
+def test_invalid_features_give_a_one_line_error(h, y, k, message):
     with pytest.raises(ValueError, match=message) as caught:
         statistics.sufficient_statistics(h, y, k)
     assert "\n" not in str(caught.value)

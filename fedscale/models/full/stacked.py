@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import numpy as np
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 from torch.func import vmap
 
@@ -362,11 +363,20 @@ class Stacked(Learner):
         return max(1, values // self.network.values)
 
 
+def _contiguous(grad: Tensor) -> Tensor:
+    """Return `grad.contiguous()`, faster for the transposed gradients of vmapped linear layers."""
+    if grad.is_contiguous() or grad.is_cuda or grad.ndim != 3 or not grad.mT.is_contiguous():
+        return grad.contiguous()
+    # A channels-last channel shuffle is a batched transpose, and its CPU kernel is vectorized.
+    pixels = grad.mT.view(len(grad), 1, 1, -1).permute(0, 3, 1, 2)
+    return F.channel_shuffle(pixels, grad.shape[2]).reshape(grad.shape)
+
+
 def _writable(grads: Payload) -> Payload:
     """Return contiguous gradients that share no memory, so that hooks can modify them in place."""
     result, addresses = Payload(), set()
     for name, grad in grads.items():
-        dense = grad.detach().contiguous()
+        dense = _contiguous(grad.detach())
         address = dense.untyped_storage().data_ptr()
         result[name] = dense.clone() if address in addresses else dense
         addresses.add(address)

@@ -1,4 +1,4 @@
-"""The CNNs of many clients at once are those of each client alone."""
+"""The batched CNN must match one ordinary PyTorch model per client."""
 
 import numpy as np
 import pytest
@@ -24,8 +24,8 @@ def small(dtype=torch.float64, channels=3):
     return Cnn(**SMALL, channels=channels, dtype=dtype)
 
 
-def plain(cnn, own):
-    """The network of one client, from torch's modules, with that client's parameters."""
+def torch_model(cnn, values):
+    """Build an ordinary PyTorch model with one client's parameters."""
     layers, before, side = [], cnn.channels, cnn.image_size
     for width, pooled in zip(cnn.widths, POOLED[cnn.image_size], strict=False):
         layers += [nn.Conv2d(before, width, 3, padding=1), nn.ReLU()]
@@ -36,7 +36,7 @@ def plain(cnn, own):
     layers += [nn.Flatten(), nn.Linear(before * side**2, cnn.num_classes)]
     model = nn.Sequential(*layers).to(cnn.dtype)
     with torch.no_grad():
-        for parameter, value in zip(model.parameters(), own.values(), strict=True):
+        for parameter, value in zip(model.parameters(), values.values(), strict=True):
             parameter.copy_(value)
     return model
 
@@ -58,23 +58,23 @@ def problem(cnn, total, clients, seed=0):
 
 
 def expected(cnn, payload, inputs, labels, counts):
-    """Gradients and losses of one plain network after the other."""
+    """Compute reference gradients and losses with one ordinary model per client."""
     grads = {name: torch.zeros_like(value) for name, value in payload.items()}
     losses = []
     for c, (x, y) in enumerate(zip(inputs.split(counts), labels.split(counts), strict=True)):
-        model = plain(cnn, one(payload, c))
+        model = torch_model(cnn, one(payload, c))
         loss = F.cross_entropy(model(x), y)
-        found = torch.autograd.grad(loss, list(model.parameters()))
-        for name, g in zip(payload, found, strict=True):
+        actual = torch.autograd.grad(loss, list(model.parameters()))
+        for name, g in zip(payload, actual, strict=True):
             grads[name][c] = g
         losses.append(loss.detach())
     return grads, torch.stack(losses)
 
 
-def assert_close(found, right, tolerance):
-    for name in right:
-        for c, value in enumerate(right[name]):
-            error = (found[name][c] - value).norm()
+def assert_close(actual, reference, tolerance):
+    for name in reference:
+        for c, value in enumerate(reference[name]):
+            error = (actual[name][c] - value).norm()
             assert error <= tolerance * value.norm() + 1e-30, f"{name}, client {c}: {error:.1e}"
 
 
@@ -83,14 +83,14 @@ def assert_close(found, right, tolerance):
 @pytest.mark.parametrize(
     ("dtype", "tolerance"), [(torch.float64, 1e-10), (torch.float32, 1e-5)], ids=["f64", "f32"]
 )
-def test_gradients_of_the_papers_network(size, channels, dtype, tolerance):
+def test_gradients_match_torch_for_the_paper_architecture(size, channels, dtype, tolerance):
     cnn = Cnn(10, size, channels, dtype=dtype)
     counts = [2, 2, 1, 3]
     payload, inputs, labels = problem(cnn, sum(counts), len(counts), seed=1)
-    found, losses = cnn.gradients(payload, inputs, labels, counts)
-    right, mean = expected(cnn, payload, inputs, labels, counts)
-    assert list(found) == list(payload)
-    assert_close(found, right, tolerance)
+    actual, losses = cnn.gradients(payload, inputs, labels, counts)
+    reference, mean = expected(cnn, payload, inputs, labels, counts)
+    assert list(actual) == list(payload)
+    assert_close(actual, reference, tolerance)
     torch.testing.assert_close(losses, mean, rtol=tolerance, atol=0)
 
 
@@ -101,38 +101,38 @@ def test_gradients_of_the_papers_network(size, channels, dtype, tolerance):
     size=st.sampled_from([8, 5, 3, 1]),
     channels=st.sampled_from([1, 3]),
 )
-def test_ragged_batches_in_any_passes(counts, chunk, size, channels):
+def test_unequal_batches_work_with_any_pass_size(counts, chunk, size, channels):
     widths = (3, 16, 5)[: len(POOLED[size])]
     cnn = Cnn(4, size, channels, widths, dtype=torch.float64)
     payload, inputs, labels = problem(cnn, sum(counts), len(counts))
-    found, losses = cnn.gradients(payload, inputs, labels, counts, pad=5, chunk=chunk)
-    right, mean = expected(cnn, payload, inputs, labels, counts)
-    assert_close(found, right, 1e-10)
+    actual, losses = cnn.gradients(payload, inputs, labels, counts, pad=5, chunk=chunk)
+    reference, mean = expected(cnn, payload, inputs, labels, counts)
+    assert_close(actual, reference, 1e-10)
     torch.testing.assert_close(losses, mean, rtol=1e-12, atol=0)
 
 
 @pytest.mark.parametrize("channels", [1, 3])
 @pytest.mark.parametrize("chunk", [None, 1, 3, 100])
-def test_evaluation_is_the_plain_count(channels, chunk):
+def test_evaluation_matches_a_plain_loop(channels, chunk):
     cnn = small(channels=channels)
     payload, inputs, labels = problem(cnn, 23, 6)
-    right, loss = cnn.evaluate(payload, inputs, labels, chunk=chunk)
+    reference, loss = cnn.evaluate(payload, inputs, labels, chunk=chunk)
     for c in range(6):
-        logits = plain(cnn, one(payload, c))(inputs).detach()
-        assert torch.equal(right[c], logits.argmax(1) == labels)
+        logits = torch_model(cnn, one(payload, c))(inputs).detach()
+        assert torch.equal(reference[c], logits.argmax(1) == labels)
         assert float(loss[c]) == pytest.approx(float(F.cross_entropy(logits, labels)), rel=1e-12)
-    assert len({tuple(own) for own in right.tolist()}) > 1
+    assert len({tuple(values) for values in reference.tolist()}) > 1
 
 
-def test_evaluation_of_no_images_is_not_a_number():
+def test_evaluation_without_images_gives_nan():
     cnn = small()
     payload, inputs, labels = problem(cnn, 0, 2)
-    right, loss = cnn.evaluate(payload, inputs, labels)
-    assert right.shape == (2, 0)
+    reference, loss = cnn.evaluate(payload, inputs, labels)
+    assert reference.shape == (2, 0)
     assert torch.isnan(loss).all()
 
 
-def test_an_epoch_of_the_cohort_is_one_run_per_device():
+def test_an_epoch_matches_a_plain_loop_per_client():
     cnn = small(torch.float32)
     sizes, batch, rate = [13, 8, 1, 13], 4, 0.05
     payload, inputs, labels = problem(cnn, sum(sizes), len(sizes))
@@ -148,9 +148,11 @@ def test_an_epoch_of_the_cohort_is_one_run_per_device():
         clients=[3, 4, 5, 6],
         active=np.ones(4, dtype=bool),
     ).params
-    for c, mine in enumerate(rows):
-        model = plain(cnn, one(payload, c))
-        order = torch.from_numpy(mine[seeds.stream(7, "batches", 2, 3 + c).permutation(len(mine))])
+    for c, selected in enumerate(rows):
+        model = torch_model(cnn, one(payload, c))
+        order = torch.from_numpy(
+            selected[seeds.stream(7, "batches", 2, 3 + c).permutation(len(selected))]
+        )
         for chosen in order.split(batch):
             loss = F.cross_entropy(model(inputs[chosen]), labels[chosen])
             grads = torch.autograd.grad(loss, list(model.parameters()))
@@ -163,8 +165,8 @@ def test_an_epoch_of_the_cohort_is_one_run_per_device():
 
 
 @pytest.mark.parametrize(("size", "channels"), [(28, 1), (32, 3)])
-def test_a_client_does_not_depend_on_who_shares_its_pass(size, channels):
-    """To the bit on the machines seen; the tolerance is for kernels that mind the groups."""
+def test_results_do_not_depend_on_other_clients(size, channels):
+    """The tolerance allows for kernels whose rounding depends on the number of groups."""
     cnn = Cnn(10, size, channels, (16, 32, 16))
     counts = [3, 3, 3, 2, 3, 2]
     payload, inputs, labels = problem(cnn, sum(counts), 6)
@@ -172,17 +174,19 @@ def test_a_client_does_not_depend_on_who_shares_its_pass(size, channels):
     together, losses = cnn.gradients(payload, inputs, labels, counts)
     score = cnn.evaluate(payload, inputs, labels)
     for clients in ([0], [3], [1, 2], [5, 4, 0], [0, 1, 2, 4]):
-        mine = np.concatenate([np.arange(bounds[c], bounds[c + 1]) for c in clients])
-        own = pick(payload, clients)
-        found, loss = cnn.gradients(own, inputs[mine], labels[mine], [counts[c] for c in clients])
-        assert_close(found, pick(together, clients), 1e-5)
+        selected = np.concatenate([np.arange(bounds[c], bounds[c + 1]) for c in clients])
+        values = pick(payload, clients)
+        actual, loss = cnn.gradients(
+            values, inputs[selected], labels[selected], [counts[c] for c in clients]
+        )
+        assert_close(actual, pick(together, clients), 1e-5)
         torch.testing.assert_close(loss, losses[clients], rtol=1e-6, atol=0)
-        alone = cnn.evaluate(own, inputs, labels)
+        alone = cnn.evaluate(values, inputs, labels)
         assert torch.equal(alone[0], score[0][clients])
         torch.testing.assert_close(alone[1], score[1][clients], rtol=1e-6, atol=0)
 
 
-def test_the_default_pass_cuts_only_large_batches(monkeypatch):
+def test_only_large_batches_are_split(monkeypatch):
     cnn = Cnn(3, 8, 1, (4,), dtype=torch.float64)
     monkeypatch.setitem(CHUNK_VALUES, "cpu", 4 * 64 * 5)
     seen, plain_logits = [], Cnn.logits
@@ -191,60 +195,63 @@ def test_the_default_pass_cuts_only_large_batches(monkeypatch):
     )
     counts = [2, 2, 2, 12, 5, 1, 1, 1]
     payload, inputs, labels = problem(cnn, sum(counts), len(counts))
-    found, losses = cnn.gradients(payload, inputs, labels, counts)
+    actual, losses = cnn.gradients(payload, inputs, labels, counts)
     assert seen == [(2, 2), (1, 2), (1, 5), (1, 5), (1, 2), (1, 5), (3, 1)]
-    right, mean = expected(cnn, payload, inputs, labels, counts)
-    assert_close(found, right, 1e-10)
+    reference, mean = expected(cnn, payload, inputs, labels, counts)
+    assert_close(actual, reference, 1e-10)
     torch.testing.assert_close(losses, mean)
 
 
-def test_a_broken_client_harms_nobody():
+def test_a_diverged_client_does_not_affect_others():
     cnn = small(torch.float32)
     payload, inputs, labels = problem(cnn, 12, 3)
-    right, losses = cnn.gradients(payload, inputs, labels, [4, 4, 4])
+    reference, losses = cnn.gradients(payload, inputs, labels, [4, 4, 4])
     score = cnn.evaluate(payload, inputs, labels)
     broken = {name: value.clone() for name, value in payload.items()}
     broken["conv2.weight"][1, 0, 0, 0, 0] = torch.nan
     broken["head.weight"][1, 0] = torch.inf
-    found, after = cnn.gradients(broken, inputs, labels, [4, 4, 4])
+    actual, after = cnn.gradients(broken, inputs, labels, [4, 4, 4])
     assert not torch.isfinite(after[1])
     for c in (0, 2):
-        assert all(torch.equal(found[name][c], right[name][c]) for name in right)
+        assert all(torch.equal(actual[name][c], reference[name][c]) for name in reference)
         assert after[c] == losses[c]
-    right, loss = cnn.evaluate(broken, inputs, labels)
-    assert torch.equal(right[[0, 2]], score[0][[0, 2]])
+    reference, loss = cnn.evaluate(broken, inputs, labels)
+    assert torch.equal(reference[[0, 2]], score[0][[0, 2]])
     assert torch.equal(loss[[0, 2]], score[1][[0, 2]])
 
 
 @pytest.mark.parametrize("clients", [1, 3])
 @pytest.mark.parametrize("trained", [True, False])
-def test_logits_are_differentiable_in_shared_and_own_images(clients, trained):
+def test_logits_are_differentiable_in_the_images(clients, trained):
     cnn = small()
     payload, inputs, _ = problem(cnn, 4, clients)
     payload = {name: value.requires_grad_(trained) for name, value in payload.items()}
     models = [
-        plain(cnn, {k: v.detach() for k, v in one(payload, c).items()}) for c in range(clients)
+        torch_model(cnn, {k: v.detach() for k, v in one(payload, c).items()})
+        for c in range(clients)
     ]
     shared = inputs.clone().requires_grad_()
     logits = cnn.logits(payload, shared)
-    right = torch.stack([model(shared) for model in models])
-    torch.testing.assert_close(logits, right, rtol=1e-10, atol=1e-12)
+    reference = torch.stack([model(shared) for model in models])
+    torch.testing.assert_close(logits, reference, rtol=1e-10, atol=1e-12)
     (a,) = torch.autograd.grad(logits.sin().sum(), shared, retain_graph=True)
-    (b,) = torch.autograd.grad(right.sin().sum(), shared)
+    (b,) = torch.autograd.grad(reference.sin().sum(), shared)
     torch.testing.assert_close(a, b, rtol=1e-10, atol=1e-12)
-    own = inputs.repeat(clients, 1, 1, 1, 1).mul(torch.arange(1, clients + 1).view(-1, 1, 1, 1, 1))
-    right = torch.stack([model(own[c]) for c, model in enumerate(models)])
-    torch.testing.assert_close(cnn.logits(payload, own), right, rtol=1e-10, atol=1e-12)
+    values = inputs.repeat(clients, 1, 1, 1, 1).mul(
+        torch.arange(1, clients + 1).view(-1, 1, 1, 1, 1)
+    )
+    reference = torch.stack([model(values[c]) for c, model in enumerate(models)])
+    torch.testing.assert_close(cnn.logits(payload, values), reference, rtol=1e-10, atol=1e-12)
 
 
-def test_initial_draws_are_keyed_and_bounded():
+def test_initial_weights_are_seeded_and_bounded():
     cnn = Cnn(10, 28, 1)
-    mine = cnn.initial([4, 0, 9], seed=3, init="per_client")
+    selected = cnn.initial([4, 0, 9], seed=3, init="per_client")
     alone = cnn.initial([9], seed=3, init="per_client")
     shared = cnn.initial([4, 0, 9], seed=3)
     other = cnn.initial([4, 0, 9], seed=4, init="per_client")
     previous = 0.0
-    for name, value in mine.items():
+    for name, value in selected.items():
         assert value.shape == (3, *cnn.shapes[name])
         assert value.dtype == torch.float32
         assert torch.equal(alone[name][0], value[2])
@@ -258,10 +265,10 @@ def test_initial_draws_are_keyed_and_bounded():
         assert abs(deviation - 1) < 5 / value.numel() ** 0.5
 
 
-def test_initial_draws_are_those_of_torch_layers_in_range():
-    """Same bounds as torch.nn.Conv2d and Linear: their extremes come close to v from below."""
+def test_initial_weights_have_the_range_of_torch_layers():
+    """The largest initial weight is close to that of torch.nn.Conv2d and Linear."""
     cnn = Cnn(10, 32, 3)
-    model = plain(cnn, one(cnn.initial([0], seed=0), 0))
+    model = torch_model(cnn, one(cnn.initial([0], seed=0), 0))
     for layer in model:
         if hasattr(layer, "weight"):
             drawn = float(layer.weight.detach().abs().max())
@@ -269,7 +276,7 @@ def test_initial_draws_are_those_of_torch_layers_in_range():
             assert drawn == pytest.approx(float(layer.weight.detach().abs().max()), rel=0.02)
 
 
-def test_images_become_inputs():
+def test_image_preprocessing():
     rng = np.random.default_rng(0)
     grey = np.repeat(rng.integers(0, 256, (5, 28, 28, 1), dtype=np.uint8), 3, axis=3)
     grey[0, 0, :3, :] = [[0], [51], [255]]
@@ -293,7 +300,7 @@ def test_images_become_inputs():
     assert Cnn(2, 7, 3, (4,), dtype=torch.float64).inputs(colour[:0]).shape == (0, 3, 7, 7)
 
 
-def test_maps_are_halved_down_to_a_side_of_two():
+def test_pooling_stops_at_two_pixels():
     assert Cnn(10, 28).sides == (14, 7, 3, 3, 3)
     assert Cnn(10, 32).sides == (16, 8, 4, 2, 2)
 
@@ -301,12 +308,12 @@ def test_maps_are_halved_down_to_a_side_of_two():
 def test_in_bfloat16_sums_and_parameters_stay_in_float32():
     exact, half = (Cnn(5, 8, 3, (6, 16, 7), half=value) for value in (False, True))
     payload, inputs, labels = problem(exact, 64, 2)
-    right, found = (cnn.gradients(payload, inputs, labels, [40, 24]) for cnn in (exact, half))
-    assert {value.dtype for value in found[0].values()} == {torch.float32}
-    assert 0 < (found[1] - right[1]).abs().max() < 0.01
+    reference, actual = (cnn.gradients(payload, inputs, labels, [40, 24]) for cnn in (exact, half))
+    assert {value.dtype for value in actual[0].values()} == {torch.float32}
+    assert 0 < (actual[1] - reference[1]).abs().max() < 0.01
     error, size = (
         torch.cat([value.flatten() for value in each.values()]).norm()
-        for each in (found[0] - right[0], right[0])
+        for each in (actual[0] - reference[0], reference[0])
     )
     assert 0 < error < 0.1 * size
     logits = [cnn.logits(payload, inputs) for cnn in (exact, half)]

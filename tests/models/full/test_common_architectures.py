@@ -1,4 +1,4 @@
-"""Networks as people bring them: each trains rightly, or one line says why it cannot."""
+"""Typical user models must train correctly, or fail with a one-line explanation."""
 
 import os
 import re
@@ -26,7 +26,7 @@ KEYS = {
     "regime.participation": 1,
     "local.epochs": 2,
 }
-PICTURES = {"data.train_size": 130, "data.test_size": 40}
+IMAGES = {"data.train_size": 120, "data.test_size": 40}
 RNG = np.random.default_rng(0)
 NUMBERS = RNG.normal(size=(151, 6)).astype(np.float32)
 TOKENS = RNG.integers(1, 50, (151, 7))
@@ -68,15 +68,15 @@ class Words(nn.Module):
 
 
 class Carried(Gated):
-    """Goes on from the state that the last batch left."""
+    """Carries its hidden state over from the previous batch."""
 
     state = None
 
     def forward(self, x):
         before = self.state if self.state is not None and self.state.shape[1] == len(x) else None
-        found, state = self.read(x, before)
+        result, state = self.read(x, before)
         self.state = state.detach()
-        return self.out(found[:, -1])
+        return self.out(result[:, -1])
 
 
 def small(*middle, classes=10):
@@ -84,8 +84,8 @@ def small(*middle, classes=10):
     return nn.Sequential(body, nn.Linear(676, classes))
 
 
-class Around(nn.Module):
-    """A network around another; the base of those that differ in one thing."""
+class Wrapper(nn.Module):
+    """Wraps a small CNN; each subclass changes one behaviour."""
 
     def __init__(self):
         super().__init__()
@@ -95,12 +95,12 @@ class Around(nn.Module):
         return self.net(x)
 
 
-class Größe(Around):
-    """A name that is not ASCII."""
+class Größe(Wrapper):
+    """A model with a non-ASCII class name."""
 
 
-class Trainer(Around):
-    """With an optimizer and steps of its own, as Lightning has them."""
+class Trainer(Wrapper):
+    """Has its own optimizer and training step, like a Lightning module."""
 
     def __init__(self):
         super().__init__()
@@ -110,21 +110,21 @@ class Trainer(Around):
         return F.cross_entropy(self(batch[0]), batch[1])
 
 
-class Printing(Around):
+class Printing(Wrapper):
     def forward(self, x):
         print(x.shape)
         return self.net(x)
 
 
-class Squeezed(Around):
-    """Loses the axis of a batch of one."""
+class Squeezed(Wrapper):
+    """Drops the batch dimension for a single sample."""
 
     def forward(self, x):
         return self.net(x).squeeze()
 
 
-class Remembering(Around):
-    """Works things out once, and keeps what only pictures show."""
+class Caching(Wrapper):
+    """Caches values that do not affect later outputs."""
 
     mask = None
 
@@ -139,7 +139,7 @@ class Remembering(Around):
         return self.net(self.seen) * self.mask
 
 
-class Counting(Around):
+class Counting(Wrapper):
     calls = 0
 
     def forward(self, x):
@@ -147,7 +147,7 @@ class Counting(Around):
         return self.net(x) / self.calls
 
 
-class Averaging(Around):
+class Averaging(Wrapper):
     def __init__(self):
         super().__init__()
         self.mean = torch.zeros(1)
@@ -160,13 +160,13 @@ class Averaging(Around):
 HISTORY = []
 
 
-class Listing(Around):
+class Listing(Wrapper):
     def forward(self, x):
         HISTORY.append(len(x))
         return self.net(x)
 
 
-class Drawing(Around):
+class Noisy(Wrapper):
     def __init__(self):
         super().__init__()
         self.rng = np.random.default_rng(0)
@@ -175,8 +175,8 @@ class Drawing(Around):
         return self.net(x + 0.01 * self.rng.normal())
 
 
-class Listed(Around):
-    """Layers in a plain list, which torch does not find."""
+class Listed(Wrapper):
+    """Keeps layers in a plain list, so PyTorch does not register them."""
 
     def __init__(self):
         super().__init__()
@@ -186,8 +186,8 @@ class Listed(Around):
         return self.net(x) + self.more[1](self.more[0](self.net(x)))
 
 
-class Scaled(Around):
-    """A tensor that is no parameter."""
+class Scaled(Wrapper):
+    """Has a trainable tensor that is not an nn.Parameter."""
 
     def __init__(self):
         super().__init__()
@@ -197,8 +197,8 @@ class Scaled(Around):
         return self.net(x) * self.factor
 
 
-class Cut(Around):
-    """Trains its last layer alone, without having meant it."""
+class NoGrad(Wrapper):
+    """Accidentally blocks the gradients of all layers but the last."""
 
     def forward(self, x):
         with torch.no_grad():
@@ -206,30 +206,30 @@ class Cut(Around):
         return self.net[1](read)
 
 
-class Timed(Recurrent):
-    """Takes the samples of a batch for steps in time."""
+class TimeMajor(Recurrent):
+    """Omits batch_first=True, so the LSTM treats samples as time steps."""
 
     def __init__(self, shape, num_classes):
         super().__init__(shape, num_classes)
         self.read = nn.LSTM(shape[-1], 8)
 
 
-class Centred(Around):
+class Centred(Wrapper):
     def forward(self, x):
         return self.net(x - x.mean(0))
 
 
-class Pair(Around):
+class Pair(Wrapper):
     def forward(self, x):
         return self.net(x), x
 
 
-class Answer(Around):
+class Answer(Wrapper):
     def forward(self, x):
         return SimpleNamespace(logits=self.net(x))
 
 
-class Sixteen(Around):
+class Sixteen(Wrapper):
     def forward(self, x):
         return self.net(x.view(16, 1, 28, 28))
 
@@ -240,12 +240,12 @@ def lazy(num_classes):
 
 
 def uncalled():
-    found = Around()
-    found.other = nn.LazyLinear(3)
-    return found
+    result = Wrapper()
+    result.other = nn.LazyLinear(3)
+    return result
 
 
-def one(shape):
+def single_logit(shape):
     return nn.Linear(shape[0], 1)
 
 
@@ -263,28 +263,28 @@ TRAINED = {
     "a trainer": (Trainer, ""),
     "prints": (Printing, ""),
     "squeezed": (Squeezed, ""),
-    "memo": (Remembering, ""),
+    "memo": (Caching, ""),
     "lazy": (lazy, ""),
     "a lazy object": (lazy(10), ""),
 }
 
 
 def run(network, data="", **keys):
-    own = {"data": DATA[data], "data.partition": "iid", "local.lr": 0.5} if data else PICTURES
-    return fs.run(fs.preset("fedavg", backbone=network, **{**KEYS, **own, **keys}))
+    data_keys = {"data": DATA[data], "data.partition": "iid", "local.lr": 0.5} if data else IMAGES
+    return fs.run(fs.preset("fedavg", backbone=network, **{**KEYS, **data_keys, **keys}))
 
 
 @pytest.mark.parametrize(
     ("name", "train"),
     [(n, t) for n in TRAINED for t in ("all", "head", "lora") if t == "all" or n != "LSTM"],
 )
-def test_it_trains(name, train):
-    found = run(*TRAINED[name], **{"backbone.train": train})
-    losses = found.rounds["loss"].dropna()
+def test_model_trains(name, train):
+    result = run(*TRAINED[name], **{"backbone.train": train})
+    losses = result.rounds["loss"].dropna()
     assert losses.iloc[-1] < losses.iloc[0]
-    said = found.summary["warnings"]
-    assert not said.replace("data.train_size=130: 120 images per domain are used", "") or (
-        re.search("Batching rule not implemented", said) and "changes from" not in said
+    message = result.summary["warnings"]
+    assert not message or (
+        re.search("Batching rule not implemented", message) and "changes from" not in message
     )
 
 
@@ -294,104 +294,106 @@ WARNED = {
     "a counter": (Counting, "self.calls changes from batch to batch"),
     "a mean": (Averaging, "self.mean changes .* make it a buffer"),
     "a list": (Listing, "HISTORY changes from"),
-    "a generator": (Drawing, "self.rng changes from"),
+    "a generator": (Noisy, "self.rng changes from"),
     "a state": (Carried, "self.state changes from"),
-    "a plain list": (Listed, "self.more is never trained, as torch does not find"),
-    "a plain tensor": (Scaled, "self.factor is never trained, as torch does not find"),
-    "no gradients": (Cut, "self.net.0.0 is never trained: its output is not used"),
+    "a plain list": (Listed, "self.more is never trained because it is not registered"),
+    "a plain tensor": (Scaled, "self.factor is never trained because it is not registered"),
+    "no gradients": (NoGrad, "self.net.0.0 is never trained: its output is not used"),
     "ReLU at the end": (lambda: nn.Sequential(small(), nn.ReLU()), "are never negative"),
-    "samples as time": (Timed, "depends on the others in its batch, .* batch_first=True"),
+    "samples as time": (TimeMajor, "depends on the others in its batch, .* batch_first=True"),
     "a mean of the batch": (Centred, "depends on the others in its batch"),
 }
 
 
 @pytest.mark.parametrize("name", WARNED)
-def test_a_plausible_but_wrong_result_is_told(name):
-    network, said = WARNED[name]
-    found = run(network, "series" if network in (Carried, Timed) else "", rounds=1, eval_every=1)
-    assert re.search(said, found.summary["warnings"])
+def test_common_mistakes_give_a_warning(name):
+    network, message = WARNED[name]
+    result = run(
+        network, "series" if network in (Carried, TimeMajor) else "", rounds=1, eval_every=1
+    )
+    assert re.search(message, result.summary["warnings"])
 
 
 REFUSED = {
     "two results": (Pair, r"returns tuple for 4 samples of 10 classes; it must return logits"),
     "an answer": (Answer, "returns SimpleNamespace for 4 samples"),
-    "one batch size": (Sixteen, r"test_first_networks.py:\d+: RuntimeError: shape '\[16, 1, 28"),
+    "one batch size": (Sixteen, r"architectures.py:\d+: RuntimeError: shape '\[16, 1, 28"),
     "7 classes": (small(classes=7), r"returns \(4, 7\) for 4 samples of 10 classes"),
-    "never called": (uncalled, "has a layer without sizes that is never called: other.weight"),
+    "never called": (uncalled, "other.weight belongs to a lazy layer that is never called"),
 }
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_it_is_refused_before_anything_starts(name):
-    network, said = REFUSED[name]
-    with pytest.raises(fs.ConfigError, match=said) as found:
+def test_unsupported_models_are_rejected_before_training(name):
+    network, message = REFUSED[name]
+    with pytest.raises(fs.ConfigError, match=message) as result:
         run(network)
-    assert "\n" not in str(found.value)
+    assert "\n" not in str(result.value)
 
 
-def test_a_loss_that_explodes_is_told():
+def test_exploding_loss_gives_a_warning():
     linear = nn.Sequential(nn.Flatten(), nn.Linear(784, 10))  # whose gradients stay finite
-    found = run(linear, rounds=1, eval_every=1, **{"local.lr": 1e6})
-    assert found.summary["status"] == "completed"
-    assert "loss rose above 10,000" in found.summary["warnings"]
+    result = run(linear, rounds=1, eval_every=1, **{"local.lr": 1e6})
+    assert result.summary["status"] == "completed"
+    assert "loss rose above 10,000" in result.summary["warnings"]
 
 
-def test_an_object_that_is_drawn_anew_says_how_to_repeat_it():
-    before, now = (fs.preset("fedavg", backbone=small(), **KEYS, **PICTURES) for _ in "12")
+def test_unseeded_module_suggests_manual_seed():
+    before, now = (fs.preset("fedavg", backbone=small(), **KEYS, **IMAGES) for _ in "12")
     runs = pd.DataFrame([{"run_id": before.run_id, "config": before.json_text()}])
     assert "or its weights: see torch.manual_seed" in reuse.changed([(now, "")], runs)[0]
 
 
-def test_what_cannot_be_copied_is_named():
+def test_error_names_the_uncopyable_attribute():
     network = small()
     network[0].lock = threading.Lock()
-    with pytest.raises(fs.ConfigError, match=r"self\.0\.lock in the network cannot be copied"):
+    with pytest.raises(fs.ConfigError, match=r"self\.0\.lock in the model cannot be copied"):
         run(network)
 
 
-def test_two_classes_have_two_logits():
+def test_binary_classification_needs_two_logits():
     with pytest.raises(fs.ConfigError, match=r"logits \(4, 2\), one for each of two classes"):
-        run(one, "numbers")
+        run(single_logit, "numbers")
 
 
 @pytest.mark.parametrize("around", [nn.DataParallel, torch.compile])
-def test_what_spreads_or_compiles_a_network_is_taken_off(around):
+def test_parallel_and_compile_wrappers_are_removed(wrap):
     plain = small()
-    inside = nn.Sequential(around(plain[0]), plain[1])
-    found = [run(each, rounds=1, eval_every=1) for each in (plain, around(plain), inside)]
-    for other in found[1:]:
-        assert other.payload.keys() == found[0].payload.keys()
-        assert all(np.array_equal(v, found[0].payload[k]) for k, v in other.payload.items())
+    inside = nn.Sequential(wrap(plain[0]), plain[1])
+    result = [run(each, rounds=1, eval_every=1) for each in (plain, wrap(plain), inside)]
+    for other in result[1:]:
+        assert other.payload.keys() == result[0].payload.keys()
+        assert all(np.array_equal(v, result[0].payload[k]) for k, v in other.payload.items())
 
 
-def test_lazy_layers_are_drawn_alike_and_count_nothing():
-    config = fs.preset("fedavg", backbone=lazy, **KEYS, **PICTURES)
+def test_lazy_initialization_is_seeded_and_keeps_statistics():
+    config = fs.preset("fedavg", backbone=lazy, **KEYS, **IMAGES)
     problem = load_problem(config)
     first, again = (config.backbone.learner(config, problem, "float32", "cpu") for _ in "12")
-    held = [each.initial(range(2), init="shared") for each in (first, again)]
-    assert all(torch.equal(v, held[1][k]) for k, v in held[0].items())
-    assert not held[0]["sent.buffers.1.running_mean"].any()
+    initial = [each.initial(range(2), init="shared") for each in (first, again)]
+    assert all(torch.equal(v, initial[1][k]) for k, v in initial[0].items())
+    assert not initial[0]["sent.buffers.1.running_mean"].any()
     other = config.replace({"seed": 1})
     drawn = other.backbone.learner(other, problem, "float32", "cpu").initial([0], init="shared")
-    assert not torch.equal(drawn["head.weight"][0], held[0]["head.weight"][0])
+    assert not torch.equal(drawn["head.weight"][0], initial[0]["head.weight"][0])
 
 
-def test_a_default_type_that_a_file_sets_changes_nothing():
+def test_default_dtype_does_not_affect_results():
     def network():
         return small()
 
     expected = run(network, rounds=1, eval_every=1)
     torch.set_default_dtype(torch.float64)
     try:
-        found = run(network, rounds=1, eval_every=1)
+        result = run(network, rounds=1, eval_every=1)
         assert torch.get_default_dtype() == torch.float64
     finally:
         torch.set_default_dtype(torch.float32)
-    assert all(np.array_equal(v, expected.payload[k]) for k, v in found.payload.items())
+    assert all(np.array_equal(v, expected.payload[k]) for k, v in result.payload.items())
 
 
 @pytest.mark.parametrize("train", ["all", "head"])
-def test_weights_of_another_network_are_refused(train, tmp_path):
+def test_weights_of_another_architecture_are_rejected(train, tmp_path):
     def make(num_classes, width=8):
         body = nn.Sequential(nn.Flatten(), nn.Linear(784, width), nn.ReLU())
         return nn.Sequential(body, nn.Linear(width, num_classes))
@@ -399,22 +401,22 @@ def test_weights_of_another_network_are_refused(train, tmp_path):
     def other(num_classes, width=8):
         return nn.Sequential(make(num_classes, 2 * width), nn.Linear(num_classes, num_classes))
 
-    found = run(make, rounds=1, eval_every=1, **{"backbone.width": 6, "backbone.train": train})
-    fs.save_model(found, tmp_path / "m.safetensors")
-    home = fs.load_model(tmp_path / "m.safetensors", backbone=make)
-    assert home.network[0][1].weight.shape == (6, 784)
-    with pytest.raises(fs.ConfigError, match=r"other: not the network .* of \d arrays do not fit"):
+    result = run(make, rounds=1, eval_every=1, **{"backbone.width": 6, "backbone.train": train})
+    fs.save_model(result, tmp_path / "m.safetensors")
+    loaded = fs.load_model(tmp_path / "m.safetensors", backbone=make)
+    assert loaded.network[0][1].weight.shape == (6, 784)
+    with pytest.raises(fs.ConfigError, match=r"other: differs from .* of \d tensors do not match"):
         fs.load_model(tmp_path / "m.safetensors", backbone=other)
 
 
-def test_a_run_does_not_go_on_from_another_networks_state(tmp_path, monkeypatch):
-    """Its function reads what is in no run's name, here an environment variable."""
+def test_checkpoint_of_another_architecture_is_ignored(tmp_path, monkeypatch):
+    """The architecture depends on an environment variable, which the run ID does not cover."""
 
     def make(num_classes):
         width = int(os.environ["WIDTH"])
         return nn.Sequential(nn.Flatten(), nn.Linear(784, width), nn.Linear(width, num_classes))
 
-    config = fs.preset("fedavg", backbone=make, **{**KEYS, **PICTURES, "eval_every": 1})
+    config = fs.preset("fedavg", backbone=make, **{**KEYS, **IMAGES, "eval_every": 1})
 
     def start():
         problem = load_problem(config)
@@ -427,5 +429,7 @@ def test_a_run_does_not_go_on_from_another_networks_state(tmp_path, monkeypatch)
     monkeypatch.setenv("WIDTH", "6")
     again = start()
     assert again.committed == 0 and again.advance()["round"] == 1
-    told = r"another network, computed anew \(body.1.bias has the shape \(4,\) there, \(6,\) here"
-    assert re.search(told, " ".join(again.warnings))
+    pattern = (
+        r"another network, computed anew \(body.1.bias has the shape \(4,\) there, \(6,\) here"
+    )
+    assert re.search(pattern, " ".join(again.warnings))

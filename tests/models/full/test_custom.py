@@ -1,4 +1,4 @@
-"""Networks that a user brings: stacked as one by one, taken home, refused in one line."""
+"""Custom models: batched training, saving and loading, and error messages."""
 
 import json
 import re
@@ -36,7 +36,7 @@ WORDS = [f"{key}={value}" for key, value in KEYS.items()]
 
 
 class Plain(nn.Module):
-    """The package's CNN with channels 8-16, as anybody would write it."""
+    """The built-in CNN with channels 8-16, written as an ordinary module."""
 
     def __init__(self, num_classes):
         super().__init__()
@@ -88,33 +88,33 @@ def batch(problem, model, counts):
     return inputs, torch.tensor(problem.dataset.train.labels[:count]), counts
 
 
-def alone(model, payload, *given):
+def separately(model, payload, *arguments):
     model.one_by_one = True
-    found = model.gradients(payload, *given)
+    result = model.gradients(payload, *arguments)
     model.one_by_one = False
-    return found
+    return result
 
 
-def near(a, b, limit=1e-5):
+def all_close(a, b, limit=1e-5):
     return a.keys() == b.keys() and all(float((a[k] - b[k]).abs().max()) < limit for k in a)
 
 
 @pytest.mark.parametrize("counts", [[20, 20, 20], [20, 7, 1, 13], [5]], ids=str)
-def test_the_packages_cnn_as_a_module_has_its_gradients(problem, counts):
+def test_equivalent_module_matches_the_builtin_cnn(problem, counts):
     run = fs.preset("fedavg", **KEYS)
-    cnn, own = run.backbone.learner(run, problem, "float32", "cpu"), learner(problem, Plain)
-    assert not own.one_by_one and not own.notes
-    there = cnn.initial(range(len(counts)), seed=0, init="per_client")
-    names = {name: name if name.startswith("head") else f"body.{name}" for name in there}
-    here = Payload({names[name]: value for name, value in there.items()})
-    grads, losses = cnn.gradients(there, *batch(problem, cnn, counts))
-    found, own_losses = own.gradients(here, *batch(problem, own, counts))
-    assert near({names[k]: g for k, g in grads.items()}, found)
-    assert (losses - own_losses).abs().max() < 1e-5
+    cnn, stacked = run.backbone.learner(run, problem, "float32", "cpu"), learner(problem, Plain)
+    assert not stacked.one_by_one and not stacked.notes
+    builtin = cnn.initial(range(len(counts)), seed=0, init="per_client")
+    names = {name: name if name.startswith("head") else f"body.{name}" for name in builtin}
+    renamed = Payload({names[name]: value for name, value in builtin.items()})
+    grads, losses = cnn.gradients(builtin, *batch(problem, cnn, counts))
+    result, custom_losses = stacked.gradients(renamed, *batch(problem, stacked, counts))
+    assert all_close({names[k]: g for k, g in grads.items()}, result)
+    assert (losses - custom_losses).abs().max() < 1e-5
     test = problem.dataset.test
     scores = [
         m.evaluate(p, m.inputs(test.images[0]), torch.tensor(test.labels))
-        for m, p in ((cnn, there), (own, here))
+        for m, p in ((cnn, builtin), (stacked, renamed))
     ]
     assert torch.equal(scores[0][0], scores[1][0])
     assert (scores[0][1] - scores[1][1]).abs().max() < 1e-5
@@ -122,19 +122,19 @@ def test_the_packages_cnn_as_a_module_has_its_gradients(problem, counts):
 
 @pytest.mark.parametrize("train", ["all", "lora", "head"])
 @pytest.mark.parametrize("make", [small, normed])
-def test_together_as_alone(problem, make, train):
+def test_vmap_matches_a_loop_over_clients(problem, make, train):
     """Batch norm, dropout, LoRA, ragged batches: vmap and a loop over clients agree."""
-    own = learner(problem, make, **{"backbone.train": train})
-    assert not own.one_by_one
-    assert own.random == (make is normed and train != "head")
-    first = own.initial(range(4), init="shared")
+    stacked = learner(problem, make, **{"backbone.train": train})
+    assert not stacked.one_by_one
+    assert stacked.random == (make is normed and train != "head")
+    first = stacked.initial(range(4), init="shared")
     payload = Payload({k: v + 0.1 * torch.rand_like(v) for k, v in first.items()})
     payload[DRAWS] = torch.tensor([5, 6, 7, 8])
     held = [Payload({k: v.clone() for k, v in payload.items()}) for _ in range(2)]
-    given = batch(problem, own, [9, 4, 9, 1])
-    together, _ = own.gradients(held[0], *given)
-    assert near(together, alone(own, held[1], *given)[0])
-    assert near(held[0], held[1])  # running statistics too
+    arguments = batch(problem, stacked, [9, 4, 9, 1])
+    together, _ = stacked.gradients(held[0], *arguments)
+    assert all_close(together, separately(stacked, held[1], *arguments)[0])
+    assert all_close(held[0], held[1])  # running statistics too
     moved = [name for name in held[0] if not torch.equal(held[0][name], payload[name])]
     counted = [name for name in moved if name.startswith("sent.buffers.")]
     assert len(counted) == (3 if make is normed and train == "all" else 0)
@@ -142,7 +142,7 @@ def test_together_as_alone(problem, make, train):
 
 
 class Masked(nn.Module):
-    """Leaves out the padding of tokens, as text models do; of padding alone it makes NaN."""
+    """Averages over non-padding tokens, so an all-padding sample gives NaN."""
 
     def __init__(self, num_classes):
         super().__init__()
@@ -154,7 +154,7 @@ class Masked(nn.Module):
         return self.out((self.embed(x) * known).sum(1) / known.sum(1))
 
 
-def test_clients_with_fewer_samples_get_no_sample_of_zeros():
+def test_batches_are_not_padded_with_zeros():
     rng = np.random.default_rng(0)
     tokens = rng.integers(1, 50, (60, 6)) * (np.arange(6) < rng.integers(1, 7, (60, 1)))
     labels, owner = rng.integers(3, size=60), np.repeat([0, 1, 2], [35, 20, 5])
@@ -164,24 +164,24 @@ def test_clients_with_fewer_samples_get_no_sample_of_zeros():
     assert run.summary["status"] == "completed" and np.isfinite(run.rounds["loss"]).all()
 
 
-def test_dropout_does_not_depend_on_who_is_computed_too(problem):
-    own = learner(problem, normed)
-    payload = own.initial(range(3), init="shared") | {DRAWS: torch.tensor([5, 6, 7])}
-    inputs, labels, _ = batch(problem, own, [8, 8, 8])
-    three, _ = own.gradients(
+def test_dropout_does_not_depend_on_other_clients(problem):
+    stacked = learner(problem, normed)
+    payload = stacked.initial(range(3), init="shared") | {DRAWS: torch.tensor([5, 6, 7])}
+    inputs, labels, _ = batch(problem, stacked, [8, 8, 8])
+    three, _ = stacked.gradients(
         payload.at(slice(None)) | {DRAWS: torch.tensor([5, 6, 7])}, inputs, labels, [8, 8, 8]
     )
-    one, _ = own.gradients(payload.at(slice(1, 2)), inputs[8:16], labels[8:16], [8])
-    assert near(three.at(slice(1, 2)), one, 1e-6)
+    one, _ = stacked.gradients(payload.at(slice(1, 2)), inputs[8:16], labels[8:16], [8])
+    assert all_close(three.at(slice(1, 2)), one, 1e-6)
 
 
-def test_what_cannot_be_stacked_runs_client_by_client_and_says_so():
-    found = fs.run(fs.preset("fedavg", backbone=Branching, **KEYS))
-    assert "computed for one client at a time, which is slower" in found.summary["warnings"]
+def test_vmap_fallback_gives_a_warning():
+    result = fs.run(fs.preset("fedavg", backbone=Branching, **KEYS))
+    assert "runs for one client at a time, which is slower" in result.summary["warnings"]
 
 
 class Tied(nn.Module):
-    """What goes in and what comes out share a weight, and a layer is used twice."""
+    """Has two layers with a tied weight, and applies another layer twice."""
 
     def __init__(self, num_classes):
         super().__init__()
@@ -201,29 +201,29 @@ class Tied(nn.Module):
 
 
 @pytest.mark.parametrize("train", ["all", "lora"])
-def test_shared_weights_are_one(problem, train, tmp_path):
+def test_tied_weights_stay_tied(problem, train, tmp_path):
     run = fs.run(fs.preset("fedavg", backbone=Tied, **KEYS, **{"backbone.train": train}))
     images = torch.from_numpy(problem.dataset.test.images[0]).permute(0, 3, 1, 2)[:, :1] / 255
     fs.save_model(run, tmp_path / "m.safetensors")
     last = run.clients[run.clients["round"] == 2].set_index("client")["accuracy"]
     for client in (0, 3):
-        home = fs.load_model(run, client=client)
-        assert home.network.other.weight is home.network.back.weight
-        right = home(images).argmax(1).numpy() == problem.dataset.test.labels
+        loaded = fs.load_model(run, client=client)
+        assert loaded.network.other.weight is loaded.network.back.weight
+        right = loaded(images).argmax(1).numpy() == problem.dataset.test.labels
         assert right.mean() == pytest.approx(last[client])
         file = fs.load_model(tmp_path / "m.safetensors", client=client, backbone=Tied)
-        torch.testing.assert_close(file(images), home(images), rtol=0, atol=0)
+        torch.testing.assert_close(file(images), loaded(images), rtol=0, atol=0)
 
 
 class Doubled(Plain):
-    """Its last layer does not make the output alone."""
+    """Scales the output of its last layer."""
 
     def forward(self, x):
         return 2 * super().forward(x)
 
 
 class Capped(Plain):
-    """The same, where its first weights do not show it."""
+    """Soft-caps its logits, which the zero-initialized head hides at first."""
 
     def __init__(self, num_classes):
         super().__init__(num_classes)
@@ -245,8 +245,8 @@ class Named(nn.Module):
         return self.out(input=x.flatten(1))
 
 
-class Drawing(Plain):
-    """What its last layer reads is new each time."""
+class Noisy(Plain):
+    """Adds input noise, so its features differ on every call."""
 
     def forward(self, x):
         return super().forward(x + torch.rand_like(x))
@@ -254,23 +254,23 @@ class Drawing(Plain):
 
 @pytest.mark.parametrize(
     ("network", "deep"),
-    [(Plain, True), (Doubled, False), (Capped, False), (Named, False), (Drawing, False)],
+    [(Plain, True), (Doubled, False), (Capped, False), (Named, False), (Noisy, False)],
 )
-def test_what_is_frozen_is_computed_once(network, deep, monkeypatch):
+def test_frozen_features_are_computed_once(network, deep, monkeypatch):
     run = fs.preset("fedavg", backbone=network, **KEYS, **{"backbone.train": "head"})
     assert run.backbone.learner(run, load_problem(run), "float32", "cpu").network.deep == deep
-    found = fs.run(run)
+    result = fs.run(run)
     if deep:
         monkeypatch.setattr(Network, "deepen", lambda *_: None)
         each_time = fs.run(run)
         for name, value in each_time.payload.items():
-            np.testing.assert_allclose(found.payload[name], value, atol=1e-5)
-        assert found.summary["accuracy_mean"] == each_time.summary["accuracy_mean"]
+            np.testing.assert_allclose(result.payload[name], value, atol=1e-5)
+        assert result.summary["accuracy_mean"] == each_time.summary["accuracy_mean"]
     test = load_problem(run).dataset.test.images[0]
-    assert fs.load_model(found)(test).shape == (len(test), 10)
+    assert fs.load_model(result)(test).shape == (len(test), 10)
 
 
-def test_what_is_read_of_large_pictures_is_kept(monkeypatch):
+def test_features_of_large_images_are_cached(monkeypatch):
     monkeypatch.setattr(ondemand, "KEPT_BYTES", 50_000)
     read, images = Network.read, []
     monkeypatch.setattr(Network, "read", lambda self, x: images.append(len(x)) or read(self, x))
@@ -279,12 +279,12 @@ def test_what_is_read_of_large_pictures_is_kept(monkeypatch):
     assert 160 <= sum(images) < 200  # 120 to train on, 40 to test on, and a few tries
 
 
-def test_a_last_layer_that_is_also_elsewhere_changes_what_it_reads(problem):
-    assert not learner(problem, Both, **{"backbone.train": "head"}).network.deep
+def test_features_are_not_cached_for_a_tied_head(problem):
+    assert not learner(problem, TiedHead, **{"backbone.train": "head"}).network.deep
 
 
-class Both(nn.Module):
-    """Its last layer is its first, too."""
+class TiedHead(nn.Module):
+    """Ties the weight of the head to an earlier layer."""
 
     def __init__(self):
         super().__init__()
@@ -297,7 +297,7 @@ class Both(nn.Module):
         return self.out(self.first_again(self.first(x.flatten(1))).relu())
 
 
-def test_what_a_function_is_made_with_is_in_the_runs_name():
+def test_closure_values_change_the_run_id():
     def factory(width, act=F.relu):
         def make(num_classes):
             return nn.Sequential(nn.Flatten(), nn.Linear(784, width), nn.Linear(width, num_classes))
@@ -310,18 +310,18 @@ def test_what_a_function_is_made_with_is_in_the_runs_name():
 
 
 @pytest.mark.parametrize("method", ["fedavg", "fedprox", "scaffold", "dpsgd"])
-def test_methods_train_it(method):
+def test_methods_train_a_custom_model(method):
     keys = {**KEYS, "rounds": 6, "eval_every": 3, "graph.degree": 2, "regime.participation": 1}
     run = fs.preset(method, "offline", {**keys, "local.lr": 0.1}, [], backbone=normed)
-    found, again = fs.run(run), fs.run(run)
-    assert found.rounds["loss"].iloc[-1] < found.rounds["loss"].iloc[0]
-    assert all(np.array_equal(found.payload[k], again.payload[k]) for k in found.payload)
-    if method == "fedavg":  # all hold the server's, statistics included
-        mean = found.payload["sent.buffers.2.running_mean"]
+    result, again = fs.run(run), fs.run(run)
+    assert result.rounds["loss"].iloc[-1] < result.rounds["loss"].iloc[0]
+    assert all(np.array_equal(result.payload[k], again.payload[k]) for k in result.payload)
+    if method == "fedavg":  # All clients have the global model, including its statistics.
+        mean = result.payload["sent.buffers.2.running_mean"]
         assert (mean == mean[0]).all() and mean.any()
 
 
-def test_an_own_loss_is_followed(problem):
+def test_custom_loss_is_used(problem):
     class Smooth(nn.Module):
         def __init__(self):
             super().__init__()
@@ -331,16 +331,16 @@ def test_an_own_loss_is_followed(problem):
         def forward(self, x):
             return self.out(x.flatten(1))
 
-    own = learner(problem, Smooth())
-    payload = own.initial(range(2), init="shared")
-    inputs, labels, counts = batch(problem, own, [6, 3])
-    _, losses = own.gradients(payload, inputs, labels, counts)
-    logits = own.logits(payload, inputs)[0]
-    told = F.cross_entropy(logits[:6], labels[:6], label_smoothing=0.5)
-    assert abs(float(losses[0] - told)) < 1e-5
+    stacked = learner(problem, Smooth())
+    payload = stacked.initial(range(2), init="shared")
+    inputs, labels, counts = batch(problem, stacked, [6, 3])
+    _, losses = stacked.gradients(payload, inputs, labels, counts)
+    logits = stacked.logits(payload, inputs)[0]
+    expected = F.cross_entropy(logits[:6], labels[:6], label_smoothing=0.5)
+    assert abs(float(losses[0] - expected)) < 1e-5
 
 
-def test_an_object_starts_from_its_weights_which_are_in_the_runs_name():
+def test_instance_weights_set_the_start_and_the_run_id():
     network = small()
     run = fs.preset("fedavg", backbone=network, **KEYS)
     again = fs.preset("fedavg", backbone=network, **KEYS)
@@ -348,14 +348,14 @@ def test_an_object_starts_from_its_weights_which_are_in_the_runs_name():
         network[1].weight.add_(1)
     assert run.run_id == again.run_id
     assert fs.preset("fedavg", backbone=network, **KEYS).run_id != run.run_id
-    found = fs.run(run.replace({"backbone.train": "head"}))
-    assert set(found.payload) == {"head.weight", "head.bias"}
-    kept = fs.load_model(found).network[1].weight
+    result = fs.run(run.replace({"backbone.train": "head"}))
+    assert set(result.payload) == {"head.weight", "head.bias"}
+    kept = fs.load_model(result).network[1].weight
     assert torch.allclose(kept, network[1].weight - 1, atol=1e-6)
 
 
-@pytest.mark.parametrize("keys", [{}, {"backbone": small}], ids=["the package's", "own"])
-def test_whole_networks_are_trained_in_the_precision_that_is_recorded(keys):
+@pytest.mark.parametrize("keys", [{}, {"backbone": small}], ids=["builtin", "custom"])
+def test_training_uses_the_recorded_precision(keys):
     keys = {**KEYS, "regime.participation": 1.0, **keys}
     runs = [fs.run(fs.preset("fedavg", precision=p, **keys)) for p in ("float32", "bfloat16")]
     assert [run.summary["precision"] for run in runs] == ["float32", "bfloat16"]
@@ -365,7 +365,7 @@ def test_whole_networks_are_trained_in_the_precision_that_is_recorded(keys):
 
 
 class Adds(nn.Module):
-    """Its sum has no bfloat16."""
+    """Uses an operation that fails under bfloat16 autocast."""
 
     def __init__(self):
         super().__init__()
@@ -376,15 +376,15 @@ class Adds(nn.Module):
         return torch.zeros(len(h), 10).index_add(1, torch.arange(10), h)
 
 
-def test_what_cannot_be_computed_in_bfloat16_is_refused_before_it_starts():
-    found = fs.run(fs.preset("fedavg", backbone=Adds, precision="auto", **KEYS))
-    assert found.summary["precision"] == "float32"
+def test_missing_bfloat16_support_is_rejected_before_training():
+    result = fs.run(fs.preset("fedavg", backbone=Adds, precision="auto", **KEYS))
+    assert result.summary["precision"] == "float32"
     with pytest.raises(fs.ConfigError, match=r"index_add_\(\).*BFloat16"):
         fs.run(fs.preset("fedavg", backbone=Adds, precision="bfloat16", **KEYS))
 
 
-def test_statistics_of_batch_norm_are_the_last_ones_not_summed_changes():
-    """With a momentum of 1 and whole batches they are the mean of a client's own pictures."""
+def test_batch_norm_statistics_are_replaced_not_accumulated():
+    """With momentum 1 and full batches, the running mean is the mean of the client's images."""
 
     def network():
         return nn.Sequential(nn.Flatten(), nn.BatchNorm1d(784, momentum=1.0), nn.Linear(784, 10))
@@ -396,20 +396,20 @@ def test_statistics_of_batch_norm_are_the_last_ones_not_summed_changes():
     mixed = fs.run(run)
     server = {"regime.average": "none", "regime.participation": 1}
     keys |= {"data": run.data, **server}
-    alone = fs.run(fs.preset("fedavg", backbone=network, overrides=keys))
-    right = alone.payload[name]
+    separately = fs.run(fs.preset("fedavg", backbone=network, overrides=keys))
+    right = separately.payload[name]
     assert np.allclose(mixed.payload[name], right, atol=1e-5) and np.ptp(right, axis=0).max() > 0.1
 
 
 def test_timm_by_name():
     small_keys = {**KEYS, "data.train_size": 40, "data.test_size": 10, "data.clients": 2}
     keys = {"backbone.name": "timm:test_resnet", "backbone.weights": "random", "rounds": 1}
-    found = fs.run(fs.preset("fedavg", **{**small_keys, **keys, "backbone.train": "lora"}))
-    assert found.summary["status"] == "completed" and not found.summary["warnings"]
-    assert {name.split(".")[0] for name in found.payload} == {"lora", "head"}
+    result = fs.run(fs.preset("fedavg", **{**small_keys, **keys, "backbone.train": "lora"}))
+    assert result.summary["status"] == "completed" and not result.summary["warnings"]
+    assert {name.split(".")[0] for name in result.payload} == {"lora", "head"}
 
 
-def test_published_weights_tell_more_than_random_ones(tmp_path, monkeypatch):
+def test_pretrained_weights_beat_random_ones(tmp_path, monkeypatch):
     try:
         weights.load(registry.find("timm:resnet18"))
     except WeightsUnavailable as error:
@@ -431,20 +431,20 @@ def test_published_weights_tell_more_than_random_ones(tmp_path, monkeypatch):
     assert not drawn.summary["warnings"]
     fs.save_model(learned, tmp_path / "m.safetensors")
     monkeypatch.setattr(weights, "load", None)  # the file has all weights
-    home = fs.load_model(tmp_path / "m.safetensors")
+    loaded = fs.load_model(tmp_path / "m.safetensors")
     large = np.zeros((1, 50, 40, 3), np.uint8)
-    assert torch.equal(home(large), home(large[:, :28, :28])) and home(large).isfinite().all()
+    assert torch.equal(loaded(large), loaded(large[:, :28, :28])) and loaded(large).isfinite().all()
 
 
-def test_prompts_join_a_transformer_of_timm():
-    """It is frozen then, as the package's own are, and goes home."""
+def test_prompt_tuning_with_a_timm_transformer():
+    """The loaded model matches timm's frozen blocks with the trained prompts inserted."""
     keys = {**KEYS, "rounds": 1, "eval_every": 1, "graph.degree": 2, "local.steps": 1}
     keys |= {"data.train_size": 40, "data.test_size": 10}
     network = {"backbone.name": "timm:vit_tiny_patch16_224", "backbone.weights": "random"}
     network["precision"] = "float32"
     run = fs.preset("dfrost", "offline", {**keys, **network}, [])
-    found = fs.run(run)
-    held = {name: value.shape for name, value in found.payload.items() if "kept" not in name}
+    result = fs.run(run)
+    held = {name: value.shape for name, value in result.payload.items() if "kept" not in name}
     assert held == {
         "prompts": (4, 8, 192),
         "head.weight": (4, 40, 192),
@@ -452,19 +452,21 @@ def test_prompts_join_a_transformer_of_timm():
     }
     test = load_problem(run).dataset.test
     module = weights.drawn(registry.find("timm:vit_tiny_patch16_224"))
-    pictures = scaled(test.images[0], run.backbone.spec, torch.device("cpu"))
-    x = module._pos_embed(module.patch_embed(pictures))
-    own = torch.tensor(found.payload["prompts"][1]).expand(len(x), -1, -1)
-    x = module.norm(module.blocks(torch.cat([x[:, :1], own, x[:, 1:]], 1)))[:, 0]
-    head = [torch.tensor(found.payload[f"head.{name}"][1]) for name in ("weight", "bias")]
+    images = scaled(test.images[0], run.backbone.spec, torch.device("cpu"))
+    x = module._pos_embed(module.patch_embed(images))
+    prompts = torch.tensor(result.payload["prompts"][1]).expand(len(x), -1, -1)
+    x = module.norm(module.blocks(torch.cat([x[:, :1], prompts, x[:, 1:]], 1)))[:, 0]
+    head = [torch.tensor(result.payload[f"head.{name}"][1]) for name in ("weight", "bias")]
     right = F.linear(x, *head)
-    assert torch.allclose(fs.load_model(found, client=1)(test.images[0]), right, atol=1e-3)
+    assert torch.allclose(fs.load_model(result, client=1)(test.images[0]), right, atol=1e-3)
 
 
-def test_attention_is_stacked(problem, recwarn):
-    """Also by modules that ask torch for its fastest kernel."""
-    own = learner(problem, Attending)
-    assert not own.one_by_one and not [w for w in recwarn if "performance drop" in str(w.message)]
+def test_attention_runs_under_vmap(problem, recwarn):
+    """Calls to scaled_dot_product_attention must not force the per-client fallback."""
+    stacked = learner(problem, Attending)
+    assert not stacked.one_by_one and not [
+        w for w in recwarn if "performance drop" in str(w.message)
+    ]
 
 
 class Attending(nn.Module):
@@ -492,19 +494,19 @@ def make(num_classes):
 
 
 @pytest.mark.parametrize("kind", MODELS)
-def test_a_model_is_taken_home(kind, tmp_path, monkeypatch):
-    """From the run and from a file it predicts what was recorded."""
+def test_loaded_model_reproduces_the_recorded_accuracy(kind, tmp_path, monkeypatch):
+    """This holds whether the model is loaded from the run or from a file."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "net.py").write_text(NET)
     keys = {**KEYS, "data.name": "fashion", "graph.degree": 2, **MODELS[kind]}
     run = fs.preset(keys.pop("method"), "offline", keys, [])
-    found = fs.run(run)
+    result = fs.run(run)
     test = load_problem(run).dataset.test
-    recorded = found.clients[found.clients["round"] == found.clients["round"].max()]
-    fs.save_model(found, "m.safetensors")
+    recorded = result.clients[result.clients["round"] == result.clients["round"].max()]
+    fs.save_model(result, "m.safetensors")
     code = {"backbone": "net.py:make"} if "backbone.name" in keys else {}
     for client in (0, 3):
-        logits = fs.load_model(found, client)(test.images[0])
+        logits = fs.load_model(result, client)(test.images[0])
         right = (logits.argmax(1).numpy() == test.labels).mean()
         assert abs(right - recorded["accuracy"].iloc[client]) < 1e-6
         again = fs.load_model("m.safetensors", client, **code)
@@ -512,7 +514,7 @@ def test_a_model_is_taken_home(kind, tmp_path, monkeypatch):
         assert torch.equal(again(test.images[0]), logits)
         fractions = np.moveaxis(test.images[0], 3, 1) / np.float32(255)  # as torchvision gives them
         assert torch.equal(again(fractions), logits)
-        with pytest.raises(ValueError, match=r"a single sample\? Give several"):
+        with pytest.raises(ValueError, match=r"a single sample; pass a batch"):
             again(test.images[0][0])
         with pytest.raises(ValueError, match=r"from -1 to 1; this model was trained on pictures"):
             again(2 * fractions - 1)
@@ -522,8 +524,8 @@ def test_a_model_is_taken_home(kind, tmp_path, monkeypatch):
             match=r"net.py:make: records hold its name, not",
         ):
             fs.load_model("m.safetensors")
-    with pytest.raises(fs.ConfigError, match=r"client=4: allowed are 0 to 3"):
-        fs.load_model(found, 4)
+    with pytest.raises(fs.ConfigError, match=r"client=4: no such client; .* 0 to 3"):
+        fs.load_model(result, 4)
 
 
 BAD = """
@@ -568,25 +570,25 @@ REFUSED = [
     ("net.py:nine", "net.py has no nine; it has "),
     ("none.py:make", "none.py: No such file"),
     ("net.py:SIZE", "SIZE is no subclass of fs.Backbone, no torch.nn.Module and no function"),
-    ("net.py:listed", "returns an object of list; it must return a torch.nn.Module"),
-    ("net.py:nothing", "returns nothing; it must return a torch.nn.Module"),
-    ("net.py:bare", "has no parameters that can be trained"),
-    ("net.py:frozen", "has no parameters that can be trained"),
+    ("net.py:listed", "returns an object of type list; it must return a torch.nn.Module"),
+    ("net.py:nothing", "returns None; it must return a torch.nn.Module"),
+    ("net.py:bare", "has no trainable parameters"),
+    ("net.py:frozen", "has no trainable parameters"),
     ("net.py:wide", r"returns \(4, 11\) for 4 samples of 10 classes; it must .* \(4, 10\)"),
     ("net.py:Pair", "returns tuple for 4 samples"),
     ("net.py:wrong", r"fails on a batch of float32 \(4, 1, 28, 28\): RuntimeError: mat1 and mat2"),
     ("net.py:Forward", r"\(4, 1, 28, 28\): net.py:20: RuntimeError: mat1 and mat2"),
-    ("net.py:Lost", "its output is not finite"),
-    ("net.py:Detached", "its output does not depend on what is trained"),
-    ("net.py:asks", "asks for width; allowed are the parameters num_classes and shape"),
-    ("net.py:breaks", "fails while it is made: net.py:13: ZeroDivisionError"),
-    ("net.py:Loss", "loss returns int, not a tensor of numbers"),
+    ("net.py:Lost", "the model's output is not finite"),
+    ("net.py:Detached", "the model's output does not depend on any trainable parameter"),
+    ("net.py:asks", "requires the argument width, .* only num_classes and shape"),
+    ("net.py:breaks", "building the model failed: net.py:13: ZeroDivisionError"),
+    ("net.py:Loss", "loss returns int; return a float tensor"),
     ("timm:resnet81", "timm has no such network; did you mean timm:resnet"),
-    ("net.py:Headless backbone.train=head", "no layer makes the output; allowed: all"),
-    ("net.py:Headless merge.head=local", "merge.head=local: no layer of net.py:Headless makes"),
-    ("net.py:wide backbone.rank=2", "backbone.rank=2: belongs to backbone.train=lora"),
+    ("net.py:Headless backbone.train=head", "no identifiable output layer; .*train=all"),
+    ("net.py:Headless merge.head=local", "merge.head=local: net.py:Headless has no identifiable"),
+    ("net.py:wide backbone.rank=2", "backbone.rank=2: applies only to LoRA"),
     ("net.py:wide backbone.train=some", "backbone.train=some: input should be 'all', 'head' or"),
-    ("net.py:wide backbone.train=lora backbone.init=per_client", "allowed: shared"),
+    ("net.py:wide backbone.train=lora backbone.init=per_client", "use backbone.init=shared"),
     (
         "net.py:wide head.name=ridge regime.participation=1 regime.average=uniform",
         "needs a frozen backbone, not net.py:wide; allowed: trained",
@@ -607,21 +609,21 @@ REFUSED = [
 ]
 
 
-@pytest.mark.parametrize("words, told", REFUSED, ids=lambda value: value[:45])
-def test_bad_networks_are_refused_before_anything_starts(
-    words, told, tmp_path, monkeypatch, capsys
+@pytest.mark.parametrize("words, expected", REFUSED, ids=lambda value: value[:45])
+def test_invalid_models_are_rejected_before_training(
+    words, expected, tmp_path, monkeypatch, capsys
 ):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "net.py").write_text(BAD)
     status = run_command(
         cli, ["run", "fedavg", f"backbone.name={words.split()[0]}", *words.split()[1:], *WORDS]
     )
-    said = capsys.readouterr()
-    assert status == BAD_INPUT and said.err.count("\n") == 1, said.err
-    assert re.search(told, said.err) and said.out == ""
+    message = capsys.readouterr()
+    assert status == BAD_INPUT and message.err.count("\n") == 1, message.err
+    assert re.search(expected, message.err) and message.out == ""
 
 
-def test_a_method_that_trains_prompts_does_not_silently_train_another_network():
+def test_prompt_methods_reject_models_without_prompts():
     keys = {"data.clients": 4, "graph.degree": 2}
     with pytest.raises(fs.ConfigError, match=r"small: takes no prompts.*backbone.train=all, head"):
         fs.preset("dpsgd_pt", backbone=small, **keys)
@@ -633,57 +635,57 @@ def test_a_method_that_trains_prompts_does_not_silently_train_another_network():
     assert whole.prompts is None
 
 
-def test_a_worker_does_not_take_over_a_learner_that_lacks_features_for_statistics():
+def test_closed_form_heads_need_a_separate_learner():
     head = {"backbone.name": "timm:resnet18", "backbone.train": "head"}
     trained, closed = (fs.preset(name, **head) for name in ("fedavg_oneshot", "afl"))
     assert trained.backbone == closed.backbone
     assert trained.backbone.learner_key(trained) != closed.backbone.learner_key(closed)
 
 
-def test_a_run_comes_back_from_its_records(tmp_path):
+def test_load_run_restores_a_run(tmp_path):
     (tmp_path / "net.py").write_text(NET)
     network = f"{tmp_path / 'net.py'}:make"
     keys = {**KEYS, "backbone.name": network, "backbone.train": "lora", "backbone.rank": 2}
     run = fs.run(fs.preset("ditto", **keys), results=str(tmp_path))
-    given = str(tmp_path / "runs"), run.config.run_id
-    found = fs.load_run(*given, backbone=network)
-    assert found.config == run.config and found.samples == run.samples
-    assert found.summary.keys() - {"sweep"} == run.summary.keys()
-    assert {k: v.tolist() for k, v in found.facts.items()} == {
+    arguments = str(tmp_path / "runs"), run.config.run_id
+    result = fs.load_run(*arguments, backbone=network)
+    assert result.config == run.config and result.samples == run.samples
+    assert result.summary.keys() - {"sweep"} == run.summary.keys()
+    assert {k: v.tolist() for k, v in result.facts.items()} == {
         k: v.tolist() for k, v in run.facts.items()
     }
-    assert found.summary["accuracy_mean"] == run.summary["accuracy_mean"]
+    assert result.summary["accuracy_mean"] == run.summary["accuracy_mean"]
     for name in ("rounds", "clients"):
         pd.testing.assert_frame_equal(
-            getattr(found, name), getattr(run, name), check_dtype=False, check_exact=True
+            getattr(result, name), getattr(run, name), check_dtype=False, check_exact=True
         )
     x = np.zeros((1, 28, 28, 3), np.uint8)
-    assert torch.equal(fs.load_model(found, 2)(x), fs.load_model(run, 2)(x))
+    assert torch.equal(fs.load_model(result, 2)(x), fs.load_model(run, 2)(x))
     with pytest.raises(fs.ConfigError, match="records hold its name, not its code"):
-        fs.load_run(*given)
+        fs.load_run(*arguments)
     with pytest.raises(fs.ConfigError, match=r"merge=mean: the run has none of your own"):
-        fs.load_run(*given, backbone=network, merge="mean")
+        fs.load_run(*arguments, backbone=network, merge="mean")
     with pytest.raises(fs.ConfigError, match="has no model of a run 'other'"):
-        fs.load_run(given[0], "other")
+        fs.load_run(arguments[0], "other")
     (tmp_path / "net.py").write_text(NET.replace("nn.Flatten()", "nn.Flatten(1)"))
     with pytest.raises(fs.ConfigError, match=r"backbone=\S*net.py:make changed since: other code"):
-        fs.load_run(*given, backbone=network)
+        fs.load_run(*arguments, backbone=network)
     with pytest.warns(UserWarning, match=r"net.py:make changed since; its models may answer"):
-        fs.load_run(*given, backbone=network, changed=True)
+        fs.load_run(*arguments, backbone=network, changed=True)
 
 
-def test_a_network_may_have_the_name_of_the_packages(tmp_path):
+def test_custom_model_may_share_a_builtin_name(tmp_path):
     def cnn(num_classes):
         return nn.Sequential(nn.Flatten(), nn.Linear(784, num_classes))
 
     run = fs.run(fs.preset("fedavg", backbone=cnn, **KEYS), results=str(tmp_path))
-    given = str(tmp_path / "runs"), run.config.run_id
-    assert fs.load_run(*given, backbone=cnn).config == run.config
+    arguments = str(tmp_path / "runs"), run.config.run_id
+    assert fs.load_run(*arguments, backbone=cnn).config == run.config
     with pytest.raises(fs.ConfigError, match=r"backbone.name=.*cnn: records hold its name"):
-        fs.load_run(*given)
+        fs.load_run(*arguments)
 
 
-def test_records_name_code_but_never_run_it(tmp_path):
+def test_reading_results_never_runs_code(tmp_path):
     (tmp_path / "evil.py").write_text(f"open({str(tmp_path / 'ran')!r}, 'w')\nclass X: pass")
     tree = json.loads(fs.preset("fedavg").json_text())
     for code in ({}, {"code": ""}, {"code": "abc"}):
@@ -698,18 +700,21 @@ def test_records_name_code_but_never_run_it(tmp_path):
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_file_for_the_model_is_checked_before_the_run(tmp_path, monkeypatch, capsys):
+def test_model_path_is_checked_before_training(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    for path, told in (("m.pt", "ends in .safetensors"), ("no/m.safetensors", "does not exist")):
+    for path, expected in (
+        ("m.pt", "ends in .safetensors"),
+        ("no/m.safetensors", "does not exist"),
+    ):
         assert run_command(cli, ["run", "fedavg", "--save-model", path, *WORDS]) == BAD_INPUT
-        assert told in capsys.readouterr().err
+        assert expected in capsys.readouterr().err
     (tmp_path / "m.safetensors").write_bytes(b"no")
     with pytest.raises(fs.ConfigError, match=r"m.safetensors: "):
         fs.load_model("m.safetensors")
 
 
 class Sensors(nn.Module):
-    """Changes its samples in place, and a buffer by putting another tensor there."""
+    """Modifies its input in place and reassigns a buffer."""
 
     def __init__(self, num_classes):
         super().__init__()
@@ -724,30 +729,30 @@ class Sensors(nn.Module):
         return self.out(x - self.mean)
 
 
-@pytest.mark.parametrize("alone", [False, True])
-def test_what_a_network_does_to_its_samples_and_buffers(alone, monkeypatch):
+@pytest.mark.parametrize("separately", [False, True])
+def test_model_may_modify_inputs_and_reassign_buffers(separately, monkeypatch):
     rng = np.random.default_rng(0)
     x, y = rng.normal(3, 2, (80, 6)).astype(np.float32), np.arange(80) % 2
     keys = {"data.clients": 2, "data.partition": "iid", "rounds": 3, "eval_every": 1}
-    if alone:
-        monkeypatch.setattr(probing, "_draws_beside_dropout", lambda *_: True)
+    if separately:
+        monkeypatch.setattr(probing.ModelProbe, "_uses_global_rng", lambda *_: True)
     run = fs.run(fs.preset("fedavg", data=(x, y), backbone=Sensors, **keys))
-    assert ("one client at a time" in run.summary["warnings"]) == alone
-    home = fs.load_model(run)
-    assert home.network.mean.abs().max() > 0.01
+    assert ("one client at a time" in run.summary["warnings"]) == separately
+    loaded = fs.load_model(run)
+    assert loaded.network.mean.abs().max() > 0.01
     test = run.config.data.load().test
-    right = home(test.images[0][test.rows]).argmax(1).numpy() == test.labels
+    right = loaded(test.images[0][test.rows]).argmax(1).numpy() == test.labels
     assert right.mean() == pytest.approx(run.summary["accuracy_mean"])
 
 
 def pretrained(num_classes):
-    """A body that its owner froze, with a batch norm in it, and a new last layer."""
+    """Build a frozen body that includes BatchNorm, followed by a trainable head."""
     body = nn.Sequential(nn.Flatten(), nn.Linear(784, 12), nn.BatchNorm1d(12), nn.ReLU())
     return nn.Sequential(body.requires_grad_(False), nn.Linear(12, num_classes))
 
 
 class Evaluating(nn.Module):
-    """Keeps its batch norm in evaluation, as one does to fine-tune."""
+    """Keeps BatchNorm in eval mode, as is common in fine-tuning."""
 
     def __init__(self, num_classes):
         super().__init__()
@@ -765,23 +770,23 @@ class Evaluating(nn.Module):
 
 
 @pytest.mark.parametrize("make", [pretrained, Evaluating])
-def test_frozen_batch_norms_stay_as_they_are(problem, make):
+def test_frozen_batch_norm_keeps_its_statistics(problem, make):
     assert not learner(problem, make).network.buffers
 
 
-def test_a_second_look_at_a_batch_counts_and_draws_nothing_anew():
+def test_second_gradient_pass_does_not_update_buffers():
     """SAM takes two gradients of each batch."""
     keys = {**KEYS, "rounds": 1, "eval_every": 1, "local.steps": 1, "regime.participation": 1}
-    found = [
+    result = [
         fs.run(fs.preset("fedavg", backbone=normed, optimizer=each, **keys)).payload
         for each in ("sgd", "sam")
     ]
-    names = [name for name in found[0] if name.startswith("sent.buffers.")]
-    assert len(names) == 3 and same(*({k: p[k] for k in names} for p in found))
+    names = [name for name in result[0] if name.startswith("sent.buffers.")]
+    assert len(names) == 3 and same(*({k: p[k] for k in names} for p in result))
 
 
 class Skipping(nn.Module):
-    """Leaves a layer out, but hardly ever."""
+    """Skips a layer with a very small probability."""
 
     def __init__(self, num_classes):
         super().__init__()
@@ -794,17 +799,17 @@ class Skipping(nn.Module):
         return self.out(x)
 
 
-def test_rare_draws_are_noticed(problem):
-    own = learner(problem, Skipping)
-    assert own.one_by_one and own.random and "random numbers" in own.notes[-1]
+def test_rare_random_events_are_detected(problem):
+    stacked = learner(problem, Skipping)
+    assert stacked.one_by_one and stacked.random and "random numbers" in stacked.notes[-1]
 
 
-def anew(num_classes):
-    class Anew(Plain):
+def checkpointed(num_classes):
+    class Checkpointed(Plain):
         def forward(self, x):
             return checkpoint(super().forward, x, use_reentrant=False)
 
-    return Anew(num_classes)
+    return Checkpointed(num_classes)
 
 
 def static(num_classes):
@@ -812,23 +817,23 @@ def static(num_classes):
     return nn.Sequential(nn.Flatten(), nn.Linear(784, 12), norm, nn.Linear(12, num_classes))
 
 
-class Beside(Plain):
-    """Returns more while it is trained."""
+class Auxiliary(Plain):
+    """Returns an auxiliary output in training mode."""
 
     def forward(self, x):
-        found = super().forward(x)
-        return (found, found) if self.training else found
+        result = super().forward(x)
+        return (result, result) if self.training else result
 
 
 @pytest.mark.parametrize(
-    ("make", "said"),
+    ("make", "message"),
     [
-        (anew, "torch.utils.checkpoint .* not possible"),
+        (checkpointed, "torch.utils.checkpoint .* not supported"),
         (static, "without running statistics"),
-        (Beside, "returns tuple while it is trained"),
+        (Auxiliary, "returns tuple in training mode"),
     ],
 )
-def test_what_would_be_wrong_is_refused(problem, make, said):
-    with pytest.raises(ValueError) as found:
+def test_unsupported_features_are_rejected(problem, make, message):
+    with pytest.raises(ValueError) as result:
         learner(problem, make)
-    assert re.search(said, f"{found.value} {found.value.__cause__}")
+    assert re.search(message, f"{result.value} {result.value.__cause__}")

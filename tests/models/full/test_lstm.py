@@ -1,4 +1,4 @@
-"""The small language model of characters, which needs no library of language models."""
+"""Tests of the character-level LSTM, which must work without transformers installed."""
 
 import json
 import sys
@@ -13,14 +13,14 @@ from fedscale.engine.problems import load_problem
 
 
 @pytest.fixture(autouse=True)
-def alone(monkeypatch, tmp_path):
+def without_transformers(monkeypatch, tmp_path):
     monkeypatch.setitem(sys.modules, "transformers", None)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
 
 
 @pytest.fixture
 def speakers(tmp_path):
-    """30 texts of 3 speakers; each says two letters by turns, of different length."""
+    """Write 30 texts of different lengths by 3 speakers, who each repeat two bytes."""
     rows = [
         {"text": pair * (8 + number), "user": user}
         for user, pair in enumerate(("ab", "cd", "é"))
@@ -31,7 +31,7 @@ def speakers(tmp_path):
     return str(file)
 
 
-def config(speakers, method="fedavg", **more):
+def config(speakers, method="fedavg", **overrides):
     settings = {
         "task.name": "tokens",
         "backbone.name": "lstm",
@@ -40,57 +40,57 @@ def config(speakers, method="fedavg", **more):
         "data.name": speakers,
         "data.partition": "natural",
     }
-    return fs.preset(method, **{**settings, **more})
+    return fs.preset(method, **{**settings, **overrides})
 
 
-def test_the_network_reads_a_speakers_characters_in_pieces(speakers):
+def test_texts_are_split_into_sequences_per_speaker(speakers):
     run = config(speakers)
     data = load_problem(run).dataset
     train = data.train
     assert data.vocabulary == 256
-    for speaker, signs in enumerate(("ab", "cd", "é")):
-        pieces = train.images[0][train.clients == speaker]
-        text = bytes(int(sign) for sign in pieces.flat if sign >= 0).decode()
-        assert {*text} == {*signs, "\n"}
-        assert text.count("\n") >= 7  # as many texts, without those held out
-        assert (pieces[:-1] >= 0).all()
+    for speaker, letters in enumerate(("ab", "cd", "é")):
+        sequences = train.images[0][train.clients == speaker]
+        text = bytes(int(token) for token in sequences.flat if token >= 0).decode()
+        assert {*text} == {*letters, "\n"}
+        assert text.count("\n") >= 7  # One separator per training text.
+        assert (sequences[:-1] >= 0).all()
 
 
-def test_a_draw_for_each_client_by_an_earlier_key(speakers):
+def test_legacy_key_sets_per_client_initialization(speakers):
     assert config(speakers, **{"prompts.init": "per_client"}).backbone.init == "per_client"
 
 
-def test_gradients_are_those_of_torch(speakers):
+def test_gradients_match_torch(speakers):
     run = config(speakers)
     problem = load_problem(run)
     learner = run.backbone.learner(run, problem, "float32", "cpu")
     assert learner.one_by_one and not learner.notes
     payload = learner.initial([0, 1], init="per_client")
     x = learner.inputs(problem.dataset.train.images[0])[:5]
-    x[3, 9:] = -1  # a short piece
+    x[3, 9:] = -1  # A padded sequence.
     labels = torch.where(x[:, 1:] < 0, -100, x[:, 1:])
     grads, losses = learner.gradients(payload, x, labels, [2, 3])
     for client, rows in enumerate(([0, 1], [2, 3, 4])):
-        own = {k.partition(".")[2]: v[client].requires_grad_() for k, v in payload.items()}
-        own = {k if k != "weight" and k != "bias" else f"head.{k}": v for k, v in own.items()}
+        params = {k.partition(".")[2]: v[client].requires_grad_() for k, v in payload.items()}
+        params = {k if k != "weight" and k != "bias" else f"head.{k}": v for k, v in params.items()}
         lstm = torch.nn.LSTM(8, 12, 2, batch_first=True)
-        weights = {k.removeprefix("lstm."): v for k, v in own.items() if k.startswith("lstm.")}
+        weights = {k.removeprefix("lstm."): v for k, v in params.items() if k.startswith("lstm.")}
         each = []
         for row in rows:
             text = x[row][x[row] >= 0]
-            words = own["embedding.weight"][text[:-1]][None]
-            read = torch.func.functional_call(lstm, weights, (words,))[0][0]
-            logits = F.linear(read, own["head.weight"], own["head.bias"])
+            words = params["embedding.weight"][text[:-1]][None]
+            hidden = torch.func.functional_call(lstm, weights, (words,))[0][0]
+            logits = F.linear(hidden, params["head.weight"], params["head.bias"])
             each.append(F.cross_entropy(logits, text[1:]))
         loss = torch.stack(each).mean()
         assert losses[client] == pytest.approx(loss.item(), rel=1e-5)
-        found = torch.autograd.grad(loss, [*own.values()])
-        for name, grad in zip(payload, found, strict=True):
+        expected = torch.autograd.grad(loss, [*params.values()])
+        for name, grad in zip(payload, expected, strict=True):
             torch.testing.assert_close(grads[name][client], grad, rtol=1e-3, atol=1e-6)
 
 
 @pytest.mark.parametrize("method", ["fedavg", "scaffold", "dpsgd"])
-def test_methods_for_whole_networks_teach_it_to_write(speakers, method, tmp_path):
+def test_federated_methods_learn_to_generate_text(speakers, method, tmp_path):
     quick = {"local.lr": 0.03, "local.epochs": 15, "local.batch_size": 4, "optimizer.name": "adam"}
     if method == "dpsgd":
         quick |= {"graph.name": "complete"}
@@ -113,7 +113,7 @@ def test_methods_for_whole_networks_teach_it_to_write(speakers, method, tmp_path
             assert model(["abab", "cd"]).shape == (2, 3 * 256)
 
 
-def test_every_setting_is_part_of_the_runs_name(speakers):
+def test_every_setting_changes_the_run_id(speakers):
     run = config(speakers)
     for change in ({"width": 13}, {"length": 22}):
         ((key, value),) = change.items()
@@ -122,9 +122,9 @@ def test_every_setting_is_part_of_the_runs_name(speakers):
         assert changed.run_id != run.run_id
 
 
-def test_other_tasks_and_data_are_refused(speakers):
+def test_other_tasks_and_data_are_rejected(speakers):
     refused = {
-        "allowed: task.name=tokens": {"task.name": "classes"},
+        "use task.name=causal_lm": {"task.name": "classes"},
         "reads texts; data.name=fashion has none": {
             "data.name": "fashion",
             "data.partition": "iid",
@@ -135,7 +135,7 @@ def test_other_tasks_and_data_are_refused(speakers):
             "backbone.name": "cnn",
         },
     }
-    for message, more in refused.items():
+    for message, overrides in refused.items():
         with pytest.raises(fs.ConfigError, match=message) as error:
-            config(speakers, spare=[], **more)
+            config(speakers, spare=[], **overrides)
         assert "\n" not in str(error.value)
