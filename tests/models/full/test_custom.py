@@ -583,7 +583,7 @@ REFUSED = [
     ("net.py:asks", "requires the argument width, .* only num_classes and shape"),
     ("net.py:breaks", "building the model failed: net.py:13: ZeroDivisionError"),
     ("net.py:Loss", "loss returns int; return a float tensor"),
-    ("timm:resnet81", "timm has no such network; did you mean timm:resnet"),
+    ("timm:resnet81", "timm has no such model; did you mean timm:resnet"),
     ("net.py:Headless backbone.train=head", "no identifiable output layer; .*train=all"),
     ("net.py:Headless merge.head=local", "merge.head=local: net.py:Headless has no identifiable"),
     ("net.py:wide backbone.rank=2", "backbone.rank=2: applies only to LoRA"),
@@ -599,7 +599,7 @@ REFUSED = [
     ("net.py:wide backbone.image_size=64", "has no such setting"),
     (
         "timm:test_resnet backbone.train=prompts backbone.weights=random",
-        "takes no prompts, which join a transformer that looks at all patches",
+        "prompt tuning needs a transformer with global attention",
     ),
     (
         "timm:test_vit2 backbone.train=prompts backbone.weights=random prompts.name=text",
