@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from fedscale.engine.api import Run, load_run, run
     from fedscale.engine.saved_models import load_model, save_model
     from fedscale.graphs.base import Graph
-    from fedscale.graphs.mixing import metropolis
+    from fedscale.graphs.mixing import metropolis, sparse_metropolis
     from fedscale.heads.base import Head
     from fedscale.heads.metric import Metric
     from fedscale.local.base import Local
@@ -69,6 +69,7 @@ _MODULE_OF = {
     "Step": "part",
     "Payload": "payload",
     "metropolis": "graphs.mixing",
+    "sparse_metropolis": "graphs.mixing",
 }
 __all__ = [
     "Axis",
@@ -99,6 +100,7 @@ __all__ = [
     "preset",
     "run",
     "save_model",
+    "sparse_metropolis",
 ]
 
 

@@ -113,7 +113,7 @@ def _build_leniently(
     spare: list[str] | None,
     strict: bool,
 ) -> RunConfig:
-    """Build a configuration, dropping inapplicable settings that a9610d0 accepted for any method."""
+    """Build a configuration, dropping inapplicable settings that a9610d0 always accepted."""
     try:
         return make(changes, spare)
     except ConfigError as error:

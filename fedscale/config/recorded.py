@@ -57,6 +57,9 @@ def part(slot: str, written: Any, own: Any = None) -> Part:
     component: Part = make(
         kind, {key: value for key, value in written.items() if key not in skipped}
     )
+    if not code and hasattr(component, "without_correction"):
+        # A stored model must keep the preprocessing that it was trained with.
+        component = component.without_correction()
     return component
 
 

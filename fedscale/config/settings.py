@@ -17,6 +17,7 @@ from typing import Any, Literal, get_args, get_origin
 from pydantic import ValidationError
 
 from fedscale import methods
+from fedscale.compat.members import is_ours
 from fedscale.config import loading
 from fedscale.models.factories import denial, is_open
 from fedscale.part import CORRECTED, ConfigError, Part, base_of, owner_of
@@ -119,6 +120,7 @@ def _explain_unknown_setting(kind: type[Part], name: str) -> str:
         return f"unknown key; {suggest_keys(f'{kind.slot}.{name}', keys)}"
     return (
         f"{kind.slot}.{chosen} has no such setting; "
+        f"it has {', '.join(kind.model_fields) or 'no settings'}; "
         f"{name} belongs to {kind.slot}.{base.selector}={' or '.join(names_with_it)}"
     )
 
@@ -139,7 +141,7 @@ def leaves(part: Part) -> Iterator[tuple[str, Any]]:
     for name in type(part).model_fields:
         if not is_open(part, name):
             yield name, vars(part)[name]
-    if not part.origin and part.correction:
+    if is_ours(type(part)) and part.correction:
         yield "code", CORRECTED + part.correction
 
 

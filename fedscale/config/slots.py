@@ -27,6 +27,7 @@ from fedscale.local.base import Local, Train
 from fedscale.local.optimizers import Adam, Optimizer
 from fedscale.merge.base import Merge
 from fedscale.merge.ot import OT
+from fedscale.models import resolve  # noqa: F401  (registers timm:, hf: and custom models)
 from fedscale.models.base import Backbone, Prompts, VitB32
 from fedscale.models.full import lstm  # noqa: F401  (importing registers the component)
 from fedscale.part import Part

@@ -76,7 +76,7 @@ def identify(kind: type[Part]) -> Identity:
 @contextmanager
 def unchanged() -> Iterator[None]:
     """Fingerprint each class only once inside this context, as when planning a sweep."""
-    global _planned
+    global _cache
     before, _cache = _cache, {} if _cache is None else _cache
     try:
         yield

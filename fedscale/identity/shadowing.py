@@ -44,8 +44,8 @@ class Own:
         if standard_spec is None:
             return None
         print(
-            f"note: {default_spec.origin} shadows the standard module {name}; libraries will use the "
-            "standard module, but you should rename the file",
+            f"note: {default_spec.origin} shadows the standard module {name}; libraries use "
+            "the standard module, but you should rename the file",
             file=sys.stderr,
         )
         return standard_spec

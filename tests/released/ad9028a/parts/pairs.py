@@ -14,6 +14,6 @@ class Pairs(fs.Regime):
         for number in range(start, self.total(run) + 1):
             order = run.rng(self, number).permutation(clients)
             weights = np.eye(clients)
-            for u, v in zip(order[::2], order[1::2]):
+            for u, v in zip(order[::2], order[1::2]):  # noqa: B905
                 weights[[u, u, v, v], [u, v, u, v]] = 0.5
             yield fs.Step(round=number, weights=weights, train=number % 3 != 0)

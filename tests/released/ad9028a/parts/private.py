@@ -6,7 +6,7 @@ import fedscale as fs
 class Private(fs.Local):
     """DP-FedAvg: every update is clipped, and the server adds noise to their mean."""
 
-    needs = {"equal weights"}
+    needs = {"equal weights"}  # noqa: RUF012
     clip: float = 1.0
     noise: float = 0.1
 
