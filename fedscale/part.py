@@ -7,14 +7,15 @@ Its state lives in the payload, never in `self`. docs/components.md has a comple
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass, field
-from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Protocol
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol
 
 import numpy as np
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
+from fedscale.compat.members import legacy_members
 from fedscale.payload import Facts, Payload
+from fedscale.steps.step import Step
 
 if TYPE_CHECKING:
     import torch
@@ -47,52 +48,6 @@ class ConfigError(ValueError):
     """Bad input, in one line: which key, which value, what is allowed."""
 
 
-@dataclass(frozen=True, eq=False)
-class Step:
-    """What happens in one round: clients train, exchange by W, are measured.
-
-    Attributes:
-        round: number of the step, counted from 1; the key of its random draws.
-        weights: (M, M) float64, rows sum to 1, used as W @ X: row u says what client u receives.
-            A row e_u keeps client u bit for bit. Merges that choose their own weights read where
-            the row is not 0.
-        active: (M,) bool, who trains and sends; None = everybody.
-        train: whether the active clients train.
-        describe: whether the head's statistics of the clients' data are taken, after training.
-        measure: whether the clients are evaluated after this step; None = every `eval_every`
-            rounds and at the end.
-        order: "adapt": X ← merge(local(X)). "combine": X ← merge(X) + (local(X) − X): what is
-            received was sent before training, and the own change is added to it.
-        remember: whether optimizers go on with their moments in the next step.
-        messages: (M,) payloads that each client sends; None = one to each other receiver in W.
-        phase: name of the step's kind in the records.
-        cycle: number of the cycle that the step belongs to, from 1; 0 without cycles.
-        notes: numbers for the records, by column of the regime's `columns`: the time, say.
-    """
-
-    round: int
-    weights: np.ndarray
-    active: np.ndarray = None  # type: ignore[assignment]
-    train: bool = True
-    describe: bool = False
-    measure: bool | None = None
-    order: Literal["adapt", "combine"] = "adapt"
-    remember: bool = False
-    messages: np.ndarray | None = None
-    phase: str = ""
-    cycle: int = 0
-    notes: Mapping[str, float] = field(default_factory=dict)
-
-    def __post_init__(self) -> None:
-        if self.active is None:
-            object.__setattr__(self, "active", np.ones(len(self.weights), dtype=bool))
-
-    @cached_property
-    def alike(self) -> bool:
-        """Whether all clients receive the same, as from a server."""
-        return bool((self.weights == self.weights[0]).all())
-
-
 class RunSettings(Protocol):
     """What a part may read of its run: the run's settings, and the parts of all slots.
 
@@ -113,6 +68,7 @@ class RunSettings(Protocol):
     merge: Any
     graph: Any
     regime: Any
+    server: Any
     head: Any
     metric: Any
 
@@ -154,7 +110,7 @@ class Clients(Protocol):
 
     run: RunSettings
     step: Step
-    ids: range
+    ids: Sequence[int]
     payload: Payload
     facts: Facts
     model: Any
@@ -297,6 +253,7 @@ class Near(Clients, Protocol):
         ...
 
 
+@legacy_members
 class Part(BaseModel):
     """The base of all parts; frozen, unknown settings are refused."""
 

@@ -18,6 +18,8 @@ BUFFERS = "sent.buffers"
 """`sent.buffers.NAME`: what a network counts while it is trained (running statistics); averaged."""
 DRAWS = "kept.draws"
 """(C,) int64 during a training loop: the key of a network's next random draw, of each client."""
+BATCH_NORM = "<BatchNorm>"
+"""A name for `Part.not_sent` that matches all parameters and buffers of BatchNorm layers."""
 
 Facts = Mapping[str, np.ndarray]
 """What is known of all M clients before round 1, by name; each array has a leading axis of M."""

@@ -1,0 +1,19 @@
+"""FedBN (Li et al. 2021, arXiv:2102.07623): BatchNorm layers are personalized."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from fedscale.merge.base import Merge
+from fedscale.payload import BATCH_NORM
+from fedscale.steps.step import Step
+
+
+class FedBN(Merge):
+    """Average everything except the parameters and running statistics of BatchNorm layers."""
+
+    key: ClassVar[str] = "fedbn"
+
+    def not_sent(self, step: Step) -> tuple[str, ...]:
+        """Exclude all BatchNorm layers from communication."""
+        return (*super().not_sent(step), BATCH_NORM)

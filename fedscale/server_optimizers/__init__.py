@@ -1,0 +1,1 @@
+"""Server optimizers, which apply the aggregated client update to the global model."""

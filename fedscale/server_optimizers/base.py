@@ -1,0 +1,84 @@
+"""The base class of server optimizers."""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from typing import ClassVar
+
+from fedscale.part import Clients, Part, Positive, RunSettings, writes
+from fedscale.payload import Payload
+
+SERVER_STATE = "kept.server"
+"""Prefix of the payload entries that hold the server optimizer's state."""
+
+
+class ServerOptimizer(Part):
+    """Update the global model from the aggregated client update (FedOpt, Reddi et al. 2021).
+
+    Subclasses implement `update`, and `init` if they have state. Like all payloads, the arguments
+    have a leading client axis. BatchNorm statistics and other `sent.*` entries are only averaged.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> class SignServer(fs.ServerOptimizer):
+        ...     def update(self, params, delta, state, round):
+        ...         signs = {name: self.lr * value.sign() for name, value in delta.items()}
+        ...         return params + signs, state
+        >>> fs.preset("fedavg", server=SignServer(lr=0.01)).server.lr
+        0.01
+    """
+
+    slot: ClassVar[str] = "server"
+    needs: ClassVar[Set[str]] = {"server"}
+
+    lr: Positive = 1.0
+    """Server learning rate."""
+
+    def init(self, params: Payload) -> Payload:
+        """Return the optimizer's state before round 1."""
+        return Payload()
+
+    def update(
+        self, params: Payload, delta: Payload, state: Payload, round: int
+    ) -> tuple[Payload, Payload]:
+        """Return the new global parameters and the new optimizer state.
+
+        Args:
+            params: the global parameters before the round.
+            delta: the aggregated client model minus `params`.
+            state: the state returned by `init` or by the previous update.
+            round: the number of the round, from 1.
+        """
+        return params + self.lr * delta, state
+
+    def initial(self, me: Clients) -> Payload:
+        """Add the optimizer's state to the payload, so that checkpoints include it."""
+        return Payload(self.init(me.trained)).under(SERVER_STATE)
+
+    def apply(self, me: Clients, before: Payload, merged: Payload) -> Payload:
+        """Call `update` on the aggregated parameters and return the changed payload entries."""
+        params = Payload({name: before[name].clone() for name in merged.trained})
+        personal = {name for name in before.trained if name not in params}
+        state = Payload()
+        for entry, value in before.only(SERVER_STATE).items():
+            name = entry.removeprefix(f"{SERVER_STATE}.")
+            if name not in personal and name.partition(".")[2] not in personal:
+                state[name] = value.clone()
+        params, state = self.update(params, merged.trained - params, state, me.step.round)
+        return Payload(params) | Payload(state).under(SERVER_STATE)
+
+    def check(self, run: RunSettings) -> None:
+        """Reject runs that have no global model for the optimizer to update."""
+        initializer = run.prompts or run.backbone
+        conflicts = {
+            "the clients do not train": not run.trains,
+            "regime.average=none": getattr(run.regime, "average", "") == "none",
+            f"{initializer.slot}.init=per_client": getattr(initializer, "init", "") == "per_client",
+            run.merge.as_setting: run.merge.key == "pfpt" or writes(run.merge, "serve"),
+        }
+        for cause, applies in conflicts.items():
+            if applies:
+                raise ValueError(
+                    f"{self.as_setting}: there is no global model to optimize when {cause}; "
+                    "remove the server settings"
+                )

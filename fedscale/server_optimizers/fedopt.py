@@ -1,0 +1,101 @@
+"""FedAvgM (Hsu et al. 2019) and the adaptive server optimizers of Reddi et al. 2021.
+
+The adaptive optimizers follow Algorithm 2 of arXiv:2003.00295: v starts at τ², and there is no bias
+correction.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from fedscale.lazy import torch
+from fedscale.part import Positive, Probability
+from fedscale.payload import Payload
+from fedscale.server_optimizers.base import ServerOptimizer
+
+
+class ServerSGD(ServerOptimizer):
+    """SGD with momentum on the server: m ← β m + Δ, x ← x + η m. The defaults give FedAvg."""
+
+    key: ClassVar[str] = "sgd"
+
+    momentum: Probability = 0.0
+    """Server momentum β."""
+
+    def init(self, params: Payload) -> Payload:
+        """Start the momentum buffer at zero."""
+        return (0 * params).under("m") if self.momentum else Payload()
+
+    def update(
+        self, params: Payload, delta: Payload, state: Payload, round: int
+    ) -> tuple[Payload, Payload]:
+        """Take one momentum step along the aggregated update."""
+        if not self.momentum:
+            return super().update(params, delta, state, round)
+        m = self.momentum * state.inside("m") + delta
+        return params + self.lr * m, m.under("m")
+
+
+class AdaptiveServer(ServerOptimizer):
+    """The shared rule of the adaptive optimizers: m ← β₁ m + (1 − β₁) Δ, x ← x + η m / (√v + τ)."""
+
+    lr: Positive = 0.01
+    """Server learning rate."""
+    momentum: Probability = 0.9
+    """Decay rate β₁ of the first moment."""
+    tau: Positive = 1e-3
+    """Adaptivity τ, added to the denominator; smaller values adapt more."""
+
+    def init(self, params: Payload) -> Payload:
+        """Start the first moment at zero and the second at τ²."""
+        zero = 0 * params
+        return zero.under("m") | (zero + self.tau**2).under("v")
+
+    def second_moment(self, v: torch.Tensor, squared: torch.Tensor) -> torch.Tensor:
+        """Return the new second moment from the old one and the squared update."""
+        raise NotImplementedError(f"{type(self).__name__} must implement second_moment()")
+
+    def update(
+        self, params: Payload, delta: Payload, state: Payload, round: int
+    ) -> tuple[Payload, Payload]:
+        """Update both moments and take one step."""
+        m = self.momentum * state.inside("m") + (1 - self.momentum) * delta
+        v = Payload({k: self.second_moment(state[f"v.{k}"], d.square()) for k, d in delta.items()})
+        scale = {name: value.sqrt() + self.tau for name, value in v.items()}
+        return params + self.lr * m / scale, m.under("m") | v.under("v")
+
+
+class ServerAdagrad(AdaptiveServer):
+    """Adagrad on the server (FedAdagrad)."""
+
+    key: ClassVar[str] = "adagrad"
+
+    momentum: Probability = 0.0
+    """Decay rate β₁ of the first moment."""
+
+    def second_moment(self, v: torch.Tensor, squared: torch.Tensor) -> torch.Tensor:
+        """Return the accumulated second moment v + Δ²."""
+        return v + squared
+
+
+class ServerAdam(AdaptiveServer):
+    """Adam on the server (FedAdam)."""
+
+    key: ClassVar[str] = "adam"
+
+    beta2: Probability = 0.99
+    """Decay rate β₂ of the second moment."""
+
+    def second_moment(self, v: torch.Tensor, squared: torch.Tensor) -> torch.Tensor:
+        """Return the moving average β₂ v + (1 − β₂) Δ²."""
+        return self.beta2 * v + (1 - self.beta2) * squared
+
+
+class ServerYogi(ServerAdam):
+    """Yogi on the server (FedYogi)."""
+
+    key: ClassVar[str] = "yogi"
+
+    def second_moment(self, v: torch.Tensor, squared: torch.Tensor) -> torch.Tensor:
+        """Return Yogi's additive update v − (1 − β₂) Δ² sign(v − Δ²)."""
+        return v - (1 - self.beta2) * squared * (v - squared).sign()

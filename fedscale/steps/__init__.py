@@ -1,0 +1,1 @@
+"""Communication steps and their sparse mixing weights."""

@@ -1,0 +1,154 @@
+"""Mixing weights whose size follows the number of links instead of the population."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+
+@dataclass(frozen=True, eq=False)
+class SparseVector:
+    """One value per client, storing only the non-zero values.
+
+    Attributes:
+        size: the number of clients, M.
+        ids: the sorted IDs of the clients with a non-zero value.
+        values: the values of those clients.
+    """
+
+    size: int
+    ids: np.ndarray
+    values: np.ndarray
+
+    @classmethod
+    def of(cls, vector: Any) -> SparseVector:
+        """Convert a dense (M,) vector; a sparse vector is returned unchanged."""
+        if isinstance(vector, SparseVector):
+            return vector
+        dense = np.asarray(vector)
+        ids = np.flatnonzero(dense)
+        return cls(len(dense), ids, dense[ids])
+
+    @property
+    def shape(self) -> tuple[int]:
+        """The shape of the dense vector."""
+        return (self.size,)
+
+    @property
+    def dtype(self) -> np.dtype:
+        """The dtype of the values."""
+        return self.values.dtype
+
+    def at(self, clients: Any) -> np.ndarray:
+        """Return the values of the given clients, zeros included."""
+        clients = np.asarray(clients)
+        result = np.zeros(len(clients), self.dtype)
+        if len(self.ids):
+            positions = np.searchsorted(self.ids, clients).clip(max=len(self.ids) - 1)
+            stored = self.ids[positions] == clients
+            result[stored] = self.values[positions[stored]]
+        return result
+
+    def toarray(self) -> np.ndarray:
+        """Return the dense (M,) vector."""
+        dense = np.zeros(self.size, self.dtype)
+        dense[self.ids] = self.values
+        return dense
+
+
+@dataclass(frozen=True, eq=False)
+class Mixing:
+    """An (M, M) mixing matrix W in one of two compact forms.
+
+    Attributes:
+        matrix: W as a SciPy CSR array, for peer-to-peer steps.
+        row: the single row that all clients share, for a step in which a server broadcasts.
+    """
+
+    matrix: Any = None
+    row: SparseVector | None = None
+
+    @classmethod
+    def of(cls, weights: Any) -> Mixing:
+        """Convert a dense or sparse (M, M) matrix, or the (M,) weights of a server."""
+        if isinstance(weights, Mixing):
+            return weights
+        if not hasattr(weights, "toarray"):
+            weights = np.asarray(weights, dtype=np.float64)
+            if weights.ndim == 2 and (weights == weights[0]).all():
+                weights = weights[0]
+        if len(weights.shape) == 1:
+            return cls(row=SparseVector.of(weights))
+        from scipy.sparse import csr_array  # Server runs start faster without SciPy.
+
+        matrix = csr_array(weights, dtype=np.float64, copy=True)
+        matrix.sum_duplicates()
+        matrix.eliminate_zeros()
+        return cls(matrix)
+
+    @classmethod
+    def identity(cls, clients: int) -> Mixing:
+        """Return the weights of a step without communication."""
+        from scipy.sparse import eye_array
+
+        return cls(eye_array(clients, format="csr"))
+
+    @property
+    def shape(self) -> tuple[int, int]:
+        """The shape of the dense matrix."""
+        return self.matrix.shape if self.row is None else (self.row.size, self.row.size)
+
+    @cached_property
+    def equal_rows(self) -> bool:
+        """Whether every client aggregates with the same weights."""
+        if self.row is not None:
+            return True
+        if np.ptp(np.diff(self.matrix.indptr)):
+            return False
+        tables = (x.reshape(self.shape[0], -1) for x in (self.matrix.indices, self.matrix.data))
+        return all(bool((table == table[0]).all()) for table in tables)
+
+    @cached_property
+    def column_sums(self) -> SparseVector:
+        """The total weight that all receivers give to each client."""
+        if self.row is None:
+            return SparseVector.of(self.matrix.sum(axis=0))
+        return SparseVector(self.row.size, self.row.ids, self.row.values * self.row.size)
+
+    @cached_property
+    def out_degrees(self) -> SparseVector:
+        """The number of other clients that receive each client's message."""
+        size = self.shape[0]
+        if self.row is not None:
+            return SparseVector(size, self.row.ids, np.full(len(self.row.ids), size - 1))
+        counts = np.bincount(self.matrix.indices, minlength=size)
+        return SparseVector.of(counts - (self.matrix.diagonal() != 0))
+
+    def row_sums(self) -> np.ndarray:
+        """Return the sum of each row; a broadcast has a single row."""
+        return self.matrix.sum(axis=1) if self.row is None else self.row.values.sum(keepdims=True)
+
+    def neighbourhood(self, receivers: range) -> np.ndarray:
+        """Return the sorted IDs of the receivers and of all clients that send to them."""
+        if self.row is not None:
+            return np.union1d(self.row.ids, receivers)
+        start, stop = self.matrix.indptr[[receivers.start, receivers.stop]]
+        return np.union1d(self.matrix.indices[start:stop], receivers)
+
+    def submatrix(self, receivers: range, senders: np.ndarray) -> np.ndarray:
+        """Return W[receivers, senders]; the sorted `senders` must cover all non-zero weights."""
+        if self.row is not None:
+            return np.tile(self.row.at(senders), (len(receivers), 1))
+        bounds = self.matrix.indptr[receivers.start : receivers.stop + 1]
+        links = slice(bounds[0], bounds[-1])
+        rows = np.repeat(np.arange(len(receivers)), np.diff(bounds))
+        dense = np.zeros((len(receivers), len(senders)))
+        dense[rows, np.searchsorted(senders, self.matrix.indices[links])] = self.matrix.data[links]
+        return dense
+
+    def toarray(self) -> np.ndarray:
+        """Return the dense (M, M) matrix."""
+        return self.submatrix(range(self.shape[0]), np.arange(self.shape[0]))

@@ -1,0 +1,113 @@
+"""The description of one round: which clients train, and whose models each client aggregates."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import MISSING, dataclass, field, fields
+from functools import cached_property
+from typing import Any, Literal
+
+import numpy as np
+
+from fedscale.steps.mixing import Mixing, SparseVector
+
+
+class _DenseOnRead:
+    """A dataclass field that accepts a sparse value and becomes a NumPy array when it is read."""
+
+    def __init__(self, default: Any = MISSING) -> None:
+        self.default = default
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self.name = name
+
+    def __set__(self, step: Step, value: Any) -> None:
+        vars(step)[self.name] = value
+
+    def __get__(self, step: Step | None, owner: type) -> Any:
+        if step is None:
+            if self.default is MISSING:
+                raise AttributeError(self.name)
+            return self.default
+        values = vars(step)
+        if hasattr(values[self.name], "toarray"):
+            values[self.name] = values[self.name].toarray()  # Kept, so that edits take effect.
+        return values[self.name]
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Step:
+    """One round of a communication protocol: local training, aggregation and evaluation.
+
+    Reading `weights`, `active` or `messages` gives a dense array. Code that must scale to large
+    populations reads `mixing`, `cohort` and `message_counts` instead, and copies with `replace`.
+
+    Attributes:
+        round: the number of the step, from 1. It seeds the step's random draws.
+        weights: the (M, M) mixing matrix W, dense or `scipy.sparse`, with rows that sum to 1. Row u
+            holds the weights with which client u aggregates. An (M,) vector describes a server
+            that broadcasts one weighted average.
+        active: an (M,) boolean mask of the clients that train and send. None means all.
+        train: whether the active clients train.
+        describe: whether the head computes its statistics of the clients' data after training.
+        measure: whether to evaluate after this step. None follows `eval_every`.
+        order: "adapt" computes X ← merge(local(X)). "combine" computes
+            X ← merge(X) + (local(X) − X), so that clients send their models before training.
+        remember: whether the optimizer state is kept for the next step.
+        messages: (M,), the number of messages that each client sends. None means one per receiver.
+        phase: a label for the kind of step, stored in the results.
+        cycle: the number of the step's cycle, from 1, or 0 in a protocol without cycles.
+        notes: values for the result columns that the protocol declares in `columns`.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> step = fs.Step(round=1, weights=[0.5, 0.0, 0.5], active=[True, False, True])
+        >>> step.cohort.ids.tolist(), step.alike
+        ([0, 2], True)
+    """
+
+    round: int
+    weights: Any = _DenseOnRead()
+    active: Any = _DenseOnRead(None)
+    train: bool = True
+    describe: bool = False
+    measure: bool | None = None
+    order: Literal["adapt", "combine"] = "adapt"
+    remember: bool = False
+    messages: Any = _DenseOnRead(None)
+    phase: str = ""
+    cycle: int = 0
+    notes: Mapping[str, float] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        values = vars(self)
+        if values["active"] is None:
+            values["active"] = np.ones(np.shape(values["weights"])[0], dtype=bool)
+
+    def __repr__(self) -> str:
+        return f"Step(round={self.round}, phase={self.phase!r}, train={self.train})"
+
+    def replace(self, **changes: Any) -> Step:
+        """Return a modified copy without converting sparse fields to dense arrays."""
+        return type(self)(**{each.name: vars(self)[each.name] for each in fields(self)} | changes)
+
+    @cached_property
+    def mixing(self) -> Mixing:
+        """The mixing weights in sparse form."""
+        return Mixing.of(vars(self)["weights"])
+
+    @cached_property
+    def cohort(self) -> SparseVector:
+        """The mask of active clients in sparse form; `cohort.ids` lists them."""
+        return SparseVector.of(vars(self)["active"])
+
+    @cached_property
+    def message_counts(self) -> SparseVector:
+        """The number of messages that each client sends, in sparse form."""
+        messages = vars(self)["messages"]
+        return self.mixing.out_degrees if messages is None else SparseVector.of(messages)
+
+    @property
+    def alike(self) -> bool:
+        """Whether all clients aggregate with the same weights, as they do with a server."""
+        return self.mixing.equal_rows
