@@ -40,7 +40,7 @@ class Backbone(Part):
     """
 
     slot: ClassVar[str] = "backbone"
-    others: ClassVar[str] = "and not a torch.nn.Module or a function"
+    others: ClassVar[str] = "a torch.nn.Module or a function that returns one"
     pictures: ClassVar[bool] = False
     """Whether the model accepts only images. Other data is rejected before the run starts."""
     texts: ClassVar[bool] = False

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import Any, ClassVar
 
-from fedscale.models import resolve  # noqa: F401
 from fedscale.models.base import Backbone, Prompts
 from fedscale.models.problem import Problem
 from fedscale.models.specs import OWN

@@ -12,7 +12,7 @@ from fedscale.models.base import Nano
 from fedscale.models.prompted import timm as reader
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.layers import Unsupported
-from tests.support.fake_gpu import pretended_gpu
+from tests.support.fake_gpu import simulated_gpu
 
 SPEC = Nano().spec
 SMALL = {"img_size": 32, "patch_size": 8, "embed_dim": 12, "depth": 4, "num_heads": 2}
@@ -195,7 +195,7 @@ def test_positional_blocks_are_batched_on_a_gpu():
     module, x, batch_sizes = small(), pixels(images(40)), []
     expected = reader.positional(module, x)
     module.blocks[0].register_forward_pre_hook(lambda _, args: batch_sizes.append(len(args[0])))
-    with pretended_gpu():
+    with simulated_gpu():
         tokens = reader.positional(module.to("cuda"), x.to("cuda")).cpu()
     assert batch_sizes == [32, 8]
     assert_close(tokens, expected)
