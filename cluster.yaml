@@ -1,22 +1,23 @@
-# A Ray cluster on AWS: an on-demand head where the driver lives, spot GPU workers for the clients.
+# A Ray cluster on AWS: an on-demand head node for the driver, and spot GPU workers for the clients.
 #
 #   ray get-auth-token --generate > /dev/null
 #   ray up -y cluster.yaml
-#   ray exec cluster.yaml 'cd ~/fedscale && python sweeps/dfrost_eps.py --scale paper --workers 4'
-#   ray down -y cluster.yaml
+#   ray exec --tmux cluster.yaml 'cd ~/fedscale && python sweeps/dfrost_eps.py --scale paper --workers 4'
+#   ray exec cluster.yaml 'fedscale watch --once'
+#   ray down -y cluster.yaml      # only after the sweep has finished
 #
-# Type these in the project's folder, with its environment active, `pip install boto3` and AWS credentials
-# on this machine. Before the first `ray up`:
-# 1. Ask for GPUs: the quota of a new account is 0, and workers then never start. In AWS's "Service Quotas",
-#    Amazon EC2, raise "All G and VT Spot Instance Requests" to 4 for each GPU that you want at once. For
-#    machines that nobody takes away, raise "Running On-Demand G and VT instances" instead, and remove the
-#    line with `spot` below.
-# 2. Put your bucket in for YOUR-BUCKET below.
-# 3. Make two roles for EC2, which makes instance profiles of the same names, with these rights:
+# This sweep uses up to eight paid GPUs for hours; docs/clusters.md shows a one-round trial.
+# Run the commands in the project folder, with its environment active, boto3 installed and AWS
+# credentials configured. Before the first `ray up`:
+# 1. Request a GPU quota. New accounts have 0, so workers never start. In "Service Quotas" for Amazon
+#    EC2, raise "All G and VT Spot Instance Requests" by 4 per GPU. To avoid preemption, raise
+#    "Running On-Demand G and VT instances" instead and remove the `spot` line below.
+# 2. Replace YOUR-BUCKET below.
+# 3. Create two EC2 roles, and thereby instance profiles of the same names, with these permissions:
 #      fedscale-head    AmazonEC2FullAccess, AmazonSSMReadOnlyAccess, iam:PassRole for fedscale-worker,
 #                       reading and writing the bucket
 #      fedscale-worker  reading and writing the bucket
-# `ray up` again restarts Ray on the head and ends what runs there (`--no-restart` does not).
+# Repeating `ray up` restarts Ray on the head and stops a running sweep, unless you add `--no-restart`.
 cluster_name: fedscale
 max_workers: 8
 upscaling_speed: 1.0
@@ -38,14 +39,14 @@ available_node_types:
         max_workers: 0
         node_config:
             InstanceType: m6i.xlarge
-            # NVIDIA's driver on Ubuntu 22.04, the newest of your region.
+            # The region's latest Ubuntu 22.04 image with the NVIDIA driver.
             ImageId: &image resolve:ssm:/aws/service/deeplearning/ami/x86_64/base-oss-nvidia-driver-gpu-ubuntu-22.04/latest/ami-id
             IamInstanceProfile: {Name: fedscale-head}
             BlockDeviceMappings: &disk
                 - DeviceName: /dev/sda1
                   Ebs: {VolumeSize: 100, VolumeType: gp3}
     gpu:
-        # Ray takes what stands here, not what it finds: change it with the instance type.
+        # Ray uses these values instead of detecting them; update them with the instance type.
         resources: {"CPU": 4, "GPU": 1}
         min_workers: 0
         max_workers: 8
@@ -58,7 +59,7 @@ available_node_types:
 
 head_node_type: head
 
-# The project as it is in this folder, and the token that every node and driver must show.
+# Copy the project folder and Ray's authentication token to every node.
 file_mounts:
     "~/fedscale": "."
     "~/.ray/auth_token": "~/.ray/auth_token"
@@ -70,15 +71,16 @@ setup_commands:
         test -x ~/fedscale-venv/bin/pip || python3 -m venv ~/fedscale-venv ||
         (sudo apt-get -qq update && sudo apt-get -qq -y -o DPkg::Lock::Timeout=300 install python3-venv
         && python3 -m venv --clear ~/fedscale-venv)
-    # Every shell, `ray exec` too, then has the environment, the token and the place of the records.
+    # Set the environment, authentication and results location for every shell, including `ray exec`.
     - >-
         echo 'source ~/fedscale-venv/bin/activate;
         export RAY_AUTH_MODE=token FEDSCALE_RESULTS=s3://YOUR-BUCKET/fedscale' > ~/.fedscale.sh &&
         (grep -qs fedscale.sh ~/.bashrc || echo 'source ~/.fedscale.sh' >> ~/.bashrc)
-    - cd ~/fedscale && python -m pip install --quiet -c constraints.txt boto3==1.44.8 -e .
+    # Add further extras (such as wandb) and packages here, so that every node gets them.
+    - cd ~/fedscale && python -m pip install --quiet -c constraints.txt boto3==1.44.8 -e ".[language,huggingface]"
     - python -c 'import ray; assert ray.__version__ == "2.60.0", ray.__version__'
 
-# Without statistics Ray still reports that they are off, unless there is no address for it.
+# Ray reports even that usage statistics are disabled, unless the report URL is empty.
 head_start_ray_commands:
     - ray stop
     - >-

@@ -1,10 +1,11 @@
 FROM rayproject/ray:2.60.0-py311-gpu
-# Without statistics Ray still reports that they are off, unless there is no address for it.
+# Ray reports even that usage statistics are disabled, unless the report URL is empty.
 ENV RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=""
-# Without this file Ray's head asks clouds' addresses where it is.
+# Without this file Ray's head node queries cloud metadata services.
 RUN touch /home/ray/ray_bootstrap_config.yaml
-# Made by the image's user: a folder that WORKDIR makes may be root's, and pip writes into it.
+# Create the folder as the image's user: WORKDIR may create it as root, and pip must write to it.
 RUN mkdir /home/ray/fedscale
 WORKDIR /home/ray/fedscale
 COPY --chown=ray . .
-RUN pip install --no-cache-dir -c constraints.txt -e .
+# Add further extras (such as wandb) and packages here.
+RUN pip install --no-cache-dir -c constraints.txt -e ".[language,huggingface]"

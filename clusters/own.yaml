@@ -1,14 +1,14 @@
-# Machines that you own, reachable by ssh without a password, with the same Python (3.10 to 3.13; on
-# Debian and Ubuntu python3-venv, too) and a disk that all of them share. Put their addresses and the
-# disk in, then, in the project's folder:
+# A Ray cluster on your own machines. They need passwordless SSH, a shared disk and the same Python
+# (3.10 to 3.13; on Debian and Ubuntu also python3-venv). Fill in their addresses and SHARED-DISK,
+# then run in the project folder:
 #
 #   ray get-auth-token --generate > /dev/null
 #   ray up -y clusters/own.yaml
-#   ray exec clusters/own.yaml 'cd ~/fedscale && python sweeps/dfrost_eps.py --scale paper'
-#   ray down -y clusters/own.yaml
+#   ray exec --tmux clusters/own.yaml 'cd ~/fedscale && python sweeps/dfrost_eps.py --scale paper'
+#   ray down -y clusters/own.yaml      # only after the sweep has finished
 #
-# The start needs rsync here and there; it adds one line to ~/.bashrc of each machine. `ray down` ends
-# Ray on the head; on the others it ends by itself a minute later.
+# `ray up` needs rsync on all machines and adds one line to each ~/.bashrc; `--tmux` needs tmux on the
+# head. `ray down` stops Ray on the head, and the workers exit about a minute later.
 cluster_name: fedscale-own
 min_workers: 2
 max_workers: 2
@@ -35,11 +35,12 @@ setup_commands:
         echo 'source ~/fedscale-venv/bin/activate;
         export RAY_AUTH_MODE=token FEDSCALE_RESULTS=file:///SHARED-DISK/fedscale' > ~/.fedscale.sh &&
         (grep -qs fedscale.sh ~/.bashrc || echo 'source ~/.fedscale.sh' >> ~/.bashrc)
-    - cd ~/fedscale && python -m pip install --quiet -c constraints.txt -e .
+    # Add further extras (such as wandb) and packages here, so that every node gets them.
+    - cd ~/fedscale && python -m pip install --quiet -c constraints.txt -e ".[language,huggingface]"
     - python -c 'import ray; assert ray.__version__ == "2.60.0", ray.__version__'
 
-# Autoscaler 2, the default of `ray up`, never starts the workers of a provider `local`. Without
-# statistics Ray still reports that they are off, unless there is no address for it.
+# Autoscaler 2, the default of `ray up`, never starts the workers of the `local` provider.
+# Ray reports even that usage statistics are disabled, unless the report URL is empty.
 head_start_ray_commands:
     - ray stop
     - >-

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# One Ray cluster per Slurm job. In the project's folder, with its environment active, both on the
-# disk that all nodes share:
+# One Ray cluster per Slurm job. Submit it from the project folder with its environment active; both
+# must be on a disk that all nodes share:
 #   sbatch clusters/slurm.sh sweeps/dfrost_eps.py --scale paper --workers 4
-# The same command again goes on, if the time ran out. Of a sweep of your own, make a script first:
+# After a timeout, submit the same command to resume. Save a custom sweep as a script first:
 #   fedscale sweep METHODS KEY=V1,V2 … --save mine.py
 # On nodes without GPUs remove the line with `gpus`.
 #SBATCH --job-name=fedscale
@@ -13,11 +13,11 @@
 #SBATCH --time=12:00:00
 set -euo pipefail
 export RAY_AUTH_MODE=token
-# Without statistics Ray still reports that they are off, unless there is no address for it.
+# Ray reports even that usage statistics are disabled, unless the report URL is empty.
 export RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=
-export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK  # Slurm 22.05 and later pass it on only so
+export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK  # srun does not inherit it since Slurm 22.05
 ray get-auth-token --generate > /dev/null
-touch ~/ray_bootstrap_config.yaml  # without this file Ray's head asks clouds' addresses where it is
+touch ~/ray_bootstrap_config.yaml  # without this file Ray's head queries cloud metadata services
 
 mapfile -t nodes < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 on() { srun --nodes=1 --ntasks=1 --nodelist="$1" "${@:2}"; }
@@ -34,5 +34,5 @@ for started in $(seq "${#nodes[@]}"); do
     [[ $started -eq ${#nodes[@]} ]] || on "${nodes[$started]}" ray start --address="$address" \
         --num-cpus="$SLURM_CPUS_PER_TASK" --block &
 done
-# Slurm ends Ray with this script.
+# Slurm stops Ray when this script exits.
 python "$@" --address "$address" --shared-path

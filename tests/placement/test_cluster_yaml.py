@@ -1,4 +1,4 @@
-"""The cluster files pass Ray's own validation, and say what they must."""
+"""The cluster configuration files pass Ray's validation and contain the required settings."""
 
 import copy
 import re
@@ -11,8 +11,9 @@ import yaml
 ROOT = Path(__file__).parents[2]
 AWS, OWN = ROOT / "cluster.yaml", ROOT / "clusters" / "own.yaml"
 ALL = [AWS, *sorted(path for path in (ROOT / "clusters").iterdir())]
-ELSEWHERE = re.compile(r"(^|[\s\"'=:])/(home(?!/ray/)|root|work|Users|mnt|data)\b")
-both = pytest.mark.parametrize("path", [AWS, OWN], ids=lambda path: path.name)
+MACHINE_PATH = re.compile(r"(^|[\s\"'=:])/(home(?!/ray/)|root|work|Users|mnt|data)\b")
+EXTRAS = '-e ".[language,huggingface]"'
+each_cluster_file = pytest.mark.parametrize("path", [AWS, OWN], ids=lambda path: path.name)
 
 
 def read(path):
@@ -26,7 +27,7 @@ def validate(content):
 
 
 def commands(content, kind):
-    """The lines that a machine runs, in order."""
+    """Return the setup or start commands of a cluster file, in order."""
     names = {
         "setup": ("initialization_commands", "setup_commands"),
         "start": ("head_start_ray_commands", "worker_start_ray_commands"),
@@ -34,14 +35,14 @@ def commands(content, kind):
     return [line for name in names for line in content.get(name, [])]
 
 
-@both
-def test_rays_validation_passes_and_refuses_misspelt_keys(path):
+@each_cluster_file
+def test_ray_validation_passes_and_rejects_misspelled_keys(path):
     validate(read(path))
     with pytest.raises(Exception, match="setup_comands"):
         validate({**read(path), "setup_comands": []})
 
 
-def test_rays_validation_refuses_node_types_that_do_not_agree():
+def test_ray_validation_rejects_inconsistent_node_types():
     content = read(AWS)
     content["available_node_types"]["gpu"]["max_worker"] = 1
     with pytest.raises(Exception, match="max_worker"):
@@ -50,8 +51,8 @@ def test_rays_validation_refuses_node_types_that_do_not_agree():
         validate({**read(AWS), "head_node_type": "heads"})
 
 
-@both
-def test_every_node_and_driver_shows_the_token_and_nothing_listens_by_request(path):
+@each_cluster_file
+def test_token_authentication_is_on_and_the_dashboard_is_local(path):
     content = read(path)
     starts = [line for line in commands(content, "start") if "ray start" in line]
     assert len(starts) == 2 and all("RAY_AUTH_MODE=token" in line for line in starts)
@@ -62,8 +63,8 @@ def test_every_node_and_driver_shows_the_token_and_nothing_listens_by_request(pa
     assert "ray get-auth-token --generate" in path.read_text()
 
 
-@both
-def test_what_is_installed_is_pinned_and_is_this_project(path):
+@each_cluster_file
+def test_nodes_install_the_pinned_project_with_extras(path):
     import ray
 
     content = read(path)
@@ -71,26 +72,26 @@ def test_what_is_installed_is_pinned_and_is_this_project(path):
     assert {".git", ".venv", "results"} <= set(content["rsync_exclude"])
     install = [line for line in content["setup_commands"] if " pip install " in line]
     assert len(install) == 1 and install[0].startswith("cd ~/fedscale && python -m pip install")
-    assert "-c constraints.txt" in install[0] and install[0].endswith("-e .")
+    assert "-c constraints.txt" in install[0] and install[0].endswith(EXTRAS)
     for package in re.findall(r" ([a-z0-9]+(?:[=<>!~]\S+)?)(?= )", install[0].split("txt")[1]):
         assert "==" in package, package
     assert f'"{ray.__version__}"' in " ".join(content["setup_commands"])
 
 
-@both
-def test_records_have_one_place_that_all_machines_reach(path):
+@each_cluster_file
+def test_results_go_to_shared_storage(path):
     places = re.findall(r"FEDSCALE_RESULTS=(\S+?)'", " ".join(read(path)["setup_commands"]))
     assert len(places) == 1 and "://" in places[0]
     assert any(word in places[0] for word in ("YOUR-BUCKET", "SHARED-DISK"))  # to be filled in
 
 
-@both
+@each_cluster_file
 def test_every_command_is_valid_bash(path):
     for line in commands(read(path), "setup") + commands(read(path), "start"):
         assert subprocess.run(["bash", "-n", "-c", line]).returncode == 0, line
 
 
-def test_the_aws_file_is_an_idle_head_and_spot_workers_within_limits():
+def test_aws_cluster_has_an_idle_head_and_bounded_spot_workers():
     content = read(AWS)
     head, gpu = content["available_node_types"]["head"], content["available_node_types"]["gpu"]
     assert content["head_node_type"] == "head" and head["max_workers"] == 0
@@ -105,7 +106,7 @@ def test_the_aws_file_is_an_idle_head_and_spot_workers_within_limits():
     assert profiles == ["fedscale-head", "fedscale-worker"]  # workers may not start machines
 
 
-def test_a_run_of_the_paper_fits_within_the_limits_of_the_aws_file():
+def test_paper_scale_run_fits_on_the_aws_cluster():
     from fedscale.config import preset
     from fedscale.placement.capacity import Machine, fit
 
@@ -120,26 +121,26 @@ def test_a_run_of_the_paper_fits_within_the_limits_of_the_aws_file():
     assert fit(quarters, [Machine(0), Machine(4, 1)]) == 0.25  # one machine holds the whole run
 
 
-def test_the_autoscaler_of_own_machines_is_the_one_that_starts_them():
+def test_on_premises_cluster_uses_autoscaler_v1():
     head = read(OWN)["head_start_ray_commands"][-1]
     assert "RAY_enable_autoscaler_v2=0" in head.split("ray start")[0]
 
 
 @pytest.mark.parametrize("path", ALL, ids=lambda path: path.name)
-def test_no_path_of_one_machine_and_no_secret(path):
+def test_no_machine_specific_paths_or_secrets(path):
     for line in path.read_text().splitlines():
-        assert not ELSEWHERE.search(line), line
+        assert not MACHINE_PATH.search(line), line
         assert not re.search(r"[A-Z0-9]{16,}|[0-9a-f]{32,}", line), line
 
 
 @pytest.fixture
-def typed(tmp_path, monkeypatch):
-    """Run bash with stand-ins of Slurm and Ray; returns what they were called with, line by line.
+def run_with_fakes(tmp_path, monkeypatch):
+    """Return a function that runs bash with fake Slurm and Ray commands and returns their calls.
 
-    Before each call stands where that Ray would report its use.
+    Each Ray call is prefixed with its usage-report URL.
     """
     calls = tmp_path / "calls"
-    stand_ins = {
+    fakes = {
         "ray": f"""case "$1" in
             status) grep -c "ray start" {calls} | xargs seq | sed "s/.*/ 1 node_&/" ;;
             stop) ;;
@@ -153,7 +154,7 @@ def typed(tmp_path, monkeypatch):
         "hostname": 'echo "10.0.0.${node#n} 172.17.0.1"',
         "python": f'echo "python $*" >> {calls}',
     }
-    for name, text in stand_ins.items():
+    for name, text in fakes.items():
         (tmp_path / name).write_text(f"#!/bin/bash\n{text}\n")
         (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
@@ -170,19 +171,21 @@ def typed(tmp_path, monkeypatch):
     return run
 
 
-@both
-def test_no_head_reports_its_use(path, typed):
-    """Ray posts even that statistics are off; without an address it cannot."""
-    (start,) = typed("-c", read(path)["head_start_ray_commands"][-1])
+@each_cluster_file
+def test_usage_reporting_is_disabled(path, run_with_fakes):
+    """Ray reports even that statistics are disabled, unless the report URL is empty."""
+    (start,) = run_with_fakes("-c", read(path)["head_start_ray_commands"][-1])
     assert start.startswith(" ray start --head --port=6379 ")
     image = (ROOT / "clusters" / "Dockerfile").read_text()
     assert 'ENV RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=""\n' in image
 
 
-def test_the_slurm_script_starts_ray_on_each_node_then_the_sweep(typed):
+def test_the_slurm_script_starts_ray_on_each_node_then_the_sweep(run_with_fakes):
     job = {"SLURM_JOB_ID": "20017", "SLURM_CPUS_PER_TASK": "8", "SLURM_JOB_NODELIST": "n[1-3]"}
     script = str(ROOT / "clusters" / "slurm.sh")
-    token, head, *others, sweep = typed(script, "sweeps/dfrost_eps.py", "--scale", "paper", **job)
+    token, head, *others, sweep = run_with_fakes(
+        script, "sweeps/dfrost_eps.py", "--scale", "paper", **job
+    )
     assert token == " ray get-auth-token --generate"
     assert head.startswith(" ray start --head --node-ip-address=10.0.0.1 --port=20017 ")
     assert others == [" ray start --address=10.0.0.1:20017 --num-cpus=8 --block"] * 2
@@ -191,34 +194,34 @@ def test_the_slurm_script_starts_ray_on_each_node_then_the_sweep(typed):
     )
 
 
-def test_no_head_asks_which_cloud_it_is_in(tmp_path, typed, monkeypatch):
-    """Ray's head asks only where the file is missing that `ray up` brings."""
+def test_head_does_not_query_cloud_metadata(tmp_path, run_with_fakes, monkeypatch):
+    """Ray queries metadata services only if the `ray up` bootstrap file is missing."""
     from ray._common.usage import usage_lib
 
     name = "ray_bootstrap_config.yaml"
     job = {"SLURM_JOB_ID": "1", "SLURM_CPUS_PER_TASK": "8", "SLURM_JOB_NODELIST": "n[1-3]"}
-    typed(str(ROOT / "clusters" / "slurm.sh"), "mine.py", **job)
+    run_with_fakes(str(ROOT / "clusters" / "slurm.sh"), "mine.py", **job)
     assert (tmp_path / name).is_file()
     assert f"RUN touch /home/ray/{name}\n" in (ROOT / "clusters" / "Dockerfile").read_text()
-    asked = []
-    monkeypatch.setattr(usage_lib, "get_cloud_from_metadata_requests", lambda: asked.append(1))
+    queries = []
+    monkeypatch.setattr(usage_lib, "get_cloud_from_metadata_requests", lambda: queries.append(1))
     usage_lib.get_cluster_config_to_report(str(tmp_path / name))
-    assert not asked
+    assert not queries
     usage_lib.get_cluster_config_to_report(str(tmp_path / "missing"))
-    assert asked
+    assert queries
 
 
-def test_the_kubernetes_job_names_this_version():
+def test_kubernetes_job_uses_the_pinned_ray_version():
     import ray
 
     cluster = read(ROOT / "clusters" / "kuberay.yaml")["spec"]["rayClusterSpec"]
     assert cluster["rayVersion"] == ray.__version__ and cluster["authOptions"]["mode"] == "token"
     image = (ROOT / "clusters" / "Dockerfile").read_text()
-    assert f"rayproject/ray:{ray.__version__}-" in image and "-c constraints.txt" in image
+    assert f"rayproject/ray:{ray.__version__}-" in image and f"-c constraints.txt {EXTRAS}" in image
 
 
 def test_kuberay_sends_the_whole_sweep_to_the_head():
-    """It pastes the entrypoint as it is into a shell of the pod that hands the job in."""
+    """KubeRay pastes the entrypoint unquoted into the submitter pod's shell."""
     entry = read(ROOT / "clusters" / "kuberay.yaml")["spec"]["entrypoint"].strip()
     script = f'ray() {{ printf "%s\\n" "$@"; }}; ray job submit --no-wait -- {entry} ; echo end'
     sent = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True)
