@@ -1,4 +1,4 @@
-"""The `fedscale` command: run, sweep, report, watch, dashboard, data, doctor."""
+"""The `fedscale` command line."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ import click
 from rich.console import Console
 from rich.table import Table
 
+import fedscale
 from fedscale.config import ConfigError, RunConfig, help_texts, parse_overrides, preset, scales
 from fedscale.data import catalogue, check, layouts, sources
 from fedscale.data.base import Data, Dirichlet
 from fedscale.data.custom import plays
+from fedscale.install import install_command
 from fedscale.methods import METHODS
 from fedscale.placement import sessions
 from fedscale.records.files import StoreError, absolute_path, check_writable, join, shown
@@ -28,23 +30,35 @@ from fedscale.sweep.parse import sweep_instead
 from fedscale.tasks import measures
 
 
-@click.group(help="Decentralized, semi-decentralized and one-shot federated learning.")
+@click.group(
+    help="Simulate and compare centralized, decentralized and one-shot federated learning."
+)
+@click.version_option(fedscale.__version__, message="fedscale %(version)s")
 def cli() -> None:
-    """Group of the commands below."""
+    """Root of the `fedscale` subcommands."""
 
 
 @cli.command(
     "run",
-    help="Run one METHOD once. KEY=VALUE changes its configuration; --dry-run prints every key.",
+    help="Train METHOD once. KEY=VALUE overrides a setting; --dry-run lists all settings.",
     epilog=f"Methods: {', '.join(METHODS)}.",
 )
 @click.argument("method")
 @click.argument("overrides", nargs=-1, metavar="[KEY=VALUE]...")
-@click.option("--scale", default="offline", show_default=True, help=f"{' or '.join(scales())}.")
-@click.option("--results", help="Folder or URI of the records (default: none kept).")
-@click.option("--address", default="auto", show_default=True, help="auto, local or host:port.")
-@click.option("--save-model", help="FILE.safetensors for the clients' models and their settings.")
-@click.option("--dry-run", is_flag=True, help="Print the resolved configuration and stop.")
+@click.option(
+    "--scale",
+    default="offline",
+    show_default=True,
+    help=f"Preset for dataset, model and training budget: {', '.join(scales())}.",
+)
+@click.option("--results", help="Folder or URI in which to save the results (default: not saved).")
+@click.option(
+    "--address", default="auto", show_default=True, help="Ray cluster: auto, local or host:port."
+)
+@click.option(
+    "--save-model", metavar="FILE.safetensors", help="Save the trained models and settings."
+)
+@click.option("--dry-run", is_flag=True, help="Print the resolved configuration and exit.")
 def run_(
     method: str,
     overrides: Sequence[str],
@@ -54,22 +68,24 @@ def run_(
     save_model: str | None,
     dry_run: bool,
 ) -> int:
-    """Run one configuration; prints a line per measured round."""
-    config = _typed(method, scale, overrides)
+    """Run one configuration and print a line per evaluation."""
+    config = _parse_config(method, scale, overrides)
     if results is not None:
         try:
             results = absolute_path(results)
             check_writable(join(results, RUNS))
         except StoreError as error:
             raise ConfigError(f"results={shown(results)}: {error}") from None
-    place = sessions.place(config, address)
-    sessions.preflight(config, place)
+    resolved_address = sessions.place(config, address)
+    sessions.preflight(config, resolved_address)
     console = Console(soft_wrap=True, highlight=False, markup=False, emoji=False)
     if dry_run:
-        says = help_texts.of_run(config)
+        descriptions = help_texts.of_run(config)
         for key, value in config.flat().items():
             setting = f"{key} = {value}"
-            console.print(f"{setting:<36} # {says[key]}" if key in says else setting)
+            console.print(
+                f"{setting:<36} # {descriptions[key]}" if key in descriptions else setting
+            )
         console.print(f"run_id = {config.run_id}")
         return 0
 
@@ -81,53 +97,55 @@ def run_(
 
         saved_models.check_path(save_model)
 
-    def line(record: dict[str, Any]) -> None:
-        console.print(f"round {record['round']:>4}/{config.total_steps}  {_score(record, config)}")
+    def print_evaluation(record: dict[str, Any]) -> None:
+        console.print(
+            f"round {record['round']:>4}/{config.total_steps}  {_format_evaluation(record, config)}"
+        )
 
     if console.is_terminal:
-        _tell_of_the_wait(config, console)
+        _print_evaluation_interval(config, console)
     try:
-        ended = run(config, address=place, results=results, on_measure=line)
+        result = run(config, address=resolved_address, results=results, on_measure=print_evaluation)
     except ENDS as error:
         print(f"{config.run_id}: {error}", file=sys.stderr)
         return FAILED
-    if ended.summary["warnings"]:
-        console.print(f"warning: {ended.summary['warnings']}")
-    if len(ended.clusters):
-        chosen = ended.clusters.loc[ended.clusters["chosen"], "clusters"].iloc[0]
+    if result.summary["warnings"]:
+        console.print(f"warning: {result.summary['warnings']}")
+    if len(result.clusters):
+        chosen = result.clusters.loc[result.clusters["chosen"], "clusters"].iloc[0]
         sizes = ", ".join(str(len(members)) for members in chosen)
-        console.print(f"clusters: {len(chosen)}, of {sizes} devices")
-    console.print(f"run_id {ended.summary['run_id']}: {ended.summary['status']}")
+        console.print(f"clusters: {len(chosen)}, with {sizes} clients")
+    console.print(f"run_id {result.summary['run_id']}: {result.summary['status']}")
     if results:
-        console.print(f"records: {shown(join(results, RUNS))}")
+        console.print(f"results: {shown(join(results, RUNS))}")
     if save_model is not None:
-        saved_models.save_model(ended, save_model)
+        saved_models.save_model(result, save_model)
         console.print(f"models:  {save_model}")
     return 0
 
 
-def _typed(method: str, scale: str, words: Sequence[str]) -> RunConfig:
-    """Return the run that words ask for; refuse several values with the sweep that takes them."""
+def _parse_config(method: str, scale: str, words: Sequence[str]) -> RunConfig:
+    """Build a run configuration from arguments; suggest a sweep if a key has several values."""
     try:
         return preset(method, scale, parse_overrides(words))
     except ConfigError as error:
         if command := sweep_instead(method, scale, words):
-            raise ConfigError(f"{error}; for several values type {command}") from None
+            raise ConfigError(f"{error}; to compare several values, run {command}") from None
         raise
 
 
-def _tell_of_the_wait(config: RunConfig, console: Console) -> None:
-    """Say when the first line comes."""
-    every = config.eval_every * (config.total_steps // max(config.rounds, 1))  # cycles have steps
+def _print_evaluation_interval(config: RunConfig, console: Console) -> None:
+    """Print the evaluation interval, which explains the wait for the first line of output."""
+    every = config.eval_every * (config.total_steps // max(config.rounds, 1))  # in steps
     if config.total_steps > every > 1:
-        console.print(f"{config.total_steps} rounds, scored after every {every} ...")
+        console.print(f"{config.total_steps} rounds, evaluated every {every} ...")
 
 
 cli.add_command(sweep_)
 
 
-def _score(record: dict[str, Any], config: RunConfig) -> str:
-    """Return the score, the mean's interval if it has one, and what else is known."""
+def _format_evaluation(record: dict[str, Any], config: RunConfig) -> str:
+    """Format one evaluation: mean score, confidence interval, client range and other metrics."""
     score, *others = measures.of(config.flat())
     values = (record[f"{score.name}_{kind}"] for kind in ("mean", "min", "max", "ci"))
     mean, low, high, error = (math.nan if v is None else score.factor * v for v in values)
@@ -141,51 +159,66 @@ def _score(record: dict[str, Any], config: RunConfig) -> str:
     return f"{text} (clients {low:.{digits}f} to {high:.{digits}f}){rest}"
 
 
-@cli.command("models", help="List the hub's models that are here, their sizes and folders.")
+@cli.command("methods", help="List the built-in methods with a summary and the source paper.")
+def methods() -> None:
+    """Print one row per method."""
+    table = Table(box=None, pad_edge=False)
+    table.add_column("method", no_wrap=True)
+    table.add_column("summary", overflow="fold")
+    table.add_column("paper", overflow="fold")
+    for name, method in METHODS.items():
+        table.add_row(name, method.summary, method.paper)
+    # Piped output is not wrapped, so that grep returns whole rows.
+    Console(width=None if sys.stdout.isatty() else 1000, markup=False, highlight=False).print(table)
+
+
+@cli.command("models", help="List the cached Hugging Face models with their sizes and folders.")
 def models() -> None:
-    """Print one line per model, and where others go."""
+    """Print one line per cached model, then the download location."""
     from huggingface_hub import constants
 
     from fedscale.models import hub
 
     for name, size, folder in hub.listed():
         print(f"{hub.HUB}{name}  {size / 1e6:,.0f} MB  {folder}")
-    print(f"others are fetched to {constants.HF_HUB_CACHE}; HF_HOME=FOLDER moves it")
+    print(f"models are downloaded to {constants.HF_HUB_CACHE}; set HF_HOME to change this")
 
 
-@cli.group("data", help="The datasets.")
+@cli.group("data", help="List, download, verify and inspect datasets.")
 def data() -> None:
-    """Group of the dataset commands."""
+    """Root of the `fedscale data` subcommands."""
 
 
-@data.command("list", help="List every dataset, its size, and whether it is here.")
+@data.command("list", help="List the built-in datasets, their sizes and their availability.")
 def data_list() -> None:
     """Print one row per dataset."""
     table = Table(box=None, pad_edge=False)
-    for title in ("name", "domains", "classes", "train", "test", "here", "where, or how to get it"):
+    for title in ("name", "domains", "classes", "train", "test", "available", "location"):
         table.add_column(title, overflow="fold")
     for name, domains in catalogue.CATALOGUE.items():
-        here, text = catalogue.available(name)
+        is_available, text = catalogue.available(name)
         table.add_row(
             name,
             ", ".join(d.name for d in domains),
             str(sum(d.classes for d in domains)),
             str(sum(d.train_size for d in domains)),
             str(sum(d.test_size for d in domains)),
-            "yes" if here else "no",
+            "yes" if is_available else "no",
             text,
         )
     for name in plays.NAMES:
         folder, about = sources.find(name), layouts.SOURCES[name].about
         text = str(folder) if folder else sources.how_to_get(name)
         table.add_row(name, about, "texts", "", "", "yes" if folder else "no", text)
+    about = "Synthetic(α, β) of FedProx"
+    table.add_row("synthetic", about, "10", "any", "any", "yes", "generated for any data.clients")
     _console().print(table)
 
 
-@data.command("fetch", help="Download what is missing of NAME..., once per machine.")
+@data.command("fetch", help="Download the named datasets unless they are already cached.")
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 def data_fetch(names: Sequence[str]) -> int:
-    """Print where each source lies, or on stderr where its files go; 1 if one is missing."""
+    """Download datasets and print their locations; return 1 if one could not be obtained."""
     failed = False
     for name in dict.fromkeys(domain.name for _, domain in _data_domains(names)):
         if name not in layouts.SOURCES:
@@ -199,10 +232,10 @@ def data_fetch(names: Sequence[str]) -> int:
     return FAILED if failed else 0
 
 
-@data.command("check", help="Open every file of NAME... and compare it with what is published.")
+@data.command("check", help="Verify the files of the named datasets against the published data.")
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 def data_check(names: Sequence[str]) -> int:
-    """Print one line per domain; 1 if one is missing or not whole."""
+    """Print one line per domain; return 1 if any is missing or incomplete."""
     _data_domains(names)
     failed = False
     for finding in check.check(names):
@@ -213,24 +246,26 @@ def data_check(names: Sequence[str]) -> int:
 
 @data.command(
     "show",
-    help="Draw who holds which labels of NAME, and print sizes, before anything is trained. NAME "
-    "is a dataset, a folder or a file; data.partition=…, data.clients=… share it out.",
+    help="Plot each client's label distribution and print the client sizes, without training. "
+    "NAME is a dataset, folder or file; data.partition and data.clients control the partition.",
 )
 @click.argument("name")
 @click.argument("words", nargs=-1, metavar="[data.KEY=VALUE]...")
 @click.option("--seed", default=0, show_default=True, type=click.IntRange(0, 2**62))
-@click.option("--out", help="The picture: .png, .pdf or .svg.  [default: NAME-PARTITION.png]")
+@click.option("--out", help="Output file: .png, .pdf or .svg.  [default: NAME-PARTITION.png]")
 def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> int:
-    """Print the sizes and where the picture is."""
+    """Print the client sizes and save a plot of the partition."""
     from fedscale.config.settings import changed
     from fedscale.config.user_errors import fault
     from fedscale.data.show import Shares
 
-    typed = {"data.name": name, **parse_overrides(words)}
-    for key, value in typed.items():
+    overrides = {"data.name": name, **parse_overrides(words)}
+    for key, value in overrides.items():
         if not key.startswith("data.") or (key == "data.name" and value != name):
-            raise ConfigError(f"{key}={value}: allowed: the keys of data, after its name")
-    settings = {key.removeprefix("data."): value for key, value in typed.items()}
+            raise ConfigError(
+                f"{key}={value}: this command takes one dataset name followed by data.* settings"
+            )
+    settings = {key.removeprefix("data."): value for key, value in overrides.items()}
     part = changed(Dirichlet(clients=20), Data, settings)
     assert isinstance(part, Data)
     try:
@@ -243,7 +278,7 @@ def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> in
         raise fault(part, error) from None
     path = Path(out or f"{shares.dataset.name}-{shares.data.display_name.partition(':')[0]}.png")
     if path.suffix not in (".png", ".pdf", ".svg"):
-        raise ConfigError(f"--out {out}: allowed: a name that ends in .png, .pdf or .svg")
+        raise ConfigError(f"--out {out}: the file name must end in .png, .pdf or .svg")
     try:
         shares.figure().savefig(path, dpi=200)
     except OSError as error:
@@ -259,7 +294,7 @@ def _data_domains(names: Sequence[str]) -> list[tuple[str, catalogue.Domain]]:
         raise ConfigError(str(error)) from None
 
 
-@cli.command("doctor", help="What this machine has, and how to get what is missing.")
+@cli.command("doctor", help="Check this machine's hardware, packages, datasets and model weights.")
 def doctor_() -> None:
     """Print hardware, versions, data, weights and the cluster that would be used."""
     from fedscale.placement.doctor import overview
@@ -267,17 +302,17 @@ def doctor_() -> None:
     _console().print(overview())
 
 
-@cli.command("report", help="Tables and figures from the records in RESULTS.")
+@cli.command("report", help="Create tables and figures from the saved runs in RESULTS.")
 @click.argument("results", default="results", envvar="FEDSCALE_RESULTS")
-@click.option("--sweep", "name", default=None, help="Only this sweep.")
-@click.option("--html", is_flag=True, help="Write RESULTS/report.html instead, for the browser.")
+@click.option("--sweep", "name", default=None, help="Include only the sweep with this name.")
+@click.option("--html", is_flag=True, help="Write an interactive report to RESULTS/report.html.")
 @click.option(
     "--format",
     "form",
     type=click.Choice(["png", "pdf", "pdf-column"]),
     default="png",
     show_default=True,
-    help="Figures: png and svg, or pdf as wide as a paper's page or column.",
+    help="Figure format: PNG and SVG, or PDF at the width of a paper's page or column.",
 )
 @legend_options
 def report(
@@ -288,7 +323,7 @@ def report(
     label: Sequence[tuple[str, str]],
     color: Sequence[tuple[str, str]],
 ) -> None:
-    """Print every sweep's table and draw its figure, or write the page."""
+    """Print each sweep's table and save its figures, or write the HTML report."""
     from fedscale.report import canvas, html_report, legends, reports
 
     if label or color:
@@ -296,7 +331,7 @@ def report(
             legends.give(join(results, sweep), dict(label), dict(color))
 
     if html and form != "png":
-        raise ConfigError(f"--format {form}: is for figures, --html writes a page; give one")
+        raise ConfigError(f"--format {form}: cannot be combined with --html; use one of them")
     if html:
         print(shown(html_report.write(results, reports.recorded(results, name))))
         return
@@ -304,13 +339,15 @@ def report(
         reports.report_all(results, name)
 
 
-@cli.command("watch", help="Follow the sweeps in RESULTS: what runs, what is best, what failed.")
+@cli.command("watch", help="Show live progress, best scores and failures of the sweeps in RESULTS.")
 @click.argument("results", default="results", envvar="FEDSCALE_RESULTS")
-@click.option("--sweep", "name", default=None, help="Only this sweep.")
-@click.option("--every", default=5.0, type=click.FloatRange(0.5), help="Seconds between two looks.")
-@click.option("--once", is_flag=True, help="Print once and end.")
+@click.option("--sweep", "name", default=None, help="Include only the sweep with this name.")
+@click.option(
+    "--every", default=5.0, type=click.FloatRange(0.5), help="Refresh interval in seconds."
+)
+@click.option("--once", is_flag=True, help="Print once and exit.")
 def watch_(results: str, name: str | None, every: float, once: bool) -> None:
-    """Read the records again and again, from any machine that can."""
+    """Poll the saved results and show progress; works on any machine that can read them."""
     from fedscale.report.reports import recorded
     from fedscale.report.watch import watch
 
@@ -318,15 +355,17 @@ def watch_(results: str, name: str | None, every: float, once: bool) -> None:
         watch(results, recorded(results, name), every, once)
 
 
-@cli.command("dashboard", help="Open Optuna's dashboard on the search of the sweep in FOLDER.")
+@cli.command("dashboard", help="Open Optuna's dashboard for the hyperparameter search in FOLDER.")
 @click.argument("folder")
 @click.option("--port", default=8080, show_default=True, type=click.IntRange(1, 65535))
 def dashboard_(folder: str, port: int) -> None:
-    """Serve what a search found, on this machine only."""
+    """Serve Optuna's dashboard on localhost."""
     from fedscale.report import searches
 
     if find_spec("optuna_dashboard") is None:
-        raise ConfigError("dashboard: not installed; pip install 'fedscale-sweeps[dashboard]'")
+        raise ConfigError(
+            f"dashboard: not installed; install it with: {install_command('dashboard')}"
+        )
     searches.dashboard(folder, port)
 
 

@@ -1,7 +1,7 @@
-"""What this process may use of its machine: processors, memory, GPUs.
+"""The CPUs, memory and GPUs available to this process.
 
-A container's limits lie in the control groups of Linux, in one of two versions and at any depth;
-the smallest of them holds. The number of processors that Python and libraries see is the host's.
+Python reports the host's resources even inside a container. The container's limits are read from
+Linux control groups (cgroups v1 or v2, at any nesting depth), and the smallest limit applies.
 """
 
 from __future__ import annotations
@@ -10,23 +10,24 @@ import os
 import re
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 from fedscale.lazy import torch
 
 GROUPS = Path("/sys/fs/cgroup")
-"""Where Linux shows the control groups."""
+"""Mount point of the cgroup file system."""
 OWN = Path("/proc/self/cgroup")
-"""Which of them hold this process."""
+"""File that lists the cgroups of this process."""
 GPU_FILES = ("nvidia", "nvhost", "nvmap", "kfd", "dxg")
-"""How the names of a GPU driver's devices begin: NVIDIA's, on its boards too, AMD's, and WSL's."""
+"""Prefixes of GPU device files in /dev: NVIDIA (including Jetson), AMD and WSL."""
 
-ADVICE = "end other programs, or let fewer runs go at once (cpus_per_worker=2 halves their number)"
-"""What to do about full memory."""
+ADVICE = "close other programs or start fewer runs at once (cpus_per_worker=2 halves their number)"
+"""Remedy appended to out-of-memory messages."""
 
 
 def cpu_count() -> int:
-    """Return the processors this process may use; part of one counts as one, 2.5 as 2."""
+    """Return the number of usable CPUs; a fractional quota is rounded down, to at least 1."""
     if hasattr(os, "sched_getaffinity"):
         allowed = len(os.sched_getaffinity(0))
     else:
@@ -35,7 +36,7 @@ def cpu_count() -> int:
 
 
 def _quotas() -> Iterator[float]:
-    """Yield the processors that each group around this process may keep busy."""
+    """Yield the CPU quota of each cgroup that contains this process."""
     for group in _groups("cpu"):
         for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
             numbers = [number for name in names for number in _numbers(group / name)]
@@ -44,19 +45,33 @@ def _quotas() -> Iterator[float]:
 
 
 def memory_limit() -> int:
-    """Return the bytes of memory that this process's container may take, 0 without a limit."""
+    """Return the container's memory limit in bytes, or 0 if there is none."""
     limits = [
         limit
         for group in _groups("memory")
         for name in ("memory.max", "memory.limit_in_bytes")
         for limit in _numbers(group / name)
-        if 0 < limit < 2**60  # version 1 has no word for none
+        if 0 < limit < 2**60  # cgroups v1 writes "unlimited" as a huge number
     ]
     return int(min(limits, default=0))
 
 
+def total_memory() -> int:
+    """Return the bytes of physical memory, or the container's limit if that is smaller."""
+    physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return min(physical, memory_limit() or physical)
+
+
+def free_memory() -> int:
+    """Return the bytes of memory that new processes can use now; the total if that is unknown."""
+    for line in _lines(Path("/proc/meminfo")):
+        if line.startswith("MemAvailable:"):
+            return min(total_memory(), 1024 * int(line.split()[1]))
+    return total_memory()
+
+
 def memory_kills() -> int:
-    """Return how many processes Linux has ended here so far because memory was full."""
+    """Return a counter that increases whenever Linux's out-of-memory killer ends a process."""
     counters = [Path("/proc/vmstat")]
     for group in _groups("memory"):
         counters += [group / "memory.events", group / "memory.oom_control"]
@@ -70,40 +85,40 @@ def memory_kills() -> int:
 
 
 def full_memory(text: str) -> str:
-    """Return a line if a process ended because memory was full, else ""; text: of Ray's error."""
+    """Describe the out-of-memory kill behind Ray's error `text`; return "" for other errors."""
     numbers = re.search(r"was ([\d.]+)GB used / ([\d.]+)GB limit", text)
     largest = re.search(r"MEM\(GB\)\s+COMMAND\s+\d+\s+([\d.]+)\s+(.+)", text)
     if numbers:
-        full = f"{numbers[1]} of {numbers[2]} GB were taken"
+        detail = f"{numbers[1]} of {numbers[2]} GB were in use"
         if largest:
-            full += f", {largest[1]} of them by: {largest[2].strip()[:80]}"
+            detail += f", {largest[1]} GB by: {largest[2].strip()[:80]}"
     elif memory_kills() > KILLS:
         limit = memory_limit()
-        full = "Linux ended a process" + (f" at {limit / 1e9:.1f} GB" if limit else "")
+        detail = "Linux killed a process" + (f" at {limit / 1e9:.1f} GB" if limit else "")
     else:
         return ""
-    return f"memory was full ({full}); {ADVICE}"
+    return f"out of memory ({detail}); {ADVICE}"
 
 
 def _groups(controller: str) -> Iterator[Path]:
-    """Yield the folders of the groups that hold this process, in both versions, from inside out.
+    """Yield the v1 and v2 cgroup directories of this process, innermost first.
 
-    A container may see its own group as the root, or a path of the host that is not there.
+    A container may see its own cgroup as the root, or a host path that does not exist inside it.
     """
-    inside = {"": "", controller: ""}
+    paths = {"": "", controller: ""}
     for line in _lines(OWN):
         _, names, path = (*line.split(":", 2), "", "")[:3]
         for name in names.split(","):
-            if name in inside and ".." not in path:
-                inside[name] = path.strip("/")
-    for name, path in inside.items():
+            if name in paths and ".." not in path:
+                paths[name] = path.strip("/")
+    for name, path in paths.items():
         root = GROUPS / name
         folder = root / path
         yield from (folder, *folder.parents[: len(folder.parts) - len(root.parts)])
 
 
 def _numbers(path: Path) -> tuple[float, ...]:
-    """Return the numbers of a group's file, "max" as −1; nothing where there is no such file."""
+    """Parse the numbers in a cgroup file ("max" becomes -1); return () if it is unreadable."""
     words = " ".join(_lines(path)).split()
     try:
         return tuple(-1.0 if word == "max" else float(word) for word in words)
@@ -119,13 +134,49 @@ def _lines(path: Path) -> list[str]:
 
 
 def local_gpus() -> int:
-    """Return the GPUs of this machine; torch, which takes seconds to load, counts them."""
+    """Return the number of GPUs; 0, with a warning, if PyTorch does not support all of them."""
+    if problem := diagnose_gpus():
+        _warn_once(f"GPUs are not used: {problem}")
+        return 0
+    return _visible_gpus()
+
+
+def _visible_gpus() -> int:
+    """Count the GPUs that PyTorch sees, skipping its slow import if there is no GPU driver."""
     if "torch" not in sys.modules and sys.platform == "linux":
         if not any(path.name.startswith(GPU_FILES) for path in Path("/dev").iterdir()):
             return 0
-    # A driver that this torch cannot use has devices, too.
+    # Device files also exist when the driver is too old for this PyTorch build.
     return torch.cuda.device_count() if torch.cuda.is_available() else 0
 
 
+def diagnose_gpus() -> str:
+    """Return cause and remedy if PyTorch has no kernels for a visible GPU, otherwise ""."""
+    count = _visible_gpus()
+    architectures = " ".join(torch.cuda.get_arch_list()) if count else ""
+    builds = [(kind, int(n)) for kind, n in re.findall(r"(sm|compute)_(\d+)", architectures)]
+    if not builds:  # no GPU, or not a CUDA build
+        return ""
+    for index in range(count):
+        major, minor = torch.cuda.get_device_capability(index)
+        older = [(kind, version) for kind, version in builds if version <= 10 * major + minor]
+        # Binary kernels (sm) run within one major version, PTX (compute) on every later GPU.
+        if any(kind == "compute" or version // 10 == major for kind, version in older):
+            continue
+        build = "a newer CUDA version" if older else "CUDA 12.6"
+        hide = ", or hide this GPU with CUDA_VISIBLE_DEVICES" if count > 1 else ""
+        return (
+            f"this PyTorch build has no kernels for GPU {index} "
+            f"({torch.cuda.get_device_name(index)}, compute capability {major}.{minor}); "
+            f"install the build for {build} from pytorch.org{hide}"
+        )
+    return ""
+
+
+@cache
+def _warn_once(message: str) -> None:
+    print(f"warning: {message}", file=sys.stderr)
+
+
 KILLS = memory_kills()
-"""How many there were when this process began."""
+"""Value of the out-of-memory kill counter when this process started."""

@@ -1,1 +1,1 @@
-"""Ray sessions, and what fits on their machines."""
+"""Ray sessions and resource checks for the local machine and for clusters."""

@@ -1,8 +1,8 @@
-"""Room for a run: which workers fit on which machines, and waiting until a cluster has grown.
+"""Check that a run's workers fit on a cluster, and wait for the autoscaler if necessary.
 
-A worker's CPUs and GPUs lie on one machine, a share below 1 on one GPU, so totals say too little:
-4 workers of 2 CPUs do not fit on 8 machines of 1 CPU, 80 of 0.18 GPU not on 15 GPUs. Ray lets what
-does not fit wait for ever; here it is computed first, and every wait has an end.
+Cluster totals are not enough, because a worker cannot span nodes and a GPU fraction cannot span
+GPUs: 4 workers with 2 CPUs do not fit on 8 single-CPU nodes. Ray would wait forever for such a
+request, so placement is checked first and every wait has a timeout.
 """
 
 from __future__ import annotations
@@ -19,81 +19,82 @@ from typing import Any
 from fedscale.config import ConfigError, RunConfig, gpu_share
 
 GROWTH_S = 1200.0
-"""Seconds that a cluster is given to grow (a spot GPU to start and to install)."""
+"""Timeout in seconds for the autoscaler to start and set up new nodes."""
 JOIN_S = 180.0
-"""Seconds that the machines which a cluster always has are given to join."""
+"""Timeout in seconds for the cluster's `min_workers` nodes to join."""
 
 
 @dataclass(frozen=True)
 class Machine:
-    """What Ray may place on one machine of a cluster."""
+    """The CPUs and GPUs that Ray can schedule on one node."""
 
     cpus: float
     gpus: float = 0.0
 
 
 def fitting(machines: Sequence[Machine], cpus: int, share: float) -> int:
-    """Return how many workers of `cpus` CPUs and `share` of a GPU fit at once."""
+    """Return how many workers with `cpus` CPUs and `share` GPUs each fit at the same time."""
     count = 0
     for machine in machines:
-        here = min(machine.cpus, 10**9) // cpus if cpus else 10**9
+        available = min(machine.cpus, 10**9) // cpus if cpus else 10**9
         if 0 < share < 1:
-            here = min(here, int(machine.gpus) * int(1 / share + 1e-2))
+            available = min(available, int(machine.gpus) * int(1 / share + 1e-2))
         elif share:
-            here = min(here, machine.gpus // share)
-        count += int(here)
+            available = min(available, machine.gpus // share)
+        count += int(available)
     return count
 
 
 def largest_share(machines: Sequence[Machine], workers: int) -> float:
-    """Return the largest share 1/k, floored to 4 digits, of which `workers` fit; 0 without GPUs."""
+    """Return the largest GPU fraction 1/k (4 decimals) at which all workers fit; 0 without GPUs."""
     gpus = sum(int(machine.gpus) for machine in machines)
     per_gpu = -(-workers // gpus) if gpus else 0
     return int(1e4 / per_gpu) / 1e4 if per_gpu else 0.0
 
 
 def fit(config: RunConfig, machines: Sequence[Machine]) -> float:
-    """Return the GPUs of each worker of a run, if all its workers fit on these machines at once.
-
-    Args:
-        config: the run.
-        machines: those there are, or may be.
+    """Check that all workers of a run fit on `machines`; return the GPUs per worker.
 
     Raises:
-        ConfigError: they do not; says what was asked, what there is and what would fit.
+        ConfigError: The workers do not fit. The message suggests settings that would.
     """
     workers, cpus = len(config.blocks()), config.cpus
     largest = largest_share(machines, workers)
-    asked = gpu_share(config.gpus_per_worker)
-    share = largest if asked < 0 else asked
+    requested = gpu_share(config.gpus_per_worker)
+    share = largest if requested < 0 else requested
     if share and fitting(machines, 0, share) < workers:
         gpus = sum(machine.gpus for machine in machines)
         raise ConfigError(
             f"gpus_per_worker={config.gpus_per_worker}: {workers} worker(s) of {share:g} GPU need "
-            f"more than the {gpus:g} GPUs there are; {fitting(machines, 0, share)} would fit, or "
+            f"more than the {gpus:g} GPUs available; {fitting(machines, 0, share)} would fit, or "
+            "set "
             f"gpus_per_worker={largest:g}"
         )
     possible = fitting(machines, cpus, share)
     if possible < workers:
         most = max((int(m.cpus) for m in machines if m.gpus >= share), default=0)
-        would = f"workers={possible} would fit" if possible else f"at most cpus_per_worker={most}"
+        remedy = (
+            f"workers={possible} would fit" if possible else f"use at most cpus_per_worker={most}"
+        )
         with_gpu = f" and {share:g} GPU" if share else ""
         raise ConfigError(
             f"workers={workers}: with cpus_per_worker={cpus} each needs {cpus} CPUs{with_gpu} on "
-            f"one machine, there are {listed(machines)}; {would}"
+            f"one machine, but the machines have {listed(machines)}; {remedy}"
         )
     return share
 
 
 def listed(machines: Sequence[Machine]) -> str:
-    """Return the machines in words, equal ones counted."""
-    kinds = Counter(m for m in machines if m.cpus or m.gpus).most_common(4)
-    words = [f"{n} × {m.cpus:g} CPUs" + (f" + {m.gpus:g} GPUs" if m.gpus else "") for m, n in kinds]
-    return ", ".join(words) or "no machines"
+    """Describe nodes for an error message, such as "2 × 4 CPUs + 1 GPUs"."""
+    node_types = Counter(m for m in machines if m.cpus or m.gpus).most_common(4)
+    words = [
+        f"{n} × {m.cpus:g} CPUs" + (f" + {m.gpus:g} GPUs" if m.gpus else "") for m, n in node_types
+    ]
+    return ", ".join(words) or "no CPUs"
 
 
 def machines_here() -> list[Machine]:
-    """Return the living machines of the session's cluster."""
+    """Return the live nodes of the connected cluster."""
     import ray
 
     alive = [node["Resources"] for node in ray.nodes() if node["Alive"]]
@@ -101,32 +102,33 @@ def machines_here() -> list[Machine]:
 
 
 def machines_to_come(address: str) -> list[Machine]:
-    """Return the machines that the autoscaler of `ray up` may start; of unknown size: 0 CPUs.
+    """Return the worker nodes that the `ray up` autoscaler may start.
 
-    The limits lie on the head, in the file from which the autoscaler has them.
+    They are read from the autoscaler's configuration on the head node. A node type that declares no
+    resources counts as 0 CPUs.
     """
-    kinds, most = _limits(address)
+    node_types, most = _autoscaler_limits(address)
     machines = [
         Machine(kind.get("resources", {}).get("CPU", 0), kind.get("resources", {}).get("GPU", 0))
-        for kind in kinds
+        for kind in node_types
         for _ in range(kind.get("max_workers", 0))
     ]
     return sorted(machines, key=lambda machine: (-machine.gpus, -machine.cpus))[:most]
 
 
-def _limits(address: str) -> tuple[list[dict[str, Any]], int]:
-    note = Path(os.path.expanduser("~"), "ray_bootstrap_config.yaml")
-    if address == "local" or not note.is_file():
+def _autoscaler_limits(address: str) -> tuple[list[dict[str, Any]], int]:
+    path = Path(os.path.expanduser("~"), "ray_bootstrap_config.yaml")
+    if address == "local" or not path.is_file():
         return [], 0
     try:
-        content = json.loads(note.read_text())
+        content = json.loads(path.read_text())
         return list(content["available_node_types"].values()), content["max_workers"]
-    except (ValueError, KeyError):  # written by something else
+    except (ValueError, KeyError):  # not written by `ray up`
         return [], 0
 
 
 def most_machines(address: str) -> int:
-    """Return how many machines the session's cluster has or may have at once."""
+    """Return the largest number of nodes that the connected cluster has or can scale to."""
     return max(len(machines_here()), 1 + len(machines_to_come(address)))
 
 
@@ -137,40 +139,39 @@ def admit(
     growth_s: float = GROWTH_S,
     join_s: float = JOIN_S,
 ) -> float:
-    """Return the GPUs of each worker of a run, once the session's cluster can hold the run.
+    """Wait until the connected cluster can hold a run; return the GPUs per worker.
 
-    A cluster of `ray up` is given time to start what it must and may; every other cluster is
-    judged as it is. Nothing is left pending.
+    A `ray up` cluster is given time to scale up. Any other cluster is checked as it is now. No
+    resource request is left pending.
 
     Args:
-        config: the run.
-        address: of the session, as resolved.
-        tell: called with a line before each wait.
-        growth_s: seconds that machines are given to start.
-        join_s: seconds that the machines a cluster always has are given to join.
+        config: The run.
+        address: The resolved cluster address.
+        tell: Called with a message before each wait.
+        growth_s: Timeout in seconds for scaling up.
+        join_s: Timeout in seconds for the `min_workers` nodes to join.
 
     Raises:
-        ConfigError: the run does not fit, or the machines did not come; says what was asked, what
-            there is and what would fit.
+        ConfigError: The run does not fit, or the nodes did not start in time.
     """
-    promised = 1 + sum(kind.get("min_workers", 0) for kind in _limits(address)[0])
+    required = 1 + sum(kind.get("min_workers", 0) for kind in _autoscaler_limits(address)[0])
     limit = time.monotonic() + join_s
-    if len(machines_here()) < promised:
-        tell(f"waiting for {promised} machines, at most {join_s:.0f} s ...")
-    while len(machines_here()) < promised and time.monotonic() < limit:
+    if len(machines_here()) < required:
+        tell(f"waiting for {required} machines, at most {join_s:.0f} s ...")
+    while len(machines_here()) < required and time.monotonic() < limit:
         time.sleep(min(1.0, join_s))
-    here = machines_here()
-    more = Counter(machines_to_come(address)) - Counter(here)
-    share = fit(config, [*here, *more.elements()])
+    available = machines_here()
+    more = Counter(machines_to_come(address)) - Counter(available)
+    share = fit(config, [*available, *more.elements()])
     workers = len(config.blocks())
-    if fitting(here, config.cpus, share) < workers:
+    if fitting(available, config.cpus, share) < workers:
         tell(f"waiting for the cluster to grow, at most {growth_s:.0f} s ...")
         _grow(config.cpus, share, workers, growth_s)
     return share
 
 
 def _grow(cpus: int, share: float, workers: int, growth_s: float) -> None:
-    """Ask the autoscaler for room for one run and wait for it."""
+    """Request the resources of one run from the autoscaler and wait for them."""
     from ray.util import placement_group, remove_placement_group
 
     bundle = {"CPU": float(cpus)} | ({"GPU": share} if share else {})
@@ -178,9 +179,9 @@ def _grow(cpus: int, share: float, workers: int, growth_s: float) -> None:
     try:
         if not group.wait(timeout_seconds=growth_s):
             raise ConfigError(
-                f"workers={workers}: of {cpus} CPUs and {share:g} GPU did not find room within "
-                f"{growth_s:.0f} s; there are {listed(machines_here())} (`ray status` on the head "
-                "says why no more came)"
+                f"workers={workers}: workers with {cpus} CPUs and {share:g} GPU could not be "
+                f"placed within {growth_s:.0f} s on {listed(machines_here())}; run `ray status` on "
+                "the head node to see why no more nodes started"
             )
     finally:
         remove_placement_group(group)

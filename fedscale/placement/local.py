@@ -1,8 +1,8 @@
-"""A Ray session of this machine alone, which asks nobody outside and leaves nothing behind.
+"""A single-machine Ray session that makes no outside connections and cleans up after itself.
 
-Ray starts every session as the head of a cluster: it listens on all networks, asks which cloud this
-is, and keeps its logs, with all that networks print. Here it listens on the loopback and leaves out
-the process that asks (without a dashboard it does nothing else), and its folder goes with it.
+By default Ray listens on all interfaces, queries cloud metadata services and keeps its logs. This
+session listens on the loopback interface only, omits the API server (which makes those queries and
+is otherwise needed only for the dashboard), and deletes its directory on exit.
 """
 
 from __future__ import annotations
@@ -20,76 +20,77 @@ from pathlib import Path
 from typing import Any
 
 from fedscale.config import ConfigError
-from fedscale.machine import cpu_count
+from fedscale.machine import cpu_count, diagnose_gpus, local_gpus
+from fedscale.placement import ray_internals
 
 SHIELDED = sys.platform == "linux"
-"""Whether the processes of a session are deaf to the signals that end its driver."""
+"""Whether Ray's processes block the termination signals that are meant for the driver."""
 ENDS = {signal.SIGTERM, signal.SIGHUP}
-"""What batch systems and terminals that close send to all processes at once."""
+"""Signals that batch systems and closing terminals send to a whole process group."""
 PREFIX = "fedscale-"
 ROOM = 107 - len("/session_2026-01-01_00-00-00_000000_1234567/sockets/plasma_store")
-"""Longest folder in whose depth the paths of Ray's sockets fit their 107 bytes."""
+"""Longest session directory path that keeps Ray's socket paths within the 107-byte limit."""
 FULL = 0.95
-"""Share of a disk above which Ray puts nothing on it any more."""
+"""Disk usage fraction above which Ray stops writing to a disk."""
 
 
 @contextmanager
 def session(**options: Any) -> Iterator[None]:
-    """Have a session while inside; options: more arguments of `ray.init`.
+    """Run a local Ray session for the duration of the block; `options` go to `ray.init`.
 
     Raises:
-        ConfigError: there is no folder for it.
+        ConfigError: The session directory cannot be created.
     """
-    import ray
-
-    with _folder() as folder, _token():
-        with alone(), _shielded():
-            options |= {"num_cpus": cpu_count(), "include_dashboard": False}
-            ray.init(address="local", _temp_dir=str(folder), **options)
+    options |= {"num_cpus": cpu_count(), "include_dashboard": False}
+    if diagnose_gpus():  # Ray would schedule work on GPUs that PyTorch cannot use
+        options["num_gpus"] = local_gpus()
+    with _session_directory() as folder, _token():
+        with alone(), _block_termination_signals():
+            ray_internals.init_local(folder, **options)
         try:
             yield
         finally:
-            _end()
+            _shutdown()
 
 
 def root() -> Path:
-    """Return the folder in which sessions have theirs: `ray` below the temporary one."""
+    """Return the parent of all session directories: `ray` in the temporary directory."""
     default = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"
     path = Path(os.path.abspath(default), "ray")
     return path if len(os.fsencode(path / f"{PREFIX}12345678")) <= ROOM else Path("/tmp/ray")
 
 
 def full_disk() -> str:
-    """Return a line for a user whose disk has hardly any room for a session, or ""."""
-    place = next(path for path in root().parents if path.is_dir())
-    disk = shutil.disk_usage(place)
+    """Return a warning if the disk for Ray's files is nearly full, otherwise ""."""
+    existing = next(path for path in root().parents if path.is_dir())
+    disk = shutil.disk_usage(existing)
     if disk.free > (1 - FULL) * disk.total:
         return ""
     return (
-        f"the disk of {place} is {100 * (1 - disk.free / disk.total):.0f} % full "
-        f"({disk.free / 1e9:.1f} GB left): runs may fail for want of room; "
-        "RAY_TMPDIR=FOLDER names another disk"
+        f"the disk of {existing} is {100 * (1 - disk.free / disk.total):.0f} % full "
+        f"({disk.free / 1e9:.1f} GB left), so runs may fail; "
+        "set RAY_TMPDIR to a folder on another disk"
     )
 
 
 @contextmanager
-def _folder() -> Iterator[Path]:
-    """Have an own folder while inside; those whose driver died are removed first."""
+def _session_directory() -> Iterator[Path]:
+    """Create a locked, temporary session directory, after removing those of dead drivers."""
     parent = root()
     try:
         if not parent.exists():
             parent.mkdir(parents=True, exist_ok=True)
-            parent.chmod(0o1777)  # as Ray does: it is everybody's
+            parent.chmod(0o1777)  # shared by all users, as when Ray creates it
         for old in parent.glob(f"{PREFIX}*"):
-            _remove_if_left(old)
+            _remove_if_abandoned(old)
         folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent))
         lock = (folder / "new").open("w")
         fcntl.flock(lock, fcntl.LOCK_EX)
-        (folder / "new").rename(folder / "lock")  # not before it is locked
+        (folder / "new").rename(folder / "lock")  # others must never see it unlocked
     except OSError as error:
         raise ConfigError(
-            f"{parent}: Ray needs a folder there ({error.strerror or error}); RAY_TMPDIR=FOLDER "
-            "names another"
+            f"{parent}: cannot create Ray's session directory ({error.strerror or error}); set "
+            "RAY_TMPDIR to a writable folder"
         ) from None
     with lock:
         try:
@@ -98,8 +99,8 @@ def _folder() -> Iterator[Path]:
             _remove(folder)
 
 
-def _remove_if_left(folder: Path) -> None:
-    """Remove a folder of this user's that no living driver has locked."""
+def _remove_if_abandoned(folder: Path) -> None:
+    """Remove a session directory if this user owns it and no running driver has locked it."""
     with suppress(OSError):
         if folder.lstat().st_uid == os.getuid():
             with (folder / "lock").open() as lock:
@@ -108,7 +109,7 @@ def _remove_if_left(folder: Path) -> None:
 
 
 def _remove(folder: Path) -> None:
-    """Remove a folder; only what Ray reported of faults, if anything, stays until the next one."""
+    """Remove a session directory, keeping Ray's error events until the next session starts."""
     reports = folder.glob("session_[0-9]*/logs/events/event_RAYLET.log")
     events = [path for path in reports if path.stat().st_size]
     if not events:
@@ -125,7 +126,7 @@ def _remove(folder: Path) -> None:
 
 @contextmanager
 def variable(name: str, value: str) -> Iterator[None]:
-    """Have an environment variable while inside."""
+    """Set an environment variable for the duration of the block."""
     before = os.environ.get(name)
     os.environ[name] = value
     try:
@@ -139,56 +140,35 @@ def variable(name: str, value: str) -> Iterator[None]:
 
 @contextmanager
 def _token() -> Iterator[None]:
-    """Have a secret that the session's processes share; without one Ray writes into the home.
+    """Give the session a temporary authentication token, so Ray writes none to the home directory.
 
-    A user's RAY_AUTH_MODE stands. Ray keeps in mind which token and mode it saw first, and with a
-    token in mind this process refuses what others, without one, ask of it: it has to look again.
+    The user's RAY_AUTH_MODE and token take precedence. Ray caches both, and a stale token would
+    make this process reject later sessions, so they are reloaded on entry and on exit.
     """
-    from ray._raylet import AuthenticationTokenLoader, Config  # type: ignore[attr-defined]
-
-    loader = AuthenticationTokenLoader.instance()
-
-    def look_again() -> None:
-        Config.initialize("")
-        loader.reset_cache()
-
-    look_again()
-    has_token = loader.has_token(ignore_auth_mode=True)
+    has_token = ray_internals.reload_authentication()
     with ExitStack() as changes:
-        changes.callback(look_again)
+        changes.callback(ray_internals.reload_authentication)
         mode = os.environ.get("RAY_AUTH_MODE", "token")
         changes.enter_context(variable("RAY_AUTH_MODE", mode))
         if not has_token:
             changes.enter_context(variable("RAY_AUTH_TOKEN", secrets.token_hex(32)))
-        look_again()
+        ray_internals.reload_authentication()
         yield
 
 
 @contextmanager
 def alone() -> Iterator[None]:
-    """Let what is started inside know the loopback alone, and leave out Ray's API server."""
-    from ray._private import node, ray_constants
-    from ray.experimental import internal_kv
-
-    def connect(self: Any, **how: Any) -> None:  # which other machines of this process rely on
-        internal_kv._initialize_internal_kv(self.get_gcs_client())
-
-    head: Any = node.Node
-    before = ray_constants.ENABLE_RAY_CLUSTER, head.start_api_server
-    ray_constants.ENABLE_RAY_CLUSTER, head.start_api_server = False, connect
-    try:
-        with variable(ray_constants.ENABLE_RAY_CLUSTERS_ENV_VAR, "0"):
-            yield
-    finally:
-        ray_constants.ENABLE_RAY_CLUSTER, head.start_api_server = before
+    """Restrict Ray nodes started in this block, and their workers, to the loopback interface."""
+    with ray_internals.isolated_nodes(), variable("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0"):
+        yield
 
 
 @contextmanager
-def _shielded() -> Iterator[None]:
-    """Keep `ENDS` from the processes that are started inside.
+def _block_termination_signals() -> Iterator[None]:
+    """Block SIGTERM and SIGHUP in the processes started in this block (Linux only).
 
-    Without Ray's processes the sweep could not stop in order. Elsewhere than on Linux Ray itself
-    needs SIGTERM, to end them when their driver has died.
+    A sweep needs Ray's processes in order to stop gracefully. On other systems Ray relies on
+    SIGTERM to end them when the driver dies.
     """
     if not SHIELDED:
         yield
@@ -200,27 +180,16 @@ def _shielded() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _end() -> None:
-    """End the session and its processes, which are deaf to SIGTERM.
-
-    Ray would ask each of them by that signal and wait for a second.
-    """
-    import psutil  # Ray brings its own
+def _shutdown() -> None:
+    """Shut down the local session and kill its remaining processes, which ignore SIGTERM."""
+    import psutil  # bundled with Ray
     import ray
-    from ray._private import worker
 
-    node: Any = getattr(worker, "_global_node", None)
-    started = [
-        info.process.pid for kind in getattr(node, "all_processes", {}).values() for info in kind
-    ]
-    below = []
-    for pid in started:
+    descendants = []
+    for pid in ray_internals.prepare_shutdown(force=SHIELDED):
         with suppress(psutil.Error):
-            below += psutil.Process(pid).children(recursive=True)
-    if started and SHIELDED:
-        kill = node.kill_all_processes
-        node.kill_all_processes = lambda **how: kill(**{**how, "allow_graceful": False})
+            descendants += psutil.Process(pid).children(recursive=True)
     ray.shutdown()
-    for process in below:
+    for process in descendants:
         with suppress(psutil.Error):
             process.kill()

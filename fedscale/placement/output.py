@@ -1,7 +1,7 @@
-"""What this process prints, where it may not be heard.
+"""Standard output that tolerates write errors.
 
-A terminal that is gone, a pipe that nobody reads and a full disk make every print raise, those of
-libraries too. While `steady`, what cannot be written is dropped, and the work goes on.
+A closed terminal, a broken pipe or a full disk makes every `print` raise, also inside libraries.
+Within `tolerate_write_errors`, such output is discarded and the work continues.
 """
 
 from __future__ import annotations
@@ -16,49 +16,49 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 UNHEARD = (errno.EIO, errno.EPIPE)
-"""Errors of prints that nobody can read any more: of a terminal that is gone, of `| head`."""
+"""Error numbers that mean the reader has gone: a closed terminal, or a pipe into `head`."""
 
 
 class Outlet(io.RawIOBase):
-    """A file descriptor that becomes the null device at its first error."""
+    """A raw output stream that redirects itself to the null device after its first error."""
 
-    def __init__(self, number: int) -> None:
-        self.number = number
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
         self.error: OSError | None = None
 
     def writable(self) -> bool:
-        """Return True."""
+        """Always True: this is an output stream."""
         return True
 
     def fileno(self) -> int:
-        """Return the descriptor."""
-        return self.number
+        """Return the underlying file descriptor."""
+        return self.descriptor
 
     def isatty(self) -> bool:
-        """Return whether it is a terminal that is there."""
-        return os.isatty(self.number)
+        """Return whether the stream is connected to a terminal."""
+        return os.isatty(self.descriptor)
 
     def write(self, data: Any) -> int:
-        """Write some of the data, or drop it; return how much."""
+        """Write `data`, or discard it on an error; return the number of bytes consumed."""
         try:
-            return os.write(self.number, data)
-        except BlockingIOError:  # a terminal that another program made so
-            select.select([], [self.number], [])
+            return os.write(self.descriptor, data)
+        except BlockingIOError:  # another program made the terminal non-blocking
+            select.select([], [self.descriptor], [])
             return 0
         except OSError as error:
             self.error = self.error or error
-            # Also for what does not pass here: other processes, and Python's own end.
-            with suppress(OSError), open(os.devnull, "wb") as nothing:
-                os.dup2(nothing.fileno(), self.number)
+            # Redirect the descriptor itself, so that child processes and the final flush work too.
+            with suppress(OSError), open(os.devnull, "wb") as null_device:
+                os.dup2(null_device.fileno(), self.descriptor)
             return len(data)
 
 
 @contextmanager
 def steady() -> Iterator[list[Outlet]]:
-    """Let no print inside raise; have the outlets, which know what went wrong."""
+    """Suppress write errors on stdout and stderr; yield the streams, which record their errors."""
     before = sys.stdout, sys.stderr
     outlets: list[Outlet] = []
-    sys.stdout, sys.stderr = (_steady(stream, outlets) for stream in before)
+    sys.stdout, sys.stderr = (_wrap_stream(stream, outlets) for stream in before)
     try:
         yield outlets
     finally:
@@ -69,21 +69,27 @@ def steady() -> Iterator[list[Outlet]]:
 
 
 def settle() -> None:
-    """Be `steady` to the end of this process: a worker's, whose words fill files."""
-    sys.stdout, sys.stderr = (_steady(stream, []) for stream in (sys.stdout, sys.stderr))
+    """Suppress write errors for the rest of this process; used by workers, which log to files."""
+    sys.stdout, sys.stderr = (_wrap_stream(stream, []) for stream in (sys.stdout, sys.stderr))
 
 
-def _steady(stream: Any, outlets: list[Outlet]) -> Any:
-    if stream is None:  # closed by who started this
+def in_notebook() -> bool:
+    """Return whether this process is a Jupyter kernel."""
+    shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
+    return getattr(shell, "kernel", None) is not None
+
+
+def _wrap_stream(stream: Any, outlets: list[Outlet]) -> Any:
+    if stream is None:  # closed by the parent process
         return io.StringIO()
-    if not isinstance(stream, io.TextIOWrapper):  # a notebook's, say
+    if not isinstance(stream, io.TextIOWrapper):  # for example, in a notebook
         return stream
     errors = "replace" if stream.errors in ("strict", "surrogateescape") else stream.errors
     if isinstance(getattr(stream.buffer, "raw", None), Outlet):
         return stream
     try:
         outlet = Outlet(stream.fileno())
-    except OSError:  # in memory
+    except OSError:  # an in-memory stream
         stream.reconfigure(errors=errors)
         return stream
     outlets.append(outlet)

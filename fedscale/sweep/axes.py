@@ -1,24 +1,42 @@
-"""Axes: the values of a key in a sweep, and the runs that suggestions of a search stand for."""
+"""Grid axes and search spaces."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
+from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import BASES, LAYOUT_KEYS, ConfigError, RunConfig
 from fedscale.part import Part
 from fedscale.records.keys import RUNS
 from fedscale.records.schemas import check_names
+from fedscale.sweep.request import MAX_RUNS
 
 COUNTED = 200
-"""Points that are counted before a search starts."""
+"""Searches with up to this many samples count their distinct points before they start."""
 
 
+@backward_compatible("calls.axis")
+@renamed_attributes(grid="values")
 @dataclass(frozen=True)
 class Axis:
-    """How one key is swept: the values of a grid, and the interval or choices of a search."""
+    """The values of one setting in a sweep: a list for a grid, a range for a search, or both.
+
+    Attributes:
+        values: The grid values. A search without a range chooses among them.
+        low: Lower bound of the search range.
+        high: Upper bound of the search range.
+        log: Sample the range on a logarithmic scale.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> learning_rates = fs.Axis(low=1e-4, high=0.1, log=True)
+        >>> fs.Sweep("fedavg", grid={"local.lr": learning_rates}, search=20)
+        <Sweep fedavg-local.lr>
+    """
 
     values: tuple[Any, ...] = ()
     low: float = 0.0
@@ -28,68 +46,78 @@ class Axis:
     def __post_init__(self) -> None:
         for name in ("low", "high"):
             bound = getattr(self, name)
+            if not math.isfinite(bound):
+                raise ConfigError(f"{name}={bound}: the bounds of an Axis must be finite numbers")
             object.__setattr__(self, name, int(bound) if bound == int(bound) else float(bound))
 
     @staticmethod
     def of(values: Any) -> Axis:
-        """Return the axis of one value or several, numbers of NumPy among them."""
+        """Convert a single value or an iterable, including a NumPy array, to an axis."""
         if isinstance(values, Axis):
             return values
         single = isinstance(values, str | Part | type) or not hasattr(values, "__iter__")
-        options = (values,) if single else tuple(values)
+        # Read only enough of a huge or endless iterable for `check` to reject it.
+        options = (values,) if single else islice(values, MAX_RUNS + 1)
         return Axis(tuple(v.item() if hasattr(v, "item") else v for v in options))
 
     def check(self, key: str, search: bool) -> None:
-        """Refuse what no sweep can vary.
-
-        Raises:
-            ConfigError: says what is allowed.
-        """
+        """Raise ConfigError if this axis is not valid for `key` in a grid or a search."""
+        if len(self.values) > MAX_RUNS:
+            raise ConfigError(
+                f"{key}: more than {MAX_RUNS:,} values; use fewer, or search a range with "
+                "Axis(low=…, high=…)"
+            )
         if key == "seed":
-            raise ConfigError(f"seed={self.text(search)}: a sweep takes seeds as --seeds 0,1,2")
+            raise ConfigError(
+                f"seed={self.text(search)}: the seed cannot be an axis; use --seeds 0,1,2"
+            )
         if key in LAYOUT_KEYS:
-            raise ConfigError(f"{key}={self.text(search)}: changes no result; allowed: one value")
+            raise ConfigError(
+                f"{key}={self.text(search)}: this setting does not affect results; give one value"
+            )
         if not self.values and not self.searched:
-            raise ConfigError(f"{key}=(): allowed: one or more values")
+            raise ConfigError(
+                f"{key}=(): the axis is empty; give values, or a range with low < high"
+            )
+        if self.searched and self.log and self.low <= 0:
+            raise ConfigError(f"{key}={self.text(True)}: a logarithmic range must start above 0")
         if not self.values and not search:
             raise ConfigError(
-                f"{key}={self.text(True)}: an interval needs a search: --search optuna (in "
+                f"{key}={self.text(True)}: a range needs a search; add --search optuna (in "
                 "Python: search=20)"
             )
 
     @property
     def searched(self) -> bool:
-        """Whether a search takes an interval, not the grid's values."""
+        """Whether the axis has a range, which a search uses instead of the grid values."""
         return self.low < self.high
 
     @property
     def choices(self) -> dict[Any, Any]:
-        """The grid's values by what a search calls them: themselves, or a part's name."""
+        """The grid values, keyed by their label in a search (see `label`)."""
         return {label(value): value for value in self.values}
 
     def text(self, search: bool) -> str:
-        """Return the values, or the interval of a search, for people."""
+        """Format the grid values, or the search range, for display."""
         if search and self.searched:
             return f"{self.low:g} … {self.high:g}"
         return ", ".join(str(name) for name in self.choices)
 
 
 def check_name(sweep: str) -> None:
-    """Refuse a name that the records cannot have, or have for single runs.
-
-    Raises:
-        ConfigError: says what is allowed.
-    """
+    """Raise ConfigError if a sweep name is not a valid folder name or is reserved."""
     try:
         check_names(sweep, "run")
     except ValueError as error:
         raise ConfigError(str(error)) from None
     if sweep == RUNS:
-        raise ConfigError(f"sweep={sweep!r}: is where single runs are recorded; take another name")
+        raise ConfigError(
+            f"sweep={sweep!r}: this name is reserved for single runs; choose another name"
+        )
 
 
 def label(value: Any) -> Any:
-    """Return a value as a search and messages name it: parts as `Trimmed(trim=1)`."""
+    """Return a plain value unchanged, and a component as text such as `Trimmed(trim=1)`."""
     if isinstance(value, type):
         return value.__name__
     if not isinstance(value, Part):
@@ -102,25 +130,21 @@ def label(value: Any) -> Any:
 
 @dataclass(frozen=True)
 class Space:
-    """What a search may suggest. A key is asked for only where the run has it.
+    """A conditional search space: a key is sampled only for runs that have that setting.
 
-    So ε belongs to runs whose merge has an ε: to some methods, or to some values of `merge.name`.
+    For example, `merge.epsilon` is sampled only when the chosen aggregation rule has an ε.
     """
 
     bases: Mapping[str, RunConfig]
-    """Method → the run that suggestions change."""
+    """The base configuration of each method, to which sampled values are applied."""
     axes: Mapping[str, Axis]
 
     def check(self) -> None:
-        """Refuse a space that no run or only impossible ones belong to.
-
-        Raises:
-            ConfigError: a key that no run has, or a value that is not allowed.
-        """
+        """Raise ConfigError if a key applies to no run or an axis starts at an invalid value."""
         for key, axis in self.axes.items():
-            if not any(_has(run, key) for run in self._runs(key)):
+            if not any(_has_setting(run, key) for run in self._runs(key)):
                 next(iter(self.bases.values())).replace({key: _first(axis)})
-                raise ConfigError(f"{key}: no run of this search has a use for it")
+                raise ConfigError(f"{key}: no run in this search has this setting; remove the axis")
         distributions = self.distributions()
         for method in self.bases:
             point = {"method": method} if "method" in distributions else {}
@@ -130,7 +154,7 @@ class Space:
             self.run(point)
 
     def examples(self) -> list[RunConfig]:
-        """Return the methods' runs, also with other parts; with the most clients of an axis."""
+        """Return representative runs: each method and component choice, with the most clients."""
         runs = [run for slot in BASES for run in self._runs(slot)]
         if axis := self.axes.get("data.clients"):
             most = axis.high if axis.searched else max(axis.values, key=int)
@@ -138,43 +162,47 @@ class Space:
         return list({run.run_id: run for run in runs}.values())
 
     def distributions(self) -> dict[str, Any]:
-        """Return Optuna's distribution of every key; those that decide on others come first."""
+        """Return each key's Optuna distribution, with method and component choices first."""
         from optuna import distributions
 
         by_key: dict[str, Any] = {}
         if len(self.bases) > 1:
             by_key["method"] = distributions.CategoricalDistribution([*self.bases])
-        for key in sorted(self.axes, key=lambda key: not _decides(key)):
+        for key in sorted(self.axes, key=lambda key: not _is_selector(key)):
             axis = self.axes[key]
             if not axis.searched:
                 by_key[key] = distributions.CategoricalDistribution([*axis.choices])
-            elif self._whole(key):
+            elif self._is_integer(key):
                 if not isinstance(axis.low, int) or not isinstance(axis.high, int):
-                    raise ConfigError(f"{key}={axis.text(True)}: allowed: whole numbers")
+                    raise ConfigError(f"{key}={axis.text(True)}: the bounds must be whole numbers")
+                if axis.high > 2**53:  # Optuna represents integers as floats
+                    raise ConfigError(
+                        f"{key}={axis.text(True)}: the range is too large; lower its upper bound"
+                    )
                 by_key[key] = distributions.IntDistribution(axis.low, axis.high, log=axis.log)
             else:
                 by_key[key] = distributions.FloatDistribution(axis.low, axis.high, log=axis.log)
         return by_key
 
     def size(self, most: int) -> int:
-        """Return how many points there are, or `most` where these are more."""
+        """Return the number of distinct points, capped at `most`."""
         from fedscale.sweep.suggestions import combinations
 
         if most > COUNTED:
             return most
         points = [*islice(combinations(self.distributions(), self.applies), most)]
-        return len(points) if all(is_whole for _, is_whole in points) else most
+        return len(points) if all(is_discrete for _, is_discrete in points) else most
 
     def applies(self, point: Mapping[str, Any], key: str) -> bool:
-        """Whether the run of a point has a key, given what decides on it."""
-        known = {name: value for name, value in point.items() if _decides(name)}
-        return key == "method" or _has(self.run(known), key)
+        """Return whether `key` exists for the method and components chosen in `point`."""
+        known = {name: value for name, value in point.items() if _is_selector(name)}
+        return key == "method" or _has_setting(self.run(known), key)
 
     def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:
-        """Return the run of a point.
+        """Return the run configuration of a point.
 
         Raises:
-            ConfigError: values that do not go together.
+            ConfigError: The values are incompatible.
         """
         base = self.bases[point.get("method", next(iter(self.bases)))]
         changes = {
@@ -185,37 +213,41 @@ class Space:
         return base.replace(changes if seed is None else {**changes, "seed": seed}, [])
 
     def _runs(self, key: str) -> Iterator[RunConfig]:
-        """Yield runs with every part that the slot of a key may hold."""
+        """Yield a run for each possible choice of the component that `key` belongs to."""
         slot = key.partition(".")[0]
         for base in self.bases.values():
             yield base
             for name, axis in self.axes.items():
-                if _decides(name) and name.partition(".")[0] == slot and _has(base, name):
+                if (
+                    _is_selector(name)
+                    and name.partition(".")[0] == slot
+                    and _has_setting(base, name)
+                ):
                     yield from (base.replace({name: value}) for value in axis.values)
 
-    def _whole(self, key: str) -> bool:
-        """Whether a setting is a whole number."""
+    def _is_integer(self, key: str) -> bool:
+        """Return whether the setting takes integers."""
         return any(type(_value(run, key)) is int for run in self._runs(key))
 
 
-def _decides(key: str) -> bool:
-    """Whether a key decides which settings a run has: the method, a part, or its class."""
+def _is_selector(key: str) -> bool:
+    """Return whether `key` selects a method or component, and thus which other settings exist."""
     slot, _, name = key.partition(".")
     return key == "method" or (slot in BASES and name in ("", BASES[slot].selector))
 
 
-def _has(run: RunConfig, key: str) -> bool:
+def _has_setting(run: RunConfig, key: str) -> bool:
     if key in BASES:
         return getattr(run, key) is not None
     try:
         value = _value(run, key)
         return value is not None and bool(run.replace({key: value}))
-    except ConfigError:  # it changes nothing there
+    except ConfigError:  # the run ignores this setting
         return False
 
 
 def _value(run: RunConfig, key: str) -> Any:
-    """Return a setting, also one that a user's function decides where it is not set."""
+    """Return a setting's value, including arguments of a custom function left at their default."""
     slot, _, name = key.partition(".")
     part = getattr(run, slot, None)
     return getattr(part, name) if name in getattr(part, "loose", ()) else run.flat().get(key)

@@ -1,4 +1,4 @@
-"""The command `fedscale sweep`: methods over the values of keys, or a sweep that ships."""
+"""The `fedscale sweep` command: compare methods over a grid, or run a built-in sweep."""
 
 from __future__ import annotations
 
@@ -17,31 +17,35 @@ from fedscale.sweep.options import shared_options
 from fedscale.sweep.parse import sweep_of
 
 
-def _list_sweeps(context: click.Context, _: Any, asked: bool) -> None:
-    if asked:
+def _list_sweeps(context: click.Context, _: Any, requested: bool) -> None:
+    if requested:
         print(shipped.listed())
         context.exit()
 
 
 @click.command(
     "sweep",
-    help="Compare METHODS (as dfrost,dpsgd_pt) over every KEY with several values, and print table "
-    "and figure. KEY=V1,V2 is an axis of the grid, KEY=LOW..HIGH or KEY=LOW..HIGH:log one of a "
-    "search (--search optuna), KEY=VALUE holds for all runs. Or run a sweep that ships, as "
-    "dfrost_eps; --list names them.",
+    help="Compare METHODS (for example fedavg,scaffold), then print a table and save a figure. "
+    "KEY=V1,V2 adds a grid axis, KEY=LOW..HIGH or KEY=LOW..HIGH:log adds a search range (with "
+    "--search optuna), and KEY=VALUE applies to all runs. Alternatively, name a built-in SWEEP "
+    "such as dfrost_eps (see --list).",
     epilog=f"Methods: {', '.join(METHODS)}.",
 )
 @click.argument("methods", metavar="METHODS|SWEEP", default="")
 @click.argument("words", nargs=-1, metavar="[KEY=VALUES]...")
-@click.option("--name", default="", help="Name in the records (default: methods and keys).")
-@click.option("--save", metavar="FILE.py", help="Write the sweep as a script, and run nothing.")
+@click.option(
+    "--name", default="", help="Results subfolder (default: derived from methods and keys)."
+)
+@click.option(
+    "--save", metavar="FILE.py", help="Write the sweep as a script instead of running it."
+)
 @click.option(
     "--list",
     is_flag=True,
     is_eager=True,
     expose_value=False,
     callback=_list_sweeps,
-    help="Print the sweeps that ship, and end.",
+    help="List the built-in sweeps and exit.",
 )
 @shared_options((0, 1, 2))
 def sweep_(
@@ -51,20 +55,23 @@ def sweep_(
     save: str | None,
     **flags: Any,
 ) -> int:
-    """Run a sweep that was typed or one that ships, or write its script."""
+    """Run the sweep given on the command line, or save it as a script."""
     from fedscale.sweep import running
     from fedscale.sweep.plan import Plan
 
     if not methods:
-        print("type methods (fedscale sweep dfrost,dpsgd_pt rounds=6), or one of these sweeps:")
+        print("give methods (fedscale sweep dfrost,dpsgd_pt rounds=6) or one of these sweeps:")
         print(shipped.listed())
         return 0
     if path := shipped.find(methods):
         if name:
-            raise ConfigError(f"--name {name}: the records of {methods} go to results/{methods}")
+            raise ConfigError(
+                f"--name {name}: the built-in sweep {methods} cannot be renamed; use --results to "
+                "choose another folder"
+            )
         sweep, fixed = shipped.load(path), [*words]
-        own = {"seeds": sweep.seeds, "search": "optuna" if sweep.search else "grid"}
-        flags |= {flag: value for flag, value in own.items() if not _given(flag)}
+        defaults = {"seeds": sweep.seeds, "search": "optuna" if sweep.search else "grid"}
+        flags |= {flag: value for flag, value in defaults.items() if not _explicit_flags(flag)}
     else:
         sweep, fixed = sweep_of(methods, words, name)
     if save is None:
@@ -72,27 +79,32 @@ def sweep_(
 
     if path:
         if words:
-            raise ConfigError(f"--save {save}: copies the script; type {words[0]} when it runs")
+            raise ConfigError(
+                f"--save {save}: a built-in script is copied unchanged; pass {words[0]} when you "
+                "run the copy"
+            )
         script.write(path.read_text(encoding="utf-8"), save)
     else:
         script.write(script.text(Plan.make(sweep, sweep.request(fixed, **flags))), save)
     print(f"wrote: {save}")
-    more = _given("scale", "workers", "address", "results", "track", "prune", "shared_path")
-    more += _given("label", "color") if path else []
-    print(f"next:  {typed(shlex.join(['python', save, *more]))}")
+    extra_flags = _explicit_flags(
+        "scale", "workers", "address", "results", "track", "prune", "shared_path"
+    )
+    extra_flags += _explicit_flags("label", "color") if path else []
+    print(f"next:  {typed(shlex.join(['python', save, *extra_flags]))}")
     return 0
 
 
-def _given(*names: str) -> list[str]:
-    """Return those flags of the command that were typed."""
+def _explicit_flags(*names: str) -> list[str]:
+    """Rebuild the command-line arguments for those of the named options that the user gave."""
     context = click.get_current_context()
-    typed = [n for n in names if context.get_parameter_source(n) == ParameterSource.COMMANDLINE]
+    given = [n for n in names if context.get_parameter_source(n) == ParameterSource.COMMANDLINE]
     words = []
-    for name in typed:
+    for name in given:
         flag, value = f"--{name.replace('_', '-')}", context.params[name]
-        if name == "prune":  # a word behind it would be another argument
+        if name == "prune":  # its value must be attached with "="
             flag, value = f"{flag}={value}", True
         for each in value if isinstance(value, tuple) else (value,):
-            several = each if isinstance(each, tuple) else (each,)  # a name and its text
-            words += [flag, *(str(one) for one in several if one is not True)]
+            values = each if isinstance(each, tuple) else (each,)  # --label takes two values
+            words += [flag, *(str(one) for one in values if one is not True)]
     return words

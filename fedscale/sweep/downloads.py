@@ -1,4 +1,4 @@
-"""What a sweep downloads before its first run, and how large that is."""
+"""List the datasets and pretrained weights that a sweep still has to download."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fedscale.models.base import Backbone, Frozen
 
 
 def pending(runs: Iterable[RunConfig]) -> list[str]:
-    """Return a line for each dataset and each network that is not here yet; downloads nothing."""
+    """Return one message per missing dataset or pretrained model, without downloading it."""
     runs = [*runs]
     names = dict.fromkeys(run.data.name for run in runs if run.data.name in catalogue.CATALOGUE)
     domains = dict.fromkeys(domain.name for name in names for domain in catalogue.CATALOGUE[name])
@@ -21,17 +21,17 @@ def pending(runs: Iterable[RunConfig]) -> list[str]:
         if name not in SOURCES or sources.find(name):
             continue
         size = download.weight(SOURCES[name].kind) if SOURCES[name].kind else 0
-        place = f"{size / 1e6:,.0f} MB are downloaded first, to {sources.cache()}"
-        lines.append(f"{name}: {place if size else f'is not here; {sources.how_to_get(name)}'}")
+        message = f"{size / 1e6:,.0f} MB will be downloaded to {sources.cache()}"
+        lines.append(f"{name}: {message if size else f'not found; {sources.how_to_get(name)}'}")
     for repo, file in dict.fromkeys(source for run in runs if (source := _weights(run.backbone))):
         if not hub.cached(repo, file):
             size = hub.weight(repo, file)
-            lines.append(f"{repo}: {size / 1e6:,.0f} MB are downloaded first" * bool(size))
+            lines.append(f"{repo}: {size / 1e6:,.0f} MB will be downloaded" * bool(size))
     return [line for line in lines if line]
 
 
 def _weights(backbone: Backbone) -> tuple[str, str] | None:
-    """Return where on the hub the published weights of a network lie, if it takes any."""
+    """Return the Hugging Face repository and file of a backbone's pretrained weights, if any."""
     if not isinstance(backbone, Frozen) or backbone.weights != "pretrained":
         return None
     model = backbone.model

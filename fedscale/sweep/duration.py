@@ -1,4 +1,4 @@
-"""How long a sweep will take: from runs that are recorded, else from two rounds made now."""
+"""Estimate a sweep's duration from saved runs, or by timing two rounds."""
 
 from __future__ import annotations
 
@@ -22,101 +22,105 @@ if TYPE_CHECKING:
     from fedscale.sweep.plan import Plan
 
 BUDGET, FIRST = 8.0, 24.0
-"""Seconds that trying rounds may take, once the libraries are loaded; until there is one result."""
+"""Time limits in seconds for timing rounds: once one estimate exists, and before that."""
 EARLIER = "from earlier runs"
 STEP, LOOK = 0.045, 0.025
-"""Seconds of a core for a picture at the scale `pretrained`: trained on once, or only looked at."""
+"""CPU seconds per image at `--scale pretrained`: for a training step, and for a forward pass."""
 LONGER = 1.6
-"""Runs beside each other wait for memory and disk: one alone is so much faster at most."""
+"""Largest assumed slowdown of parallel runs, which compete for memory bandwidth and disk."""
 
 
 def preview(plan: Plan) -> list[str]:
-    """Return what is there already, what would be downloaded and how long the rest will take."""
+    """Return dry-run messages: completed runs, pending downloads and the estimated duration."""
     where = plan.request.results, plan.sweep.name
     done = frozenset() if plan.request.fresh else reading.completed(*where)
-    left = [config for config, _ in plan.grid if config.run_id not in done]
-    lines = [f"{len(plan.grid) - len(left)} of the runs are there already"]
-    if missing := downloads.pending(left or plan.every):
-        return [*lines, *missing, *_measured(plan, left)]
-    if not left and not plan.space:
+    pending = [config for config, _ in plan.grid if config.run_id not in done]
+    lines = [f"{len(plan.grid) - len(pending)} of the runs are already complete"]
+    if missing := downloads.pending(pending or plan.every):
+        return [*lines, *missing, *_from_benchmark(plan, pending)]
+    if not pending and not plan.space:
         return [*lines, "nothing is left to run"]
-    examples = _examples(plan, left)
-    seconds = _recorded(plan, {*examples})
+    examples = _examples(plan, pending)
+    seconds = _saved_durations(plan, {*examples})
     is_known = seconds.keys() >= examples.keys()
-    if not is_known and (measured := _measured(plan, left)):
+    if not is_known and (measured := _from_benchmark(plan, pending)):
         return [*lines, *measured]
-    why = ""
+    reason = ""
     if not is_known and plan.address == "local":
-        why = _try(examples, seconds)
+        reason = _time_examples(examples, seconds)
     if not seconds:
-        return [*lines, f"how long it takes is not known{why}"]
+        return [*lines, f"the duration could not be estimated{reason}"]
     return [
         *lines,
-        _takes(plan, left, seconds, EARLIER if is_known else "from two rounds tried now"),
+        _format_estimate(plan, pending, seconds, EARLIER if is_known else "from timing two rounds"),
     ]
 
 
 def expected(plan: Plan) -> list[str]:
-    """Return how long the runs of a plan's grid will take, where records of such runs say it."""
+    """Return a message with the grid's duration, if it can be estimated without training."""
     examples = _examples(plan, [config for config, _ in plan.grid])
-    seconds = _recorded(plan, {*examples}) if examples and not plan.seeds else {}
+    seconds = _saved_durations(plan, {*examples}) if examples and plan.request.until is None else {}
     if not seconds or examples.keys() - seconds.keys():
-        return _measured(plan, [config for config, _ in plan.grid])
-    return [_takes(plan, [config for config, _ in plan.grid], seconds, EARLIER)]
+        return _from_benchmark(plan, [config for config, _ in plan.grid])
+    return [_format_estimate(plan, [config for config, _ in plan.grid], seconds, EARLIER)]
 
 
-def _measured(plan: Plan, left: Sequence[RunConfig]) -> list[str]:
-    """Return how long runs take at a scale whose minutes are known."""
-    examples = _examples(plan, left)
+def _from_benchmark(plan: Plan, pending: Sequence[RunConfig]) -> list[str]:
+    """Estimate the duration at `--scale pretrained` from benchmarked per-image costs."""
+    examples = _examples(plan, pending)
     seconds = {
-        kind: STEP * _work(run) if run.prompts.held else LOOK * run.data.train_size
+        kind: STEP * _gradient_count(run) if run.prompts.held else LOOK * run.data.train_size
         for kind, run in examples.items()
         if run.scale == "pretrained"
         and run.prompts
         and run.backbone == preset(run.method, run.scale).backbone
     }
-    if not seconds or len(seconds) < len(examples) or plan.seeds:
+    if not seconds or len(seconds) < len(examples) or plan.request.until is not None:
         return []
-    return [_takes(plan, left, seconds, "as measured on an AMD EPYC")]
+    return [_format_estimate(plan, pending, seconds, "as measured on an AMD EPYC")]
 
 
-def _work(run: RunConfig) -> int:
-    """Return how many pictures the clients of a run take gradients of, in all rounds."""
+def _gradient_count(run: RunConfig) -> int:
+    """Return the expected number of per-sample gradients that a run computes over all rounds."""
     local = run.local
     each = local.steps * local.batch_size * run.data.clients or local.epochs * run.data.train_size
-    return run.rounds * each * (2 if writes(run.optimizer, "perturb") else 1)
+    cohort = getattr(run.regime, "clients_per_round", 0)
+    sampled = cohort / run.data.clients if cohort else getattr(run.regime, "participation", 1.0)
+    return round(run.rounds * each * sampled) * (2 if writes(run.optimizer, "perturb") else 1)
 
 
-def _examples(plan: Plan, left: Sequence[RunConfig]) -> dict[str, RunConfig]:
-    """Return a run of each kind that is still to be made."""
-    return {_kind(config): config for config in [*left, *(plan.every if plan.space else [])]}
+def _examples(plan: Plan, pending: Sequence[RunConfig]) -> dict[str, RunConfig]:
+    """Return one pending run for each distinct configuration, ignoring seeds."""
+    return {_cost_key(config): config for config in [*pending, *(plan.every if plan.space else [])]}
 
 
-def _takes(plan: Plan, left: Sequence[RunConfig], seconds: dict[str, float], source: str) -> str:
-    """Say how long runs take, given the seconds of one of each kind, or of some kinds."""
-    kinds = Counter(_kind(config) for config in left)
-    if plan.space:  # its points are like its examples
-        only_searched = _examples(plan, left).keys() - kinds.keys()
+def _format_estimate(
+    plan: Plan, pending: Sequence[RunConfig], seconds: dict[str, float], source: str
+) -> str:
+    """Format the total duration; configurations missing from `seconds` count as the average."""
+    kinds = Counter(_cost_key(config) for config in pending)
+    if plan.space:  # assume that searched points cost as much as the examples
+        only_searched = _examples(plan, pending).keys() - kinds.keys()
         kinds.update({kind: plan.searched / len(only_searched) for kind in only_searched})
-    usual = sum(seconds.values()) / len(seconds)
+    average = sum(seconds.values()) / len(seconds)
     workers = max(1, len(plan.widest.blocks()) if plan.widest.uses_ray else 1)
     cpus = sessions.cpu_count() if plan.address == "local" else workers * plan.base.cpus
-    beside = max(1, int(cpus // (workers * plan.base.cpus)))
+    parallel = max(1, int(cpus // (workers * plan.base.cpus)))
     durations = [
-        seconds.get(kind, usual) for kind, count in kinds.items() for _ in range(round(count))
+        seconds.get(kind, average) for kind, count in kinds.items() for _ in range(round(count))
     ]
-    total = max(sum(durations) / min(beside, len(durations) or 1), max(durations, default=0.0))
+    total = max(sum(durations) / min(parallel, len(durations) or 1), max(durations, default=0.0))
     high = total * (1.2 if source == EARLIER else LONGER)
-    return f"takes {_span(total, high)}, {beside} runs at a time ({source})"
+    return f"estimated duration: {_format_range(total, high)}, {parallel} runs at a time ({source})"
 
 
-def _kind(config: RunConfig) -> str:
-    """Return what runs that cost the same have in common: all but the seed."""
+def _cost_key(config: RunConfig) -> str:
+    """Return a key shared by runs of equal cost: all settings except the seed."""
     return Split.of(config.json_text()).settings
 
 
-def _recorded(plan: Plan, kinds: set[str]) -> dict[str, float]:
-    """Return the mean seconds of recorded runs, for each kind that has some."""
+def _saved_durations(plan: Plan, kinds: set[str]) -> dict[str, float]:
+    """Return the mean duration in seconds of the saved runs of each given configuration."""
     runs = plan.recorded()
     runs = runs[runs["status"] == "completed"]
     durations: dict[str, list[float]] = {}
@@ -127,31 +131,31 @@ def _recorded(plan: Plan, kinds: set[str]) -> dict[str, float]:
     return {kind: sum(measured) / len(measured) for kind, measured in durations.items()}
 
 
-def _try(examples: dict[str, RunConfig], seconds: dict[str, float]) -> str:
-    """Make two rounds of as many kinds as there is time for; return why none could be made."""
+def _time_examples(examples: dict[str, RunConfig], seconds: dict[str, float]) -> str:
+    """Time as many examples as the budget allows, filling `seconds`; return the last error."""
     if not BUDGET:
         return ""
     from fedscale.engine import api, pools
 
     pools.load()
-    why, start = "", time.monotonic()
+    reason, start = "", time.monotonic()
     for kind, config in examples.items():
-        until = start + (BUDGET if seconds else FIRST)
-        if kind in seconds or time.monotonic() > until:
+        deadline = start + (BUDGET if seconds else FIRST)
+        if kind in seconds or time.monotonic() > deadline:
             continue
         try:
-            offline = local.variable("HF_HUB_OFFLINE", "1")  # trying must download nothing
-            with offline, _at_most(until - time.monotonic()):
-                seconds[kind] = _cost(api, config)
-        except Exception as error:  # the sweep itself says it where it matters
-            is_over = time.monotonic() > until
-            text = f"a round takes longer than {FIRST:g} seconds" if is_over else str(error)
-            why = f": {' '.join(text.split())}"
-    return why
+            offline = local.variable("HF_HUB_OFFLINE", "1")  # a dry run must not download
+            with offline, _timeout(deadline - time.monotonic()):
+                seconds[kind] = _time_run(api, config)
+        except Exception as error:  # the real sweep reports the error in full
+            timed_out = time.monotonic() > deadline
+            text = f"a round takes longer than {FIRST:g} seconds" if timed_out else str(error)
+            reason = f": {' '.join(text.split())}"
+    return reason
 
 
-def _cost(api: Any, config: RunConfig) -> float:
-    """Return the seconds of a run, from its first rounds."""
+def _time_run(api: Any, config: RunConfig) -> float:
+    """Run two rounds and extrapolate the full run's duration in seconds."""
     times: list[tuple[float, float]] = []
 
     def measured(row: dict[str, Any]) -> None:
@@ -160,36 +164,36 @@ def _cost(api: Any, config: RunConfig) -> float:
     start = time.monotonic()
     short = {"eval_every": 1, "workers": 0, "cpus_per_worker": config.cpus}
     try:
-        tried = config.replace({**short, "rounds": min(2, config.rounds)}, [])
+        short_run = config.replace({**short, "rounds": min(2, config.rounds)}, [])
     except ConfigError:
-        tried = config.replace(short, [])
+        short_run = config.replace(short, [])
     try:
-        api.run(tried, address="local", on_measure=measured)
+        api.run(short_run, address="local", on_measure=measured)
     except Exception:
-        if not times:  # else the time was over
+        if not times:  # otherwise use the rounds that finished before the timeout
             raise
     if len(times) < 2:
-        if times and tried.total_steps > 1:
+        if times and short_run.total_steps > 1:
             return config.total_steps * (times[0][0] - start)
         return time.monotonic() - start
-    (before, _), (after, measuring) = times[-2:]
+    (before, _), (after, evaluation) = times[-2:]
     setup = max(0.0, times[0][0] - start - (after - before))
     rounds = config.total_steps
-    scored = math.ceil(rounds / max(1, config.eval_every))
-    return setup + rounds * max(0.0, after - before - measuring) + scored * measuring
+    evaluations = math.ceil(rounds / max(1, config.eval_every))
+    return setup + rounds * max(0.0, after - before - evaluation) + evaluations * evaluation
 
 
 @contextmanager
-def _at_most(seconds: float) -> Iterator[None]:
-    """End what goes on inside after some time, in the main thread."""
+def _timeout(seconds: float) -> Iterator[None]:
+    """Raise TimeoutError in the block after `seconds`; does nothing outside the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
 
-    def over(*_: Any) -> None:
+    def expire(*_: Any) -> None:
         raise TimeoutError
 
-    before = signal.signal(signal.SIGALRM, over)
+    before = signal.signal(signal.SIGALRM, expire)
     signal.setitimer(signal.ITIMER_REAL, max(seconds, 1e-3))
     try:
         yield
@@ -198,8 +202,8 @@ def _at_most(seconds: float) -> Iterator[None]:
         signal.signal(signal.SIGALRM, before)
 
 
-def _span(low: float, high: float) -> str:
-    """Write a range of time as people say it: 3 to 5 minutes."""
+def _format_range(low: float, high: float) -> str:
+    """Format a range of seconds in a suitable unit, such as "3 to 5 minutes"."""
     size, unit = next(
         (size, unit)
         for size, unit in ((86400, "days"), (3600, "hours"), (60, "minutes"), (1, "seconds"))

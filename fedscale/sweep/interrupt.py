@@ -1,6 +1,6 @@
-"""Ctrl-C or SIGTERM during a sweep: once ends it in order, twice at once; both say how to go on.
+"""Signal handling: the first Ctrl-C or SIGTERM stops a sweep gracefully, the second immediately.
 
-A terminal that closes ends it in order, too, unless it was started to stay (`nohup`).
+Closing the terminal also stops it gracefully, unless it was started with `nohup`.
 """
 
 from __future__ import annotations
@@ -21,77 +21,74 @@ from typing import Any
 from rich.console import Console
 
 STOPPED = 130
-"""Exit status of a sweep that was stopped, as shells have it for SIGINT."""
+"""Exit status of an interrupted sweep; the shell convention for SIGINT."""
 
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-"""Ctrl-C, what batch systems and clouds send before they take a machine away, and a terminal that
-closes."""
+"""Signals that stop a sweep: Ctrl-C, preemption by a scheduler or cloud, and a closed terminal."""
 
 
 class Stop:
-    """What `SIGNALS` do to a sweep.
+    """Turns termination signals into a graceful or an immediate stop of the sweep.
 
-    Tune ends in order at SIGUSR1 as it does at SIGINT (its own handler is off): trials end after
-    the round they are in, and the state of a search is written. Everything committed stays.
+    Tune's SIGINT handler is disabled. A graceful stop is forwarded to Tune as SIGUSR1, which ends
+    each trial after its current step. Committed results are always kept.
     """
 
     def __init__(self, console: Console) -> None:
-        self.console, self.asked = console, False
-        # While Python ends there is nothing left to stop: the exit status stays what it is.
+        self.console, self.requested = console, False
+        # A Ctrl-C during interpreter shutdown must not change the exit status.
         atexit.register(signal.signal, signal.SIGINT, signal.SIG_IGN)
 
     @contextmanager
-    def at_once(self) -> Iterator[None]:
-        """Let Ctrl-C end what goes on inside; `check` still knows of it where it is swallowed.
+    def immediate(self) -> Iterator[None]:
+        """Raise KeyboardInterrupt on any termination signal in this block.
 
-        (Libraries have handlers for every error around their imports.)
+        Some libraries swallow all exceptions during import; `check` raises the interrupt again.
         """
-        with _handled(dict.fromkeys(SIGNALS, self._now)):
+        with _signal_handlers(dict.fromkeys(SIGNALS, self._stop_immediately)):
             yield
 
-    def _now(self, number: int, frame: FrameType | None) -> None:
-        if self.asked and number == signal.SIGHUP:  # the shell and the terminal both send it
+    def _stop_immediately(self, number: int, frame: FrameType | None) -> None:
+        if self.requested and number == signal.SIGHUP:  # the shell and the terminal both send it
             return
-        self.asked = True
+        self.requested = True
         raise KeyboardInterrupt
 
     def check(self) -> None:
-        """End here if that was asked for.
-
-        Raises:
-            KeyboardInterrupt: it was.
-        """
-        if self.asked:
+        """Raise KeyboardInterrupt if a stop has been requested."""
+        if self.requested:
             raise KeyboardInterrupt
 
     @contextmanager
-    def in_order(self) -> Iterator[None]:
-        """Let a first Ctrl-C end Tune's run that goes on inside, and a second the process."""
+    def graceful(self) -> Iterator[None]:
+        """Stop Tune gracefully on the first signal in this block, and immediately on the second."""
         os.environ["TUNE_DISABLE_SIGINT_HANDLER"] = "1"
-        with _handled({signal.SIGUSR1: signal.SIG_IGN, **dict.fromkeys(SIGNALS, self._first)}):
+        with _signal_handlers(
+            {signal.SIGUSR1: signal.SIG_IGN, **dict.fromkeys(SIGNALS, self._stop_gracefully)}
+        ):
             yield
 
-    def _first(self, number: int, frame: FrameType | None) -> None:
-        if self.asked:  # Tune puts this handler back when it takes the first one
-            if number == signal.SIGHUP:  # as above
+    def _stop_gracefully(self, number: int, frame: FrameType | None) -> None:
+        if self.requested:  # Tune restores this handler after the first signal
+            if number == signal.SIGHUP:  # the shell and the terminal both send it
                 return
             raise KeyboardInterrupt
-        self.asked = True
-        if signal.getsignal(signal.SIGUSR1) is signal.SIG_IGN:  # Tune has not begun
+        self.requested = True
+        if signal.getsignal(signal.SIGUSR1) is signal.SIG_IGN:  # Tune has not started yet
             raise KeyboardInterrupt
-        self.console.print("stopping in order (Ctrl-C again stops at once) ...")
+        self.console.print("stopping gracefully (press Ctrl-C again to stop immediately) ...")
         signal.raise_signal(signal.SIGUSR1)
 
 
 @contextmanager
-def _handled(handlers: Mapping[signal.Signals, Any]) -> Iterator[None]:
-    """Let signals have these handlers inside; another thread than the main one cannot set any."""
+def _signal_handlers(handlers: Mapping[signal.Signals, Any]) -> Iterator[None]:
+    """Install signal handlers for the block; does nothing outside the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     before = [(number, signal.getsignal(number)) for number in handlers]
-    if (signal.SIGHUP, signal.SIG_IGN) in before:  # by `nohup`
+    if (signal.SIGHUP, signal.SIG_IGN) in before:  # started with `nohup`
         before.remove((signal.SIGHUP, signal.SIG_IGN))
     for number, _ in before:
         signal.signal(number, handlers[number])
@@ -103,10 +100,10 @@ def _handled(handlers: Mapping[signal.Signals, Any]) -> Iterator[None]:
 
 
 def same_command(fresh: bool) -> str:
-    """Return the command that goes on with the sweep that this process runs.
+    """Return the command that resumes the current sweep.
 
     Args:
-        fresh: whether it still has to begin anew.
+        fresh: Keep `--fresh`, because the saved results have not been discarded yet.
     """
     words = [word for word in sys.argv if fresh or word != "--fresh"]
     spec = getattr(sys.modules["__main__"], "__spec__", None)
@@ -116,12 +113,12 @@ def same_command(fresh: bool) -> str:
 
 
 def typed(text: str) -> str:
-    """Return commands as they work in this shell: outside the environment with its folder."""
-    here, first = os.path.dirname(sys.executable), shutil.which("python")
-    if first and os.path.dirname(os.path.abspath(first)) == here:
+    """Prefix `python` and `fedscale` in `text` with their path if the environment is not active."""
+    bin_directory, on_path = os.path.dirname(sys.executable), shutil.which("python")
+    if on_path and os.path.dirname(os.path.abspath(on_path)) == bin_directory:
         return text
-    inside = here.startswith(os.getcwd() + os.sep)
-    folder = os.path.relpath(here) if inside else here
+    inside = bin_directory.startswith(os.getcwd() + os.sep)
+    folder = os.path.relpath(bin_directory) if inside else bin_directory
     return re.sub(
         r"(^|, or )(python|fedscale) ",
         lambda match: f"{match[1]}{shlex.quote(f'{folder}/{match[2]}')} ",

@@ -1,4 +1,4 @@
-"""The records of a sweep's runs: made ready before the runs start, packed once they have ended."""
+"""Prepare the stored results of runs before they start, and compact them after they finish."""
 
 from __future__ import annotations
 
@@ -7,75 +7,76 @@ from functools import cached_property
 
 from rich.console import Console
 
+from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, RunConfig
 from fedscale.models.full.custom import Own
 from fedscale.records import checkpoint, files, packs, reading, reuse
 
 
 class Ledger:
-    """What the one writer of a sweep does with its records."""
+    """Manages a sweep's stored results and checkpoints while the sweep holds the folder's lock."""
 
     def __init__(self, results: str, sweep: str, fresh: bool) -> None:
-        """Take a sweep's folder.
+        """Select the sweep's results folder.
 
         Args:
-            results: folder or URI of the results.
-            sweep: name of the sweep.
-            fresh: all runs start over; else unfinished ones go on where they ended.
+            results: Results folder or URI.
+            sweep: Name of the sweep.
+            fresh: Restart all runs instead of resuming unfinished ones.
         """
         self.place, self.fresh = (results, sweep), fresh
         self.lost = False
-        """Whether another process writes there now."""
+        """Whether another process has taken over the folder's lock."""
         self.begun: dict[str, int] = {}
-        """Runs that go on → their last round until then."""
+        """Last committed round of each resumed run, by run ID."""
 
     @cached_property
-    def _before(self) -> set[str]:
-        """Runs that had records or a state before this sweep started any."""
+    def _existing(self) -> set[str]:
+        """IDs of runs that had results or a checkpoint before this command started any run."""
         return packs.tidy(*self.place) | checkpoint.saved_runs(*self.place)
 
     def ready(self, runs: Sequence[RunConfig], done: Collection[str]) -> int:
-        """Make runs ready to start; return how many go on where shorter ones ended.
+        """Prepare runs to start or resume; return how many extend a shorter completed run.
 
-        What unfinished runs left is removed, unless they can go on from it.
+        Partial results that cannot be resumed are removed.
 
         Args:
-            runs: runs that are about to start.
-            done: complete runs.
+            runs: The runs that are about to start.
+            done: IDs of completed runs.
 
         Raises:
-            StoreError: something cannot be read, written or removed.
+            StoreError: A file cannot be read, written or removed.
         """
-        left = {run.run_id for run in runs} & self._before
-        if left and not self.fresh:
-            packs.take_out(*self.place, reopen=left & checkpoint.saved_runs(*self.place))
-            for name in left:
+        existing = {run.run_id for run in runs} & self._existing
+        if existing and not self.fresh:
+            packs.take_out(*self.place, reopen=existing & checkpoint.saved_runs(*self.place))
+            for name in existing:
                 if saved := checkpoint.resumable(*self.place, name):
                     self.begun[name] = saved.round
-        over = left - self.begun.keys()
-        for name in over:
+        restarted = existing - self.begun.keys()
+        for name in restarted:
             checkpoint.remove(*self.place, name)
-        packs.take_out(*self.place, anew=over)
-        new = [run for run in runs if run.run_id not in self.begun and _grows(run)]
-        return self._lengthen(new, done) if done and new else 0
+        packs.take_out(*self.place, anew=restarted)
+        new = [run for run in runs if run.run_id not in self.begun and _is_extendable(run)]
+        return self._extend_shorter_runs(new, done) if done and new else 0
 
     def copy(self, runs: Sequence[RunConfig], labels: Mapping[str, str]) -> set[str]:
-        """Take over runs that other sweeps of the folder have; return which.
+        """Copy identical completed runs from other sweeps in the results folder; return their IDs.
 
-        Runs that were begun here go on here.
+        Runs that this sweep has already started are resumed instead.
 
         Args:
-            runs: runs that are not complete here.
-            labels: run_id → label of the runs that have one.
+            runs: The runs that this sweep has not completed.
+            labels: Labels of reference runs, by run ID.
 
         Raises:
-            StoreError: something cannot be written.
+            StoreError: A file cannot be written.
         """
         root, sweep = self.place
-        runs = [run for run in runs if run.run_id not in self._before]
+        runs = [run for run in runs if run.run_id not in self._existing]
         try:
             other_sweeps = [name for name in reading.sweeps(root) if name != sweep] if runs else []
-        except files.StoreError:  # a folder that is not ours to read
+        except files.StoreError:  # no permission to list the results folder
             return set()
         configs = {run.run_id: run.json_text() for run in runs}
         copied = reuse.copy(root, other_sweeps, sweep, configs, labels) if other_sweeps else {}
@@ -83,8 +84,8 @@ class Ledger:
             checkpoint.copy(root, source, sweep, run_id)
         return {*copied}
 
-    def _lengthen(self, runs: Sequence[RunConfig], done: Collection[str]) -> int:
-        """Give runs the rounds of complete ones that differ in their number alone."""
+    def _extend_shorter_runs(self, runs: Sequence[RunConfig], done: Collection[str]) -> int:
+        """Start runs from completed runs that differ only in having fewer rounds; count them."""
         recorded = reading.load(files.join(*self.place), "runs")["rounds"].dropna()
         lengths = sorted({int(rounds) for rounds in recorded}, reverse=True)
         if not lengths or lengths[-1] >= max(run.rounds for run in runs):
@@ -93,7 +94,11 @@ class Ledger:
         starts: dict[str, str] = {}
         reached: dict[str, int] = {}
         for run in runs:
-            shorter = {_at(run, length): length for length in lengths if 0 < length < run.rounds}
+            shorter = {
+                _run_id_with_rounds(run, length): length
+                for length in lengths
+                if 0 < length < run.rounds
+            }
             if start := next((name for name in shorter if name in continuable), ""):
                 starts[run.run_id] = start
                 reached[run.run_id] = shorter[start] * (run.total_steps // run.rounds)
@@ -104,28 +109,30 @@ class Ledger:
             self.begun[run_id] = reached[run_id]
         return len(branched)
 
+    @backward_compatible("records.pack")
     def pack(self, console: Console, run_ids: Collection[str] | None = None) -> None:
-        """Move the records of ended runs together; see `fedscale.records.packs`."""
+        """Merge the result files of finished runs into larger ones (`fedscale.records.packs`)."""
         if self.lost:
             return
         try:
             packs.pack(*self.place, run_ids)
-        except files.StoreError as error:  # a full disk: they are read where they are
-            console.print(f"records of ended runs stay in {packs.LIVE}: {error}")
+        except files.StoreError as error:  # for example, a full disk; the files remain readable
+            console.print(f"results could not be compacted and remain in {packs.LIVE}: {error}")
 
 
-def _grows(run: RunConfig) -> bool:
-    """Whether the first rounds of a run do not depend on how many there are.
+def _is_extendable(run: RunConfig) -> bool:
+    """Return whether a run's early rounds are independent of its total number of rounds.
 
-    A server that learns at the end does; a part from outside of the package may, but no network.
+    This is false if the server trains after the last round. It is also assumed to be false for
+    custom components other than models.
     """
     if not run.rounds or run.serves or not all(isinstance(part, Own) for part in run.own_parts):
         return False
     return run.total_steps % run.rounds == 0  # no further step after the last round
 
 
-def _at(run: RunConfig, rounds: int) -> str:
-    """Return the name of the same run with another number of rounds; "" where there is none."""
+def _run_id_with_rounds(run: RunConfig, rounds: int) -> str:
+    """Return the ID that `run` would have with another number of rounds; "" if that is invalid."""
     try:
         return run.replace({"rounds": rounds}).run_id
     except ConfigError:

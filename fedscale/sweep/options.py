@@ -1,4 +1,4 @@
-"""Command lines: the flags that every sweep script shares, and errors in one line."""
+"""Command-line options shared by all sweeps, and one-line error reporting for all commands."""
 
 from __future__ import annotations
 
@@ -10,26 +10,24 @@ from typing import Any
 
 import click
 
+from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, scales
 from fedscale.config.overrides import USUAL, plain_flag, plain_value
 from fedscale.placement import output
 from fedscale.records.files import StoreError
 from fedscale.sweep.interrupt import STOPPED
-from fedscale.sweep.request import RULES
+from fedscale.sweep.request import MAX_RUNS, MOST_SEEDS, RULES
 
 SAMPLES = 16
-"""Suggestions of a search where the command names no number."""
+"""Default number of points in a hyperparameter search."""
 FAILED = 1
-"""Exit status of what was begun and failed."""
+"""Exit status when work was started but failed."""
 BAD_INPUT = 2
-"""Exit status of bad input, before anything has started."""
-
-
-MOST_SEEDS = 10_000
+"""Exit status when input is rejected before any work starts."""
 
 
 class Seeds(click.ParamType):
-    """Seeds as "0,1,2" or "0-4"."""
+    """Click parameter type for a list of seeds, such as "0,1,2" or "0-4"."""
 
     name = "seeds"
 
@@ -39,29 +37,35 @@ class Seeds(click.ParamType):
             return value
         seeds: list[int] = []
         for word in plain_value(str(value)).split(","):
-            ends = re.fullmatch(r"(\d+)(?:(?:-|\.\.)(\d+))?", word)
-            first, last = (int(end) for end in (ends[1], ends[2] or ends[1])) if ends else (0, -1)
+            bounds = re.fullmatch(r"(\d+)(?:(?:-|\.\.)(\d+))?", word)
+            first, last = (
+                (int(end) for end in (bounds[1], bounds[2] or bounds[1])) if bounds else (0, -1)
+            )
             if last < first:
-                raise ConfigError(f"seeds={value}: allowed: whole numbers >= 0, as 0,1,2 or 0-4")
+                raise ConfigError(
+                    f"seeds={value}: seeds must be integers >= 0, such as 0,1,2 or 0-4"
+                )
             if last > 2**62:
-                raise ConfigError(f"seeds={value}: allowed: 0 to 2^62")
-            if last - first >= MOST_SEEDS:
-                raise ConfigError(f"seeds={value}: allowed: {MOST_SEEDS:,} seeds")
+                raise ConfigError(f"seeds={value}: seeds must be in the range 0 to 2^62")
+            if len(seeds) + last - first >= MOST_SEEDS:
+                raise ConfigError(
+                    f"seeds={value}: too many seeds; use at most {MOST_SEEDS:,} seeds"
+                )
             seeds += range(first, last + 1)
         if len(set(seeds)) != len(seeds):
-            raise ConfigError(f"seeds={value}: each seed once")
+            raise ConfigError(f"seeds={value}: a seed is repeated; list each seed once")
         return tuple(seeds)
 
 
 def legend_options(command: Any) -> Any:
-    """Give a command the flags for names and colours in tables and figures."""
-    for flag, what in (("color", "COLOUR"), ("label", "TEXT")):
+    """Add the `--label` and `--color` options to a command."""
+    for flag, metavar in (("color", "COLOUR"), ("label", "TEXT")):
         command = click.option(
             f"--{flag}",
             multiple=True,
             type=(str, str),
-            metavar=f"NAME {what}",
-            help=f"The {what.lower()} of a method, part, value or key in tables and figures.",
+            metavar=f"NAME {metavar}",
+            help=f"Set the {flag} of a method, component, value or key in tables and figures.",
         )(command)
     return command
 
@@ -70,32 +74,33 @@ SWITCHES = (
     click.option(
         "--until",
         metavar="POINTS|decided",
-        help="Go on with more seeds for each point until its difference in accuracy is known to so "
-        "many points, or its sign is.",
+        help="Add seeds until each score difference is known to within POINTS percentage points, "
+        "or until its sign is known (decided).",
     ),
     click.option(
         "--track",
         multiple=True,
         type=click.Choice(["tensorboard", "mlflow", "wandb"]),
-        help="Also send what is recorded to a tracker.",
+        help="Also log metrics to an experiment tracker.",
     ),
     click.option(
         "--prune",
         default="",
         type=click.Choice(["", *RULES]),
         metavar="[=RULE]",
-        help=f"End a search's bad suggestions early: {', '.join(RULES)}.  [alone: {RULES[0]}]",
+        help=f"Stop unpromising search trials early: {', '.join(RULES)}.  [default: off; "
+        f"--prune alone means {RULES[0]}]",
     ),
-    click.option("--fresh", is_flag=True, help="Make all runs anew, also those that are there."),
+    click.option("--fresh", is_flag=True, help="Rerun everything, ignoring saved results."),
     click.option(
         "--shared-path",
         is_flag=True,
-        help="The results folder is on a disk that all nodes of the cluster share.",
+        help="Declare that all cluster nodes can access the results folder.",
     ),
     click.option(
         "--dry-run",
         is_flag=True,
-        help="Print the configuration, the number of runs and what they will ask for.",
+        help="Print the configuration, the number of runs and the estimated time and memory.",
     ),
 )
 
@@ -107,33 +112,33 @@ def _options(seeds: Sequence[int], search: int) -> tuple[Callable[[Any], Any], .
             default="offline",
             type=click.Choice(scales()),
             show_default=True,
-            help="Data, backbone and budget.",
+            help="Preset for dataset, model and training budget.",
         ),
         click.option(
             "--search",
             default="optuna" if search else "grid",
             type=click.Choice(["grid", "optuna"]),
             show_default=True,
-            help="Every point of the grid, or Optuna's suggestions.",
+            help="Run the full grid, or a hyperparameter search with Optuna.",
         ),
         click.option(
             "--num-samples",
-            type=click.IntRange(1, 100_000),
-            help=f"Suggestions of an Optuna search.  [default: {search or SAMPLES}]",
+            type=click.IntRange(1, MAX_RUNS),
+            help=f"Number of configurations that a search tries.  [default: {search or SAMPLES}]",
         ),
         click.option(
             "--seeds",
             default=",".join(str(seed) for seed in seeds),
             type=Seeds(),
             show_default=True,
-            help="Every point is run once per seed: 0,1,2 or 0-4; 5 is seed 5 alone.",
+            help="Seeds for each configuration, such as 0,1,2 or 0-4. A single number is one seed.",
         ),
         click.option(
             "--workers",
             default=1,
             type=click.IntRange(0, 100_000),
             show_default=True,
-            help="Client workers per run (0: clients live in the trial's own process).",
+            help="Worker processes per run (0 trains the clients in the run's own process).",
         ),
         click.option(
             "--address",
@@ -147,19 +152,18 @@ def _options(seeds: Sequence[int], search: int) -> tuple[Callable[[Any], Any], .
             envvar="FEDSCALE_RESULTS",  # cluster.yaml sets it on every machine
             show_default=True,
             show_envvar=True,
-            help="Folder or URI (s3://…, gs://…) of the records.",
+            help="Folder or URI (s3://…, gs://…) for the results.",
         ),
         *SWITCHES,
     )
 
 
 def shared_options(seeds: Sequence[int], search: int = 0) -> Callable[[Any], Any]:
-    """Return the decorator that gives a command the flags of all sweeps.
+    """Return a decorator that adds the common sweep options to a command.
 
     Args:
-        seeds: those that run where the command names none.
-        search: suggestions of a search, for commands that search unless told otherwise; 0 = they
-            take the grid.
+        seeds: Default of `--seeds`.
+        search: Default of `--num-samples`; 0 makes a grid the default instead of a search.
     """
 
     def decorate(command: Any) -> Any:
@@ -178,12 +182,12 @@ def sweep_options(
     search: int,
     run: Callable[..., int],
 ) -> click.Command:
-    """Return the command of a sweep script."""
+    """Build the click command for a sweep script."""
 
     @click.command(
         name=name,
-        help=f"{about}\n\nSweeps {', '.join(keys)}; KEY=VALUE changes the "
-        "rest of the configuration (for example rounds=6 graph.name=ring).",
+        help=f"{about}\n\nSweeps {', '.join(keys)}; KEY=VALUE overrides "
+        "any other setting (for example rounds=6 graph.name=ring).",
     )
     @shared_options(seeds, search)
     @click.argument("overrides", nargs=-1, metavar="[KEY=VALUE]...")
@@ -193,13 +197,14 @@ def sweep_options(
     return command
 
 
+@backward_compatible("calls.run_command")
 def run_command(command: click.Command, arguments: Sequence[str] | None = None) -> int:
     """Run a click command; bad input becomes one line on stderr and status 2."""
     with output.steady() as outlets:
         status = _run(command, arguments)
         sys.stdout.flush()
         for outlet in outlets:
-            if outlet.error and outlet.error.errno not in output.UNHEARD:  # a full disk, say
+            if outlet.error and outlet.error.errno not in output.UNHEARD:  # e.g. a full disk
                 print(f"error: {outlet.error.strerror}", file=sys.stderr)
                 return status or FAILED
     return status
@@ -209,8 +214,8 @@ def _run(command: click.Command, arguments: Sequence[str] | None) -> int:
     try:
         os.getcwd()
     except OSError:
-        said = "the folder in which this shell stands is gone; go to another one (cd) first"
-        print(f"error: {said}", file=sys.stderr)
+        message = "the working directory no longer exists; change to another one with cd"
+        print(f"error: {message}", file=sys.stderr)
         return BAD_INPUT
     try:
         words = [plain_flag(word) for word in (sys.argv[1:] if arguments is None else arguments)]
@@ -219,16 +224,16 @@ def _run(command: click.Command, arguments: Sequence[str] | None) -> int:
     except click.exceptions.Exit as done:
         return done.exit_code
     except (click.Abort, KeyboardInterrupt) as stop:
-        if isinstance(stop.__cause__, EOFError):  # which click takes for Ctrl-D
+        if isinstance(stop.__cause__, EOFError):  # click mistakes any EOFError for Ctrl-D
             raise stop.__cause__ from None
         print("stopped", file=sys.stderr)
         return STOPPED
     except click.NoSuchOption as error:
         name = error.option_name.lstrip("-")
         key = USUAL.get(name.replace("-", "_"), name)
-        hint = f"; settings are typed without dashes, as {key}=VALUE" if "." in key else ""
+        hint = f"; write settings without dashes, as {key}=VALUE" if "." in key else ""
         if name in ("seed", "seeds") and "--seeds" not in (error.possibilities or ()):
-            hint = "; a run takes seed=0, a sweep --seeds 0,1,2"
+            hint = "; use seed=0 for a run and --seeds 0,1,2 for a sweep"
         message = error.format_message().removesuffix("." if hint else "")
         print(f"error: {message}{hint}", file=sys.stderr)
         return BAD_INPUT

@@ -1,4 +1,4 @@
-"""A sweep from the words of a command line: methods, and keys with one value or several."""
+"""Build a sweep from command-line arguments."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from fedscale.sweep.sweep import Sweep
 
 
 def sweep_of(methods: str, words: Sequence[str], name: str = "") -> tuple[Sweep, list[str]]:
-    """Return the sweep that words ask for, and the words that hold for all its runs.
+    """Parse arguments into a sweep and the KEY=VALUE overrides that apply to all its runs.
 
     Args:
-        methods: as "dpsgd,scaffold".
-        words: KEY=VALUE, KEY=V1,V2,… for an axis, KEY=LOW..HIGH or KEY=LOW..HIGH:log for a search.
-        name: of the sweep in the records; "" = made of methods and axes.
+        methods: Comma-separated method names, such as "dpsgd,scaffold".
+        words: KEY=VALUE, KEY=V1,V2 (a grid axis) or KEY=LOW..HIGH[:log] (a search range).
+        name: Name of the sweep; derived from the methods and axes if empty.
 
     Raises:
-        ConfigError: an unknown method or key, an interval without two numbers.
+        ConfigError: A method is unknown, or a list or range is malformed.
     """
     words = [*words]
     while methods.endswith(",") and words and "=" not in words[0]:  # fedavg, dpsgd
@@ -32,7 +32,7 @@ def sweep_of(methods: str, words: Sequence[str], name: str = "") -> tuple[Sweep,
         check_method(method)
     axes, fixed = {}, []
     for key, value in parse_overrides(words).items():
-        axis = _axis(key, value)
+        axis = _parse_axis(key, value)
         if axis is None:
             fixed.append(f"{key}={value}")
         else:
@@ -41,28 +41,28 @@ def sweep_of(methods: str, words: Sequence[str], name: str = "") -> tuple[Sweep,
 
 
 def sweep_instead(method: str, scale: str, words: Sequence[str]) -> str:
-    """Return the command of the sweep that the words of a run ask for; "" if they ask for none."""
-    typed = parse_overrides(words)
-    seeds = typed.pop("seed", "")
-    lists = {key: axis for key, value in typed.items() if (axis := _axis(key, value))}
-    if not lists and "," not in seeds:
+    """Return the `fedscale sweep` command for `run` arguments with several values, or ""."""
+    overrides = parse_overrides(words)
+    seeds = overrides.pop("seed", "")
+    axes = {key: axis for key, value in overrides.items() if (axis := _parse_axis(key, value))}
+    if not axes and "," not in seeds:
         return ""
-    values = {key: axis.values or (axis.low, axis.high) for key, axis in lists.items()}
+    values = {key: axis.values or (axis.low, axis.high) for key, axis in axes.items()}
     first = {key: each[0] for key, each in values.items()}
     try:
         for key, each in (values or {"seed": (0,)}).items():
             for value in each:
-                preset(method, scale, {**typed, **first, key: value})
-    except ConfigError:  # it is wrong in another way
+                preset(method, scale, {**overrides, **first, key: value})
+    except ConfigError:  # the arguments would be invalid for a sweep too
         return ""
-    command = ["fedscale", "sweep", method, *(f"{key}={value}" for key, value in typed.items())]
+    command = ["fedscale", "sweep", method, *(f"{key}={value}" for key, value in overrides.items())]
     command += ["--seeds", seeds] * bool(seeds)
     command += ["--scale", scale] * (scale != "offline")
-    command += ["--search", "optuna"] * any(axis.searched for axis in lists.values())
+    command += ["--search", "optuna"] * any(axis.searched for axis in axes.values())
     return shlex.join(command)
 
 
-def _axis(key: str, value: str) -> Axis | None:
+def _parse_axis(key: str, value: str) -> Axis | None:
     if ".." in value and "/" not in value and ".py" not in value:
         interval, _, kind = value.partition(":")
         try:
@@ -75,14 +75,18 @@ def _axis(key: str, value: str) -> Axis | None:
             or (kind == "log" and low <= 0)
         ):
             raise ConfigError(
-                f"{key}={value}: allowed: LOW..HIGH, or LOW..HIGH:log with LOW above 0"
+                f"{key}={value}: invalid range; use LOW..HIGH with LOW below HIGH, or "
+                "LOW..HIGH:log with LOW above 0"
             )
         return Axis(low=low, high=high, log=kind == "log")
     if key == "data.name" and os.path.exists(os.path.expanduser(value)):
-        return None  # a place may have a comma in its name
+        return None  # a path may contain a comma
     values = value.split(",")
     if len(values) == 1:
         return None
     if "" in values or len(set(values)) < len(values):
-        raise ConfigError(f"{key}={value}: allowed: different values, separated by commas")
+        raise ConfigError(
+            f"{key}={value}: a value is empty or repeated; give different values, separated by "
+            "commas"
+        )
     return Axis(tuple(values))

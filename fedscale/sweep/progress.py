@@ -1,7 +1,8 @@
-"""A live line for a sweep: runs and rounds done, time left, best so far."""
+"""Progress display for a sweep: finished runs and rounds, remaining time and best score."""
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -20,18 +21,19 @@ from rich.progress import (
 )
 
 from fedscale.machine import full_memory
+from fedscale.placement import ray_internals
+from fedscale.placement.output import in_notebook
 from fedscale.report import scores
-from fedscale.sweep.running import in_notebook
 
 QUIET = 60
-"""Seconds after which a log has another line, at the next measured round."""
+"""Minimum seconds between progress lines when output is not a terminal."""
 
 
 class Display:
-    """Shows a sweep's progress in a line that is rewritten; elsewhere in lines for a log."""
+    """Shows progress as a live line in terminals and notebooks, and as log lines elsewhere."""
 
     active: ClassVar[Display | None] = None
-    """The display of the sweep that this process drives."""
+    """The display of the sweep that this process is running, if any."""
 
     def __init__(
         self,
@@ -48,8 +50,8 @@ class Display:
         self.best: float | None = None
         self.track: Callable[[dict[str, Any]], None] = lambda result: None
         self.reasons: dict[str, str] = {}
-        """run_id → why it did not come to its end."""
-        self.over: set[str] = set()
+        """Failure reasons by run ID."""
+        self.finished: set[str] = set()
         self.notebook = _notebook_line()
         self.bar = Progress(
             SpinnerColumn(),
@@ -66,20 +68,20 @@ class Display:
         )
         self.task = self.bar.add_task(self._title(), total=rounds, best="starting workers")
         if self.notebook is None and not console.is_terminal:
-            console.print(f"{runs} runs, {rounds} rounds in all ...")
+            console.print(f"{runs} runs, {rounds} rounds in total ...")
         self.started = self.last_line = time.monotonic()
 
     def _title(self) -> str:
         return f"run {self.runs}/{self.total_runs}"
 
-    def _say(self, text: str) -> None:
-        """Print a line about a run where no line is rewritten."""
+    def _log(self, text: str) -> None:
+        """Print a log line, unless a live progress line is being shown."""
         if self.notebook is None and not self.console.is_terminal:
             self.console.print(f"{self._title()}: {text}", highlight=False)
             self.last_line = time.monotonic()
 
     def _state(self) -> str:
-        """Return the rounds and minutes that are over, and the minutes that are left."""
+        """Format the finished rounds, the elapsed time and the estimated remaining time."""
         seconds = time.monotonic() - self.started
         left = seconds / self.done * (self.total - self.done) if self.done else 0.0
         times = f" · {_clock(seconds)}, {_clock(left)} left" if self.done else ""
@@ -103,63 +105,63 @@ class Display:
         Display.active = None
 
     def expect(self, more: int, runs: int = 0) -> None:
-        """Count on more rounds and runs than there were to be, or on fewer."""
+        """Adjust the expected totals by `more` rounds (which may be negative) and `runs` runs."""
         self.total += more
         self.total_runs += runs
 
-    def pruned(self, called: str, runs: int, rounds: int) -> None:
-        """Count a run that was ended early, and what will not be run after it."""
+    def pruned(self, title: str, runs: int, rounds: int) -> None:
+        """Count a pruned run, and remove the skipped `runs` and `rounds` from the totals."""
         self.runs += 1
         self.total_runs -= runs
         self.total -= rounds
-        left = f", {runs} more seeds are left out" if runs else ""
-        self._say(f"{called}: pruned{left}")
+        left = f", skipping {runs} more seeds" if runs else ""
+        self._log(f"{title}: pruned{left}")
 
     def measured(self, result: dict[str, Any]) -> None:
-        """Take what a trial reported of a measured round."""
+        """Update the display with a trial's latest evaluation."""
         value, status, metric = float(result["latest"]), result["status"], result["metric"]
         self.track(result)
         if status != "running":
             self.runs += 1
-            self.over.add(result["run_id"])
+            self.finished.add(result["run_id"])
         if status == "completed":
             self.complete(result["run_id"])
         if status == "failed":
             self.reasons[result["run_id"]] = result["reason"]
         better = self.best is None or (value - self.best) * (1 if self.mode == "max" else -1) > 0
-        if status == "completed" and better and self.metric:
+        if status == "completed" and math.isfinite(value) and better and self.metric:
             self.best = value
         best = "" if self.best is None else f"best {scores.named(metric, self.best)}"
         self.done += result["rounds_done"]
         self._show(best)
         if status != "running":
             end = scores.named(metric, value) if status == "completed" else status
-            self._say(f"{result['called']}: {end}{', ' if best else ''}{best}")
+            self._log(f"{result['title']}: {end}{', ' if best else ''}{best}")
         elif time.monotonic() - self.last_line > QUIET:
-            self._say(self._state())
+            self._log(self._state())
 
     def failed(self, trial: Any) -> None:
-        """Count a run whose trial ended with an error, or was lost too often."""
+        """Record a trial that Tune has given up on after errors or repeated node failures."""
         self.runs += 1
-        why = _why(trial)
+        reason = _last_error(trial)
         for config in trial.config["runs"]:
-            if config.run_id not in self.over:
-                self.reasons[config.run_id] = why
-        self.console.print(f"{self._title()}: failed; its reason follows at the end")
+            if config.run_id not in self.finished:
+                self.reasons[config.run_id] = reason
+        self.console.print(f"{self._title()}: failed; the reason is printed at the end")
 
 
-def _why(trial: Any) -> str:
-    """Return why Tune gave up a trial, by the last of its losses."""
+def _last_error(trial: Any) -> str:
+    """Return the last error of a failed Tune trial, as one line."""
     try:
         text = Path(trial.error_file).read_text(errors="replace").rpartition("Failure # ")[2]
-    except (OSError, TypeError):  # it left none
-        return "lost"
-    lines = text.strip().splitlines()[1:]  # after its number and time
-    return full_memory(text) or (lines or ["lost"])[-1][:300]
+    except (OSError, TypeError):  # no error file
+        return "the trial's process died"
+    lines = text.strip().splitlines()[1:]  # skip the failure's number and timestamp
+    return full_memory(text) or (lines or ["the trial's process died"])[-1][:300]
 
 
 def _notebook_line() -> Callable[[str], None] | None:
-    """Return what writes a line into a notebook's cell, over the one before; None outside."""
+    """Return a function that updates one output line in a notebook; None outside notebooks."""
     if not in_notebook():
         return None
     from IPython.display import display
@@ -173,28 +175,28 @@ def _clock(seconds: float) -> str:
 
 
 class Silent(tune.ProgressReporter):
-    """Tune's own in a notebook, which would clear the cell that `Display` writes into."""
+    """Replaces Tune's notebook reporter, which would clear the cell that `Display` writes to."""
 
     def should_report(self, trials: list[Any], done: bool = False) -> bool:
-        """Never."""
+        """Always False, so that Tune prints nothing."""
         return False
 
 
 class ShowProgress(tune.Callback):
-    """Hands Tune's results to the active Display; holds no state, so that Tune can store it."""
+    """Forwards Tune's events to the active `Display`; stateless, so that Tune can serialize it."""
 
     def on_trial_result(
         self, iteration: int, trials: list[Any], trial: Any, result: dict[str, Any], **info: Any
     ) -> None:
-        """Hand on a measured round; losses before it no longer count.
+        """Forward an evaluation and reset the trial's failure count.
 
-        Tune counts all that a trial ever has, but long runs on spot machines lose many.
+        Only consecutive failures should end a run: long runs on spot instances are preempted often.
         """
-        trial.run_metadata.num_failures = 0
+        ray_internals.reset_failure_count(trial)
         if Display.active is not None:
             Display.active.measured(result)
 
     def on_trial_error(self, iteration: int, trials: list[Any], trial: Any, **info: Any) -> None:
-        """Hand on a failure that Tune does not retry."""
+        """Forward a failure that Tune will not retry."""
         if Display.active is not None:
             Display.active.failed(trial)

@@ -1,8 +1,7 @@
-"""Bad points of a search end early: Optuna's median rule on the measured rounds.
+"""Stop unpromising search trials early with an Optuna pruner.
 
-Points are compared at the same round of their first seed. One whose best value so far is below the
-median of the points that came to their end is pruned: its run ends, its other seeds never start,
-and Optuna is told so. A point that comes through its first seed runs them all.
+Points are compared at the same round of their first seed. When a point is pruned, that run stops
+and its other seeds never start. A point that completes its first seed runs all of them.
 """
 
 from __future__ import annotations
@@ -16,25 +15,25 @@ from fedscale.sweep.search import Suggestions
 
 
 class Pruning(FIFOScheduler):
-    """Tune's view of the pruner: it sees every measured round, and may end the trial."""
+    """Tune scheduler that passes each evaluation to the pruner and stops pruned trials."""
 
     def __init__(self, search: Suggestions, pruned: Callable[[int, dict[str, Any]], None]) -> None:
-        """Take a search.
+        """Attach the scheduler to a search.
 
         Args:
-            search: knows the points of the trials.
-            pruned: called with (number of the point, result) when one has been ended.
+            search: The searcher that maps Tune trials to search points.
+            pruned: Called with the point's index and last result when it is pruned.
         """
         super().__init__()
         self.search, self.pruned = search, pruned
 
     def __getstate__(self) -> dict[str, Any]:
-        """Give Tune's own state nothing: the search's journal has it."""
+        """Save nothing in Tune's checkpoints; the search journal holds the state."""
         return {}
 
     def on_trial_result(self, controller: Any, trial: Any, result: dict[str, Any]) -> str:
-        """Report a measured round; end the trial where the rule says so."""
-        if result["place"] or result["status"] != "running" or result["done"]:
+        """Report an evaluation to the pruner and return whether the trial continues or stops."""
+        if result["seed_index"] or result["status"] != "running" or result["done"]:
             return str(TrialScheduler.CONTINUE)
         number = self.search.numbers[trial.trial_id]
         value, step = float(result["latest"]), int(result["reached"])

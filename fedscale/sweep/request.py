@@ -1,4 +1,4 @@
-"""What is asked of a sweep: its points, and the flags that all sweeps share."""
+"""The options of one sweep invocation, and the limits on a sweep's size."""
 
 from __future__ import annotations
 
@@ -6,20 +6,27 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from fedscale.compat.decorators import backward_compatible
 from fedscale.part import ConfigError
 
+MAX_RUNS = 100_000
+"""Largest number of runs in a grid, and of points in a search."""
+MAX_SEARCH_RUNS = 1_000_000
+"""Largest number of runs in a search, whose runs are not planned in advance."""
+MOST_SEEDS = 10_000
+"""Largest number of seeds in a sweep."""
+
 DECIDED = "decided"
-"""Value of `until` that asks for the sign of the differences alone."""
+"""Value of `until` that adds seeds only until the sign of each difference is known."""
 
 
 def half_width(until: Any) -> float | None:
-    """Return the half width of an interval, in hundredths of the score, that is narrow enough.
+    """Parse `until` into a target confidence-interval half-width, in percentage points.
 
-    Args:
-        until: a number of points; "decided", which gives 0; None = seeds are fixed.
+    "decided" gives 0, and None (a fixed set of seeds) gives None.
 
     Raises:
-        ConfigError: it is something else.
+        ConfigError: The value is neither of these nor a number from 0.01 to 100.
     """
     if until is None or until == DECIDED:
         return None if until is None else 0.0
@@ -29,27 +36,29 @@ def half_width(until: Any) -> float | None:
         points = 0.0
     if not 0.01 <= points <= 100:
         raise ConfigError(
-            f"until={until}: allowed: {DECIDED}, or a number of points, 0.01 to 100 (1 means ±1)"
+            f"until={until}: must be {DECIDED}, or a precision from 0.01 to 100 percentage points "
+            "(1 means ±1)"
         )
     return points
 
 
 RULES = ("median", "hyperband", "halving")
-"""Ways to end a search's bad points early, the best first: see `benchmarks/pruning.py`."""
+"""Names of the pruning rules; the first is the default (compared in `benchmarks/pruning.py`)."""
 
 
 @dataclass(frozen=True)
 class Point:
-    """One configuration of a sweep, run once per seed; label "" for those that are swept."""
+    """One configuration of a sweep, run once per seed. Only reference points have a label."""
 
     method: str
     overrides: Mapping[str, Any]
     label: str = ""
 
 
+@backward_compatible("calls.request")
 @dataclass(frozen=True)
 class Request:
-    """What a user asks of a sweep: the shared flags of every sweep script."""
+    """The options of one sweep invocation, from the command line or from `Sweep.run`."""
 
     scale: str = "offline"
     search: str = "grid"
@@ -62,14 +71,15 @@ class Request:
     dry_run: bool = False
     shared_path: bool = False
     prune: str = ""
-    """One of `RULES`; "" = none."""
+    """Name of the pruning rule; empty disables pruning."""
     track: tuple[str, ...] = ()
     until: float | None = None
-    """Half width of an interval, in points, at which a point has enough seeds; 0 = when its sign is
-    known; None = `seeds` are all."""
+    """Add seeds until confidence intervals have this half-width, in percentage points. 0 waits only
+    for the sign of each difference; None adds no seeds.
+    """
     labels: Mapping[str, str] = field(default_factory=dict)
     colors: Mapping[str, str] = field(default_factory=dict)
-    """What things are called, and their colours, in tables and figures."""
+    """Colours of methods, components and values in figures."""
     overrides: Mapping[str, Any] = field(default_factory=dict)
     typed: bool = True
-    """Asked on a command line: it ends with the report, and messages name flags."""
+    """True for command-line sweeps, which end with a report and name flags in their messages."""

@@ -1,31 +1,29 @@
-"""From the points of a sweep to its runs: each once, and what is to be said of them."""
+"""Expand the points of a sweep into distinct run configurations and notes for the user."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
 
 from fedscale.config import RunConfig
 from fedscale.methods import METHODS
 from fedscale.sweep.axes import Space
 from fedscale.sweep.request import Point, Request
-
-if TYPE_CHECKING:
-    from fedscale.sweep.sweep import Sweep
+from fedscale.sweep.spec import SweepSpec
 
 MOST = 30
-"""Seeds that somebody may ask for by their number; 42 is a seed."""
+"""`--seeds N` up to this value may have been meant as a count, so it triggers a hint."""
 
 
 def resolved(
-    sweep: Sweep, request: Request, points: Sequence[Point]
+    sweep: SweepSpec, request: Request, points: Sequence[Point]
 ) -> tuple[RunConfig, list[tuple[RunConfig, str]], tuple[str, ...], Space | None]:
-    """Return the base, the runs with their labels, what to say of them, and a search's space.
+    """Return the base configuration, the labelled runs, notes, and the search space (or None).
 
-    A key that only some methods have changes those; runs that are then equal are made once.
+    A key applies only to the methods that have it. Identical runs are listed once.
 
     Raises:
-        ConfigError: a configuration that is not allowed, or a key that no method has.
+        ConfigError: A configuration is invalid, or no method has one of the keys.
     """
     search = request.search != "grid"
     starts = [Point(method, {}) for method in (sweep.methods if search else sweep.methods[:1])]
@@ -35,84 +33,116 @@ def resolved(
         space.check()
         points = [*points, *starts]
     grid: dict[str, tuple[RunConfig, str]] = {}
-    lacking: dict[str, list[str]] = {}
-    same: dict[str, str] = {}
+    ignored_by: dict[str, list[str]] = {}
+    duplicates: dict[str, str] = {}
+    progress = _PlanningProgress(len(points) * len(request.seeds))
     for point in points:
-        spare: list[str] = []
-        config = sweep.config(request, point, spare)
-        for key in spare:
+        unused: list[str] = []
+        config = sweep.config(request, point, unused)
+        for key in unused:
             part = getattr(config, key.partition(".")[0])
-            who = part.as_setting if part else config.method
-            who = config.method if key in config.ignored_settings else who
-            lacking.setdefault(key, []).append(who)
+            subject = part.as_setting if part else config.method
+            subject = config.method if key in config.ignored_settings else subject
+            ignored_by.setdefault(key, []).append(subject)
         for seed in request.seeds if not space or point not in starts else ():
+            progress.advance()
             run = config.replace({"seed": seed})
             first, label = grid.setdefault(run.run_id, (run, point.label))
             name, other = point.label or config.case, label or first.case
             if name != other:
-                who, whose = (repr(each) if each else "a swept run" for each in (name, other))
-                same[name] = f"{who} has the settings of {whose}: listed there"
-    typed = {*request.overrides, *sweep.overrides, *sweep.axes}
-    asked = sorted(typed & lacking.keys())
-    for key in asked:
-        if len(lacking[key]) == len(points):
-            sweep.config(request, points[-1])  # refuses it, and says why
+                subject, original = (
+                    repr(each) if each else "a swept run" for each in (name, other)
+                )
+                duplicates[name] = (
+                    f"{subject} has the same settings as {original} and is listed once"
+                )
+    explicit = {*request.overrides, *sweep.overrides, *sweep.axes}
+    ignored = sorted(explicit & ignored_by.keys())
+    for key in ignored:
+        if len(ignored_by[key]) == len(points):
+            sweep.config(request, points[-1])  # raises the error that explains why
     cases = sweep.cases_at(request.scale) if search else {}
     base = bases[sweep.methods[0]].flat()
     keys = dict.fromkeys(key for case in cases.values() for key in case if key in base)
-    has = ", ".join(f"{key}={base[key]}" for key in keys if key not in typed)
-    notes = [f"a search leaves out the cases ({', '.join(cases)}): it has {has}"] * bool(has)
+    defaults = ", ".join(f"{key}={base[key]}" for key in keys if key not in explicit)
+    notes = [f"a search ignores the cases ({', '.join(cases)}) and uses {defaults}"] * bool(
+        defaults
+    )
     notes += (
-        f"{key} is no setting of {', '.join(dict.fromkeys(lacking[key]))}: runs without it"
-        for key in asked
+        f"{key} does not apply to {', '.join(dict.fromkeys(ignored_by[key]))} and is ignored there"
+        for key in ignored
     )
     runs = list(grid.values())
-    tried = list(bases.values()) if search else [run for run, label in runs if not label]
-    notes = [*notes, *same.values(), *_altered(runs), *_unlike(tried, sweep.axes)]
-    notes += _single(request)
+    compared = list(bases.values()) if search else [run for run, label in runs if not label]
+    notes = [
+        *notes,
+        *duplicates.values(),
+        *_replaced_component_notes(runs),
+        *_data_mismatch_notes(compared, sweep.axes),
+    ]
+    notes += _seed_count_hint(request)
     return bases[sweep.methods[0]], runs, tuple(notes), space
 
 
-def _single(request: Request) -> list[str]:
-    """Say that a number of seeds is a seed."""
+class _PlanningProgress:
+    """Prints a line every few seconds while a large grid is being expanded."""
+
+    INTERVAL_S = 5.0
+
+    def __init__(self, total: int) -> None:
+        self.total, self.count, self.last_line = total, 0, time.monotonic()
+
+    def advance(self) -> None:
+        """Count one planned run."""
+        self.count += 1
+        if self.count % 500 == 0 and time.monotonic() - self.last_line > self.INTERVAL_S:
+            print(f"planning: {self.count:,} of {self.total:,} runs ...", flush=True)
+            self.last_line = time.monotonic()
+
+
+def _seed_count_hint(request: Request) -> list[str]:
+    """Return a hint if `--seeds N` was probably meant as a number of seeds."""
     first, *further = request.seeds
     if further or not request.typed or not 1 < first <= MOST:
         return []
-    return [f"--seeds {first} is seed {first} alone; for {first} seeds type --seeds 0-{first - 1}"]
+    return [f"--seeds {first} runs only seed {first}; for {first} seeds use --seeds 0-{first - 1}"]
 
 
-def _altered(runs: Sequence[tuple[RunConfig, str]]) -> list[str]:
-    """Say which of several methods have lost a part that makes them what they are."""
+def _replaced_component_notes(runs: Sequence[tuple[RunConfig, str]]) -> list[str]:
+    """Return a warning for each compared method whose defining component has been overridden."""
     kinds: dict[tuple[str, str], set[type]] = {}
     for run, label in runs:
         for slot in ("local", "merge") if not label else ():
             kinds.setdefault((run.method, slot), set()).add(type(getattr(run, slot)))
     names = {method for method, _ in kinds}
     texts = []
-    for (method, slot), kinds_there in kinds.items():
-        own = METHODS[method].parts.get(slot)
-        if len(names) > 1 and own is not None and type(own) not in kinds_there:
+    for (method, slot), actual in kinds.items():
+        expected = METHODS[method].parts.get(slot)
+        if len(names) > 1 and expected is not None and type(expected) not in actual:
             texts.append(
-                f"{method} is another method here: it has lost its {slot}.name={own.display_name}"
+                f"{method} is no longer the published method, because an override replaces its "
+                f"{slot}.name={expected.display_name}"
             )
     return texts
 
 
-def _unlike(runs: Sequence[RunConfig], axes: Collection[str]) -> list[str]:
-    """Say which methods have other data than the first, and what gives all of them the same."""
+def _data_mismatch_notes(runs: Sequence[RunConfig], axes: Collection[str]) -> list[str]:
+    """Return a warning if methods use different data, with the overrides that align them."""
     data_of: dict[str, dict[str, set[object]]] = {}
     for run in runs:
         for key, value in run.flat().items():
             if key.startswith("data.") and key not in ("data.eval_size", *axes):
                 data_of.setdefault(run.method, {}).setdefault(key, set()).add(value)
     first, *other_methods = data_of or [""]
-    lacks = {
+    mismatches = {
         other: [key for key, values in data_of[first].items() if data_of[other].get(key) != values]
         for other in other_methods
     }
-    keys = dict.fromkeys(key for keys_apart in lacks.values() for key in keys_apart)
+    keys = dict.fromkeys(key for differing in mismatches.values() for key in differing)
     if not keys:
         return []
     words = (f"{key}={','.join(sorted(map(str, data_of[first][key])))}" for key in keys)
-    unlike = ", ".join(other for other, keys_apart in lacks.items() if keys_apart)
-    return [f"{unlike}: other data than {first}, not to be compared; add {' '.join(words)}"]
+    unlike = ", ".join(other for other, differing in mismatches.items() if differing)
+    return [
+        f"{unlike}: not comparable with {first}, which uses different data; add {' '.join(words)}"
+    ]

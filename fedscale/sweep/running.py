@@ -1,16 +1,16 @@
-"""From what is asked of a sweep to its records, its report and an exit status."""
+"""Run a planned sweep, print its report and determine the exit status."""
 
 from __future__ import annotations
 
 import shlex
-import sys
 from typing import TYPE_CHECKING
 
 from rich.console import Console
 
 from fedscale.placement import output
+from fedscale.placement.output import in_notebook
 from fedscale.records import files, reading
-from fedscale.sweep import downloads, duration
+from fedscale.sweep import downloads, dry_run, duration
 from fedscale.sweep.interrupt import STOPPED, Stop, same_command, typed
 from fedscale.sweep.plan import EARLY, Plan
 
@@ -20,21 +20,20 @@ if TYPE_CHECKING:
 
 @output.steady()
 def run(plan: Plan) -> int:
-    """Make a plan's runs; return the process's exit status: 0, 130 if stopped, 1 when runs failed
-    or did not come to their end.
+    """Execute a plan; return 0 on success, 130 if interrupted, 1 if runs failed or are unfinished.
 
     Raises:
-        ConfigError: bad input, before anything starts.
+        ConfigError: The input is invalid; no run has started.
     """
     from fedscale.sweep import tune_runner
 
-    # A notebook keeps all that is written: no block of HTML per line, no line that is rewritten.
+    # Notebooks store all output, so use plain text without HTML or terminal control codes.
     terminal = False if in_notebook() else None
     console = Console(
         soft_wrap=True, markup=False, emoji=False, force_jupyter=False, force_terminal=terminal
     )
     if plan.request.dry_run:
-        plan.describe(console)
+        dry_run.describe(plan, console)
         return 0
     plan.check_storage()
     if plan.request.labels or plan.request.colors:
@@ -43,10 +42,10 @@ def run(plan: Plan) -> int:
         legends.give(plan.folder, plan.request.labels, plan.request.colors)
     stop = Stop(console)
     try:
-        with stop.at_once(), plan.only_writer():
+        with stop.immediate(), plan.only_writer():
             for note in plan.notes:
                 console.print(note)
-            plan.ledger.pack(console)  # what a sweep that was killed left
+            plan.ledger.pack(console)  # files left by a killed sweep
             plan.skip_completed(console)
             for line in (*downloads.pending(run for run, _ in plan.grid), *duration.expected(plan)):
                 console.print(line)
@@ -55,27 +54,23 @@ def run(plan: Plan) -> int:
             finally:
                 plan.ledger.pack(console)
     except KeyboardInterrupt:
-        stop.asked = True
+        stop.requested = True
     again = "run()" if in_notebook() else "run the script again"
-    go_on = same_command(plan.request.fresh and not plan.started) if plan.request.typed else again
-    if stop.asked:
+    resume_command = (
+        same_command(plan.request.fresh and not plan.started) if plan.request.typed else again
+    )
+    if stop.requested:
         done = len(reading.completed(plan.request.results, plan.sweep.name) & plan.run_ids)
-        for why in plan.reasons.values():
-            console.print(why)
+        for reason in plan.reasons.values():
+            console.print(reason)
         console.print(f"stopped; {done} of {plan.count} runs are complete")
-        console.print(f"go on with: {go_on}")
+        console.print(f"resume with: {resume_command}")
         return STOPPED
-    return _finish(plan, console, go_on)
+    return _finish(plan, console, resume_command)
 
 
-def in_notebook() -> bool:
-    """Whether this process is the kernel of a notebook."""
-    shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
-    return getattr(shell, "kernel", None) is not None
-
-
-def _finish(plan: Plan, console: Console, go_on: str) -> int:
-    """Print the table, draw the figure, say where things are and what to type next."""
+def _finish(plan: Plan, console: Console, resume_command: str) -> int:
+    """Print the report, failures, output paths and a next command; return the exit status."""
     sweep, results, written = plan.sweep, plan.request.results, list[str]()
     try:
         runs = reading.load(plan.folder, "runs")
@@ -83,14 +78,14 @@ def _finish(plan: Plan, console: Console, go_on: str) -> int:
             from fedscale.report.reports import report_of
 
             written += report_of(sweep.name, sweep.report)(results, sweep.name)
-    except files.StoreError as error:  # a full disk, say
-        console.print(f"no table or figure: {error}")
+    except files.StoreError as error:  # for example, a full disk
+        console.print(f"the table and figure could not be created: {error}")
         runs = plan.recorded()
-    status = _tell_problems(plan, runs, console, go_on)
-    for line in plan.found:
+    status = _report_problems(plan, runs, console, resume_command)
+    for line in plan.findings:
         console.print(line, highlight=False)
     if tables := ", ".join(reading.tables(plan.folder)):
-        console.print(f"records: {files.shown(plan.folder)} ({tables}: Parquet)")
+        console.print(f"results: {files.shown(plan.folder)} ({tables}: Parquet)")
     for path in written:
         console.print(f"wrote:   {files.shown(path)}")
     if plan.request.typed:
@@ -99,10 +94,12 @@ def _finish(plan: Plan, console: Console, go_on: str) -> int:
     return status
 
 
-def _tell_problems(plan: Plan, runs: pd.DataFrame, console: Console, go_on: str) -> int:
-    """Say which runs did not come to their end, and why; return the exit status."""
-    bad = runs[~runs["status"].isin(["completed", "pruned"]) & runs["run_id"].isin(plan.run_ids)]
-    for _, row in bad.iterrows():
+def _report_problems(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str) -> int:
+    """Print the unfinished runs with their reasons, and all warnings; return the exit status."""
+    unsuccessful = runs[
+        ~runs["status"].isin(["completed", "pruned"]) & runs["run_id"].isin(plan.run_ids)
+    ]
+    for _, row in unsuccessful.iterrows():
         noted = plan.reasons.pop(row["run_id"], "")
         reason = row["reason"] or noted
         status = row["status"].replace("running", "unfinished")
@@ -112,12 +109,12 @@ def _tell_problems(plan: Plan, runs: pd.DataFrame, console: Console, go_on: str)
         console.print(f"{name}: {plan.reasons.pop(name, '') or 'not started'}")
     for name, reason in plan.reasons.items():
         console.print(f"{name}: {reason}")
-    # By a disk or by machines, not by the run itself: it can go on.
-    cut = bad["reason"].fillna("").str.startswith(("StoreError", "WorkerLost"))
+    # Runs that were stopped by storage or node failures can be resumed.
+    resumable = unsuccessful["reason"].fillna("").str.startswith(("StoreError", "WorkerLost"))
     early = EARLY in plan.reasons
-    if missing or early or (bad["status"].eq("running") | cut).any():
-        console.print(f"go on with: {go_on}")
+    if missing or early or (unsuccessful["status"].eq("running") | resumable).any():
+        console.print(f"resume with: {resume_command}")
     warned = runs[runs["run_id"].isin(plan.run_ids) & runs["warnings"].fillna("").ne("")]
     for warning, group in warned.groupby("warnings"):
         console.print(f"warning: {len(group)} of {len(plan.run_ids)} runs: {warning}")
-    return 1 if missing or early or bad["status"].ne("diverged").any() else 0
+    return 1 if missing or early or unsuccessful["status"].ne("diverged").any() else 0

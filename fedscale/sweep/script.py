@@ -1,4 +1,4 @@
-"""The script of a sweep that was typed on a command line."""
+"""`fedscale sweep --save`: write a command-line sweep as a Python script."""
 
 from __future__ import annotations
 
@@ -15,37 +15,33 @@ if TYPE_CHECKING:
 
 
 def write(written: str, path: str) -> None:
-    """Write a script.
-
-    Args:
-        written: its text.
-        path: where; a folder that is missing is made.
+    """Write the source text `written` to a new file, creating parent folders as needed.
 
     Raises:
-        ConfigError: there is a file already, or it cannot be written.
+        ConfigError: The file exists, does not end in .py, or cannot be written.
     """
-    place = Path(path).expanduser()
-    if place.suffix != ".py":
-        raise ConfigError(f"--save {path}: allowed: a name that ends in .py")
+    target = Path(path).expanduser()
+    if target.suffix != ".py":
+        raise ConfigError(f"--save {path}: the file name must end in .py")
     try:
-        place.parent.mkdir(parents=True, exist_ok=True)
-        with place.open("x", encoding="utf-8") as file:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with target.open("x", encoding="utf-8") as file:
             file.write(written)
     except FileExistsError:
-        raise ConfigError(f"--save {path}: is there already; choose another name") from None
+        raise ConfigError(f"--save {path}: the file already exists; choose another name") from None
     except OSError as error:
         raise ConfigError(f"--save {path}: {error.strerror}") from None
 
 
 def text(plan: Plan) -> str:
-    """Return the script that asks for the same runs."""
+    """Return the source of a script that produces the same runs as `plan`."""
     sweep, request = plan.sweep, plan.request
     known: dict[str, Any] = {}
     searched = plan.space.examples() if plan.space else []
     for run in [plan.base, *searched, *(config for config, _ in plan.grid)]:
         known = {**run.flat(), **known}
     axes = {key: _axis(key, axis, known) for key, axis in sweep.axes.items()}
-    # A part of one's own keeps the path that was typed.
+    # A custom component keeps the path given on the command line.
     fixed = {k: _literal(v if ":" in v else known[k]) for k, v in request.overrides.items()}
     methods = sweep.methods[0] if len(sweep.methods) == 1 else sweep.methods
     lines = [f"    {_literal(methods)},", f"    name={_literal(sweep.name)},"]
@@ -78,29 +74,29 @@ def text(plan: Plan) -> str:
 def _mapping(name: str, values: Mapping[str, str]) -> list[str]:
     if not values:
         return []
-    inside = [f"        {_literal(key)}: {value}," for key, value in values.items()]
-    return [f"    {name}={{", *inside, "    },"]
+    items = [f"        {_literal(key)}: {value}," for key, value in values.items()]
+    return [f"    {name}={{", *items, "    },"]
 
 
 def _axis(key: str, axis: Axis, known: Mapping[str, Any]) -> str:
     if axis.searched:
         return f"Axis(low={axis.low}, high={axis.high}{', log=True' if axis.log else ''})"
-    return _literal(tuple(_typed(value, known[key]) for value in axis.values))
+    return _literal(tuple(_convert_like(value, known[key]) for value in axis.values))
 
 
-def _typed(word: Any, example: Any) -> Any:
-    """Return a typed word as a value of the example's type."""
+def _convert_like(word: Any, example: Any) -> Any:
+    """Convert a command-line string to the type of `example`."""
     if isinstance(example, bool):
         return str(word).lower() in ("true", "1", "yes", "on", "t", "y")
     return int(float(word)) if isinstance(example, int) else type(example)(word)
 
 
 def _literal(value: Any) -> str:
-    """Return Python's text of a value, with the quotes of the other scripts."""
+    """Return a Python literal for `value`, preferring double quotes."""
     if isinstance(value, str):
         text = repr(value)
         return f'"{text[1:-1]}"' if text[0] == "'" and '"' not in text else text
     if isinstance(value, tuple):
-        inside = ", ".join(_literal(each) for each in value)
-        return f"({inside},)" if len(value) == 1 else f"({inside})"
+        items = ", ".join(_literal(each) for each in value)
+        return f"({items},)" if len(value) == 1 else f"({items})"
     return repr(value)

@@ -1,9 +1,8 @@
-"""A search by Optuna that any kill leaves whole: its journal lies beside the sweep's records.
+"""A crash-safe Optuna search, backed by a journal in the sweep's results folder.
 
-The journal says in order what was asked and what was answered. It is written whole, before a
-suggestion is handed out and when a result is told. A later process repeats it on a new study of the
-same seed, after which the sampler stands where it stood: nothing is asked or told twice, and
-suggestions without a result are handed out again.
+The journal lists every suggestion and result in order, and is rewritten atomically after each. To
+resume, the events are replayed on a new study with the same seed, which restores the sampler
+exactly. Suggestions without a result are then run again.
 """
 
 from __future__ import annotations
@@ -28,18 +27,20 @@ if TYPE_CHECKING:
     from fedscale.config import RunConfig
 
 ATTEMPTS = 10
-"""How often Optuna is asked for a point that it has not suggested yet."""
+"""Number of attempts to get a point from Optuna that has not been tried yet."""
 MOST_LEFT = 200
-"""Points among which the last attempt chooses."""
+"""Number of untried points from which the last attempt picks one at random."""
+DEFAULT_STARTUP = 10
+"""Optuna's number of random start-up trials; assumed for journals that do not store one."""
+
+
+def startup_trials(samples: int) -> int:
+    """Return how many of a search's `samples` points are random before TPE guides the rest."""
+    return min(DEFAULT_STARTUP, max(2, samples // 2))
 
 
 def pruner(rule: str, rounds: int) -> optuna.pruners.BasePruner:
-    """Return what ends points early.
-
-    Args:
-        rule: one of `RULES`, or "".
-        rounds: of a whole run.
-    """
+    """Return the Optuna pruner named `rule` ("" for none) for runs of `rounds` rounds."""
     if rule == "median":
         return optuna.pruners.MedianPruner(n_min_trials=5)
     if rule == "halving":
@@ -49,19 +50,26 @@ def pruner(rule: str, rounds: int) -> optuna.pruners.BasePruner:
     return optuna.pruners.NopPruner()
 
 
-def optuna_study(mode: str, seed: int, rule: str, rounds: int) -> optuna.Study:
-    """Return a study without points; mode: "max" or "min", the others as of `pruner`."""
+def optuna_study(
+    mode: str, seed: int, rule: str, rounds: int, startup: int = DEFAULT_STARTUP
+) -> optuna.Study:
+    """Create an empty in-memory study with a seeded TPE sampler and the pruner named `rule`."""
     optuna.logging.set_verbosity(optuna.logging.ERROR)
     return optuna.create_study(
-        study_name="search",  # points are dealt out to Hyperband's brackets by it
-        sampler=optuna.samplers.TPESampler(seed=seed),
+        study_name="search",  # fixed, because Hyperband hashes it to assign brackets
+        sampler=optuna.samplers.TPESampler(seed=seed, n_startup_trials=startup),
         pruner=pruner(rule, rounds),
         direction="maximize" if mode == "max" else "minimize",
     )
 
 
+def _identity(search: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that must match for a saved search to be resumed."""
+    return {key: value for key, value in search["about"].items() if key != "startup"}
+
+
 class Study:
-    """Optuna's study of a sweep and its journal `<root>/<sweep>/_search.json`."""
+    """A sweep's Optuna study together with its journal, `<results>/<sweep>/_search.json`."""
 
     def __init__(
         self,
@@ -74,23 +82,24 @@ class Study:
         applies: Callable[[Point, str], bool] = lambda point, key: True,
         prune: str = "",
         rounds: int = 1,
+        startup: int = DEFAULT_STARTUP,
     ) -> None:
-        """Begin a search, or go on with one.
+        """Start a search, or resume the saved search that has the same settings.
 
         Args:
-            place: folder of the sweep.
-            space: key → distribution.
+            place: The sweep's results folder.
+            space: The distribution of each key.
             mode: "max" or "min".
-            seed: of the sampler.
-            about: what else decides the results; kept in the journal.
-            fresh: begin anew; else the search with the same settings is repeated, if there is one.
-            applies: whether a point, as far as it is known, has a key; the others are not asked.
-            prune: end points early, see `Request` and `fedscale.sweep.pruning`.
-            rounds: of a whole run.
+            seed: Seed of the sampler.
+            about: All other settings that affect the results; they identify the search.
+            fresh: Replace a saved search instead of resuming it.
+            applies: Returns whether a key is sampled for a partly specified point.
+            prune: Name of the pruning rule, or "".
+            rounds: Number of rounds in a full run.
+            startup: Number of random start-up trials. A resumed search keeps its own.
 
         Raises:
-            OtherSearch: the journal is damaged, or of another Optuna.
-            StoreError: it cannot be read.
+            StoreError: The journal is unreadable, damaged, or from an incompatible Optuna version.
         """
         self.place, self.space, self.applies = place, dict(space), applies
         to_json = optuna.distributions.distribution_to_json
@@ -102,73 +111,66 @@ class Study:
         with suppress(OtherSearch) if fresh else nullcontext():
             searches = journal.read(place)
         if prune:
-            self.about["prune"] = prune == "median" or prune  # the only one of earlier versions
-        self.study = optuna_study(mode, seed, prune, rounds)
+            self.about["prune"] = prune == "median" or prune  # journals store "median" as true
+        saved = [search for search in searches if _identity(search) == self.about]
+        self.others = [search for search in searches if _identity(search) != self.about]
+        """Saved searches with other settings, which stay in the journal."""
+        if saved and not fresh:
+            self.about = saved[-1]["about"]  # keeps the original order of the axes
+            self.space = {key: self.space[key] for key in self.about["space"]}
+        elif startup != DEFAULT_STARTUP:
+            self.about["startup"] = startup
+        self.startup: int = self.about.get("startup", DEFAULT_STARTUP)
+        self.study = optuna_study(mode, seed, prune, rounds, self.startup)
         self.events: list[list[Any]] = []
         self.trials: list[optuna.Trial] = []
         self.points: list[Point] = []
-        """What was asked, in order."""
+        """The suggested points, in order."""
         self.told: dict[int, float] = {}
-        """Number of a point → its result, of a pruned one the last."""
+        """Result by point index: the last value if pruned, and infinitely bad if failed."""
         self.pruned: set[int] = set()
         self.reported: set[tuple[int, int]] = set()
-        self.others: list[dict[str, Any]] = []
-        """Searches with other settings."""
-        self.replaced: list[Point] = []
-        """Points of the search that this one begins anew."""
-        for search in searches:
-            self._take_up(search, fresh)
+        events = saved[-1]["events"] if saved else []
+        self.replaced: list[Point] = [point for kind, _, point in events if fresh and kind == "ask"]
+        """Points of the saved search that `fresh` discards."""
+        if not fresh:
+            self._replay(events)
         self.waiting = [n for n in range(len(self.points)) if n not in self.told]
-        """Numbers of points that were asked for and have no result; nobody works on them."""
+        """Indices of suggested points that have no result and are not running."""
         self.is_exhausted = False
-        """Whether every point that there is was asked for."""
-
-    def _take_up(self, search: dict[str, Any], fresh: bool) -> None:
-        """Go on with a search of the journal if it has the same settings, or replace it."""
-        if search["about"] != self.about:
-            self.others.append(search)
-        elif fresh:
-            self.replaced += (point for kind, _, point in search["events"] if kind == "ask")
-        else:
-            self.about = search["about"]  # the axes in the order in which they were asked
-            self.space = {key: self.space[key] for key in self.about["space"]}
-            self._repeat(search["events"])
+        """Whether every point of a finite space has been suggested."""
 
     def forget(self) -> None:
-        """Remove from the journal what is replaced.
-
-        Raises:
-            StoreError: it cannot be written.
-        """
+        """Remove the replaced search from the journal."""
         journal.write(self.place, self.others)
 
-    def _repeat(self, events: Sequence[Any]) -> None:
+    def _replay(self, events: Sequence[Any]) -> None:
         for kind, number, value in events:
             if kind == "ask":
                 self._ask(value)
                 self.points[number] = value
             else:
-                self._take(kind, number, value)
+                self._apply(kind, number, value)
         self.events = list(events)
 
     def _ask(self, before: Point | None = None) -> bool:
-        """Add a point that was never asked for; return whether there is one.
+        """Append an untried point; return False if none is left.
 
-        Optuna suggests good points again and again. It is then asked once more, and after some
-        times it is given a point that is left.
+        Optuna tends to repeat good points. Duplicates are rejected, and the last attempt enqueues a
+        random untried point.
 
         Args:
-            before: the point that an earlier process got here; an earlier version took some twice.
+            before: During replay, the point stored in the journal. It may be a duplicate.
 
         Raises:
-            OtherSearch: this Optuna suggests another.
+            StoreError: The installed Optuna does not reproduce the stored point.
         """
         for attempt in range(ATTEMPTS):
             if attempt == ATTEMPTS - 1:
-                left = [*islice(self._left(), MOST_LEFT)]
-                if not left:
+                untried = [*islice(self._untried(), MOST_LEFT)]
+                if not untried:
                     return False
-                self.study.enqueue_trial(random.Random(len(self.points)).choice(left))
+                self.study.enqueue_trial(random.Random(len(self.points)).choice(untried))
             trial, point = self.study.ask(), Point()
             for key, axis in self.space.items():
                 if self.applies(point, key):
@@ -187,29 +189,25 @@ class Study:
             self.study.tell(trial, state=optuna.trial.TrialState.FAIL)
         return False
 
-    def _left(self) -> Iterator[Point]:
-        """Yield points that were never asked for; what is continuous in them is left to Optuna."""
+    def _untried(self) -> Iterator[Point]:
+        """Yield untried combinations of discrete values; Optuna fills in the continuous ones."""
         return (
             point
-            for point, is_whole in combinations(self.space, self.applies)
-            if not is_whole or point not in self.points
+            for point, is_discrete in combinations(self.space, self.applies)
+            if not is_discrete or point not in self.points
         )
 
     def next(self, busy: Collection[int] = ()) -> int | None:
-        """Return the number of the next point: one that waits, or a new one, which is recorded.
+        """Return the index of the next point to run, or None if there is none at the moment.
+
+        Unfinished points come first. A new point is written to the journal before it is returned.
 
         Args:
-            busy: points whose runs are being made; one that is equal waits for them.
-
-        Returns:
-            None if there is none now.
-
-        Raises:
-            StoreError: the journal cannot be written.
+            busy: Indices of running points; a duplicate of one of them has to wait.
         """
-        under_way = [self.points[number] for number in busy]
+        running = [self.points[number] for number in busy]
         for number in self.waiting:
-            if self.points[number] not in under_way:
+            if self.points[number] not in running:
                 self.waiting.remove(number)
                 return number
         if not self._ask():
@@ -220,27 +218,20 @@ class Study:
         return number
 
     def tell(self, number: int, value: float) -> None:
-        """Take the result of a point; a second one is left out.
-
-        Raises:
-            StoreError: the journal cannot be written.
-        """
-        if number not in self.told and math.isfinite(value):
-            self._take("tell", number, value)
-            self._write("tell", number, value)
+        """Record a point's result, once. NaN or infinity marks a failure, which ranks last."""
+        if number not in self.told:
+            kind, result = ("tell", value) if math.isfinite(value) else ("fail", None)
+            self._apply(kind, number, result)
+            self._write(kind, number, result)
 
     def report(self, number: int, step: int, value: float) -> bool:
-        """Take a measured round of a point; return whether the point is pruned now.
-
-        Raises:
-            StoreError: the journal cannot be written.
-        """
+        """Record an intermediate evaluation of a point; return whether it is now pruned."""
         if number in self.told or (number, step) in self.reported or not math.isfinite(value):
             return False
         events: dict[str, Any] = {"report": [step, value]}
-        if self._take("report", number, [step, value]):
+        if self._apply("report", number, [step, value]):
             events["prune"] = value
-            self._take("prune", number, value)
+            self._apply("prune", number, value)
         for kind, content in events.items():
             self._write(kind, number, content)
         return "prune" in events
@@ -249,21 +240,24 @@ class Study:
         """Return the last round that a point has reported."""
         return max(step for point, step in self.reported if point == number)
 
-    def why(self, number: int) -> str:
-        """Say why a point was pruned."""
+    def pruning_reason(self, number: int) -> str:
+        """Return a message that explains why a point was pruned."""
         value, metric = self.told[number], self.about["metric"]
-        less = "worse than the median" if self.about["prune"] is True else "not among the best"
-        return f"round {self.reached(number)}: {metric} {value:.4f} is {less}"
+        verdict = "worse than the median" if self.about["prune"] is True else "not among the best"
+        return f"round {self.reached(number)}: {metric} {value:.4f} is {verdict}"
 
-    def _take(self, kind: str, number: int, value: Any) -> bool:
-        """Hand a result to Optuna; return whether it would end the point now.
+    def _apply(self, kind: str, number: int, value: Any) -> bool:
+        """Pass a journal event to Optuna; return whether the pruner would stop the point.
 
-        Optuna must be asked in a repetition, too: it notes who has passed which round.
+        The pruner is queried during replay too, because it records which trials passed each rung.
         """
         if kind == "report":
             self.reported.add((number, value[0]))
             self.trials[number].report(value[1], value[0])
             return bool(self.trials[number].should_prune())
+        if kind == "fail":
+            self._rank_last(number)
+            return False
         self.told[number] = value
         if kind == "prune":
             self.pruned.add(number)
@@ -272,25 +266,42 @@ class Study:
             self.study.tell(self.trials[number], value)
         return False
 
-    def findings(self, penalty: float | None = None) -> list[str]:
-        """Return in words the best point that was told, and which settings matter.
+    def _rank_last(self, number: int) -> None:
+        """Make the sampler treat a failed point as worse than any other, whatever the metric.
+
+        TPE ignores failed trials and would keep sampling near them. It ranks pruned trials without
+        intermediate values last, and pruners ignore those, so the point is added again as one.
+        """
+        trial, states = self.trials[number], optuna.trial.TrialState
+        self.told[number] = -math.inf if self.about["mode"] == "max" else math.inf
+        self.study.tell(trial, state=states.FAIL)
+        self.study.add_trial(
+            optuna.trial.create_trial(
+                state=states.PRUNED, params=trial.params, distributions=trial.distributions
+            )
+        )
+
+    def findings(self, failed: Collection[int] = ()) -> list[str]:
+        """Return summary lines with the best point and the hyperparameter importances.
 
         Args:
-            penalty: what a run that fails counts with.
-
-        Raises:
-            ValueError: none was.
+            failed: Indices of points with a failed run. They cannot be the best, even if they were
+                scored with a finite penalty.
         """
-        best, metric = self.study.best_trial, self.about["metric"]
-        if best.value == penalty:
-            return [f"the search found nothing: no point has a better {metric} than a failed run"]
-        number = [trial.number for trial in self.trials].index(best.number)
+        metric = self.about["metric"]
+        failed = {*failed, *(n for n, value in self.told.items() if not math.isfinite(value))}
+        completed = sorted(self.told.keys() - self.pruned - {*failed})
+        if not completed:
+            return [f"the search found nothing: no point completed with a finite {metric}"]
+        sign = 1 if self.about["mode"] == "max" else -1
+        number = max(completed, key=lambda n: sign * self.told[n])
         point = ", ".join(
             f"{key}={value:.4g}" if isinstance(value, float) else f"{key}={value}"
             for key, value in self.points[number].items()
         )
         return [
-            f"best of the search: {point} ({metric} {best.value:.4f})",
+            f"best of the search: {point} ({metric} {self.told[number]:.4f})",
+            *([f"failed and ranked last: {len(failed)} of {len(self.told)}"] if failed else []),
             *([f"all {len(self.points)} points were tried"] if self.is_exhausted else []),
             *([f"pruned early: {len(self.pruned)} of {len(self.told)}"] if self.pruned else []),
             *importance.in_words(self.study, metric),
@@ -302,25 +313,25 @@ class Study:
 
 
 class Suggestions(Searcher):
-    """Tune's view of a Study: asks for a trial's point, tells what the finished trial reported."""
+    """Tune searcher that takes its points from a `Study` and reports the results back."""
 
     def __init__(
         self, study: Study, mode: str, prepare: Callable[[Point], list[RunConfig]]
     ) -> None:
-        """Take a study.
+        """Wrap a study.
 
         Args:
-            study: asked and told by this process alone.
+            study: The study, which no other process may use.
             mode: "max" or "min".
-            prepare: called with each point before it is handed out; returns its runs.
+            prepare: Called with each point before it starts; returns the point's runs.
         """
         super().__init__(metric="score", mode=mode)
         self.study, self.prepare = study, prepare
         self.numbers: dict[str, int] = {}
-        """Trial that goes on → number of its point."""
+        """Point index of each running trial, by trial ID."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """Give Tune's own state nothing of the study: the journal has it."""
+        """Save nothing in Tune's checkpoints; the journal holds the state."""
         return {}
 
     def set_search_properties(self, *_: Any, **__: Any) -> bool:
@@ -328,24 +339,34 @@ class Suggestions(Searcher):
         return True
 
     def suggest(self, trial_id: str) -> Any:
-        """Return the runs of a trial's point; None = ask again later, FINISHED = never."""
+        """Return the runs of the next point, None to make Tune wait, or FINISHED."""
+        running, finished, startup = len(self.numbers), len(self.study.told), self.study.startup
+        # A small search waits for its start-up results; else all its points might start at random.
+        if startup < DEFAULT_STARTUP and finished < startup <= finished + running:
+            return None
         number = self.study.next(self.numbers.values())
         if number is None:
-            is_over = self.study.is_exhausted and not self.study.waiting
-            return self.FINISHED if is_over else None
+            is_finished = self.study.is_exhausted and not self.study.waiting
+            return self.FINISHED if is_finished else None
         self.numbers[trial_id] = number
         return {"runs": self.prepare(self.study.points[number])}
 
     def on_trial_complete(
         self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False
     ) -> None:
-        """Tell the result of a trial that came to its end; others are handed out on resume."""
-        number = self.numbers.pop(trial_id, None)  # Tune may say it twice
-        if number is not None and result and result.get("done") and result["tells"] and not error:
+        """Record a finished trial's score; interrupted trials run again when the search resumes."""
+        number = self.numbers.pop(trial_id, None)  # Tune may call this twice
+        if (
+            number is not None
+            and result
+            and result.get("done")
+            and result["conclusive"]
+            and not error
+        ):
             self.study.tell(number, float(result["score"]))
 
     def save(self, checkpoint_path: str) -> None:
-        """Write nothing: the journal is written as things happen."""
+        """Skip Tune's checkpoint; the journal is written after every event."""
 
     def restore(self, checkpoint_path: str) -> None:
-        """Read nothing: a Study reads its journal."""
+        """Ignore Tune's checkpoint; `Study` resumes from the journal."""

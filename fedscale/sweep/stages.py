@@ -1,4 +1,4 @@
-"""Ray Tune's view of a sweep whose later runs follow from what the first ones said."""
+"""A Tune searcher for sweeps that choose further runs from the results of earlier ones."""
 
 from __future__ import annotations
 
@@ -11,43 +11,43 @@ from fedscale.config import RunConfig
 
 
 class Stages(Searcher):
-    """Hands runs out, and the next ones when all of them are over: so time decides on no seed."""
+    """Starts runs in batches and waits for each, so that timing cannot affect the next batch."""
 
     def __init__(
         self, first: Sequence[RunConfig], following: Callable[[], Sequence[RunConfig]]
     ) -> None:
-        """Take the first runs, and what returns the next ones; none = the sweep is over."""
+        """Start with the batch `first`; `following` returns the next batch, empty at the end."""
         super().__init__()
-        self.left, self.following = [*first], following
+        self.pending, self.following = [*first], following
         self.trials: set[str] = set()
-        """Trials that go on."""
+        """IDs of the running trials."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """Give Tune's own state nothing: the records have it."""
+        """Save nothing in Tune's checkpoints; the saved results hold the state."""
         return {}
 
     def set_search_properties(self, *_: Any, **__: Any) -> bool:
-        """Accept whatever Tune follows: nothing here depends on it."""
+        """Accept any metric and mode; this searcher uses neither."""
         return True
 
     def suggest(self, trial_id: str) -> Any:
-        """Return a trial's run; None = ask again later, FINISHED = never."""
-        if not self.left and self.trials:
+        """Return the next trial's configuration, None to make Tune wait, or FINISHED."""
+        if not self.pending and self.trials:
             return None
-        self.left = self.left or [*self.following()]
-        if not self.left:
+        self.pending = self.pending or [*self.following()]
+        if not self.pending:
             return self.FINISHED
         self.trials.add(trial_id)
-        return {"runs": [self.left.pop(0)]}
+        return {"runs": [self.pending.pop(0)]}
 
     def on_trial_complete(
         self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False
     ) -> None:
-        """Count a trial that came to its end, good or bad."""
+        """Mark a trial as finished, whether it succeeded or failed."""
         self.trials.discard(trial_id)
 
     def save(self, checkpoint_path: str) -> None:
-        """Write nothing."""
+        """Skip Tune's checkpoint; sweeps resume from their saved results."""
 
     def restore(self, checkpoint_path: str) -> None:
-        """Read nothing."""
+        """Ignore Tune's checkpoint; sweeps resume from their saved results."""

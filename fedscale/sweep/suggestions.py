@@ -1,4 +1,4 @@
-"""Points of a search: what Optuna suggests for each key, and which points there are."""
+"""Sample, enumerate and compare the points of a search space."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Point = dict[str, Any]
 
 
 def suggested(trial: optuna.Trial, key: str, axis: optuna.distributions.BaseDistribution) -> Any:
-    """Return what Optuna suggests for a key."""
+    """Ask an Optuna trial for a value of `key` from the given distribution."""
     if isinstance(axis, optuna.distributions.CategoricalDistribution):
         return trial.suggest_categorical(key, axis.choices)
     if isinstance(axis, IntDistribution):
@@ -27,18 +27,18 @@ def combinations(
     applies: Callable[[Point, str], bool],
     start: Point | None = None,
 ) -> Iterator[tuple[Point, bool]]:
-    """Yield what the keys without continuous values may be together, and whether that is all.
+    """Yield each combination of discrete values, and whether it has no continuous key left to set.
 
     Args:
-        space: key → distribution.
-        applies: whether a point, as far as it is known, has a key.
-        start: the values of the first keys; None = of none.
+        space: The distribution of each key.
+        applies: Returns whether a key applies to a partly specified point.
+        start: Values that have already been chosen.
     """
     point = start or {}
-    for place, (key, axis) in enumerate(space.items()):
+    for index, (key, axis) in enumerate(space.items()):
         if not applies(point, key):
             continue
-        rest = dict([*space.items()][place + 1 :])
+        rest = dict([*space.items()][index + 1 :])
         if isinstance(axis, FloatDistribution):
             yield from ((more, False) for more, _ in combinations(rest, applies, point))
             return
@@ -56,7 +56,7 @@ def _values(axis: optuna.distributions.BaseDistribution) -> Sequence[Any]:
 
 
 def same(a: Any, b: Any) -> bool:
-    """Whether two suggestions are one, but for the last digits of another processor."""
+    """Return whether two points are equal up to rounding differences between CPUs."""
     if isinstance(a, dict):
         return a.keys() == b.keys() and all(same(a[key], b[key]) for key in a)
     if isinstance(a, float) and isinstance(b, float):

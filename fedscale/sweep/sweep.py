@@ -1,4 +1,4 @@
-"""A sweep: methods over the values of any keys, in a notebook, as a script or from typed words."""
+"""The public `Sweep` class, for notebooks, scripts and the command line."""
 
 from __future__ import annotations
 
@@ -6,57 +6,73 @@ import hashlib
 import math
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import ConfigError, RunConfig, parse_overrides, preset
 from fedscale.records import reading, schemas
 from fedscale.sweep.axes import Axis, check_name
 from fedscale.sweep.options import SAMPLES, run_command, sweep_options
-from fedscale.sweep.request import RULES, Point, Request, half_width
+from fedscale.sweep.request import (
+    MAX_RUNS,
+    MAX_SEARCH_RUNS,
+    MOST_SEEDS,
+    RULES,
+    Point,
+    Request,
+    half_width,
+)
+from fedscale.sweep.spec import Report
 
 if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.figure import Figure
 
-Report = Callable[[str, str], Sequence[str]]
-"""(results, sweep) → the files it wrote; prints the table."""
 
-
+@renamed_attributes(paper_overrides="paper", space="axes")
 class Sweep:
-    """Methods over the values of any keys; every point runs once per seed.
+    """Compare methods over a grid of settings, or search hyperparameters, with several seeds.
 
-    In a notebook:
+    In Python, call `run()` and then `table()` or `figure()`. A script can instead end with
+    `main()`, which accepts the options of `fedscale sweep`.
 
-        sweep = fs.Sweep("dpsgd_pt", merge=Trimmed(), grid={"merge.trim": [0, 1, 2]}, rounds=5)
-        sweep.run()
-        sweep.table()
+    Args:
+        methods: One method name or several; `fedscale methods` lists them.
+        grid: The values of each swept key: numbers, strings, component objects, or an `Axis` with a
+            search range. Methods ignore keys that they do not have. Stored as `axes`.
+        cases: Named groups of overrides that vary together; saved in the `case` column.
+        seeds: The seeds, or their number: 3 means (0, 1, 2).
+        name: Name of the results subfolder; by default derived from the methods and keys.
+        overrides: Settings or components for all runs.
+        search: Number of points for an Optuna search; 0 runs the full grid.
+        until: Add seeds until each score difference is known to within this many percentage points,
+            or, with "decided", until its sign is known.
+        references: Baselines by label; each is a method name or (method, overrides).
+        offline: Overrides that apply only at the offline scale.
+        paper: Overrides that apply only at the paper scale.
+        pretrained: Overrides that apply only at the pretrained scale.
+        paper_cases: Cases that replace `cases` at the paper scale.
+        metric: The result column to optimize; by default the task's primary score.
+        mode: "max" or "min"; by default the metric's own direction.
+        penalty: A score to give Optuna for a failed run, instead of ranking its point last. Such a
+            point is never reported as the best in either case.
+        labels: Display names of methods, components, values or keys; saved with the results.
+        colors: Their colours in figures, such as {"dfrost": "tab:red"}.
+        about: Description for the script's `--help`.
+        advice: A follow-up command to print when the script ends.
+        report: A function that replaces the default tables and figures.
+        **more: Further overrides, such as `rounds=5`.
 
-    A script ends with `sweep.main()`, which reads the flags that all sweeps share.
-
-    Attributes:
-        methods: names in `methods.METHODS`, one or several.
-        axes: `grid`: key → values. Numbers, words, or whole parts: {"merge": ["ot", Trimmed()]}. An
-            `Axis` also has the interval of a search. A method that lacks a key runs without it.
-        cases: name → overrides that go together (`case` in the records).
-        seeds: the seeds, or how many: 3 is (0, 1, 2).
-        name: of the records' folder; "" = made of methods and keys.
-        overrides: key → value, or slot → part, for all runs. Further arguments join them.
-        search: suggestions of an Optuna search; 0 = every point of the grid.
-        until: go on with more seeds for each point until its difference is known to so many points
-            of accuracy, or until it is "decided": its sign is. None = `seeds` are all.
-        references: label → method of runs that the swept ones are set beside, or (method,
-            overrides).
-        offline, paper, pretrained: overrides at one scale only; paper_cases: the cases at the
-            paper's scale, where they are others.
-        metric, mode, penalty: the column that a search follows, "" = the score of what is learnt;
-            whether "max" or "min" of it is best; and its value for a diverged run.
-        labels, colors: what methods, parts, values and keys are called in tables and figures, and
-            their colours: {"dfrost": "ours"}, {"dfrost": "tab:red"}. They stay with the records.
-        about, advice: what a script says of itself, and what to type next.
-        report: table and figures, where they are others than `report.reports` has for the name.
+    Examples:
+        >>> import fedscale as fs
+        >>> sweep = fs.Sweep(["fedavg", "scaffold"], grid={"local.lr": [0.01, 0.1]}, rounds=5)
+        >>> [(point.method, point.overrides["local.lr"]) for point in sweep.points("offline")]
+        [('fedavg', 0.01), ('fedavg', 0.1), ('scaffold', 0.01), ('scaffold', 0.1)]
     """
 
+    @backward_compatible("calls.sweep")
     def __init__(
         self,
         methods: str | Sequence[str],
@@ -74,7 +90,7 @@ class Sweep:
         pretrained: Mapping[str, Any] | None = None,
         paper_cases: Mapping[str, Mapping[str, Any]] | None = None,
         metric: str = "",
-        mode: str = "max",
+        mode: str = "",
         penalty: float | None = None,
         labels: Mapping[str, str] | None = None,
         colors: Mapping[str, str] | None = None,
@@ -83,20 +99,21 @@ class Sweep:
         report: Report | None = None,
         **more: Any,
     ) -> None:
-        self.methods = (methods,) if isinstance(methods, str) else tuple(methods)
+        self.methods: tuple[str, ...] = (methods,) if isinstance(methods, str) else tuple(methods)
         self.axes = {key: Axis.of(values) for key, values in (grid or {}).items()}
         self.cases, self.paper_cases = cases or {}, paper_cases or {}
-        self.seeds = tuple(range(seeds)) if isinstance(seeds, int) else tuple(seeds)
-        self.name = name or _name(self.methods, [*self.axes])
+        seeds = range(seeds) if isinstance(seeds, int) else seeds
+        self.seeds = tuple(islice(seeds, MOST_SEEDS + 1))  # enough for `check` to reject too many
+        self.name = name or _default_name(self.methods, [*self.axes])
         self.overrides = {**(overrides or {}), **more}
         self.search, self.until = search, until
-        self.references = {
+        self.references: dict[str, tuple[str, Mapping[str, Any]]] = {
             label: (chosen, {}) if isinstance(chosen, str) else chosen
             for label, chosen in (references or {}).items()
         }
         self.offline, self.paper, self.pretrained = offline or {}, paper or {}, pretrained or {}
         self.metric, self.mode = metric, mode
-        self.penalty = math.inf if penalty is None and mode == "min" else penalty
+        self.penalty = penalty
         self.labels, self.colors = labels or {}, colors or {}
         over = f" over {', '.join(self.axes)}" if self.axes else ""
         self.about = about or f"Compare {', '.join(self.methods)}{over}."
@@ -107,15 +124,13 @@ class Sweep:
         return f"<Sweep {self.name}>"
 
     def check(self, request: Request) -> None:
-        """Refuse seeds, axes or overrides that no sweep can have.
-
-        Raises:
-            ConfigError: says what is allowed.
-        """
+        """Raise ConfigError if the sweep is invalid, too large, or conflicts with `request`."""
         check_name(self.name)
         for key, other in (("seed", "seeds=(0, 1)"), ("workers", "run(workers=2)")):
             if key in self.overrides:
-                raise ConfigError(f"{key}={self.overrides[key]}: a sweep takes it as {other}")
+                raise ConfigError(
+                    f"{key}={self.overrides[key]}: not a setting of a sweep; use {other}"
+                )
         if request.colors:
             from fedscale.report import legends
 
@@ -125,48 +140,77 @@ class Sweep:
 
             tracking.check(request.track, request.results)
         if type(self.search) is not int or self.search < 0:
-            raise ConfigError(f"search={self.search!r}: allowed: a number of suggestions, as 20")
+            raise ConfigError(
+                f"search={self.search!r}: must be the number of points to try, such as 20"
+            )
         if not request.seeds:
-            raise ConfigError("seeds=(): allowed: one or more whole numbers >= 0")
+            raise ConfigError("seeds=(): give at least one seed (an integer >= 0)")
         for key, axis in self.axes.items():
             axis.check(key, request.search != "grid")
+        self._check_size(request)
+        if self.mode not in ("", "max", "min"):
+            raise ConfigError(f"mode={self.mode!r}: must be 'max' or 'min'")
         if request.prune not in ("", *RULES):
-            raise ConfigError(f"prune={request.prune}: allowed: {', '.join(RULES)}")
+            raise ConfigError(
+                f"prune={request.prune}: unknown rule; choose from {', '.join(RULES)}"
+            )
         if request.prune and request.search == "grid":
             name = "--prune" if request.typed else "prune=True"
-            raise ConfigError(f"{name}: ends points of a search early; a grid runs them all")
+            raise ConfigError(
+                f"{name}: pruning applies only to searches; remove it or run a search"
+            )
         if request.search == "grid":
             return
         if request.until is not None:
             name = "--until" if request.typed else "until"
-            raise ConfigError(f"{name}: asks for more seeds of a grid; a search has its own")
-        if not self.axes:
-            raise ConfigError("search=optuna: this sweep has no axis to search; allowed: grid")
-        if self.mode not in ("max", "min"):
-            raise ConfigError(f"mode={self.mode!r}: allowed: max, min")
-        if self.penalty is not None and not math.isfinite(self.penalty):
             raise ConfigError(
-                f"penalty: with mode='min' a diverged run needs a value of {self.metric or 'it'} "
-                "that is above all others"
+                f"{name}: adaptive seeds apply only to grids; remove it or run a grid"
+            )
+        if not self.axes:
+            raise ConfigError(
+                "search=optuna: this sweep has no axis to search; add one, such as "
+                "local.lr=0.001..1:log"
+            )
+
+    def _check_size(self, request: Request) -> None:
+        """Reject an oversized sweep by counting its runs, without building them."""
+        seeds = len(request.seeds)
+        if seeds > MOST_SEEDS:
+            raise ConfigError(f"seeds: too many seeds; use at most {MOST_SEEDS:,} seeds")
+        if request.search == "grid":
+            points = len(self.methods) * max(1, len(self.cases_at(request.scale)))
+            points *= math.prod(len(axis.values) for axis in self.axes.values())
+            search = "--search optuna" if request.typed else "search=100"
+            limit, remedy = MAX_RUNS, f"use fewer values or seeds, or sample the grid with {search}"
+        else:
+            points = request.num_samples
+            if points > MAX_RUNS:
+                raise ConfigError(f"search={points}: too many points; use at most {MAX_RUNS:,}")
+            limit, remedy = MAX_SEARCH_RUNS, "use fewer samples or seeds"
+        points += len(self.references)
+        if points * seeds > limit:
+            raise ConfigError(
+                f"this sweep has {points * seeds:,} runs ({points:,} points × {seeds:,} seeds), "
+                f"above the limit of {limit:,}; {remedy}"
             )
 
     def config(self, request: Request, point: Point, spare: list[str] | None = None) -> RunConfig:
-        """Return the configuration of a point.
+        """Return the run configuration of a point.
 
         Args:
-            request: what is asked.
-            point: a method, and what it changes.
-            spare: takes the keys that the point's method does not have; None = they are refused.
+            request: The options of this invocation.
+            point: A method and its overrides.
+            spare: Collects the keys that the method does not have. If None, they are an error.
         """
         changes: dict[str, Any] = {"workers": request.workers, **self.overrides}
-        own = {"offline": self.offline, "paper": self.paper, "pretrained": self.pretrained}
-        changes |= own.get(request.scale, {})
+        by_scale = {"offline": self.offline, "paper": self.paper, "pretrained": self.pretrained}
+        changes |= by_scale.get(request.scale, {})
         return preset(
             point.method, request.scale, {**changes, **request.overrides, **point.overrides}, spare
         )
 
     def cases_at(self, scale: str) -> Mapping[str, Mapping[str, Any]]:
-        """Return the cases at a scale."""
+        """Return the named groups of overrides that apply at `scale`."""
         return self.paper_cases if scale == "paper" and self.paper_cases else self.cases
 
     def points(self, scale: str) -> list[Point]:
@@ -179,9 +223,10 @@ class Sweep:
         return [Point(method, point) for method in self.methods for point in combined]
 
     def reference_points(self) -> list[Point]:
-        """Return the points that the swept ones are compared with."""
+        """Return the baselines that the swept points are compared with."""
         return [Point(*chosen, label) for label, chosen in self.references.items()]
 
+    @backward_compatible("calls.run_sweep")
     def run(
         self,
         *,
@@ -195,24 +240,23 @@ class Sweep:
         prune: bool | str = False,
         track: Sequence[str] = (),
     ) -> None:
-        """Make the runs that the records do not have yet, from Python.
+        """Run the sweep, reusing completed runs and resuming interrupted ones.
 
-        Runs that were stopped go on from their last committed round. Runs that fail are told, and
-        the others go on.
+        A failed run is reported and does not stop the others.
 
         Args:
-            scale: "offline", "paper" or "pretrained": data, backbone and budget.
-            workers: client workers per run; 0: clients live in the trial's own process.
+            scale: Preset for dataset, model and budget: "offline", "paper" or "pretrained".
+            workers: Worker processes per run; 0 trains the clients in the run's own process.
             address: Ray cluster: "auto" (a running one, else local), "local" or "host:port".
-            results: folder or URI of the records.
-            shared_path: that folder is on a disk that all nodes of the cluster share.
-            fresh: repeat runs that are complete.
-            dry_run: print the configuration and the number of runs, and end.
-            prune: end a search's bad points early: True, or the name of a rule (`--prune=RULE`).
-            track: "tensorboard", "mlflow", "wandb": send them what is recorded.
+            results: Folder or URI for the results.
+            shared_path: Declare that all cluster nodes can access the results folder.
+            fresh: Rerun everything, ignoring saved results.
+            dry_run: Only print the configuration, the number of runs and resource estimates.
+            prune: Stop unpromising search trials early: True, "median", "hyperband" or "halving".
+            track: Experiment trackers to log to: "tensorboard", "mlflow", "wandb".
 
         Raises:
-            ConfigError: bad input, before anything starts.
+            ConfigError: The input is invalid; no run has started.
         """
         from fedscale.sweep import running
         from fedscale.sweep.plan import Plan
@@ -237,10 +281,10 @@ class Sweep:
         )
         self._plan = Plan.make(self, request)
         if running.run(self._plan) == running.STOPPED and not running.in_notebook():
-            raise KeyboardInterrupt  # what follows in a script would take some runs for all
+            raise KeyboardInterrupt  # the rest of the script must not use partial results
 
     def table(self) -> pd.DataFrame:
-        """Return the points beside each other, means over seeds at the last measured round."""
+        """Return one row per point, with its final scores averaged over seeds."""
         from fedscale.report import sequential
         from fedscale.report.tables import sweep_table, varying_keys
 
@@ -250,11 +294,11 @@ class Sweep:
         return table.drop(columns=[name for name in spare if not table[name].any()])
 
     def figure(self, key: str = "") -> Figure:
-        """Return a figure of accuracy and consensus error; a notebook shows it.
+        """Return a Matplotlib figure of the score and the consensus error.
 
         Args:
-            key: the horizontal axis: a key, or "round"; "" = the first swept key with numbers, else
-                the first one, else the method.
+            key: The x-axis: a setting or "round". The default is the first numeric swept key,
+                otherwise the first swept key, otherwise the method.
         """
         from fedscale.report import legends
         from fedscale.report.figures import rounds_curve, sweep_curve
@@ -264,7 +308,9 @@ class Sweep:
         runs, rounds = self.runs, self.rounds
         assert self._plan is not None
         keys = varying_keys(runs)
-        swept = [name for asked in self.axes for name in keys if name.startswith(asked)] or keys
+        swept = [
+            name for requested in self.axes for name in keys if name.startswith(requested)
+        ] or keys
         key = key or axis_of(runs, swept) or "round"
         with legends.used(self._plan.folder, runs):
             if key == "round":
@@ -273,27 +319,27 @@ class Sweep:
 
     @property
     def rounds(self) -> pd.DataFrame:
-        """Every round of the sweep's runs, as `fedscale.load` returns them."""
-        return self._recorded("rounds")
+        """The results per run and round, in the format of `fedscale.load`."""
+        return self._load_table("rounds")
 
     @property
     def clients(self) -> pd.DataFrame:
-        """Every client at every measured round."""
-        return self._recorded("clients")
+        """The results per run, evaluation and client."""
+        return self._load_table("clients")
 
     @property
     def runs(self) -> pd.DataFrame:
-        """The runs: settings, status, seconds."""
-        return self._recorded("runs")
+        """One row per run, with its settings, status and duration."""
+        return self._load_table("runs")
 
-    def _recorded(self, table: str) -> pd.DataFrame:
+    def _load_table(self, table: str) -> pd.DataFrame:
         if self._plan is None:
             raise ConfigError("this sweep has not run yet: call run(); complete runs are reused")
         rows = reading.load(self._plan.folder, table)
         return rows[rows["run_id"].isin(self._plan.run_ids)].reset_index(drop=True)
 
     def main(self) -> None:
-        """Read the command line and run the sweep; ends the process (2 = bad input)."""
+        """Run the sweep with the options in `sys.argv`, then exit with its status."""
         swept = list(self.axes) or ["methods and cases"]
         command = sweep_options(
             self.name, self.about, swept, self.seeds, self.search, self.from_flags
@@ -301,10 +347,10 @@ class Sweep:
         sys.exit(run_command(command))
 
     def from_flags(self, overrides: Sequence[str], **flags: Any) -> int:
-        """Run the sweep as its command line asks; return its exit status.
+        """Run the sweep with parsed command-line options; return the exit status.
 
         Raises:
-            ConfigError: bad input, before anything starts; flags or keys that do not go together.
+            ConfigError: The input is invalid; no run has started.
         """
         from fedscale.sweep import running
         from fedscale.sweep.plan import Plan
@@ -312,34 +358,40 @@ class Sweep:
         return running.run(Plan.make(self, self.request(overrides, **flags)))
 
     def request(self, overrides: Sequence[str], **flags: Any) -> Request:
-        """Return what a command line asks.
+        """Build a `Request` from parsed command-line options.
 
         Raises:
-            ConfigError: flags or keys that do not go together.
+            ConfigError: Options or overrides conflict with each other or with the sweep.
         """
         swept = parse_overrides(overrides)
         cases = self.cases_at(flags["scale"]) if flags["search"] == "grid" else {}
-        taken = {*self.axes, *(key for case in cases.values() for key in case), "case"}
+        varied = {*self.axes, *(key for case in cases.values() for key in case), "case"}
         for key in swept:
-            if key in taken:
-                raise ConfigError(f"{key}={swept[key]}: this sweep sets it; leave it out")
+            if key in varied:
+                raise ConfigError(
+                    f"{key}={swept[key]}: this sweep already varies this setting; remove the "
+                    "override"
+                )
         for key, flag in (("seed", "--seeds"), ("workers", "--workers")):
             if key in swept:
-                raise ConfigError(f"{key}={swept[key]}: a sweep takes {flag} {swept[key]}")
+                raise ConfigError(
+                    f"{key}={swept[key]}: not a setting of a sweep; use {flag} {swept[key]}"
+                )
         if flags["search"] == "grid" and flags["num_samples"] is not None:
             raise ConfigError(
-                f"--num-samples {flags['num_samples']}: counts the suggestions of --search optuna"
+                f"--num-samples {flags['num_samples']}: applies only to searches; add --search "
+                "optuna"
             )
         flags["num_samples"] = flags["num_samples"] or self.search or SAMPLES
-        asked = flags.get("until")
-        flags["until"] = half_width(self.until if asked is None else asked)
+        requested = flags.get("until")
+        flags["until"] = half_width(self.until if requested is None else requested)
         flags["labels"] = {**self.labels, **dict(flags.pop("label", ()))}
         flags["colors"] = {**self.colors, **dict(flags.pop("color", ()))}
         return Request(overrides=swept, **flags)
 
 
-def _name(methods: Sequence[str], keys: Sequence[str]) -> str:
-    """Return a name that is the same for the same question, so that its runs are found again."""
+def _default_name(methods: Sequence[str], keys: Sequence[str]) -> str:
+    """Derive a stable folder name from methods and keys, so that a rerun finds its results."""
     text = re.sub(r"[^A-Za-z0-9_.-]", "_", "-".join([*methods, *keys]))
     return (
         text if len(text) <= 60 else f"{text[:50]}-{hashlib.sha256(text.encode()).hexdigest()[:8]}"

@@ -1,7 +1,7 @@
-"""Trackers: what goes into the records is also sent to TensorBoard, MLflow or Weights & Biases.
+"""Log a sweep's metrics to TensorBoard, MLflow or Weights & Biases.
 
-Trackers work in a thread of their own. One that fails is told of once and left out from then on.
-The sweep never waits for it, but for some seconds at its end.
+Trackers run in a background thread. A tracker that fails is reported once and then disabled. The
+sweep waits for trackers only briefly, at its end.
 """
 
 from __future__ import annotations
@@ -14,14 +14,15 @@ from importlib import import_module
 from typing import Any
 
 from fedscale.config import ConfigError
+from fedscale.install import install_command
 from fedscale.records import files
 
 PATIENCE_S = 20.0
-"""Seconds that the end of a sweep waits for what is still to be sent."""
+"""Seconds to wait at the end of a sweep for queued metrics to be sent."""
 
 
 class TensorBoard:
-    """Event files below `<results>/tensorboard/<sweep>`, one folder per run."""
+    """Writes event files to `<results>/tensorboard/<sweep>`, one folder per run."""
 
     needs = "tensorboard"
 
@@ -32,23 +33,23 @@ class TensorBoard:
         self.runs: dict[str, Any] = {}
 
     def begin(self, run_id: str, settings: Mapping[str, Any]) -> None:
-        """Take a run that starts."""
+        """Open a run in the tracker and log its settings."""
         self.runs[run_id] = self.make(os.path.join(self.folder, run_id))
         text = "\n".join(f"    {key} = {value}" for key, value in settings.items())
         self.runs[run_id].add_text("settings", text)
 
     def log(self, run_id: str, round: int, row: Mapping[str, float]) -> None:
-        """Take a measured round."""
+        """Log the metrics of one evaluation."""
         for name, value in row.items():
             self.runs[run_id].add_scalar(name, value, round)
 
     def end(self, run_id: str, status: str) -> None:
-        """Take how a run ended."""
+        """Close a run in the tracker."""
         self.runs.pop(run_id).close()
 
 
 class MLflow:
-    """An experiment per sweep, where MLFLOW_TRACKING_URI says; runs are tagged with their seed."""
+    """Logs to one MLflow experiment per sweep at MLFLOW_TRACKING_URI."""
 
     needs = "mlflow"
 
@@ -60,14 +61,13 @@ class MLflow:
         self.experiment = (
             experiment.experiment_id if experiment else self.client.create_experiment(sweep)
         )
-        if (
-            experiment and experiment.lifecycle_stage == "deleted"
-        ):  # takes no runs, but keeps its name
+        # A deleted experiment accepts no runs but still reserves its name.
+        if experiment and experiment.lifecycle_stage == "deleted":
             self.client.restore_experiment(self.experiment)
         self.runs: dict[str, str] = {}
 
     def begin(self, run_id: str, settings: Mapping[str, Any]) -> None:
-        """Take a run that starts."""
+        """Open a run in the tracker and log its settings."""
         tags = {"method": str(settings["method"]), "seed": str(settings["seed"])}
         run = self.client.create_run(self.experiment, run_name=run_id, tags=tags)
         self.runs[run_id] = run.info.run_id
@@ -75,18 +75,18 @@ class MLflow:
             self.client.log_param(run.info.run_id, key, value)
 
     def log(self, run_id: str, round: int, row: Mapping[str, float]) -> None:
-        """Take a measured round."""
+        """Log the metrics of one evaluation."""
         for name, value in row.items():
             self.client.log_metric(self.runs[run_id], name, value, step=round)
 
     def end(self, run_id: str, status: str) -> None:
-        """Take how a run ended."""
-        word = "FINISHED" if status == "completed" else "FAILED"
-        self.client.set_terminated(self.runs.pop(run_id), word)
+        """Close a run in the tracker."""
+        state = "FINISHED" if status == "completed" else "FAILED"
+        self.client.set_terminated(self.runs.pop(run_id), state)
 
 
 class Wandb:
-    """Runs in groups named by the sweep, in the project `fedscale` or that of WANDB_PROJECT."""
+    """Logs to one Weights & Biases group per sweep, in WANDB_PROJECT (default: `fedscale`)."""
 
     needs = "wandb"
 
@@ -97,7 +97,7 @@ class Wandb:
         self.runs: dict[str, Any] = {}
 
     def begin(self, run_id: str, settings: Mapping[str, Any]) -> None:
-        """Take a run that starts."""
+        """Open a run in the tracker and log its settings."""
         self.runs[run_id] = self.library.init(
             project=os.environ.get("WANDB_PROJECT", "fedscale"),
             group=self.sweep,
@@ -109,16 +109,16 @@ class Wandb:
         )
 
     def log(self, run_id: str, round: int, row: Mapping[str, float]) -> None:
-        """Take a measured round."""
+        """Log the metrics of one evaluation."""
         self.runs[run_id].log(dict(row), step=round)
 
     def end(self, run_id: str, status: str) -> None:
-        """Take how a run ended."""
+        """Close a run in the tracker."""
         self.runs.pop(run_id).finish(exit_code=int(status != "completed"))
 
 
 def has_login() -> bool:
-    """Return whether Weights & Biases takes runs without asking for a key in the terminal."""
+    """Return whether Weights & Biases can log runs without prompting for an API key."""
     import wandb
 
     settings = wandb.setup(wandb.Settings(silent=True)).settings
@@ -126,58 +126,59 @@ def has_login() -> bool:
         return True
     try:
         return bool(wandb.login(prompt=False, verify=False))
-    except TypeError:  # older versions cannot be told not to ask
+    except TypeError:  # older versions have no `prompt` argument
         return bool(wandb.api.api_key)
 
 
 TRACKERS: dict[str, Any] = {"tensorboard": TensorBoard, "mlflow": MLflow, "wandb": Wandb}
-"""Each takes runs one by one; a run may begin again after a stop."""
+"""Tracker classes by `--track` name."""
 
 
 def check(names: Sequence[str], results: str) -> None:
-    """Refuse trackers that do not exist, are not installed or could not write.
+    """Check that each tracker is known, installed and able to log.
 
     Raises:
-        ConfigError: says what is allowed, or names the extra.
+        ConfigError: A tracker cannot be used.
     """
     for name in names:
         if name not in TRACKERS:
-            raise ConfigError(f"track={name}: unknown; allowed: {', '.join(TRACKERS)}")
+            raise ConfigError(f"track={name}: unknown tracker; choose from {', '.join(TRACKERS)}")
         if name == "tensorboard" and "://" in results:
             raise ConfigError(
-                f"--track tensorboard: writes to a folder, not to {files.shown(results)}"
+                f"--track tensorboard: cannot write to {files.shown(results)}; use a local results "
+                "folder or another tracker"
             )
         try:
             library = import_module(TRACKERS[name].needs)
-            if getattr(library, "__file__", "") is None:  # a folder of that name, as wandb makes
+            if getattr(library, "__file__", "") is None:  # a plain folder, such as ./wandb
                 raise ImportError
         except ImportError:
             raise ConfigError(
-                f"--track {name}: not installed; pip install 'fedscale-sweeps[{name}]'"
+                f"--track {name}: not installed; install it with: {install_command(name)}"
             ) from None
         if name == "wandb" and not has_login():
             raise ConfigError(
-                "--track wandb: no login; type `wandb login` once, or set WANDB_API_KEY, or "
+                "--track wandb: not logged in; run `wandb login` once, or set WANDB_API_KEY, or "
                 "WANDB_MODE=offline"
             )
 
 
 class Tracking:
-    """Hands a sweep's results to its trackers, from a thread of its own."""
+    """Forwards a sweep's results to its trackers from a background thread."""
 
     def __init__(
         self, names: Sequence[str], results: str, sweep: str, tell: Callable[[str], None]
     ) -> None:
-        """Take the trackers' names.
+        """Prepare the background thread; entering the context starts it.
 
         Args:
-            names: of `TRACKERS`.
-            results: folder or URI of the results.
-            sweep: name of the sweep.
-            tell: called with a line about a tracker that fails.
+            names: Keys of `TRACKERS`.
+            results: Results folder or URI.
+            sweep: Name of the sweep.
+            tell: Called with a message when a tracker fails.
         """
         self.about, self.tell = (results, sweep), tell
-        self.waiting: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
+        self.pending: queue.SimpleQueue[dict[str, Any] | None] = queue.SimpleQueue()
         self.names = list(names)
         self.thread = threading.Thread(target=self._work, daemon=True)
 
@@ -188,47 +189,47 @@ class Tracking:
 
     def __exit__(self, *_: object) -> None:
         if self.names:
-            self.waiting.put(None)
+            self.pending.put(None)
             self.thread.join(PATIENCE_S)
             if self.thread.is_alive():
-                self.tell(f"--track: not all was sent after {PATIENCE_S:.0f} s")
+                self.tell(f"--track: some metrics were still unsent after {PATIENCE_S:.0f} s")
 
     def take(self, result: dict[str, Any]) -> None:
-        """Take a trial's result, which has the `row` and the `settings` of its run."""
+        """Queue a trial result, including its metrics (`row`) and `settings`, for logging."""
         if self.names:
-            self.waiting.put(result)
+            self.pending.put(result)
 
     def _work(self) -> None:
         trackers: dict[str, Any] = {}
-        alive = set[str]()
+        open_runs = set[str]()
 
-        def tell_all(act: str, *arguments: Any) -> None:
+        def broadcast(method: str, *arguments: Any) -> None:
             for name, tracker in list(trackers.items()):
                 try:
-                    getattr(tracker, act)(*arguments)
+                    getattr(tracker, method)(*arguments)
                 except Exception as error:
                     del trackers[name]
-                    self._without(name, error)
+                    self._report_failure(name, error)
 
         for name in self.names:
             try:
                 trackers[name] = TRACKERS[name](*self.about)
             except Exception as error:
-                self._without(name, error)
-        while (result := self.waiting.get()) is not None:
+                self._report_failure(name, error)
+        while (result := self.pending.get()) is not None:
             run_id, row, status = result["run_id"], result["row"], result["status"]
-            if run_id not in alive:
-                alive.add(run_id)
-                tell_all("begin", run_id, result["settings"])
+            if run_id not in open_runs:
+                open_runs.add(run_id)
+                broadcast("begin", run_id, result["settings"])
             if row:
                 numbers = {key: float(v) for key, v in row.items() if isinstance(v, int | float)}
-                numbers.pop("round", None)  # trackers count by it
-                tell_all("log", run_id, int(result["reached"]), numbers)
+                numbers.pop("round", None)  # logged as the step
+                broadcast("log", run_id, int(result["reached"]), numbers)
             if status != "running":
-                alive.remove(run_id)
-                tell_all("end", run_id, status)
-        for run_id in alive:  # pruned, or stopped
-            tell_all("end", run_id, "stopped")
+                open_runs.remove(run_id)
+                broadcast("end", run_id, status)
+        for run_id in open_runs:  # pruned, or stopped
+            broadcast("end", run_id, "stopped")
 
-    def _without(self, name: str, error: Exception) -> None:
-        self.tell(f"--track {name}: {files.cause(error)}; the sweep goes on without it")
+    def _report_failure(self, name: str, error: Exception) -> None:
+        self.tell(f"--track {name}: {files.cause(error)}; the sweep continues without this tracker")

@@ -1,13 +1,14 @@
-"""Trial: Ray Tune's view of an orchestrator, which lives inside the trial's own actor.
+"""The Ray Tune trainable that executes the runs of one sweep point.
 
-One Tune step is one measured round. The workers are actors in the trial's placement group and
-die with it; they are kept when Tune reuses the trial's actor for the next configuration. State
-lies in the sweep's own store, so a restarted trial goes on from the last committed round.
+One Tune step trains up to the next evaluation. The workers are actors in the trial's placement
+group and are kept when Tune reuses the trial's actor. Checkpoints are stored with the sweep's
+results, so a restarted trial resumes from its last committed round.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -31,28 +32,28 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Shared:
-    """What all trials of a sweep have in common; put into the object store once."""
+    """Settings and data common to all trials of a sweep, stored once in Ray's object store."""
 
     root: str
     sweep: str
     metric: str
-    """The column that the sweep follows; "" = of each run the score of its task."""
+    """The result column to report; if empty, each run reports its task's primary score."""
     penalty: float
-    """What a diverged or failed run reports as its metric, so that a search goes on."""
+    """The score reported for a failed or diverged run: the user's `penalty`, otherwise NaN."""
     gpus: float
     tracked: bool
-    """Whether results have the measured round and the run's settings."""
+    """Whether results include all metrics and settings, for experiment trackers."""
     problems: Mapping[tuple[Any, ...], Any]
-    """problem_key → reference to a Problem."""
+    """Object references to the loaded data and weights, by `problem_key`."""
     arrays: Mapping[str, UserData]
-    """`brought.held`, where a search asks for other parts of data that were given in Python."""
+    """In-memory datasets, which trials need when the search varies `data.*` settings."""
     axes: tuple[str, ...]
-    """Keys that the sweep varies, to name its runs by."""
+    """The keys that the sweep varies; they appear in run titles."""
     labels: Mapping[str, str]
-    """run_id → label of reference runs, which a search may suggest again."""
+    """Labels of reference runs, by run ID."""
 
-    def called(self, config: RunConfig) -> str:
-        """Return how people tell a run from the sweep's others."""
+    def title(self, config: RunConfig) -> str:
+        """Return a run's title for progress lines: its method, swept values and seed."""
         flat = config.flat()
         keys = [key if key in flat else f"{key}.name" for key in ("case", *self.axes, "seed")]
         values = ((key, flat.get(key, "")) for key in keys)
@@ -63,7 +64,7 @@ class Shared:
 
 
 def resources(config: RunConfig, gpus: float) -> tune.PlacementGroupFactory:
-    """Return a trial's placement group: an orchestrator that costs nothing, and its workers."""
+    """Return a trial's placement group: one bundle per worker; the orchestrator reserves none."""
     worker = {"CPU": config.cpus} | ({"GPU": gpus} if gpus else {})
     if not config.uses_ray:
         return tune.PlacementGroupFactory([worker])
@@ -71,10 +72,10 @@ def resources(config: RunConfig, gpus: float) -> tune.PlacementGroupFactory:
 
 
 class Trial(tune.Trainable):
-    """Runs one point of a sweep: its configuration once per seed, one after the other."""
+    """Executes one sweep point by running its seeds one after another."""
 
     def setup(self, config: dict[str, Any], shared: Shared | None = None) -> None:
-        """Take the runs of a point, one per seed; Tune calls this in the trial's actor."""
+        """Initialize the trial's actor with the runs of its first point."""
         assert shared is not None
         output.settle()
         self.shared = shared
@@ -85,21 +86,21 @@ class Trial(tune.Trainable):
         self._begin(config)
 
     def reset_config(self, new_config: dict[str, Any]) -> bool:
-        """Take the next point in the same actor, with the same workers if the layout is equal."""
+        """Reuse this actor for the next point, keeping the workers if their layout is the same."""
         self._begin(new_config)
         return True
 
     def _begin(self, config: dict[str, Any]) -> None:
         self.waiting: list[RunConfig] = list(config["runs"])
         self.scores: list[float] = []
-        self.tells = True
+        self.conclusive = True
         self.current: RoundOrchestrator | None = None
 
     def _orchestrator(self, config: RunConfig) -> RoundOrchestrator:
         import ray
 
         if self.failed and self.shared.gpus:  # some errors leave a GPU unusable to the process
-            self._renew(config.uses_ray)
+            self._discard_workers(config.uses_ray)
         key = (config.uses_ray, len(config.blocks()), config.cpus)
         # A pool whose workers did not start is empty.
         if self.pool is None or key != self.pool_key or not self.pool.workers:
@@ -109,87 +110,92 @@ class Trial(tune.Trainable):
             self.pool_key = key
         reference = self.shared.problems.get(problem_key(config))
         problem: Problem = load_problem(config) if reference is None else ray.get(reference)
-        handed = problem if reference is None or not config.uses_ray else reference
+        problem_or_ref = problem if reference is None or not config.uses_ray else reference
         sink = Sink(self.shared.root, self.shared.sweep, self.shared.labels.get(config.run_id, ""))
-        return RoundOrchestrator(config, handed, problem.dataset, self.pool, sink, resume=True)
+        return RoundOrchestrator(
+            config, problem_or_ref, problem.dataset, self.pool, sink, resume=True
+        )
 
-    def _renew(self, uses_ray: bool) -> None:
-        """Let go of workers that may be unusable; if this process is, Tune starts another."""
+    def _discard_workers(self, uses_ray: bool) -> None:
+        """Discard the workers after a failure; exit if this process's own GPU is unusable.
+
+        Tune then restarts the trial in a new process.
+        """
         self.failed = False
         self.cleanup()
         self.pool = None
-        if not uses_ray and not self.scores:  # else the point would begin anew without end
+        if not uses_ray and not self.scores:  # otherwise the point would restart forever
             from fedscale.engine import devices
 
             if not devices.answers("cuda"):
                 os._exit(1)
 
     def step(self) -> dict[str, Any]:
-        """Run up to the next measured round.
+        """Train up to the next evaluation and return the result for Tune.
 
-        Returns:
-            The score (mean over the seeds so far), its column, the run, its place among the seeds
-            and the round it reached, how it ended, whether the point is over, and whether its score
-            is worth telling a search: not after losses of processes or full disks, which say
-            nothing of the point.
+        `latest` is the current run's metric and `score` its mean over the seeds so far.
+        `conclusive` is False after an infrastructure failure, such as a dead worker or a full disk,
+        which says nothing about the point's quality.
         """
         config = self.waiting[0]
         before, reached, status, reason = 0, config.total_steps, "running", ""
         record: dict[str, Any] = {}
-        place, metric = len(self.scores), self.shared.metric or config.task.main_measure.mean
+        seed_index, metric = len(self.scores), self.shared.metric or config.task.main_measure.mean
         try:
             if self.current is None:
-                self.current, self.latest = self._orchestrator(config), self.shared.penalty
+                self.current, self.latest = self._orchestrator(config), math.nan
             run = self.current
             before = run.committed
             record = run.advance() if not run.done else run.last()
-            # A round may have none: a part of the test set without a client's own samples, say.
             score = record[metric]
-            self.latest = self.latest if score is None or score != score else float(score)
-            value, over = self.latest, run.done
+            if score is not None and not math.isnan(score):
+                self.latest = float(score)
+            elif score is not None and run.done:  # an undefined final score ranks last
+                self.latest = math.nan
+            value, finished = self.latest, run.done
             reached = run.committed
-        except (RayError, pools.NotStarted):  # machines were lost: Tune asks for others
+        except (RayError, pools.NotStarted):  # a node was lost; Tune reschedules the trial
             raise
         except ENDS as error:
-            value, over, reason = self.shared.penalty, True, str(error)
+            value, finished, reason = self.shared.penalty, True, str(error)
             status = "diverged" if isinstance(error, Diverged) else "failed"
-            self.tells &= isinstance(error, Diverged | ClientFailed)
-        except Exception as error:  # it would raise again
+            self.conclusive &= isinstance(error, Diverged | ClientFailed)
+        except Exception as error:  # retrying would raise it again
             log.exception("%s failed", config.run_id)
-            value, over, status = self.shared.penalty, True, "failed"
+            value, finished, status = self.shared.penalty, True, "failed"
             reason = files.cause(error)
-            self.tells &= not isinstance(error, OSError)
+            self.conclusive &= not isinstance(error, OSError)
         self.failed |= status == "failed"
-        seen = [*self.scores, value]
-        if over:
+        scores = [*self.scores, value]
+        if finished:
             self.scores.append(value)
             self.current = None
             self.waiting.pop(0)
         extras = {"row": record, "settings": config.flat()} if self.shared.tracked else {}
         return {
             **extras,
-            "score": sum(seen) / len(seen),
+            "score": sum(scores) / len(scores),
             "metric": metric,
             "latest": value,
             "run_id": config.run_id,
-            "called": self.shared.called(config),
-            "status": "completed" if over and status == "running" else status,
+            "title": self.shared.title(config),
+            "status": "completed" if finished and status == "running" else status,
             "reason": reason,
-            "tells": self.tells,
+            "conclusive": self.conclusive,
             "rounds_done": reached - before,
             "reached": reached,
-            "place": place,
-            "done": over and not self.waiting,
+            "seed_index": seed_index,
+            "done": finished and not self.waiting,
         }
 
     def save_checkpoint(self, checkpoint_dir: str) -> dict[str, Any]:
-        """Give Tune nothing to keep: each commit already wrote the state to the store."""
+        """Save nothing for Tune; runs write their own checkpoints to the results folder."""
         return {}
 
     def load_checkpoint(self, checkpoint: Any) -> None:
-        """Take nothing from Tune: `_orchestrator` resumes from the store."""
+        """Ignore Tune's checkpoint; runs resume from their own checkpoints."""
 
     def cleanup(self) -> None:
-        """End the workers."""
+        """Shut down the workers."""
         if self.pool is not None:
             self.pool.close()

@@ -1,9 +1,10 @@
-"""The execution of a sweep's plan by Ray Tune and Optuna."""
+"""Execute a sweep's plan with Ray Tune."""
 
 from __future__ import annotations
 
 import json
 import logging
+import math
 import tempfile
 import warnings
 from threading import Thread
@@ -14,277 +15,270 @@ from rich.console import Console
 from fedscale.config import ConfigError, RunConfig, gpu_share
 from fedscale.data.custom import loading
 from fedscale.lazy import quick_imports
-from fedscale.placement import capacity, local, sessions
+from fedscale.placement import capacity, local, output, sessions
 from fedscale.records import files, packs, provenance, store
 from fedscale.report.sequential import remember
+from fedscale.sweep.adaptive_seeds import MoreSeeds
 from fedscale.sweep.interrupt import Stop
 from fedscale.sweep.plan import EARLY, Plan
 
 if TYPE_CHECKING:
+    from fedscale.engine.problems import Problem
     from fedscale.sweep.progress import Display
-    from fedscale.sweep.search import Study
+    from fedscale.sweep.trial import Shared
 
 
 def execute(plan: Plan, console: Console, stop: Stop) -> None:
-    """Run what is left of a plan, or as much as there is before it is stopped.
-
-    Raises:
-        ConfigError: data or weights are missing; the cluster cannot hold a run.
-    """
-    study = plan.study if plan.request.search == "optuna" else None
-    left = max(0, plan.request.num_samples - len(study.told)) if study else 0
-    if plan.seeds:
-        remember(plan.folder, plan.seeds.within)
-        plan.grid = plan.grid or plan.seeds.next()
-    if plan.grid or left:
-        _prepare(plan, console, stop, study, left)
-    if study is not None and study.told:
-        plan.found = study.findings(plan.penalty)
+    """Execute the unfinished runs of a plan; see `TuneRunner.run`."""
+    TuneRunner(plan, console, stop).run()
 
 
-def _prepare(plan: Plan, console: Console, stop: Stop, study: Study | None, left: int) -> None:
-    """Load what the runs share, check it, and run.
+class TuneRunner:
+    """Runs a plan's grid, then its search, as Ray Tune trials."""
 
-    Args:
-        plan, console, stop: as of `execute`.
-        study: of a search.
-        left: points that it still asks for.
-    """
-    from fedscale.engine.problems import Problem, check, check_data, load_problem, problem_key
+    shared: Shared
+    progress: Display
 
-    Thread(target=_load).start()
-    problems: dict[tuple[Any, ...], Problem] = {}
-    run = plan.every
-    for config in run:
-        if problem_key(config) not in problems:
-            problems[problem_key(config)] = load_problem(config)
-        stop.check()
-    for config in {(c.data, c.seed, type(c.head)): c for c in run}.values():
-        check(config, problems[problem_key(config)].dataset)
-    tried = {(c.data, c.backbone, c.merge.head, c.head.from_statistics, c.metric): c for c in run}
-    for config in tried.values():
-        check_data(config, problems[problem_key(config)])
-    stop.check()
-    disk = local.full_disk() if plan.address == "local" else ""
-    for note in filter(None, (sessions.elsewhere(plan.address), disk)):
-        console.print(note, highlight=False)
-    with sessions.session(plan.address):
-        _run_on_ray(plan, console, stop, study, left, problems)
+    def __init__(self, plan: Plan, console: Console, stop: Stop) -> None:
+        self.plan, self.console, self.stop = plan, console, stop
+        until = plan.request.until
+        self.adaptive_seeds = None if until is None else MoreSeeds(plan, until)
+        self.remaining_samples = (
+            max(0, plan.request.num_samples - len(plan.study.told)) if plan.space else 0
+        )
+        self.gpus_per_worker = 0.0
+        self.unpacked: set[str] = set()
+        """IDs of completed runs whose result files have not been compacted yet."""
+
+    def run(self) -> None:
+        """Execute the unfinished runs until all have ended or the sweep is interrupted.
+
+        Raises:
+            ConfigError: Data or weights are missing, or a run does not fit on the cluster.
+        """
+        plan = self.plan
+        if self.adaptive_seeds:
+            remember(plan.folder, self.adaptive_seeds.within)
+            plan.grid = plan.grid or self.adaptive_seeds.next()
+        if plan.grid or self.remaining_samples:
+            Thread(target=_import_tune).start()  # overlaps with loading the data
+            problems = self._load_problems()
+            disk = local.full_disk() if plan.address == "local" else ""
+            for note in filter(None, (sessions.elsewhere(plan.address), disk)):
+                self.console.print(note, highlight=False)
+            with sessions.session(plan.address):
+                _import_tune()
+                self._admit()
+                self.stop.check()
+                plan.clear(self.console)
+                self.shared = self._broadcast(problems)
+                self._run_trials()
+        if plan.space and plan.study.told:
+            plan.findings = plan.study.findings(plan.failed_points())
+
+    def _load_problems(self) -> dict[tuple[Any, ...], Problem]:
+        """Load each dataset and set of pretrained weights once, and validate the runs on them."""
+        from fedscale.engine.problems import check, check_data, load_problem, problem_key
+
+        problems: dict[tuple[Any, ...], Problem] = {}
+        runs = self.plan.every
+        for config in runs:
+            if problem_key(config) not in problems:
+                problems[problem_key(config)] = load_problem(config)
+            self.stop.check()
+        for config in {(c.data, c.seed, type(c.head)): c for c in runs}.values():
+            check(config, problems[problem_key(config)].dataset)
+        distinct = {
+            (c.data, c.backbone, c.merge.head, c.head.from_statistics, c.metric): c for c in runs
+        }
+        for config in distinct.values():
+            check_data(config, problems[problem_key(config)])
+        self.stop.check()
+        return problems
+
+    def _admit(self) -> None:
+        """Wait until the cluster can hold the largest run, and fix the resources per worker."""
+        plan = self.plan
+        _check_shared(plan, capacity.most_machines(plan.address))
+        self.gpus_per_worker = capacity.admit(plan.widest, plan.address, self.console.print)
+        share = gpu_share(plan.base.gpus_per_worker)
+        if share >= 0 and share != float(plan.base.gpus_per_worker):
+            self.console.print(
+                f"gpus_per_worker={plan.base.gpus_per_worker}: rounded to {share:g}, so that a "
+                "whole number of workers fills each GPU"
+            )
+
+    def parallel_runs(self) -> int:
+        """Return how many runs the connected cluster can execute at the same time."""
+        run = self.plan.widest
+        workers = capacity.fitting(capacity.machines_here(), run.cpus, self.gpus_per_worker)
+        return max(1, workers // len(run.blocks()))
+
+    def _broadcast(self, problems: dict[tuple[Any, ...], Problem]) -> Shared:
+        """Put the data into Ray's object store; return the context that all trials receive."""
+        import ray
+
+        from fedscale.sweep.trial import Shared
+
+        plan = self.plan
+        nodes = capacity.most_machines(plan.address)
+        searches_data = plan.space and any(key.startswith("data.") for key in plan.space.axes)
+        return Shared(
+            root=plan.request.results,
+            sweep=plan.sweep.name,
+            metric=plan.metric,
+            penalty=math.nan if plan.sweep.penalty is None else plan.sweep.penalty,
+            gpus=self.gpus_per_worker,
+            tracked=bool(plan.request.track),
+            arrays=loading.held if searches_data else {},
+            axes=tuple(plan.sweep.axes),
+            labels=plan.labels,
+            problems={key: ray.put(problem.sent(nodes)) for key, problem in problems.items()},
+        )
+
+    def _run_trials(self) -> None:
+        """Run the grid and the search with progress display and experiment tracking."""
+        from fedscale.sweep.progress import Display
+        from fedscale.sweep.tracking import Tracking
+
+        plan, request, console = self.plan, self.plan.request, self.console
+        points = max(0, plan.samples - len(plan.study.told)) if plan.space else 0
+        searched, resumed = points * len(request.seeds), plan.ledger.begun
+        rounds = sum(config.total_steps for config, _ in plan.grid)
+        rounds += searched * plan.base.total_steps - sum(resumed.values())
+        totals = {"runs": plan.count, "rounds": rounds, "begun": resumed, "since": provenance.now()}
+        files.write_bytes(plan.folder, "_plan.json", json.dumps(totals).encode())  # for `watch`
+        tracking = Tracking(request.track, request.results, plan.sweep.name, console.print)
+        runs = len(plan.grid) + searched
+        self.progress = Display(console, rounds, runs, plan.metric, plan.mode, self._on_completed)
+        self.progress.track = tracking.take
+        with tracking, self.progress:
+            self.stop.check()
+            if plan.grid:
+                self._run_grid()
+            if self.remaining_samples and not self.stop.requested:
+                self._run_search()
+        plan.reasons |= self.progress.reasons
+
+    def _run_grid(self) -> None:
+        """Run the grid and the references, followed by any seeds that `--until` adds."""
+        from ray import tune
+
+        from fedscale.sweep.stages import Stages
+
+        runs = [config for config, _ in self.plan.grid]
+        if self.adaptive_seeds:
+            self._fit("seeds", search_alg=Stages(runs, self._next_seeds), num_samples=-1)
+        else:
+            self._fit("grid", param_space={"runs": tune.grid_search([[run] for run in runs])})
+
+    def _run_search(self) -> None:
+        """Run Optuna's suggestions until the search has `num_samples` results."""
+        from fedscale.sweep.pruning import Pruning
+        from fedscale.sweep.search import Suggestions
+
+        plan = self.plan
+        searcher = Suggestions(plan.study, plan.mode, self._prepare_point)
+        self._fit(
+            "search",
+            search_alg=searcher,
+            scheduler=Pruning(searcher, self._on_pruned) if plan.request.prune else None,
+            metric="score",
+            mode=plan.mode,
+            num_samples=self.remaining_samples,
+        )
+
+    def _fit(self, name: str, param_space: dict[str, Any] | None = None, **options: Any) -> None:
+        """Run one Tune experiment; record an error that aborts it in `plan.reasons`."""
+        from ray import tune
+
+        from fedscale.engine.worker_group import LOSSES
+        from fedscale.sweep.progress import ShowProgress, Silent
+        from fedscale.sweep.trial import Trial, resources
+
+        plan = self.plan
+        group = resources(plan.widest, self.gpus_per_worker)
+        # Tune's own files are never read, but every node must be able to reach them. On one node
+        # they go to a temporary folder, so that a full results disk does not abort Tune.
+        is_remote = "://" in plan.request.results
+        is_shared = is_remote or plan.request.shared_path
+        with self.stop.graceful(), tempfile.TemporaryDirectory(prefix="fedscale-tune-") as scratch:
+            filesystem, folder = files.locate(plan.folder if is_shared else scratch)
+            tuner = tune.Tuner(
+                tune.with_resources(tune.with_parameters(Trial, shared=self.shared), group),
+                param_space=param_space,
+                tune_config=tune.TuneConfig(reuse_actors=True, **options),
+                run_config=tune.RunConfig(
+                    name=f"_tune-{name}",
+                    storage_path=folder,
+                    storage_filesystem=filesystem if is_remote else None,
+                    callbacks=[ShowProgress()],
+                    verbose=0,
+                    progress_reporter=Silent() if output.in_notebook() else None,
+                    failure_config=tune.FailureConfig(max_failures=LOSSES),
+                ),
+            )
+            try:
+                tuner.fit()
+            except (tune.TuneError, files.StoreError, OSError, EOFError) as error:
+                cause = files.one_line(error.__cause__ or error)
+                plan.reasons[EARLY] = cause or type(error).__name__
+
+    def _on_completed(self, run_id: str) -> None:
+        """Compact the result files of completed runs, in batches of `packs.SIZE`."""
+        self.unpacked.add(run_id)
+        if len(self.unpacked) >= packs.SIZE:
+            self.plan.ledger.pack(self.console, self.unpacked)
+            self.unpacked.clear()
+
+    def _prepare_point(self, point: dict[str, Any]) -> list[RunConfig]:
+        """Prepare and return the runs of a suggested point, and update the progress total."""
+        plan = self.plan
+        prepared = plan.done | plan.started
+        runs = plan.prepare(point)
+        new = [run for run in runs if run.run_id not in prepared]
+        remaining = sum(run.total_steps - plan.ledger.begun.get(run.run_id, 0) for run in new)
+        self.progress.expect(remaining - plan.base.total_steps * len(runs))
+        return runs
+
+    def _next_seeds(self) -> list[RunConfig]:
+        """Prepare and return the next batch of runs for comparisons that are still open."""
+        assert self.adaptive_seeds
+        self.plan.grid = self.adaptive_seeds.next(self.parallel_runs())
+        self.plan.clear(self.console)
+        runs = [config for config, _ in self.plan.grid]
+        self.progress.expect(sum(run.total_steps for run in runs), len(runs))
+        return runs
+
+    def _on_pruned(self, number: int, result: dict[str, Any]) -> None:
+        """Record a run as pruned and drop the remaining seeds of its point from the plan."""
+        plan, study = self.plan, self.plan.study
+        reason = study.pruning_reason(number)
+        store.end(plan.request.results, plan.sweep.name, result["run_id"], "pruned", reason)
+        runs = plan.runs(study.points[number])
+        plan.run_ids -= {run.run_id for run in runs[1:]}
+        skipped_rounds = sum(run.total_steps for run in runs) - study.reached(number)
+        self.progress.pruned(result["title"], len(runs) - 1, skipped_rounds)
 
 
-def _load() -> None:
-    """Import Ray Tune and what needs it; this takes a second, in which the data can be loaded."""
-    _quiet()
+def _check_shared(plan: Plan, nodes: int) -> None:
+    """Raise ConfigError if other cluster nodes may be unable to write to the results folder."""
+    if nodes > 1 and "://" not in plan.request.results and not plan.request.shared_path:
+        raise ConfigError(
+            f"results={files.shown(plan.request.results)}: this is a local folder, but the "
+            f"cluster may have {nodes} nodes; use a URI (s3://…, gs://…), or add --shared-path if "
+            "all nodes share the disk"
+        )
+
+
+def _import_tune() -> None:
+    """Import Ray Tune and the modules that depend on it, and silence Ray's logging."""
+    logging.getLogger("ray").setLevel(logging.ERROR)
+    for name in ("ray.tune", "ray.train"):  # trial failures are reported at the end instead
+        logging.getLogger(name).setLevel(logging.CRITICAL)
+    warnings.filterwarnings("ignore", module=r"ray\..*")
     sessions.load()
     with quick_imports():
         import fedscale.sweep.progress
         import fedscale.sweep.tracking
         import fedscale.sweep.trial  # noqa: F401
-
-
-def _run_on_ray(
-    plan: Plan,
-    console: Console,
-    stop: Stop,
-    study: Study | None,
-    left: int,
-    problems: dict[Any, Any],
-) -> None:
-    _load()
-    import ray
-
-    from fedscale.sweep.progress import Display
-    from fedscale.sweep.tracking import Tracking
-    from fedscale.sweep.trial import Shared
-
-    machines = capacity.most_machines(plan.address)
-    _check_shared(plan, machines)
-    gpus = capacity.admit(plan.widest, plan.address, console.print)
-    asked = gpu_share(plan.base.gpus_per_worker)
-    if asked >= 0 and asked != float(plan.base.gpus_per_worker):
-        console.print(
-            f"gpus_per_worker={plan.base.gpus_per_worker}: taken as {asked:g} (1/k packs)"
-        )
-    stop.check()
-    plan.clear(console)
-    cut = plan.space and any(key.startswith("data.") for key in plan.space.axes)
-    shared = Shared(
-        root=plan.request.results,
-        sweep=plan.sweep.name,
-        metric=plan.metric,
-        penalty=plan.penalty,
-        gpus=gpus,
-        tracked=bool(plan.request.track),
-        arrays=loading.held if cut else {},
-        axes=tuple(plan.sweep.axes),
-        labels=plan.labels,
-        problems={key: ray.put(problem.sent(machines)) for key, problem in problems.items()},
-    )
-    points = min(left, max(0, plan.samples - len(study.told))) if study else 0
-    searched = points * len(plan.request.seeds)
-    begun, usual = {**plan.ledger.begun}, searched * plan.base.total_steps
-    rounds = sum(config.total_steps for config, _ in plan.grid) + usual - sum(begun.values())
-    about = {"runs": plan.count, "rounds": rounds, "begun": begun, "since": provenance.now()}
-    files.write_bytes(plan.folder, "_plan.json", json.dumps(about).encode())  # for `fedscale watch`
-    watch = _Watch(plan, console)
-    tracking = Tracking(plan.request.track, plan.request.results, plan.sweep.name, console.print)
-    runs = len(plan.grid) + searched
-    follows = plan.metric, plan.sweep.mode
-    with tracking, Display(console, rounds, runs, *follows, watch.complete) as progress:
-        progress.track = tracking.take
-        stop.check()
-        watch.progress = progress
-        if plan.grid:
-            with stop.in_order():
-                _grid(plan, shared, watch)
-        if study is not None and left and not stop.asked:
-            watch.study = study
-            with stop.in_order():
-                _search(plan, shared, study, watch, left)
-    plan.reasons |= progress.reasons
-
-
-class _Watch:
-    """What happens to the records while runs start and end."""
-
-    study: Study
-    progress: Display
-
-    def __init__(self, plan: Plan, console: Console) -> None:
-        self.plan, self.console = plan, console
-        self.over: set[str] = set()
-
-    def complete(self, run_id: str) -> None:
-        """Pack the records of complete runs, a hundred at a time.
-
-        The others are packed at the end: a search may suggest the same point again.
-        """
-        self.over.add(run_id)
-        if len(self.over) >= packs.SIZE:
-            self.plan.ledger.pack(self.console, self.over)
-            self.over.clear()
-
-    def prepare(self, point: dict[str, Any]) -> list[RunConfig]:
-        """Make a suggestion's runs ready to start; return them."""
-        usual, begun = self.plan.base.total_steps, self.plan.ledger.begun
-        ready = self.plan.done | self.plan.started
-        runs = self.plan.prepare(point)
-        new = [run for run in runs if run.run_id not in ready]
-        left = sum(run.total_steps - begun.get(run.run_id, 0) for run in new)
-        self.progress.expect(left - usual * len(runs))
-        return runs
-
-    def more_seeds(self) -> list[RunConfig]:
-        """Make the next runs of points that are not decided ready to start; return them."""
-        plan = self.plan
-        assert plan.seeds
-        workers = capacity.fitting(capacity.machines_here(), plan.widest.cpus, 0)
-        plan.grid = plan.seeds.next(workers // len(plan.widest.blocks()))
-        plan.clear(self.console)
-        runs = [config for config, _ in plan.grid]
-        self.progress.expect(sum(run.total_steps for run in runs), len(runs))
-        return runs
-
-    def pruned(self, number: int, result: dict[str, Any]) -> None:
-        """Record a run that was ended early, and leave out the point's other seeds."""
-        where = self.plan.request.results, self.plan.sweep.name
-        store.end(*where, result["run_id"], "pruned", self.study.why(number))
-        every = self.plan.runs(self.study.points[number])
-        self.plan.run_ids -= {other.run_id for other in every[1:]}
-        left = sum(run.total_steps for run in every) - self.study.reached(number)
-        # It is packed at the end: the same point may be suggested again, and goes on then.
-        self.progress.pruned(result["called"], len(every) - 1, left)
-
-
-def _trainable(plan: Plan, shared: Any) -> Any:
-    from ray import tune
-
-    from fedscale.sweep.trial import Trial, resources
-
-    return tune.with_resources(
-        tune.with_parameters(Trial, shared=shared), resources(plan.widest, shared.gpus)
-    )
-
-
-def _fit(plan: Plan, trainable: Any, kind: str, **how: Any) -> None:
-    """Let Tune run; what ends it early becomes a reason of the plan's."""
-    from ray import tune
-    from ray.tune import TuneError
-
-    from fedscale.engine.worker_group import LOSSES
-    from fedscale.sweep.progress import ShowProgress, Silent
-    from fedscale.sweep.running import in_notebook
-
-    # Tune's own files, which nothing here reads, must lie where every node sees them. With one
-    # node that is any folder, and a disk full of records then stops no trial.
-    shared = "://" in plan.request.results or plan.request.shared_path
-    with tempfile.TemporaryDirectory(prefix="fedscale-tune-") as scratch:
-        system, folder = files.locate(plan.folder if shared else scratch)
-        param_space = how.pop("param_space", None)
-        tuner = tune.Tuner(
-            trainable,
-            param_space=param_space,
-            tune_config=tune.TuneConfig(reuse_actors=True, **how),
-            run_config=tune.RunConfig(
-                name=f"_tune-{kind}",
-                storage_path=folder,
-                storage_filesystem=system if "://" in plan.request.results else None,
-                callbacks=[ShowProgress()],
-                verbose=0,
-                progress_reporter=Silent() if in_notebook() else None,
-                failure_config=tune.FailureConfig(max_failures=LOSSES),
-            ),
-        )
-        try:
-            tuner.fit()
-        except (TuneError, files.StoreError, OSError, EOFError) as error:
-            plan.reasons[EARLY] = files.one_line(error.__cause__ or error) or type(error).__name__
-
-
-def _grid(plan: Plan, shared: Any, watch: _Watch) -> None:
-    from ray import tune
-
-    if plan.seeds:
-        from fedscale.sweep.stages import Stages
-
-        stages = Stages([config for config, _ in plan.grid], watch.more_seeds)
-        _fit(plan, _trainable(plan, shared), "seeds", search_alg=stages, num_samples=-1)
-        return
-    space = {"runs": tune.grid_search([[config] for config, _ in plan.grid])}
-    _fit(plan, _trainable(plan, shared), "grid", param_space=space)
-
-
-def _search(plan: Plan, shared: Any, study: Study, watch: _Watch, left: int) -> None:
-    """Search with Optuna until there are num_samples results."""
-    from fedscale.sweep.pruning import Pruning
-    from fedscale.sweep.search import Suggestions
-
-    suggestions = Suggestions(study, plan.sweep.mode, watch.prepare)
-    _fit(
-        plan,
-        _trainable(plan, shared),
-        "search",
-        search_alg=suggestions,
-        scheduler=Pruning(suggestions, watch.pruned) if plan.request.prune else None,
-        metric="score",
-        mode=plan.sweep.mode,
-        num_samples=left,
-    )
-
-
-def _check_shared(plan: Plan, nodes: int) -> None:
-    if nodes > 1 and "://" not in plan.request.results and not plan.request.shared_path:
-        raise ConfigError(
-            f"results={files.shown(plan.request.results)}: a folder of this machine, but the "
-            f"cluster may have {nodes} nodes; allowed: a URI (s3://…, gs://…), or --shared-path if "
-            "all nodes share the disk"
-        )
-
-
-def _quiet() -> None:
-    """Keep from the terminal what a user cannot act on."""
-    logging.getLogger("ray").setLevel(logging.ERROR)
-    # Tracebacks of trials; their reasons are told at the end.
-    for name in ("ray.tune", "ray.train"):
-        logging.getLogger(name).setLevel(logging.CRITICAL)
-    warnings.filterwarnings("ignore", module=r"ray\..*")

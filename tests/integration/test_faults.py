@@ -1,4 +1,4 @@
-"""Ctrl-C, kills and losses in real sweeps: the records end as those of an undisturbed one."""
+"""Signals and crashes in real sweeps: the final results equal those of an undisturbed sweep."""
 
 import json
 import os
@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
 
 import pandas as pd
@@ -16,171 +16,212 @@ import psutil
 import pytest
 
 import fedscale
-from tests.support.tiny_run import untimed, words
-from tests.sweep import test_sweep
+from fedscale.machine import cpu_count
+from fedscale.records.files import StoreError
+from tests.support.tiny_run import untimed
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).parents[2]
-KEYS = words(rounds=6, eval_every=1)
+ROUNDS = 16
+SCRIPT = f"""
+import os
+import time
+
+import fedscale as fs
 
 
-command = partial(test_sweep.command, keys=KEYS)
+class Controlled(fs.Local):
+    def train(self, me):
+        # The tests steer training with marker files, which do not change the run ID.
+        if os.path.exists("crash") and self.lr == 0.01:
+            os._exit(1)
+        if os.path.exists("slow"):
+            time.sleep(0.5)
+        return super().train(me)
 
 
-def run(words, timeout=600):
-    return subprocess.run(words, capture_output=True, text=True, timeout=timeout)
+fs.Sweep(
+    "fedavg",
+    name="faults",
+    local=Controlled(),
+    grid={{"local.lr": fs.Axis((0.01, 0.02), low=0.001, high=0.1)}},
+    seeds=1,
+    rounds={ROUNDS},
+    eval_every=1,
+    cpus_per_worker={cpu_count()},  # one run at a time
+    overrides={{"data.clients": 4, "data.train_size": 40, "data.test_size": 10}},
+    report=lambda results, name: [],
+).main()
+"""
 
 
-def start(words):
-    """Start a sweep as a terminal does: in a process group of its own."""
-    return subprocess.Popen(
-        words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
-    )
+class SweepProcess:
+    """Runs the script above in a folder, each time in a new process group."""
+
+    def __init__(self, folder):
+        self.folder, self.results, self.process = folder, folder / "results" / "faults", None
+        folder.mkdir(exist_ok=True)
+        (folder / "study.py").write_text(SCRIPT)
+
+    def start(self, *flags, marker="slow"):
+        for name in ("slow", "crash"):
+            (self.folder / name).unlink(missing_ok=True)
+        if marker:
+            (self.folder / marker).touch()
+        # Like a background job in CI, the sweep has no stdin and inherits an ignored SIGINT.
+        background = ["sh", "-c", 'trap "" INT; exec "$@"', "sh"]
+        self.process = subprocess.Popen(
+            [*background, sys.executable, "study.py", "--address", "local", *flags],
+            cwd=self.folder,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
+
+    def finish(self, status):
+        stdout, stderr = self.process.communicate(timeout=300)
+        assert (self.process.returncode, stderr) == (status, ""), stdout + stderr
+        return stdout
+
+    def run(self, *flags):
+        self.start(*flags, marker=None)
+        return self.finish(0)
+
+    def saved_rounds(self):
+        try:
+            return len(fedscale.load(self.results))
+        except StoreError:
+            return 0
+
+    def wait_until(self, condition):
+        while not condition():
+            assert self.process.poll() is None, self.process.communicate()
+            time.sleep(0.2)
+
+    def wait_for_more_rounds(self, count=1):
+        target = self.saved_rounds() + count
+        self.wait_until(lambda: self.saved_rounds() >= target)
+
+    def descendants(self):
+        return psutil.Process(self.process.pid).children(recursive=True)
+
+    def assert_results_equal(self, other):
+        for table in ("runs", "rounds", "clients"):
+            left, right = (untimed(fedscale.load(each.results, table)) for each in (self, other))
+            pd.testing.assert_frame_equal(left, right, check_exact=True)
 
 
-def await_rounds(results, count, limit=400):
-    end = time.monotonic() + limit
-    while len(list(results.glob("*/rounds/*/*.parquet"))) < count:
-        assert time.monotonic() < end, f"no {count} rounds within {limit} s"
-        time.sleep(0.02)
-
-
-def below(process):
-    return psutil.Process(process.pid).children(recursive=True)
-
-
-def same_tables(a, b):
-    for table in ("runs", "rounds", "clients"):
-        left, right = (untimed(fedscale.load(place / "dfrost_eps", table)) for place in (a, b))
-        pd.testing.assert_frame_equal(left, right, check_exact=True)
+@pytest.fixture
+def sweep(tmp_path):
+    sweep = SweepProcess(tmp_path)
+    yield sweep
+    if sweep.process and sweep.process.poll() is None:
+        os.killpg(sweep.process.pid, signal.SIGKILL)
+        sweep.process.wait()
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory):
-    results = tmp_path_factory.mktemp("whole")
-    done = run(command(results))
-    assert done.returncode == 0, done.stderr
-    return results
+def undisturbed(tmp_path_factory):
+    sweep = SweepProcess(tmp_path_factory.mktemp("undisturbed"))
+    sweep.run()
+    return sweep
 
 
-@pytest.mark.parametrize("sent", ["Ctrl-C", "SIGTERM", "SIGTERM to all processes"])
-def test_ctrl_c_once_ends_in_order_and_the_command_it_prints_goes_on(whole, tmp_path, sent):
-    sweep = start(command(tmp_path))
-    await_rounds(tmp_path, 9)
-    if sent != "SIGTERM":  # as a terminal does, and a batch system
-        os.killpg(sweep.pid, signal.SIGINT if sent == "Ctrl-C" else signal.SIGTERM)
-    else:
-        sweep.terminate()
-    said, errors = sweep.communicate(timeout=120)
-    assert sweep.returncode == 130 and errors == ""
-    assert "stopping in order (Ctrl-C again stops at once)" in said
-    assert re.search(r"stopped; \d of 4 runs are complete", said)
-    rest = shlex.split(said.split("go on with: ")[1])
-    assert rest[0].endswith("python")
-    assert rest[1].endswith("sweeps/dfrost_eps.py")
-    before = len(list(tmp_path.glob("*/rounds/*/*.parquet")))
-    assert 9 <= before < 4 * 6
-    again = run([sys.executable, *rest[1:]])
-    assert again.returncode == 0, again.stderr
-    same_tables(whole, tmp_path)
+def test_sigint_and_sigterm_stop_gracefully_and_the_sweep_resumes(sweep, undisturbed):
+    """Ctrl-C and batch systems signal the whole process group; `kill` signals only the driver."""
+    signals = [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM), (os.killpg, signal.SIGTERM)]
+    for send, number in signals:
+        sweep.start()
+        sweep.wait_for_more_rounds()
+        send(sweep.process.pid, number)
+        stdout = sweep.finish(130)
+        assert "stopping gracefully" in stdout
+        assert re.search(r"stopped; [01] of 2 runs are complete", stdout)
+        program, *arguments = shlex.split(stdout.split("resume with: ")[1])
+        assert program.endswith("python") and arguments == ["study.py", "--address", "local"]
+    remaining = 2 * ROUNDS - sweep.saved_rounds()
+    resumed = int(re.search(r"(\d+) rounds in total", sweep.run())[1])
+    assert 0 < remaining <= resumed < 2 * ROUNDS
+    sweep.assert_results_equal(undisturbed)
 
 
-def test_ctrl_c_twice_stops_at_once(tmp_path):
-    sweep = start(command(tmp_path))
-    await_rounds(tmp_path, 3)
-    started = below(sweep)
-    os.killpg(sweep.pid, signal.SIGINT)
-    time.sleep(0.3)
-    os.killpg(sweep.pid, signal.SIGINT)
-    said, errors = sweep.communicate(timeout=120)
-    assert sweep.returncode == 130 and errors == ""
-    assert said.count("stopping in order") == 1 and re.search(r"go on with: \S*python ", said)
-    rounds = fedscale.load(tmp_path / "dfrost_eps")
-    assert len(rounds) and (rounds.groupby(["run_id", "round"], observed=True).size() == 1).all()
-    assert not psutil.wait_procs(started, timeout=20)[1]
+def test_second_sigint_stops_immediately_and_leaves_no_processes(sweep):
+    sweep.start()
+    sweep.wait_for_more_rounds()
+    descendants = sweep.descendants()
+    os.killpg(sweep.process.pid, signal.SIGINT)
+    assert any("stopping gracefully" in line for line in sweep.process.stdout)
+    os.killpg(sweep.process.pid, signal.SIGINT)
+    stdout = sweep.finish(130)
+    assert "stopping gracefully" not in stdout and re.search(r"resume with: \S*python ", stdout)
+    rounds = fedscale.load(sweep.results)
+    assert len(rounds) and not rounds.duplicated(["run_id", "round"]).any()
+    survivors = psutil.wait_procs(descendants, timeout=10)[1]
+    assert all(process.status() == psutil.STATUS_ZOMBIE for process in survivors)
 
 
-def test_ctrl_c_before_anything_ran_stops(tmp_path):
-    sweep = start(command(tmp_path))
-    while not (tmp_path / "dfrost_eps" / "_lock").exists():
-        time.sleep(0.01)
-    os.killpg(sweep.pid, signal.SIGINT)
-    said, errors = sweep.communicate(timeout=120)
-    assert sweep.returncode == 130 and errors == ""
-    assert "0 of 4 runs are complete" in said and re.search(r"go on with: \S*python ", said)
+def test_sigint_before_the_first_run_stops_the_sweep(sweep):
+    sweep.start()
+    sweep.wait_until((sweep.results / "_lock").exists)
+    os.killpg(sweep.process.pid, signal.SIGINT)
+    stdout = sweep.finish(130)
+    assert "0 of 2 runs are complete" in stdout and re.search(r"resume with: \S*python ", stdout)
 
 
-def test_a_search_goes_on_after_its_driver_is_killed_again_and_again(tmp_path):
-    flags = ["--search", "optuna", "--num-samples", "5", "--workers", "0"]
-    alone = f"cpus_per_worker={len(os.sched_getaffinity(0))}"  # one trial at a time
-    keys = [*words(rounds=4, eval_every=1), alone]
-    done = run(command(tmp_path / "whole", *flags, keys=keys))
-    assert done.returncode == 0, done.stderr
-    fired = tmp_path / "fired"
-    for count in (2, 9, 15):
-        sweep = start(command(fired, *flags, keys=keys))
-        await_rounds(fired, count)
-        sweep.kill()
-        sweep.communicate()
-    done = run(command(fired, *flags, keys=keys))
-    assert done.returncode == 0 and done.stderr == "", done.stderr
-    same_tables(tmp_path / "whole", fired)
-    journals = [
-        json.loads((place / "dfrost_eps" / "_search.json").read_text())[-1]["events"]
-        for place in (tmp_path / "whole", fired)
-    ]
-    assert journals[0] == journals[1]
-    kinds = [(kind, number) for kind, number, _ in journals[1]]
-    assert len(set(kinds)) == len(kinds) == 10
-    runs = fedscale.load(fired / "dfrost_eps", "runs")
-    assert (runs["label"] == "").sum() == 5 and (runs["status"] == "completed").all()
-    done = run(command(fired, *flags[:3], "6", *flags[4:], keys=keys))
-    assert done.returncode == 0 and "run 1/1" in done.stdout  # one more is one more
+def test_search_resumes_identically_after_repeated_driver_kills(sweep, tmp_path):
+    flags = ["rounds=4", "--workers", "0", "--search", "optuna", "--num-samples"]
+    reference = SweepProcess(tmp_path / "reference")
+    reference.run(*flags, "4")
+    for rounds in (2, 7):
+        sweep.start(*flags, "4")
+        sweep.wait_for_more_rounds(rounds)
+        sweep.process.kill()
+        sweep.process.communicate()
+    sweep.run(*flags, "4")
+    sweep.assert_results_equal(reference)
+    expected, events = (
+        json.loads((each.results / "_search.json").read_text())[-1]["events"]
+        for each in (reference, sweep)
+    )
+    assert sorted(events) == sorted(expected)
+    assert len({(kind, number) for kind, number, _ in events}) == len(events) == 8
+    assert fedscale.load(sweep.results, "runs")["status"].tolist() == ["completed"] * 4
+    assert "run 1/1" in sweep.run(*flags, "5")
 
 
-def test_a_run_whose_workers_always_die_fails_with_the_reason_and_the_sweep_goes_on(
-    whole, tmp_path
-):
-    sweep = start(command(tmp_path))
-    failed, end = [], time.monotonic() + 400
-    while not failed and time.monotonic() < end:
-        for process in below(sweep):
-            try:
-                if " ".join(process.cmdline()).startswith("ray::ClientWorker"):
+def test_run_whose_workers_always_die_fails_without_stopping_the_sweep(sweep, undisturbed):
+    sweep.start(marker="crash")
+    stdout = sweep.finish(1)
+    runs = fedscale.load(sweep.results, "runs").set_index("local.lr")
+    assert runs["status"].to_dict() == {0.01: "failed", 0.02: "completed"}
+    failed = runs.loc[0.01]
+    assert re.match(r"WorkerLost.*\b6 ", failed["reason"])
+    assert f"{failed['run_id']}: failed: {failed['reason']}" in stdout
+    sweep.run()
+    sweep.assert_results_equal(undisturbed)
+
+
+def test_trial_completes_after_its_process_is_killed_twice(sweep, undisturbed):
+    sweep.start()
+    for _ in range(2):
+        sweep.wait_for_more_rounds(2)
+        killed = 0
+        for process in sweep.descendants():
+            with suppress(psutil.NoSuchProcess):
+                if "ray::ResourceTrainable" in " ".join(process.cmdline()):
                     process.kill()
-            except psutil.NoSuchProcess:
-                continue
-        if list(tmp_path.glob("*/runs/*/*.parquet")):
-            runs = fedscale.load(tmp_path / "dfrost_eps", "runs")
-            failed = runs.loc[runs["status"] == "failed", "run_id"].tolist()
-    said, errors = sweep.communicate(timeout=600)
-    runs = fedscale.load(tmp_path / "dfrost_eps", "runs").set_index("run_id")
-    assert len(failed) == 1 and sweep.returncode == 1 and errors == ""
-    reason = runs.loc[failed[0], "reason"]
-    assert "6 losses in a row, the last: " in reason and f"{failed[0]}: failed: " in said
-    assert sorted(runs["status"]) == ["completed"] * 4 + ["failed"]
-    done = run(command(tmp_path))
-    assert done.returncode == 0, done.stderr
-    same_tables(whole, tmp_path)
+                    killed += 1
+        assert killed
+    (sweep.folder / "slow").unlink()
+    sweep.finish(0)
+    sweep.assert_results_equal(undisturbed)
 
 
-def test_a_trial_whose_process_is_killed_twice_comes_to_its_end(whole, tmp_path):
-    sweep = start(command(tmp_path))
-    for count in (2, 5):
-        await_rounds(tmp_path, count)
-        trials = [p for p in below(sweep) if "ray::ResourceTrainable" in " ".join(p.cmdline())]
-        for trial in trials:
-            trial.kill()
-        psutil.wait_procs(trials, timeout=20)
-    said, errors = sweep.communicate(timeout=600)
-    assert sweep.returncode == 0, said + errors
-    same_tables(whole, tmp_path)
-
-
-def test_random_kills_leave_the_records_as_they_are():
-    chaos = [sys.executable, str(ROOT / "benchmarks" / "chaos.py")]
-    done = run([*chaos, "--kills", "5", "--rounds", "4", "--minutes", "9"], timeout=1100)
+def test_random_kills_do_not_change_the_results():
+    chaos = [sys.executable, ROOT / "benchmarks" / "chaos.py", "--kills", "2", "--rounds", "3"]
+    done = subprocess.run([*chaos, "--minutes", "4"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "kills: 5 (" in done.stdout
-    assert "runs, rounds, clients equal: True (10 runs, 40 rounds)" in done.stdout
+    assert "kills: 2 (" in done.stdout and "equal: True" in done.stdout

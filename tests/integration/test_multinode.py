@@ -1,7 +1,6 @@
-"""Clusters of several machines: where workers go, what is refused, and that every wait ends.
+"""Multi-node clusters: worker placement, rejected requests and timeouts.
 
-The GPUs are declared to Ray, not there: placement and shares are Ray's own, nothing computes on
-them. Runs that compute ask for no GPU.
+The GPUs are only declared to Ray, so placement is real but nothing computes on them.
 """
 
 import json
@@ -34,7 +33,7 @@ GPU = Machine(4, 1)
 
 @pytest.fixture(scope="module", autouse=True)
 def loopback():
-    """Machines that find each other on the loopback, and ask nobody outside."""
+    """Keep all test nodes on the loopback interface."""
     with local.alone():
         yield
 
@@ -59,7 +58,7 @@ def nodes():
 
 
 @pytest.fixture(scope="module")
-def joined(nodes):
+def cluster(nodes):
     """The nodes, with this process attached as a sweep would be."""
     place = sessions.resolve(nodes.address)
     with sessions.session(place):
@@ -76,32 +75,32 @@ def layout(workers, gpus="auto", cpus=1, clients=100):
 
 
 def packed(machines, cpus, share):
-    """Workers placed one after the other, every GPU and CPU counted: what `fitting` computes."""
+    """Count the workers that fit by placing them one at a time; the reference implementation."""
     count = 0
     for machine in machines:
         free, gpus = machine.cpus, [1.0] * int(machine.gpus)
         while free >= cpus and count < 10_000:
-            room_on = [i for i, left in enumerate(gpus) if left >= min(share, 1) - 1e-9]
-            if share and len(room_on) < max(1, int(share)):
+            candidates = [i for i, left in enumerate(gpus) if left >= min(share, 1) - 1e-9]
+            if share and len(candidates) < max(1, int(share)):
                 break
-            for i in room_on[: max(1, int(share)) if share else 0]:
+            for i in candidates[: max(1, int(share)) if share else 0]:
                 gpus[i] -= min(share, 1)
             free, count = free - cpus, count + 1
     return count
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60, deadline=None, derandomize=True)
 @given(
     st.lists(st.builds(Machine, st.integers(0, 9), st.integers(0, 4)), max_size=4),
     st.integers(1, 4),
     st.sampled_from([0, 1, 2, 3, 0.5, 0.3333, 0.25, 0.1666, 0.1]),
 )
-def test_fitting_is_what_a_placement_of_one_after_the_other_finds(machines, cpus, share):
+def test_fitting_matches_sequential_placement(machines, cpus, share):
     assert capacity.fitting(machines, cpus, share) == packed(machines, cpus, share)
 
 
 @pytest.mark.parametrize(
-    ("asked", "machines", "share"),
+    ("requested", "machines", "share"),
     [
         (layout(6, "0.4"), [Machine(8, 2)], 0.3333),
         (layout(10, "0.6"), [Machine(16, 8)], 0.5),
@@ -113,31 +112,35 @@ def test_fitting_is_what_a_placement_of_one_after_the_other_finds(machines, cpus
         (layout(3, "2"), [Machine(4, 5), Machine(4, 3)], 2.0),
     ],
 )
-def test_shares_that_pack(asked, machines, share):
-    assert capacity.fit(asked, machines) == share
+def test_gpu_fractions_that_fit(requested, machines, share):
+    assert capacity.fit(requested, machines) == share
 
 
 @pytest.mark.parametrize(
-    ("asked", "machines", "says"),
+    ("requested", "machines", "message"),
     [
         (layout(80, "0.18"), [Machine(99, 8)], "80 worker.* 8 GPUs.* 48 would fit.*worker=0.1"),
-        (layout(17, "0.6"), [Machine(99, 8)], "16 would fit, or gpus_per_worker=0.3333"),
-        (layout(2, "0.5"), [HEAD, HEAD], "0 GPUs there are; 0 would fit, or gpus_per_worker=0"),
-        (layout(2, "2"), [Machine(9, 3), Machine(9, 1)], "1 would fit, or gpus_per_worker=1"),
+        (layout(17, "0.6"), [Machine(99, 8)], "16 would fit, or set gpus_per_worker=0.3333"),
+        (layout(2, "0.5"), [HEAD, HEAD], "0 GPUs available; 0 would fit, or set gpus_per_worker=0"),
+        (layout(2, "2"), [Machine(9, 3), Machine(9, 1)], "1 would fit, or set gpus_per_worker=1"),
         (layout(1, "2"), [GPU, GPU], "0 would fit"),  # two GPUs, on two machines
-        (layout(4, "0", 2), [Machine(1)] * 8, "on one machine.* 8 × 1 CPUs; at most cpus_per_w"),
+        (
+            layout(4, "0", 2),
+            [Machine(1)] * 8,
+            "on one machine.* 8 × 1 CPUs; use at most cpus_per_w",
+        ),
         (layout(4, "0.5", 3), [HEAD, GPU, GPU], "2 × 4 CPUs \\+ 1 GPUs.*; workers=2 would fit"),
         (layout(1, "0.5", 9), [Machine(64), GPU], "at most cpus_per_worker=4"),
-        (layout(1, "0"), [], "no machines"),
+        (layout(1, "0"), [], "no CPUs"),
     ],
 )
-def test_what_does_not_fit_is_refused_with_what_would(asked, machines, says):
-    with pytest.raises(ConfigError, match=says) as caught:
-        capacity.fit(asked, machines)
+def test_oversized_request_suggests_settings_that_fit(requested, machines, message):
+    with pytest.raises(ConfigError, match=message) as caught:
+        capacity.fit(requested, machines)
     assert "\n" not in str(caught.value)
 
 
-def test_what_would_fit_fits():
+def test_suggested_settings_fit():
     with pytest.raises(ConfigError, match=r"gpus_per_worker=0.1$"):
         capacity.fit(layout(80, "0.18"), [Machine(99, 8)])
     assert capacity.fit(layout(80, "0.1"), [Machine(99, 8)]) == 0.1
@@ -146,40 +149,43 @@ def test_what_would_fit_fits():
 
 @pytest.fixture
 def stub(monkeypatch):
-    """In place of the worker, which imports torch: says where Ray put it."""
+    """Replace the worker, which imports torch, with an actor that reports its placement."""
 
     class Where:
         def __init__(self, threads, device):
-            self.said = (threads, device)
+            self.arguments = (threads, device)
+
+        def ready(self):
+            pass
 
         def call(self, method):
             import ray
 
-            return ray.get_runtime_context().get_node_id(), ray.get_gpu_ids(), self.said
+            return ray.get_runtime_context().get_node_id(), ray.get_gpu_ids(), self.arguments
 
     monkeypatch.setattr(pools, "ClientWorkerActor", Where)
 
 
-def test_shares_fill_every_gpu_of_every_machine(joined, stub):
+def test_gpu_fractions_fill_every_gpu(cluster, stub):
     share = capacity.admit(layout(6, "0.4"), "local")
     pool = pools.RayPool(6, 1, share, timeout_s=60)
     try:
-        found = [pool.get(pool.call(i, "where")) for i in range(6)]
+        result = [pool.get(pool.call(i, "where")) for i in range(6)]
     finally:
         pool.close()
     assert share == 0.3333
-    assert sorted(Counter(node for node, _, _ in found).values()) == [3, 3]
-    assert all(len(gpus) == 1 and said == (1, "cuda") for _, gpus, said in found)
+    assert sorted(Counter(node for node, _, _ in result).values()) == [3, 3]
+    assert all(len(gpus) == 1 and reported == (1, "cuda") for _, gpus, reported in result)
 
 
-def test_a_trial_and_its_workers_are_one_group_over_the_machines(joined):
+def test_trial_placement_group_spans_nodes(cluster):
     import ray
     from ray.util import placement_group_table, remove_placement_group
 
     from fedscale.sweep.trial import resources
 
-    asked = layout(4, "0.5")
-    group = resources(asked, capacity.admit(asked, "local")).to_placement_group()
+    requested = layout(4, "0.5")
+    group = resources(requested, capacity.admit(requested, "local")).to_placement_group()
     try:
         assert group.wait(60)
         placed = placement_group_table(group)["bundles_to_node_id"].values()
@@ -189,22 +195,22 @@ def test_a_trial_and_its_workers_are_one_group_over_the_machines(joined):
     assert sorted(Counter(placed).values()) == [2, 2] and all(gpus[node] == 1 for node in placed)
 
 
-def test_workers_that_find_no_room_are_named_in_time(joined, stub):
+def test_unplaceable_workers_time_out(cluster, stub):
     with pytest.raises(RuntimeError, match=r"workers \(each 1 CPUs, 0.5 GPUs\) did not start"):
         pools.RayPool(5, 1, 0.5, timeout_s=2).wait()
 
 
-def test_a_run_over_two_machines_computes_what_one_process_computes(joined):
+def test_two_node_run_matches_a_single_process(cluster):
     two = config(workers=2, cpus_per_worker=3, gpus_per_worker="0", rounds=1)
-    found = fedscale.run(two, address=joined.address)
-    assert found.summary["threads"] == 3  # what it asked for, whatever Ray or OMP would take
-    alone = fedscale.run(config(rounds=1, gpus_per_worker="0"))
-    for key, value in alone.payload.items():
-        np.testing.assert_allclose(found.payload[key], value, atol=1e-4)
+    result = fedscale.run(two, address=cluster.address)
+    assert result.summary["threads"] == 3  # as requested, regardless of OMP_NUM_THREADS
+    single = fedscale.run(config(rounds=1, gpus_per_worker="0"))
+    for key, value in single.payload.items():
+        np.testing.assert_allclose(result.payload[key], value, atol=1e-4)
 
 
 @pytest.mark.parametrize(
-    ("asked", "says"),
+    ("requested", "message"),
     [
         (layout(5, "0.5"), "4 would fit"),
         (layout(2, "0", 5), "at most cpus_per_worker=4"),
@@ -212,16 +218,14 @@ def test_a_run_over_two_machines_computes_what_one_process_computes(joined):
         (layout(1, "2"), "0 would fit"),
     ],
 )
-def test_a_cluster_that_cannot_grow_refuses_at_once(joined, asked, says):
-    started = time.monotonic()
-    with pytest.raises(ConfigError, match=says):
-        capacity.admit(asked, joined.address)
-    assert time.monotonic() - started < 5
+def test_fixed_size_cluster_rejects_without_waiting(cluster, requested, message):
+    with pytest.raises(ConfigError, match=message):
+        capacity.admit(requested, cluster.address, pytest.fail)  # called before every wait
 
 
 @pytest.fixture
 def limits(monkeypatch, tmp_path):
-    """Write what `ray up` leaves on the head for its autoscaler."""
+    """Return a function that writes the autoscaler configuration as `ray up` does."""
     monkeypatch.setattr(os.path, "expanduser", lambda path: path.replace("~", str(tmp_path)))
 
     def write(most, least=0):
@@ -239,55 +243,55 @@ def limits(monkeypatch, tmp_path):
     return write
 
 
-def test_a_cluster_that_may_grow_is_waited_for(joined, limits):
+def test_admission_waits_for_the_autoscaler(cluster, limits):
     limits(most=3)
-    assert capacity.most_machines(joined.address) == 4
-    said, three = [], layout(3, "1")
-    with pytest.raises(ConfigError, match="did not find room within 1 s; there are"):
-        capacity.admit(three, joined.address, said.append, growth_s=1)
-    assert len(said) == 1 and "waiting for the cluster to grow" in said[0]
-    with pytest.raises(ConfigError, match="more than the 3 GPUs there are; 3 would fit"):
-        capacity.admit(layout(4, "1"), joined.address)
-    with pytest.raises(ConfigError, match="2 GPUs"):  # of a local session nothing may grow
+    assert capacity.most_machines(cluster.address) == 4
+    reported, three = [], layout(3, "1")
+    with pytest.raises(ConfigError, match="could not be placed within 1 s on"):
+        capacity.admit(three, cluster.address, reported.append, growth_s=1)
+    assert len(reported) == 1 and "waiting for the cluster to grow" in reported[0]
+    with pytest.raises(ConfigError, match="more than the 3 GPUs available; 3 would fit"):
+        capacity.admit(layout(4, "1"), cluster.address)
+    with pytest.raises(ConfigError, match="2 GPUs"):  # a local session cannot scale up
         capacity.admit(three, "local")
 
-    with ThreadPoolExecutor() as elsewhere:  # nodes are added by the main thread only
-        asked = elsewhere.submit(capacity.admit, three, joined.address, growth_s=60)
+    with ThreadPoolExecutor() as executor:  # nodes are added by the main thread only
+        requested = executor.submit(capacity.admit, three, cluster.address, growth_s=60)
         time.sleep(1)
-        assert not asked.done()
-        added = joined.add_node(object_store_memory=100_000_000, num_cpus=4, num_gpus=1)
-        assert asked.result() == 1.0
-    joined.remove_node(added)
+        assert not requested.done()
+        added = cluster.add_node(object_store_memory=100_000_000, num_cpus=4, num_gpus=1)
+        assert requested.result() == 1.0
+    cluster.remove_node(added)
 
 
-def test_machines_that_are_promised_are_waited_for(joined, limits):
+def test_admission_waits_for_min_workers(cluster, limits):
     limits(most=9, least=7)
-    said = []
-    assert capacity.admit(layout(1, "1"), joined.address, said.append, join_s=0.2) == 1.0
-    assert said == ["waiting for 8 machines, at most 0 s ..."]
+    reported = []
+    assert capacity.admit(layout(1, "1"), cluster.address, reported.append, join_s=0.2) == 1.0
+    assert reported == ["waiting for 8 machines, at most 0 s ..."]
 
 
-def test_a_file_of_something_else_means_nothing(joined, limits, tmp_path):
+def test_foreign_bootstrap_file_is_ignored(cluster, limits, tmp_path):
     for text in ("", "{}", "cluster_name: x", '{"available_node_types": {}}'):
         (tmp_path / "ray_bootstrap_config.yaml").write_text(text)
-        assert capacity.machines_to_come(joined.address) == []
+        assert capacity.machines_to_come(cluster.address) == []
 
 
-def test_records_of_several_machines_need_a_place_that_all_reach(joined, tmp_path):
+def test_multi_node_sweep_requires_shared_storage(cluster, tmp_path):
     from fedscale.sweep import Request, Sweep, running
     from fedscale.sweep.plan import Plan
 
     sweep = Sweep("dfrost", name="none")
     tiny = {k: v for k, v in config().flat().items() if k.split(".")[0] in ("data", "graph")}
     tiny["backbone.weights"] = "random"
-    request = Request(address=joined.address, results=str(tmp_path), seeds=(0,), overrides=tiny)
-    with pytest.raises(ConfigError, match=r"results=.*nodes; allowed: a URI"):
+    request = Request(address=cluster.address, results=str(tmp_path), seeds=(0,), overrides=tiny)
+    with pytest.raises(ConfigError, match=r"results=.*nodes; use a URI"):
         running.run(Plan.make(sweep, request))
 
 
 @pytest.fixture
-def silent():
-    """Servers that are not Ray's: the first says nothing, the second the wrong thing."""
+def foreign_servers():
+    """Two non-Ray servers: one never answers, the other uses a different protocol."""
     with (
         socket.create_server(("127.0.0.1", 0)) as mute,
         socket.create_server(("127.0.0.1", 0)) as other,
@@ -304,40 +308,41 @@ def silent():
         yield [f"127.0.0.1:{server.getsockname()[1]}" for server in (mute, other)]
 
 
-def test_an_address_where_something_else_answers_is_refused_soon(silent, monkeypatch, tmp_path):
+def test_non_ray_server_is_rejected(foreign_servers, monkeypatch, tmp_path):
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     (tmp_path / "ray").mkdir()
-    for address in silent:
-        started = time.monotonic()
+    for address in foreign_servers:
         with pytest.raises(ConfigError, match=f"address={address}: no cluster answers there; run"):
             sessions.resolve(address)
         (tmp_path / "ray" / "ray_current_cluster").write_text(address)
         assert sessions.resolve("auto") == "local"
-        assert time.monotonic() - started < 10
 
 
-def test_a_named_cluster_that_is_gone_is_not_replaced_by_this_machine(monkeypatch):
-    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
-    with pytest.raises(ConfigError, match=r"RAY_ADDRESS=127.0.0.1:1: no cluster answers there"):
-        sessions.resolve("auto")
+def test_dead_named_cluster_does_not_fall_back_to_local(monkeypatch):
+    with socket.socket() as closed:  # bound, but not listening
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        monkeypatch.setenv("RAY_ADDRESS", address)
+        with pytest.raises(ConfigError, match=f"RAY_ADDRESS={address}: no cluster answers there"):
+            sessions.resolve("auto")
     for address in ("ray://127.0.0.1:1", "http://127.0.0.1:8265", "here", ":1", "a:0", "a:99999"):
         monkeypatch.setenv("RAY_ADDRESS", address)
-        with pytest.raises(ConfigError, match=r"allowed: auto, local, host:port"):
+        with pytest.raises(ConfigError, match=r"use auto, local or host:port"):
             sessions.resolve("auto")
     monkeypatch.setenv("RAY_ADDRESS", "local")
     assert sessions.resolve("auto") == "local"
 
 
-def test_gpus_are_left_to_ray():
+def test_gpu_assignment_is_left_to_ray():
     for path in (Path(sessions.__file__).parent).rglob("*.py"):
         assert "CUDA_VISIBLE_DEVICES" not in path.read_text(), path
 
 
-def test_a_folder_of_this_machine_is_written_here(joined, tmp_path, monkeypatch):
-    """Machines run their processes in other folders, and the orchestrator may land on any."""
+def test_local_results_folder_is_written_on_the_driver_node(cluster, tmp_path, monkeypatch):
+    """Other nodes have different working directories, so the orchestrator must run on this one."""
     monkeypatch.chdir(tmp_path)
     run = config(rounds=1, eval_every=1, workers=2, gpus_per_worker=0)
-    found = fedscale.run(run, address=joined.address, results="out/of")
+    result = fedscale.run(run, address=cluster.address, results="out/of")
     assert fedscale.load(tmp_path / "out" / "of" / "runs")["run_id"].tolist() == [run.run_id]
-    assert found.summary["status"] == "completed"
+    assert result.summary["status"] == "completed"

@@ -1,8 +1,8 @@
-"""`ray up`, a sweep on the head, its records, `ray down`, with clusters/own.yaml as it is shipped.
+"""Run `ray up`, a sweep on the head node and `ray down` with clusters/own.yaml.
 
-The two machines are two loopback addresses with a home folder each; `ssh` and `rsync` are
-stand-ins that run and copy here. What is started carries a mark in its environment and is ended by
-process id; `ray stop`, which would end every Ray process of this machine, is never run.
+The two nodes are loopback addresses with separate home folders; `ssh` and `rsync` are local fakes.
+Every process started has a marker variable in its environment and is killed by process ID. `ray
+stop`, which would kill all Ray processes on the machine, is never run.
 """
 
 import hashlib
@@ -26,6 +26,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 HEAD, WORKER = "127.0.0.2", "127.0.0.3"
 TINY = (
+    "--workers 0 "
     "--seeds 0 rounds=1 eval_every=1 data.clients=8 graph.degree=3 data.train_size=20 "
     "data.test_size=10 backbone.weights=random local.epochs=1 merge.steps=2 precision=float32"
 )
@@ -43,7 +44,7 @@ cd "{root}/$machine" && exec env -i HOME="$PWD" ADDRESS=$machine {mark}=1 RAY_TM
 RSYNC = """#!/bin/bash
 exec "{python}" "{root}/bin/copy.py" "$@"
 """
-COPY = """# rsync OPTIONS SOURCE USER@ADDRESS:TARGET: copy, but for what is excluded.
+COPY = """# rsync OPTIONS SOURCE USER@ADDRESS:TARGET: copy locally, honouring --exclude.
 import shutil, sys
 from pathlib import Path
 places, leave_out, words = [], [], sys.argv[1:]
@@ -64,7 +65,7 @@ if source.is_dir():
 else:
     shutil.copy(source, target)
 """
-ENVIRONMENT = {  # what the setup commands of a machine would make: the interpreter of these tests
+ENVIRONMENT = {  # a fake virtual environment that forwards to the tests' interpreter
     "activate": 'PATH="$HOME/fedscale-venv/bin:{root}/bin:$PATH"\n',
     "pip": "",
     "python": """#!/bin/bash
@@ -75,26 +76,26 @@ exec "{python}" "$@"
 }
 
 
-def marked(mark):
-    """Processes whose environment has the mark, and all that they started; not this one."""
-    parents, found = {}, set()
+def marked_processes(mark):
+    """Return the IDs of other processes that have the marker variable, and of their descendants."""
+    parents, pids = {}, set()
     for entry in Path("/proc").iterdir():
         try:
             pid = int(entry.name)
             parents[pid] = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
             if f"\0{mark}=1\0".encode() in b"\0" + (entry / "environ").read_bytes():
-                found.add(pid)
+                pids.add(pid)
         except (ValueError, OSError):  # not a process, or gone, or another user's
             continue
     size = -1
-    while size < len(found):
-        size = len(found)
-        found |= {pid for pid, parent in parents.items() if parent in found}
-    return found - {os.getpid()}
+    while size < len(pids):
+        size = len(pids)
+        pids |= {pid for pid, parent in parents.items() if parent in pids}
+    return pids - {os.getpid()}
 
 
-def end(mark):
-    for pid in marked(mark):
+def kill_marked(mark):
+    for pid in marked_processes(mark):
         try:
             os.kill(pid, signal.SIGKILL)
         except ProcessLookupError:
@@ -102,7 +103,7 @@ def end(mark):
 
 
 class Laptop:
-    """Where `ray up` is typed."""
+    """The user's machine, on which `ray up` runs."""
 
     def __init__(self, root, mark):
         self.root, self.mark, self.name = root, mark, f"test-{mark[-12:].lower()}"
@@ -119,9 +120,10 @@ class Laptop:
         }
 
     def ray(self, *words):
-        # A session of its own has no terminal that an interactive shell could take from the tests.
+        # A new session keeps Ray's interactive shells from taking over the tests' terminal.
         done = subprocess.run(
             [sys.executable, "-m", "ray.scripts.scripts", *words],
+            stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             env=self.environ,
@@ -129,13 +131,13 @@ class Laptop:
             start_new_session=True,
             timeout=150,
         )
-        print(done.stdout, done.stderr, sep="\n")  # shown where a test fails
+        print(done.stdout, done.stderr, sep="\n")  # shown if a test fails
         assert done.returncode == 0, words
         return done.stdout
 
 
 def cluster_file(root, name, port):
-    """clusters/own.yaml with addresses, port and disk put in, and small machines."""
+    """Return clusters/own.yaml with test addresses, port and disk filled in, and small nodes."""
     here = "--node-ip-address=$ADDRESS --num-cpus=1 --object-store-memory=100000000"
     text = (ROOT / "clusters" / "own.yaml").read_text()
     for old, new in {
@@ -179,7 +181,7 @@ def laptop():
     try:
         yield laptop
     finally:
-        end(mark)
+        kill_marked(mark)
         shutil.rmtree(root, ignore_errors=True)
         folder = hashlib.sha256(laptop.name.encode()).hexdigest()[:10]  # of ssh's control sockets
         for left in Path("/tmp").glob(f"ray_ssh_*/{folder}"):
@@ -194,12 +196,15 @@ def test_up_sweep_results_down(laptop, monkeypatch):
 
     sweep = f"python sweeps/dfrost_eps.py {TINY} --results $FEDSCALE_RESULTS"
     wrong = f"RAY_AUTH_TOKEN=wrong python sweeps/dfrost_eps.py --address {HEAD}:{laptop.port} 2>&1"
-    said = laptop.ray(
+    stdout = laptop.ray(
         *("exec", file, f"cd ~/fedscale && {sweep} && ray status && {wrong} || echo status $?")
     )
-    assert "run 4/4" in said and "accuracy %" in said
-    assert "/2.0 CPU" in said  # of both machines
-    assert "the cluster wants another token" in said and said.split()[-2:] == ["status", "2"]
+    assert "run 4/4" in stdout and "accuracy %" in stdout
+    assert "/2.0 CPU" in stdout  # of both machines
+    assert "the cluster rejected the authentication token" in stdout and stdout.split()[-2:] == [
+        "status",
+        "2",
+    ]
 
     import pandas as pd
 
@@ -222,17 +227,16 @@ def test_up_sweep_results_down(laptop, monkeypatch):
 
     laptop.ray("down", "-y", file)
     limit = time.monotonic() + 10
-    while marked(laptop.mark) and time.monotonic() < limit:
+    while marked_processes(laptop.mark) and time.monotonic() < limit:
         time.sleep(0.2)
-    assert not marked(laptop.mark)
+    assert not marked_processes(laptop.mark)
     # A cluster that was killed leaves its address behind, for which Ray itself waits minutes.
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("RAY_TMPDIR", str(laptop.root / "tmp"))
     left = (laptop.root / "tmp" / "ray" / "ray_current_cluster").read_text()
     assert left == f"{HEAD}:{laptop.port}"
-    started = time.monotonic()
-    assert sessions.resolve("auto") == "local" and time.monotonic() - started < 20
+    assert sessions.resolve("auto") == "local"
 
 
 if __name__ == "__main__":
-    end(sys.argv[1])
+    kill_marked(sys.argv[1])

@@ -1,4 +1,4 @@
-"""Own parts where a run is made of several processes: after a kill, on two nodes, in a notebook."""
+"""Custom components in multi-process runs: after a kill, on two nodes and from a notebook."""
 
 import json
 import os
@@ -13,7 +13,7 @@ import pytest
 import fedscale
 from fedscale.placement import local, sessions
 
-PARTS = """
+COMPONENTS = """
 import numpy as np
 import fedscale as fs
 
@@ -46,7 +46,7 @@ class Pairs(fs.Regime):
                 weights[[u, u, v, v], [u, v, u, v]] = 0.5
             yield fs.Step(round=number, weights=weights)
 """
-WORDS = [
+OVERRIDES = [
     "local.name=mine.py:Lazy",
     "regime.name=mine.py:Pairs",
     "rounds=6",
@@ -56,25 +56,26 @@ WORDS = [
     "data.test_size=20",
     "local.epochs=1",
 ]
-SWEEP = ["sweep", "dpsgd_pt", "merge.name=mine.py:Blend", "merge.own=0.2,0.7", *WORDS]
+SWEEP = ["sweep", "dpsgd_pt", "merge.name=mine.py:Blend", "merge.own=0.2,0.7", *OVERRIDES]
 
 
 @pytest.fixture(scope="module", autouse=True)
 def loopback():
-    """Machines that find each other on the loopback, and ask nobody outside."""
+    """Keep all test nodes on the loopback interface."""
     with local.alone():
         yield
 
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
-    (tmp_path / "mine.py").write_text(PARTS)
+    (tmp_path / "mine.py").write_text(COMPONENTS)
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
 def start(*more):
     command = [sys.executable, "-m", "fedscale.cli", *SWEEP, "--seeds", "0", "--name", "own", *more]
+    command += ["--workers", "0", "--address", "local"]
     return subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
     )
@@ -86,9 +87,9 @@ def tables(folder):
 
 
 @pytest.mark.slow
-def test_a_sweep_of_own_parts_is_killed_and_resumed(folder):
-    whole = start("--results", "whole/results").communicate(timeout=280)[0]
-    assert "2 runs, 12 rounds" in whole and "2" in whole, whole
+def test_sweep_with_custom_components_resumes_after_a_kill(folder):
+    undisturbed = start("--results", "whole/results").communicate(timeout=280)[0]
+    assert "2 runs, 12 rounds" in undisturbed, undisturbed
     first = start()
     state = folder / "results" / "own" / "_state"
     while not list(state.glob("*.safetensors")):
@@ -96,33 +97,33 @@ def test_a_sweep_of_own_parts_is_killed_and_resumed(folder):
         time.sleep(0.05)
     os.killpg(first.pid, signal.SIGKILL)
     first.communicate()
-    said = start().communicate(timeout=280)[0]
-    again = tables(folder)
-    assert len(again) == 12, said
-    assert again.equals(tables(folder / "whole"))
+    output = start().communicate(timeout=280)[0]
+    resumed = tables(folder)
+    assert len(resumed) == 12, output
+    assert resumed.equals(tables(folder / "whole"))
 
 
 @pytest.mark.slow
-def test_own_parts_reach_the_workers_of_two_nodes(folder):
+def test_custom_components_reach_workers_on_two_nodes(folder):
     from ray.cluster_utils import Cluster
 
     small = {"num_cpus": 1, "object_store_memory": 100_000_000, "include_dashboard": False}
     cluster = Cluster(initialize_head=True, head_node_args=small)
-    keys = dict(word.split("=") for word in [*WORDS, "merge.name=mine.py:Blend"])
+    keys = dict(word.split("=") for word in [*OVERRIDES, "merge.name=mine.py:Blend"])
     run = fedscale.preset("dpsgd_pt", **keys)
     (folder / "mine.py").unlink()
     try:
         cluster.add_node(**small)
         with sessions.session(cluster.address):
-            spread = fedscale.run(run, workers=2, address=cluster.address)
+            distributed = fedscale.run(run, workers=2, address=cluster.address)
     finally:
         cluster.shutdown()
-    alone = fedscale.run(run, workers=0)
-    assert abs(spread.payload["head.weight"] - alone.payload["head.weight"]).max() < 1e-4
+    single = fedscale.run(run, workers=0)
+    assert abs(distributed.payload["head.weight"] - single.payload["head.weight"]).max() < 1e-4
 
 
 @pytest.mark.slow
-def test_a_notebook_defines_a_merge_and_sweeps_it(folder):
+def test_aggregation_rule_defined_in_a_notebook_runs_on_a_worker(folder):
     cells = [
         "import fedscale as fs",
         "class Middle(fs.Merge):\n"
@@ -132,7 +133,7 @@ def test_a_notebook_defines_a_merge_and_sweeps_it(folder):
         "keys = dict(rounds=2, precision='float32', **{'data.train_size': 40, 'data.test_size': 20,"
         " 'local.epochs': 1})\n"
         "run = fs.preset('dpsgd_pt', merge=Middle(power=0.5), **keys)\n"
-        "found = fs.run(run, workers=1, results='results').summary\n"
+        "found = fs.run(run, workers=1, address='local', results='results').summary\n"
         "print(found['status'], run.merge.origin.name, found['run_id'])",
     ]
     book = {
@@ -149,10 +150,10 @@ def test_a_notebook_defines_a_merge_and_sweeps_it(folder):
     command = [sys.executable, "-m", "nbconvert", "--to", "notebook", "--execute", "--inplace"]
     done = subprocess.run([*command, "book.ipynb"], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-2000:]
-    said = json.loads(Path("book.ipynb").read_text())["cells"][-1]["outputs"]
-    text = "".join("".join(out.get("text", "")) for out in said)
-    Path("same.py").write_text("\n".join(cells[:2]))  # a file has the name of the cells
-    keys = dict(word.split("=") for word in WORDS[4:])
+    output = json.loads(Path("book.ipynb").read_text())["cells"][-1]["outputs"]
+    text = "".join("".join(out.get("text", "")) for out in output)
+    Path("same.py").write_text("\n".join(cells[:2]))  # same code, so the same run ID
+    keys = dict(word.split("=") for word in OVERRIDES[4:])
     run = fedscale.preset(
         "dpsgd_pt", **keys, **{"merge.name": "same.py:Middle", "merge.power": 0.5}
     )

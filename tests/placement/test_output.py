@@ -1,4 +1,4 @@
-"""Prints where nobody can read them, and commands in a folder that is gone."""
+"""Commands survive unwritable output and report a deleted working directory."""
 
 import errno
 import os
@@ -13,6 +13,8 @@ from fedscale.cli import cli
 from fedscale.placement import output
 from fedscale.sweep.options import run_command
 
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="/dev/full exists only on Linux")
+
 
 def closed_pipe():
     reads, writes = os.pipe()
@@ -20,7 +22,7 @@ def closed_pipe():
     return writes
 
 
-def gone_terminal():
+def closed_terminal():
     terminal, writes = pty.openpty()
     os.close(terminal)
     return writes
@@ -32,9 +34,13 @@ def full_disk():
 
 @pytest.mark.parametrize(
     ("opened", "error"),
-    [(closed_pipe, errno.EPIPE), (gone_terminal, errno.EIO), (full_disk, errno.ENOSPC)],
+    [
+        (closed_pipe, errno.EPIPE),
+        (closed_terminal, errno.EIO),
+        pytest.param(full_disk, errno.ENOSPC, marks=linux_only),
+    ],
 )
-def test_a_print_that_cannot_be_written_raises_nothing(opened, error):
+def test_failed_write_does_not_raise(opened, error):
     number = opened()
     with open(number, "w", encoding="ascii") as stream, redirect_stdout(stream):
         with output.steady() as outlets:
@@ -46,20 +52,22 @@ def test_a_print_that_cannot_be_written_raises_nothing(opened, error):
         assert os.path.samestat(os.fstat(number), os.stat(os.devnull))
 
 
-def test_a_worker_prints_on_a_full_disk():
-    code = "from fedscale.placement.output import settle; settle(); print('x' * 99999, flush=True)"
+@linux_only
+def test_worker_survives_printing_to_a_full_disk():
+    code = f"from fedscale.placement import output; output.{output.settle.__name__}(); "
+    code += "print('x' * 99999, flush=True)"
     with open("/dev/full", "w") as full:
         done = subprocess.run([sys.executable, "-c", code], stdout=full, stderr=subprocess.PIPE)
     assert done.returncode == 0 and done.stderr == b""
 
 
-def test_what_an_encoding_lacks_is_replaced(tmp_path):
+def test_unencodable_characters_are_replaced(tmp_path):
     with open(tmp_path / "log", "w", encoding="cp1252") as stream, redirect_stdout(stream):
         assert run_command(cli, ["run", "dfrost", "case=ε × ✓", "--dry-run"]) == 0
     assert "? × ?" in (tmp_path / "log").read_text("cp1252")
 
 
-def test_a_reader_who_leaves_ends_no_command():
+def test_closed_pipe_does_not_fail_the_command():
     command = [sys.executable, "-m", "fedscale.cli", "data", "list"]
     done = subprocess.run(
         ["bash", "-c", '"$@" | head -1; echo "${PIPESTATUS[0]}"', "x", *command],
@@ -69,12 +77,12 @@ def test_a_reader_who_leaves_ends_no_command():
     assert done.stdout.splitlines()[1:] == ["0"] and done.stderr == ""
 
 
-def test_a_folder_that_is_gone_is_one_line(tmp_path, monkeypatch, capsys):
+def test_deleted_working_directory_is_reported_in_one_line(tmp_path, monkeypatch, capsys):
     here = tmp_path / "here"
     here.mkdir()
     monkeypatch.chdir(here)
     here.rmdir()
     for words in (["run", "fedavg"], ["sweep", "fedavg"], ["data", "list"], ["report"]):
         assert run_command(cli, words) == 2
-        said = capsys.readouterr().err
-        assert said.startswith("error: the folder") and said.count("\n") == 1
+        stderr = capsys.readouterr().err
+        assert stderr.startswith("error: the working directory") and stderr.count("\n") == 1

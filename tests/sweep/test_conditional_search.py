@@ -1,4 +1,4 @@
-"""Searches whose space is conditional: methods and parts with settings of their own."""
+"""Conditional search spaces, in which methods and components have different settings."""
 
 import importlib.util
 import json
@@ -9,7 +9,7 @@ from rich.console import Console
 
 import fedscale as fs
 from fedscale.config import ConfigError
-from fedscale.sweep import Axis, Request, Sweep
+from fedscale.sweep import Axis, Request, Sweep, dry_run
 from fedscale.sweep.plan import Plan
 
 JOINT = Path(__file__).parents[2] / "sweeps" / "joint.py"
@@ -18,7 +18,7 @@ SPACE = {
     "regime.tau_a": Axis(low=1, high=5),
     "local.mu": Axis((0.1, 1.0)),
 }
-OWN = {
+KEYS_BY_METHOD = {
     "dfrost": {"merge.epsilon"},
     "fedopal": {"local.mu"},
     "ssdfl": {"regime.tau_a"},
@@ -27,27 +27,27 @@ OWN = {
 
 
 def plan(results, sweep, **flags):
-    asked = {"search": "optuna", "num_samples": 40, "seeds": (0,), "workers": 0, "address": "local"}
-    return Plan.make(sweep, Request(results=str(results), **{**asked, **flags}))
+    base = {"search": "optuna", "num_samples": 40, "seeds": (0,), "workers": 0, "address": "local"}
+    return Plan.make(sweep, Request(results=str(results), **{**base, **flags}))
 
 
-def walk(study, until, value):
+def optimize(study, until, value):
     while len(study.told) < until:
         number = study.next()
         study.tell(number, value(study.points[number]))
     return study
 
 
-def test_a_method_is_asked_for_its_own_settings(tmp_path):
-    study = plan(tmp_path, Sweep([*OWN], grid=SPACE)).study
+def test_only_the_chosen_methods_settings_are_sampled(tmp_path):
+    study = plan(tmp_path, Sweep([*KEYS_BY_METHOD], grid=SPACE)).study
     points = [study.points[study.next()] for _ in range(40)]
-    assert {point["method"] for point in points} == {*OWN}
+    assert {point["method"] for point in points} == {*KEYS_BY_METHOD}
     for point in points:
-        assert point.keys() - {"method"} == OWN[point["method"]]
+        assert point.keys() - {"method"} == KEYS_BY_METHOD[point["method"]]
     assert {type(p["regime.tau_a"]) for p in points if "regime.tau_a" in p} == {int}
 
 
-def test_a_part_is_asked_for_its_own_settings(tmp_path):
+def test_only_the_chosen_components_settings_are_sampled(tmp_path):
     class Half(fs.Merge):
         share: float = 0.5
 
@@ -56,36 +56,36 @@ def test_a_part_is_asked_for_its_own_settings(tmp_path):
 
     grid = {"merge.share": Axis(low=0, high=1), "merge.epsilon": Axis(low=1e-3, high=1, log=True)}
     sweep = Sweep("dpsgd_pt", grid={**grid, "merge": ["mean", "ot", Half(), Half(share=0.1)]})
-    asked = plan(tmp_path, sweep)
-    study = asked.study
+    planned = plan(tmp_path, sweep)
+    study = planned.study
     for _ in range(20):
         point = study.points[study.next()]
         named = point["merge"].partition("(")[0].rpartition(".")[2]
-        own = {"mean": set(), "ot": {"merge.epsilon"}, "Half": {"merge.share"}}[named]
-        assert point.keys() - {"merge"} == own
-        run = asked.space.run(point, 3)
-        assert run.seed == 3 and all(run.flat()[key] == point[key] for key in own)
+        expected = {"mean": set(), "ot": {"merge.epsilon"}, "Half": {"merge.share"}}[named]
+        assert point.keys() - {"merge"} == expected
+        run = planned.space.run(point, 3)
+        assert run.seed == 3 and all(run.flat()[key] == point[key] for key in expected)
     assert json.loads((tmp_path / sweep.name / "_search.json").read_text())[-1]["events"]
 
 
-def test_it_goes_on_as_if_it_had_not_ended_and_says_what_matters(tmp_path):
+def test_conditional_search_resumes_and_reports_importances(tmp_path):
     def value(point):
         return point.get("regime.tau_a", 0) / 5 + 0.1 * (point["method"] == "dfrost")
 
-    sweep = Sweep([*OWN], grid=SPACE, name="joint")
-    whole = walk(plan(tmp_path / "whole", sweep).study, 40, value)
-    walk(plan(tmp_path / "cut", sweep).study, 13, value)
-    again = walk(plan(tmp_path / "cut", sweep).study, 40, value)
-    assert again.points == whole.points and again.told == whole.told
-    best, title, *lines = whole.findings()
+    sweep = Sweep([*KEYS_BY_METHOD], grid=SPACE, name="joint")
+    uninterrupted = optimize(plan(tmp_path / "whole", sweep).study, 40, value)
+    optimize(plan(tmp_path / "cut", sweep).study, 13, value)
+    resumed = optimize(plan(tmp_path / "cut", sweep).study, 40, value)
+    assert resumed.points == uninterrupted.points and resumed.told == uninterrupted.told
+    best, title, *lines = uninterrupted.findings()
     assert best == "best of the search: method=ssdfl, regime.tau_a=5 (accuracy_mean 1.0000)"
-    assert "accuracy_mean depends on" in title and lines[0] == "  all: method 1.00"
+    assert "accuracy_mean" in title and "fANOVA" in title and lines[0] == "  all: method 1.00"
     assert "  ssdfl: regime.tau_a 1.00" in lines
     assert any(line.startswith("  dfrost: ") for line in lines)
 
 
 @pytest.mark.parametrize(
-    ("grid", "says"),
+    ("grid", "message"),
     [
         ({"regime.tau_a": Axis(low=1, high=5)}, "tau_a belongs to"),
         ({"merge.epsilon": Axis(low=-1, high=5)}, "merge.epsilon=-1"),
@@ -93,22 +93,22 @@ def test_it_goes_on_as_if_it_had_not_ended_and_says_what_matters(tmp_path):
         ({}, "no axis to search"),
     ],
 )
-def test_a_space_that_no_run_belongs_to_is_refused(tmp_path, grid, says):
-    with pytest.raises(ConfigError, match=says) as caught:
+def test_invalid_space_is_rejected(tmp_path, grid, message):
+    with pytest.raises(ConfigError, match=message) as caught:
         plan(tmp_path, Sweep("dfrost", grid=grid))
     assert "\n" not in str(caught.value)
     if grid:
-        with pytest.raises(ConfigError, match="an interval needs a search"):
+        with pytest.raises(ConfigError, match="a range needs a search"):
             plan(tmp_path, Sweep("dfrost", grid=grid), search="grid")
 
 
 @pytest.mark.parametrize("scale", ["offline", "paper"])
-def test_the_script_compares_on_the_same_images(tmp_path, scale, capsys):
+def test_joint_script_compares_methods_on_the_same_data(tmp_path, scale, capsys):
     spec = importlib.util.spec_from_file_location("joint", JOINT)
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    asked = plan(tmp_path, module.SWEEP, scale=scale, overrides={})
-    assert len({(run.data.name, run.data.clients) for run in asked.space.bases.values()}) == 1
-    asked.describe(Console(soft_wrap=True))
+    planned = plan(tmp_path, module.SWEEP, scale=scale, overrides={})
+    assert len({(run.data.name, run.data.clients) for run in planned.space.bases.values()}) == 1
+    dry_run.describe(planned, Console(soft_wrap=True))
     assert "regime.tau_a = 1 … 5  (searched)" in capsys.readouterr().out
     assert not (tmp_path / "joint").exists()

@@ -1,4 +1,4 @@
-"""More rounds for a run that exists: it goes on, and equals one that was never shorter."""
+"""Increasing `rounds` resumes a completed run, with the same result as training from scratch."""
 
 import pandas as pd
 import pytest
@@ -16,28 +16,28 @@ def ready(root, runs, done=None):
 
 
 @pytest.mark.parametrize("packed", [True, False])
-def test_a_longer_run_goes_on_where_the_shorter_one_ended(tmp_path, packed):
+def test_longer_run_resumes_from_the_shorter_one(tmp_path, packed):
     short, long = config(rounds=2, eval_every=1), config(rounds=4, eval_every=1)
     finish(orchestrator(config(rounds=1, eval_every=1), str(tmp_path)))
     finish(orchestrator(short, str(tmp_path)))
     if packed:
         packs.pack(tmp_path, "tiny")
-    assert ready(tmp_path, [long]) == packed  # a sweep packs what has ended before it starts
+    assert ready(tmp_path, [long]) == packed  # only compacted runs can be extended
     run = orchestrator(long, str(tmp_path), resume=True)
     assert run.committed == (2 if packed else 0)
-    whole = finish(orchestrator(long))
-    assert same(finish(run).payload(), whole.payload())
-    note = f"rounds 1 to 2 are those of {short.run_id}"
+    from_scratch = finish(orchestrator(long))
+    assert same(finish(run).payload(), from_scratch.payload())
+    note = short.run_id
     assert (note in reading.load(tmp_path / "tiny", "runs", {"rounds": 4})["warnings"][0]) == packed
     for table in ("rounds", "clients"):
-        found = reading.load(tmp_path / "tiny", table, {"run_id": long.run_id})
-        right = untimed(pd.DataFrame(whole.tables[table]))
-        right = right.where(right.notna(), float("nan"))
-        pd.testing.assert_frame_equal(found[right.columns], right, check_dtype=False)
+        actual = reading.load(tmp_path / "tiny", table, {"run_id": long.run_id})
+        expected = untimed(pd.DataFrame(from_scratch.tables[table]))
+        expected = expected.where(expected.notna(), float("nan"))
+        pd.testing.assert_frame_equal(actual[expected.columns], expected, check_dtype=False)
     assert reading.completed(tmp_path, "tiny") >= {short.run_id, long.run_id}
 
 
-def test_a_longer_run_that_was_stopped_goes_on_from_there(tmp_path):
+def test_interrupted_extension_resumes(tmp_path):
     finish(orchestrator(config(rounds=2, eval_every=1), str(tmp_path)))
     packs.pack(tmp_path, "tiny")
     long = config(rounds=5, eval_every=1)
@@ -58,13 +58,13 @@ def test_a_longer_run_that_was_stopped_goes_on_from_there(tmp_path):
         {"rounds": 1},
     ],
 )
-def test_a_run_of_other_settings_starts_anew(tmp_path, change):
+def test_run_with_other_settings_starts_from_scratch(tmp_path, change):
     finish(orchestrator(config(rounds=2), str(tmp_path)))
     packs.pack(tmp_path, "tiny")
     assert ready(tmp_path, [config(**{"rounds": 4, **change})]) == 0
 
 
-def test_a_network_of_ones_own_goes_on(tmp_path):
+def test_custom_model_run_can_be_extended(tmp_path):
     keys = {"backbone.name": "timm:test_resnet", "backbone.weights": "random"}
     keys |= {"data.train_size": 40, "data.test_size": 20, "data.clients": 4}
     short, long = (config("fedavg", keys, rounds=rounds) for rounds in (1, 2))
@@ -75,7 +75,7 @@ def test_a_network_of_ones_own_goes_on(tmp_path):
     assert run.committed == 1 and same(finish(run).payload(), finish(orchestrator(long)).payload())
 
 
-def test_a_method_that_ends_with_a_server_starts_anew(tmp_path):
+def test_run_with_a_final_server_step_starts_from_scratch(tmp_path):
     keys = {"data.train_size": 40, "data.test_size": 20, "data.clients": 4}
     finish(orchestrator(config("fedopal", keys, rounds=1), str(tmp_path)))
     packs.pack(tmp_path, "tiny")

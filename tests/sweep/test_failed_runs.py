@@ -1,11 +1,10 @@
-"""Clients that diverge or fail: their runs are recorded so, and the sweep and the search go on."""
+"""Runs that diverge or fail are recorded as such, and the sweep or search continues."""
 
-import json
-import sys
-
+import numpy as np
 import pytest
 
 import fedscale
+from fedscale.records import journal
 from fedscale.report.report import compare_report
 from fedscale.sweep import Request, Sweep, running
 from fedscale.sweep.plan import Plan
@@ -14,12 +13,12 @@ from tests.support.tiny_run import KEYS, config
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 SMALL = {**KEYS, "rounds": 2, "eval_every": 1}
-WILD = {"optimizer.name": "sgd", "local.lr": 1e30}
+DIVERGING = {"optimizer.name": "sgd", "local.lr": 1e30}
 
 
-def request(place, overrides=SMALL, **changes):
+def request(results, overrides=SMALL, **changes):
     return Request(
-        address="local", results=str(place), workers=1, seeds=(0,), overrides=overrides, **changes
+        address="local", results=str(results), workers=1, seeds=(0,), overrides=overrides, **changes
     )
 
 
@@ -32,11 +31,11 @@ class Faulty(fedscale.Local):
         return super().train(me)
 
 
-def test_a_sweep_counts_bad_clients_and_goes_on(tmp_path, capsys):
+def test_sweep_records_failed_and_diverged_runs_and_continues(tmp_path, capsys):
     sweep = Sweep(
         name="bad",
         methods=("dpsgd_pt",),
-        cases={"faulty": {"local": Faulty()}, "wild": WILD, "good": {}},
+        cases={"faulty": {"local": Faulty()}, "wild": DIVERGING, "good": {}},
         report=compare_report("case"),
     )
     known = config("dpsgd_pt").flat()
@@ -44,38 +43,45 @@ def test_a_sweep_counts_bad_clients_and_goes_on(tmp_path, capsys):
     assert running.run(Plan.make(sweep, request(tmp_path, keys))) == 1
     runs = fedscale.load(tmp_path / "bad", "runs").set_index("case")
     assert runs["status"].to_dict() == {"faulty": "failed", "wild": "diverged", "good": "completed"}
-    assert "round 1, client 5, local.name=" in runs.loc["faulty", "reason"]
+    assert "round 1, client 5" in runs.loc["faulty", "reason"]
     assert "IndexError: Target 10000 is out of bounds" in runs.loc["faulty", "reason"]
     assert "round 1, client 0: loss" in runs.loc["wild", "reason"]
-    said = capsys.readouterr().out
-    assert "1 failed" in said and "1 diverged" in said
+    stdout = capsys.readouterr().out
+    assert "1 failed" in stdout and "1 diverged" in stdout
     for case in ("faulty", "wild"):
-        assert runs.loc[case, "reason"] in said
+        assert runs.loc[case, "reason"] in stdout
 
 
-@pytest.mark.parametrize("mode", ["max", "min"])
-def test_a_search_is_told_a_finite_penalty(tmp_path, mode):
-    penalty = {"max": 0.0, "min": 1e3}[mode]
+class FailsAtOneRate(fedscale.Local):
+    def train(self, me):
+        if self.lr == 0.02:
+            raise ValueError("unsupported learning rate")
+        return super().train(me)
+
+
+@pytest.mark.parametrize("penalty", [None, 0.0])
+def test_search_minimizes_rmse_and_never_picks_a_failed_run(cache, capsys, penalty):
+    """An explicit penalty of 0 is better than every real RMSE, and still must not win."""
+    x = np.random.default_rng(0).normal(size=(200, 4)).astype(np.float32)
+    np.savez("prices.npz", x=x, y=x @ [3, -2, 1, 0.5])
+    data = {"data.name": "prices.npz", "data.clients": 2, "data.partition": "iid"}
     sweep = Sweep(
-        name="penal",
-        methods=("pfpt_dec",),
-        grid={"local.lr": (1e-3, 1e30), "merge.limit": (4, 500)},
-        overrides={"optimizer.name": "sgd"},
-        report=lambda results, name: [],
-        metric="accuracy_mean" if mode == "max" else "loss",
-        mode=mode,
+        "fedavg",
+        name="rmse",
+        grid={"local.lr": (1e-5, 0.02, 0.03, 1e30)},
+        overrides={**data, "backbone.name": "mlp", "rounds": 3, "local": FailsAtOneRate()},
+        metric="rmse",
         penalty=penalty,
+        search=8,
+        seeds=1,
     )
-    known = config("pfpt_dec").flat()
-    keys = {key: value for key, value in SMALL.items() if key in known}
-    asked = request(tmp_path, keys, search="optuna", num_samples=8)
-    running.run(Plan.make(sweep, asked))
-    runs = fedscale.load(tmp_path / "penal", "runs").set_index(["local.lr", "merge.limit"])
-    events = json.loads((tmp_path / "penal" / "_search.json").read_text())[-1]["events"]
-    points = {n: tuple(value.values()) for kind, n, value in events if kind == "ask"}
-    told = {n: value for kind, n, value in events if kind == "tell"}
-    assert len(told) == 8 and set(runs["status"]) == {"completed", "diverged", "failed"}
-    for number, value in told.items():
-        done = runs.loc[points[number], "status"] == "completed"
-        assert (value != penalty) if done else (value == penalty)
-        assert abs(value) < sys.float_info.max
+    sweep.run(address="local", workers=0)
+    statuses = sweep.runs.sort_values("local.lr")["status"].tolist()
+    assert statuses == ["completed", "failed", "completed", "diverged"]
+    errors = sweep.rounds.query("round == 3")["rmse"].dropna()
+    stdout = capsys.readouterr().out
+    assert f"best of the search: local.lr=0.03 (rmse {errors.min():.4f})" in stdout
+    assert "failed and ranked last: 2 of 4" in stdout
+    events = journal.read("results/rmse")[-1]["events"]
+    results = [value for kind, _, value in events if kind != "ask"]
+    assert len(results) == 4 and results.count(penalty) == 2

@@ -1,4 +1,4 @@
-"""A run on machines that are taken away goes on as long as it gets further."""
+"""A run survives any number of preemptions as long as it makes progress between them."""
 
 from ray.exceptions import ActorDiedError
 from ray.tune.experiment import Trial
@@ -7,7 +7,7 @@ from fedscale.engine.worker_group import LOSSES
 from fedscale.sweep.progress import ShowProgress
 
 
-def test_only_losses_in_a_row_end_a_run(tmp_path, monkeypatch):
+def test_only_consecutive_failures_end_a_run(tmp_path, monkeypatch):
     monkeypatch.setattr(Trial, "local_path", str(tmp_path))  # for Tune's file of errors
     trial = Trial("any", stub=True, max_failures=LOSSES)
     for _ in range(3 * LOSSES):

@@ -1,4 +1,4 @@
-"""A search's journal: whenever its process ends, the next one goes on as if it had not."""
+"""Searches: resuming from the journal, pruning, and reuse of saved runs."""
 
 import json
 import runpy
@@ -18,7 +18,7 @@ from fedscale.report import importance
 from fedscale.sweep import Axis, Request, Sweep, tune_runner
 from fedscale.sweep.interrupt import Stop
 from fedscale.sweep.plan import EARLY, Plan
-from fedscale.sweep.running import _tell_problems
+from fedscale.sweep.running import _report_problems
 from fedscale.sweep.search import Study, Suggestions
 from tests.support.tiny_run import KEYS, config, finish, orchestrator
 
@@ -32,16 +32,16 @@ ABOUT = {"rounds": 2}
 SWEEPS = Path(__file__).parents[2] / "sweeps"
 
 
-def study(place, fresh=False, mode="max", seed=0, about=ABOUT, space=SPACE):
-    return Study(place, space, mode, seed, about, fresh)
+def study(folder, fresh=False, mode="max", seed=0, about=ABOUT, space=SPACE):
+    return Study(folder, space, mode, seed, about, fresh)
 
 
 def value(point):
     return -((point["merge.epsilon"] - 0.3) ** 2)
 
 
-def walk(search, until):
-    """As Tune does it: the next point is asked for while one is under way."""
+def optimize(search, until):
+    """Drive a search as Tune does, requesting the next point while one is still running."""
     working = [search.next(), search.next()]
     while len(search.told) < until:
         number = working.pop(0)
@@ -50,42 +50,42 @@ def walk(search, until):
     return search
 
 
-def journal(place):
-    return json.loads((place / "_search.json").read_text())[-1]
+def journal(folder):
+    return json.loads((folder / "_search.json").read_text())[-1]
 
 
-def test_a_search_that_ends_anywhere_goes_on_as_if_it_had_not(tmp_path):
-    whole = walk(study(tmp_path / "whole"), 25)  # TPE's model begins after 10
+def test_search_resumes_identically_from_any_event(tmp_path):
+    uninterrupted = optimize(study(tmp_path / "whole"), 25)  # TPE's model begins after 10
     events = journal(tmp_path / "whole")["events"]
     assert len(events) == 25 + 27
     for cut in (1, 2, 3, 20, 29, 30, 41, 51):
-        place = tmp_path / str(cut)
-        place.mkdir()
+        folder = tmp_path / str(cut)
+        folder.mkdir()
         text = json.dumps({**journal(tmp_path / "whole"), "events": events[:cut]})
-        (place / "_search.json").write_text(text)
-        again = walk(study(place), 25)
-        assert again.points == whole.points and again.told == whole.told
-        assert journal(place) == journal(tmp_path / "whole")
+        (folder / "_search.json").write_text(text)
+        resumed = optimize(study(folder), 25)
+        assert resumed.points == uninterrupted.points and resumed.told == uninterrupted.told
+        assert journal(folder) == journal(tmp_path / "whole")
 
 
-def test_what_was_asked_and_not_told_is_handed_out_again_once(tmp_path):
+def test_unfinished_points_are_suggested_again_once(tmp_path):
     first = study(tmp_path)
     numbers = [first.next() for _ in range(4)]
     first.tell(2, 0.5)
-    again = study(tmp_path)
-    assert again.points == first.points and again.told == {2: 0.5}
-    assert [again.next() for _ in range(4)] == [0, 1, 3, 4]
-    assert numbers == [0, 1, 2, 3] and again.points[4] not in first.points
-    again.tell(2, 0.9)
+    resumed = study(tmp_path)
+    assert resumed.points == first.points and resumed.told == {2: 0.5}
+    assert [resumed.next() for _ in range(4)] == [0, 1, 3, 4]
+    assert numbers == [0, 1, 2, 3] and resumed.points[4] not in first.points
+    resumed.tell(2, 0.9)
     assert study(tmp_path).told == {2: 0.5}
 
 
-def test_a_fresh_search_starts_anew(tmp_path):
-    first = walk(study(tmp_path), 3)
-    again = study(tmp_path, fresh=True)
-    assert not again.points
-    again.next()
-    assert again.points == first.points[:1] and len(journal(tmp_path)["events"]) == 1
+def test_fresh_search_starts_from_scratch(tmp_path):
+    first = optimize(study(tmp_path), 3)
+    resumed = study(tmp_path, fresh=True)
+    assert not resumed.points
+    resumed.next()
+    assert resumed.points == first.points[:1] and len(journal(tmp_path)["events"]) == 1
 
 
 @pytest.mark.parametrize(
@@ -97,20 +97,20 @@ def test_a_fresh_search_starts_anew(tmp_path):
         {"about": {"rounds": 3}},
     ],
 )
-def test_a_search_of_other_settings_begins_and_the_earlier_one_can_go_on(tmp_path, other):
-    first = walk(study(tmp_path), 3)
+def test_searches_with_different_settings_coexist(tmp_path, other):
+    first = optimize(study(tmp_path), 3)
     assert not study(tmp_path, **other).points
     assert study(tmp_path).told == first.told, "the other one has not begun"
-    second = walk(study(tmp_path, **other), 2)
-    again = study(tmp_path)
-    assert (again.points, again.told) == (first.points, first.told)
+    second = optimize(study(tmp_path, **other), 2)
+    resumed = study(tmp_path)
+    assert (resumed.points, resumed.told) == (first.points, first.told)
     assert study(tmp_path, **other).told == second.told
 
 
 @pytest.mark.parametrize(
     "text", ["", "{", "[1]", '{"events": []}', '{"about": {}, "events": [[1]]}']
 )
-def test_a_damaged_journal_is_one_line(tmp_path, text):
+def test_damaged_journal_is_reported_in_one_line(tmp_path, text):
     (tmp_path / "_search.json").write_text(text)
     with pytest.raises(OtherSearch, match=r"damaged .*remove _search\.json") as caught:
         study(tmp_path)
@@ -119,45 +119,45 @@ def test_a_damaged_journal_is_one_line(tmp_path, text):
     assert len(study(tmp_path).points) == 1
 
 
-def test_axes_may_be_typed_in_another_order(tmp_path):
+def test_axis_order_does_not_matter_when_resuming(tmp_path):
     axes = {"merge.epsilon": Axis((0.1, 1), low=0.1, high=1), "local.lr": Axis((0.1,), 0.01, 1)}
-    asked = {"search": "optuna", "num_samples": 4, "seeds": (0,), "results": str(tmp_path)}
-    found = []
+    options = {"search": "optuna", "num_samples": 4, "seeds": (0,), "results": str(tmp_path)}
+    results = []
     for names in (axes, reversed(axes)):
         sweep = Sweep("dfrost", name="s", grid={name: axes[name] for name in names})
-        found.append(Plan.make(sweep, Request(overrides=KEYS, workers=0, **asked)).study)
-        found[-1].next()
-    assert found[1].points[:1] == found[0].points[:1] and not found[1].others
+        results.append(Plan.make(sweep, Request(overrides=KEYS, workers=0, **options)).study)
+        results[-1].next()
+    assert results[1].points[:1] == results[0].points[:1] and not results[1].others
 
 
-def test_another_code_of_a_part_on_an_axis_is_another_search(tmp_path, monkeypatch):
+def test_changed_component_code_starts_a_new_search(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    asked = {"search": "optuna", "num_samples": 4, "seeds": (0,), "results": str(tmp_path)}
+    options = {"search": "optuna", "num_samples": 4, "seeds": (0,), "results": str(tmp_path)}
     sweep = Sweep("davg_adam_pt", name="s", grid={"merge.name": ("own.py:Own", "mean")})
-    found = []
+    results = []
     for number in (1, 1, 2):
         text = f"import fedscale as fs\nclass Own(fs.Merge):\n    x: int = {number}\n"
         (tmp_path / "own.py").write_text(text)
-        found.append(Plan.make(sweep, Request(overrides={"rounds": 2}, **asked)).study)
-        found[-1].next()
-    assert [len(each.others) for each in found] == [0, 0, 1]
+        results.append(Plan.make(sweep, Request(overrides={"rounds": 2}, **options)).study)
+        results[-1].next()
+    assert [len(each.others) for each in results] == [0, 0, 1]
 
 
-def test_a_search_goes_on_in_another_layout(tmp_path):
+def test_search_resumes_with_a_different_worker_layout(tmp_path):
     sweep = Sweep("dfrost", name="small", grid={"merge.epsilon": (0.1, 1)})
-    asked = {"search": "optuna", "num_samples": 2, "seeds": (0,), "results": str(tmp_path)}
-    plan = Plan.make(sweep, Request(overrides=KEYS, workers=0, **asked))
+    options = {"search": "optuna", "num_samples": 2, "seeds": (0,), "results": str(tmp_path)}
+    plan = Plan.make(sweep, Request(overrides=KEYS, workers=0, **options))
     first = plan.study
     first.next()
     other = {**KEYS, "cpus_per_worker": 2}
-    again = Plan.make(sweep, Request(overrides=other, workers=1, **asked))
-    assert again.study.points == first.points
+    resumed = Plan.make(sweep, Request(overrides=other, workers=1, **options))
+    assert resumed.study.points == first.points
     other = {**KEYS, "rounds": 4}
-    again = Plan.make(sweep, Request(overrides=other, workers=0, **asked))
-    assert not again.study.points
+    resumed = Plan.make(sweep, Request(overrides=other, workers=0, **options))
+    assert not resumed.study.points
 
 
-def test_suggestions_of_another_optuna_are_refused(tmp_path):
+def test_journal_from_an_incompatible_optuna_is_rejected(tmp_path):
     study(tmp_path).next()
     text = (tmp_path / "_search.json").read_text()
     point = journal(tmp_path)["events"][0][2]["merge.epsilon"]
@@ -169,10 +169,10 @@ def test_suggestions_of_another_optuna_are_refused(tmp_path):
 
 
 @pytest.mark.parametrize("flags", [{}, {"fresh": True}])
-def test_a_point_that_comes_again_keeps_the_records_of_its_run(tmp_path, flags):
+def test_repeated_point_keeps_its_saved_results(tmp_path, flags):
     sweep = Sweep("dfrost", name="small", grid={"merge.epsilon": (0.1, 1)})
-    asked = {"search": "optuna", "num_samples": 2, "seeds": (0,), "workers": 0}
-    request = Request(results=str(tmp_path), overrides=KEYS, **asked, **flags)
+    options = {"search": "optuna", "num_samples": 2, "seeds": (0,), "workers": 0}
+    request = Request(results=str(tmp_path), overrides=KEYS, **options, **flags)
     run = config(workers=0, **{"merge.epsilon": 0.1})
     finish(orchestrator(run, str(tmp_path)))
     (tmp_path / "tiny").rename(tmp_path / "small")
@@ -191,21 +191,21 @@ def test_a_point_that_comes_again_keeps_the_records_of_its_run(tmp_path, flags):
     assert reading.completed(tmp_path, "small") == {run.run_id}
 
 
-def test_only_trials_that_came_to_their_end_are_told(tmp_path):
+def test_only_conclusive_trials_are_recorded(tmp_path):
     search = study(tmp_path)
-    tune = Suggestions(search, "max", lambda point: [point])
-    assert [tune.suggest(name)["runs"][0] for name in "abcde"] == search.points
-    result = {"score": 0.25, "done": True, "tells": True}
-    tune.on_trial_complete("a", result)
-    tune.on_trial_complete("b", error=True)
-    tune.on_trial_complete("c", {**result, "done": False})
-    tune.on_trial_complete("d", {**result, "tells": False})
-    tune.on_trial_complete("e", {**result, "score": float("nan")})
-    assert search.told == {0: 0.25}
-    assert study(tmp_path).waiting == [1, 2, 3, 4]
+    searcher = Suggestions(search, "max", lambda point: [point])
+    assert [searcher.suggest(name)["runs"][0] for name in "abcde"] == search.points
+    result = {"score": 0.25, "done": True, "conclusive": True}
+    searcher.on_trial_complete("a", result)
+    searcher.on_trial_complete("b", error=True)
+    searcher.on_trial_complete("c", {**result, "done": False})
+    searcher.on_trial_complete("d", {**result, "conclusive": False})
+    searcher.on_trial_complete("e", {**result, "score": float("nan")})
+    assert search.told == {0: 0.25, 4: float("-inf")}
+    assert study(tmp_path).waiting == [1, 2, 3]
 
 
-WHOLE = optuna.distributions.IntDistribution(1, 3)
+INTEGERS = optuna.distributions.IntDistribution(1, 3)
 CHOICE = optuna.distributions.CategoricalDistribution(["a", "b"])
 
 
@@ -214,29 +214,29 @@ CHOICE = optuna.distributions.CategoricalDistribution(["a", "b"])
     "space, points",
     [
         ({"merge.steps": optuna.distributions.CategoricalDistribution([5, 50])}, 2),
-        ({"merge.steps": WHOLE, "merge.name": CHOICE}, 6),
+        ({"merge.steps": INTEGERS, "merge.name": CHOICE}, 6),
     ],
 )
-def test_every_point_is_tried_once_and_then_the_search_is_over(tmp_path, space, points, parallel):
-    asked = {"space": space, "about": {"metric": "accuracy_mean"}}
-    search = study(tmp_path, **asked)
-    tune = Suggestions(search, "max", lambda point: [point])
-    result = {"score": 0.5, "done": True, "tells": True}
+def test_finite_space_is_exhausted_without_duplicates(tmp_path, space, points, parallel):
+    options = {"space": space, "about": {"metric": "accuracy_mean"}}
+    search = study(tmp_path, **options)
+    searcher = Suggestions(search, "max", lambda point: [point])
+    result = {"score": 0.5, "done": True, "conclusive": True}
     busy, tried = [], []
-    while (found := tune.suggest(str(len(tried)))) != tune.FINISHED:
+    while (results := searcher.suggest(str(len(tried)))) != searcher.FINISHED:
         busy.append(str(len(tried)))
-        tried.append(found["runs"][0])
+        tried.append(results["runs"][0])
         if len(busy) == parallel:
-            tune.on_trial_complete(busy.pop(0), result)
+            searcher.on_trial_complete(busy.pop(0), result)
     for name in busy:
-        tune.on_trial_complete(name, result)
+        searcher.on_trial_complete(name, result)
     assert len(tried) == len({str(point) for point in tried}) == points
-    assert study(tmp_path, **asked).points == tried  # as it was, after any kill
+    assert study(tmp_path, **options).points == tried  # the journal restores them
     assert f"all {points} points were tried" in search.findings()
 
 
-def test_what_is_continuous_is_never_all_tried(tmp_path):
-    """A method without an interval has one point; the search goes on with the other method."""
+def test_continuous_space_is_never_exhausted(tmp_path):
+    """Method "a" has a single point; the search continues with the range of method "b"."""
 
     def applies(point, key):
         return key == "method" or point["method"] == "b"
@@ -249,7 +249,7 @@ def test_what_is_continuous_is_never_all_tried(tmp_path):
     assert search.points.count({"method": "a"}) == 1 and not search.is_exhausted
 
 
-def test_a_journal_of_an_earlier_version_goes_on_though_it_has_points_twice(tmp_path):
+def test_journal_with_duplicate_points_resumes(tmp_path):
     space = {"merge.steps": optuna.distributions.CategoricalDistribution([5, 50, 500])}
     old = optuna.create_study(sampler=optuna.samplers.TPESampler(seed=0), direction="maximize")
     events = []
@@ -260,36 +260,36 @@ def test_a_journal_of_an_earlier_version_goes_on_though_it_has_points_twice(tmp_
     assert len({str(event[2]) for event in events if event[0] == "ask"}) < 5
     search = study(tmp_path, space=space)
     (tmp_path / "_search.json").write_text(json.dumps([{"about": search.about, "events": events}]))
-    again = study(tmp_path, space=space)
-    assert len(again.told) == 5
-    while again.next() is not None:
+    resumed = study(tmp_path, space=space)
+    assert len(resumed.told) == 5
+    while resumed.next() is not None:
         pass
-    assert {point["merge.steps"] for point in again.points} == {5, 50, 500}
+    assert {point["merge.steps"] for point in resumed.points} == {5, 50, 500}
 
 
-def test_fresh_forgets_the_runs_of_the_search_before(tmp_path):
-    """Else a search that is stopped early and goes on would take some of its runs from there."""
+def test_fresh_deletes_the_runs_of_the_replaced_search(tmp_path):
+    """Otherwise an interrupted fresh search would reuse the old runs when it resumes."""
     sweep = Sweep("dfrost", name="tiny", grid={"merge.epsilon": (0.1, 1)})
-    asked = {"overrides": SMALL, "search": "optuna", "num_samples": 2}
-    search = _planned(tmp_path, sweep, **asked).study
+    options = {"overrides": SMALL, "search": "optuna", "num_samples": 2}
+    search = _planned(tmp_path, sweep, **options).study
     run = config(workers=0, **search.points[search.next()])
     finish(orchestrator(run, str(tmp_path)))
-    _planned(tmp_path, sweep, **asked)
+    _planned(tmp_path, sweep, **options)
     assert reading.completed(tmp_path, "tiny") == {run.run_id}
-    other = {**asked, "num_samples": 3, "overrides": {**SMALL, "merge.steps": 7}}
+    other = {**options, "num_samples": 3, "overrides": {**SMALL, "merge.steps": 7}}
     kept = _planned(tmp_path, sweep, **other).study
     kept.next()
-    _planned(tmp_path, sweep, **asked, fresh=True)
+    _planned(tmp_path, sweep, **options, fresh=True)
     assert not reading.completed(tmp_path, "tiny")
-    assert not _planned(tmp_path, sweep, **asked).study.points
+    assert not _planned(tmp_path, sweep, **options).study.points
     assert _planned(tmp_path, sweep, **other).study.points == kept.points
 
 
-# Points that end early
+# Pruning
 
 
 def curves(search, points, rounds=4):
-    """Let points run one after the other, each with a curve that rises to its value."""
+    """Run points in sequence, each with a learning curve that rises to its final value."""
     for number in points:
         level = value(search.points[number])
         for step in range(1, rounds + 1):
@@ -299,54 +299,59 @@ def curves(search, points, rounds=4):
             search.tell(number, level)
 
 
-def test_a_point_below_the_median_is_pruned_and_a_later_process_knows(tmp_path):
+def test_median_pruning_survives_a_restart(tmp_path):
     first = Study(tmp_path, SPACE, "max", 0, ABOUT, prune="median")
     curves(first, [first.next() for _ in range(20)])
     finals = [first.told[number] for number in range(20) if number not in first.pruned]
     assert first.pruned and min(first.pruned) >= 5, "the median needs five points"
     assert max(value(point) for point in first.points) == max(finals)
-    again = Study(tmp_path, SPACE, "max", 0, ABOUT, prune="median")
-    assert (again.pruned, again.told, again.points) == (first.pruned, first.told, first.points)
-    assert again.next() == 20 and not again.report(min(first.pruned), 9, 0.0)
-    states = [trial.state.name for trial in again.study.trials[:20]]
+    resumed = Study(tmp_path, SPACE, "max", 0, ABOUT, prune="median")
+    assert (resumed.pruned, resumed.told, resumed.points) == (
+        first.pruned,
+        first.told,
+        first.points,
+    )
+    assert resumed.next() == 20 and not resumed.report(min(first.pruned), 9, 0.0)
+    states = [trial.state.name for trial in resumed.study.trials[:20]]
     assert [number for number, name in enumerate(states) if name == "PRUNED"] == [*first.pruned]
     assert not study(tmp_path).points
 
 
 @pytest.mark.parametrize("rule", ["halving", "hyperband"])
-def test_a_later_process_prunes_as_the_first_would_have(tmp_path, rule):
-    """Who passed which round decides on later points; brackets decide on what is suggested."""
-    whole, halves = tmp_path / "whole", tmp_path / "halves"
-    for place, parts in ((whole, (24,)), (halves, (10, 14))):
+def test_resumed_search_prunes_identically(tmp_path, rule):
+    """Rung history affects later pruning, and Hyperband's brackets affect the suggestions."""
+    uninterrupted, halves = tmp_path / "whole", tmp_path / "halves"
+    for folder, parts in ((uninterrupted, (24,)), (halves, (10, 14))):
         for count in parts:
-            search = Study(place, SPACE, "max", 0, ABOUT, prune=rule, rounds=9)
+            search = Study(folder, SPACE, "max", 0, ABOUT, prune=rule, rounds=9)
             for _ in range(count):
                 curves(search, [search.next()], rounds=9)
     one, other = (
-        Study(place, SPACE, "max", 0, ABOUT, prune=rule, rounds=9) for place in (whole, halves)
+        Study(folder, SPACE, "max", 0, ABOUT, prune=rule, rounds=9)
+        for folder in (uninterrupted, halves)
     )
     assert one.points == other.points and one.pruned == other.pruned != set()
 
 
-def test_a_run_whose_end_was_not_recorded_is_pruned_by_the_next_process(tmp_path):
+def test_pruned_status_is_restored_after_a_crash(tmp_path):
     axes = {"merge.epsilon": Axis(low=1e-3, high=10, log=True)}
     sweep = Sweep("dfrost", name="tiny", grid=axes)
-    asked = {"overrides": SMALL, "search": "optuna", "num_samples": 30, "prune": "median"}
-    plan = _planned(tmp_path, sweep, **asked)
+    options = {"overrides": SMALL, "search": "optuna", "num_samples": 30, "prune": "median"}
+    plan = _planned(tmp_path, sweep, **options)
     search = plan.study
     while not search.pruned:
         curves(search, [search.next()])
     (run,) = plan.runs(search.points[max(search.pruned)])
     orchestrator(run, str(tmp_path)).advance()
-    again = _planned(tmp_path, sweep, **asked)
-    assert again.study.pruned == search.pruned
+    resumed = _planned(tmp_path, sweep, **options)
+    assert resumed.study.pruned == search.pruned
     (row,) = reading.load(tmp_path / "tiny", "runs").to_dict("records")
-    assert row["status"] == "pruned" and row["reason"] == search.why(max(search.pruned))
-    assert "accuracy_mean" in row["reason"] and run.run_id in again.run_ids
+    assert row["status"] == "pruned" and row["reason"] == search.pruning_reason(max(search.pruned))
+    assert "accuracy_mean" in row["reason"] and run.run_id in resumed.run_ids
 
 
-def test_a_search_prunes_runs_and_says_so(tmp_path, capfd):
-    """Learning rates of which most are far too small; two seeds."""
+def test_search_prunes_runs_and_reports_them(tmp_path, capfd):
+    """Most learning rates in the range are far too small, so some points are pruned."""
     keys = {"data.train_size": 200, "data.test_size": 100, "data.clients": 4}
     sweep = Sweep(
         "fedavg",
@@ -358,21 +363,21 @@ def test_a_search_prunes_runs_and_says_so(tmp_path, capfd):
     )
     sweep.run(results=str(tmp_path), workers=0, prune=True)
     runs = sweep.runs
-    said = capfd.readouterr().out
+    stdout = capfd.readouterr().out
     pruned = runs[runs["status"] == "pruned"]
-    assert len(pruned) and f"pruned early: {len(pruned)} of 12" in said
-    assert set(runs["status"]) == {"completed", "pruned"} and "not started" not in said
+    assert len(pruned) and f"pruned early: {len(pruned)} of 12" in stdout
+    assert set(runs["status"]) == {"completed", "pruned"} and "not started" not in stdout
     assert (pruned["seed"] == 0).all() and pruned["reason"].str.contains(
         "worse than the median"
     ).all()
     assert len(runs) == 2 * 12 - len(pruned)
-    assert "go on with" not in said and sweep.table()["pruned"].sum() == len(pruned)
+    assert "resume with" not in stdout and sweep.table()["pruned"].sum() == len(pruned)
     sweep.run(results=str(tmp_path), workers=0, prune=True)
     pd.testing.assert_frame_equal(sweep.runs, runs)
 
 
-def test_a_pruned_point_that_comes_again_keeps_what_its_runs_have(tmp_path):
-    """Its second seed never started: it is made ready when the point comes again."""
+def test_repeated_pruned_point_keeps_its_saved_results(tmp_path):
+    """The second seed never started, so it is prepared when the point is suggested again."""
     sweep = Sweep("dfrost", name="tiny", grid={"merge.epsilon": (0.1, 1)})
     request = Request(
         results=str(tmp_path), overrides=KEYS, search="optuna", num_samples=2, seeds=(0, 1)
@@ -389,29 +394,29 @@ def test_a_pruned_point_that_comes_again_keeps_what_its_runs_have(tmp_path):
 SMALL = {key: value for key, value in KEYS.items() if key != "workers"}
 
 
-def _planned(tmp_path, sweep, **asked):
-    plan = Plan.make(sweep, Request(results=str(tmp_path), seeds=(0,), workers=0, **asked))
+def _planned(tmp_path, sweep, **options):
+    plan = Plan.make(sweep, Request(results=str(tmp_path), seeds=(0,), workers=0, **options))
     plan.skip_completed(Console(quiet=True))
     plan.clear(Console(quiet=True))
     return plan
 
 
-def test_a_reference_that_a_search_suggests_again_keeps_records_and_label(tmp_path):
+def test_suggested_reference_keeps_its_results_and_label(tmp_path):
     reference = ("dfrost", {"merge.epsilon": 0.1})
     sweep = Sweep(
         "dfrost", name="tiny", grid={"merge.epsilon": (0.1, 1)}, references={"mine": reference}
     )
-    asked = {"overrides": SMALL, "search": "optuna", "num_samples": 2, "fresh": True}
-    ((run, _),) = _planned(tmp_path, sweep, **asked).grid
+    options = {"overrides": SMALL, "search": "optuna", "num_samples": 2, "fresh": True}
+    ((run, _),) = _planned(tmp_path, sweep, **options).grid
     finish(orchestrator(run, str(tmp_path)))
-    plan = _planned(tmp_path, sweep, **asked)
+    plan = _planned(tmp_path, sweep, **options)
     finish(orchestrator(run, str(tmp_path)))
     assert plan.prepare({"merge.epsilon": 0.1})[0].run_id == run.run_id
     assert reading.completed(tmp_path, "tiny") == {run.run_id}
     assert plan.labels == {run.run_id: "mine"}
 
 
-def test_runs_with_a_new_name_are_not_trained_again(tmp_path):
+def test_renamed_runs_are_not_retrained(tmp_path):
     def sweep(name):
         return Sweep("dfrost", name="tiny", cases={name: {"merge.epsilon": 0.1}})
 
@@ -419,7 +424,7 @@ def test_runs_with_a_new_name_are_not_trained_again(tmp_path):
     finish(orchestrator(run, str(tmp_path)))
     before = reading.load(tmp_path / "tiny")
     assert not _planned(tmp_path, sweep("old"), overrides=SMALL).grid
-    for name in ("new", "newer"):  # of a run with files of its own, then of one in a pack
+    for name in ("new", "newer"):  # before and after compaction
         assert not _planned(tmp_path, sweep(name), overrides=SMALL).grid
         after = reading.load(tmp_path / "tiny")
         assert [*after["case"].unique()] == [name]
@@ -427,7 +432,7 @@ def test_runs_with_a_new_name_are_not_trained_again(tmp_path):
         packs.pack(tmp_path, "tiny")
 
 
-def test_runs_that_another_sweep_has_are_copied(tmp_path, capsys, monkeypatch):
+def test_runs_are_copied_from_other_sweeps(tmp_path, capsys, monkeypatch):
     def planned(name, label="", **more):
         references = {label: ("dfrost", {"merge.epsilon": 0.1})} if label else {}
         grid = {"merge.epsilon": (0.1,) if name == "tiny" else (0.2,)}
@@ -446,7 +451,7 @@ def test_runs_that_another_sweep_has_are_copied(tmp_path, capsys, monkeypatch):
     packs.pack(tmp_path, "tiny")
     capsys.readouterr()
     plan = planned("other", "mine")
-    assert "1 runs are copied from other sweeps" in capsys.readouterr().out
+    assert "1 runs were copied from other sweeps" in capsys.readouterr().out
     assert [config.merge.epsilon for config, _ in plan.grid] == [0.2]
     packs.pack(tmp_path, "other")
     for table in reading.tables(tmp_path / "tiny"):
@@ -464,7 +469,7 @@ def test_runs_that_another_sweep_has_are_copied(tmp_path, capsys, monkeypatch):
     assert len(planned("fourth", "mine").grid) == 2, "other versions may round otherwise"
 
 
-def test_a_search_asks_for_a_degree_where_the_preset_has_a_probability():
+def test_degree_can_be_searched_when_the_preset_uses_a_probability():
     axes = {"graph.probability": (0.0, 0.3), "graph.degree": Axis(low=3, high=6)}
     request = Request(seeds=(0,), workers=0, search="optuna", num_samples=2)
     space = Plan.make(Sweep("ssdfl", grid=axes), request).space
@@ -474,7 +479,7 @@ def test_a_search_asks_for_a_degree_where_the_preset_has_a_probability():
     assert space.run({"graph.degree": 3}).graph.probability == 0
 
 
-def test_a_search_has_room_for_the_most_clients():
+def test_search_resources_are_sized_for_the_most_clients():
     request = Request(seeds=(0,), workers=0, search="optuna", num_samples=2)
     for clients in (Axis(low=4, high=8), (4, 8), ("8", "16")):
         sweep = Sweep("fedavg", grid={"data.clients": clients}, clients_per_worker=8)
@@ -482,62 +487,60 @@ def test_a_search_has_room_for_the_most_clients():
         assert max(len(run.blocks()) for run in plan.every) == (2 if "16" in str(clients) else 1)
 
 
-def test_a_search_leaves_cases_out_and_takes_their_keys(capsys):
+def test_search_ignores_cases_and_accepts_their_keys(capsys):
     sweep = runpy.run_path(str(SWEEPS / "ssdfl_links.py"))["SWEEP"]
     flags = {"scale": "offline", "num_samples": 2, "fresh": False}
-    with pytest.raises(ConfigError, match="this sweep sets it"):
+    with pytest.raises(ConfigError, match="this sweep already varies"):
         sweep.request(["data.labels_per_client=1"], search="grid", **flags | {"num_samples": None})
     request = sweep.request(["data.labels_per_client=1"], search="optuna", **flags)
     plan = Plan.make(sweep, replace(request, address="local"))
     assert plan.base.data.labels_per_client == 1
     assert not any("cases" in note for note in plan.notes)
     (note,) = Plan.make(sweep, replace(request, address="local", overrides={})).notes
-    assert note == (
-        "a search leaves out the cases (mild, extreme): it has data.labels_per_client=3"
-    )
+    assert note == ("a search ignores the cases (mild, extreme) and uses data.labels_per_client=3")
 
 
-def test_a_search_for_the_least_needs_a_value_for_diverged_runs():
+def test_invalid_mode_is_rejected():
     request = Request(seeds=(0,), workers=0, search="optuna", num_samples=2)
     axes = {"merge.epsilon": Axis(low=0.1, high=1)}
-    with pytest.raises(ConfigError, match="a diverged run needs a value of loss"):
-        Plan.make(Sweep("dfrost", grid=axes, metric="loss", mode="min"), request)
-    with pytest.raises(ConfigError, match="mode='least': allowed: max, min"):
+    with pytest.raises(ConfigError, match="mode='least': must be 'max' or 'min'"):
         Plan.make(Sweep("dfrost", grid=axes, metric="loss", mode="least"), request)
     assert Plan.make(Sweep("dfrost", grid=axes, metric="loss", mode="min", penalty=9), request)
 
 
 @pytest.mark.parametrize("metric", ["accuracy", "score", "phase"])
-def test_a_metric_that_is_not_measured_is_refused(metric):
-    with pytest.raises(ConfigError, match=f"metric='{metric}': not measured; .*accuracy_mean"):
+def test_unrecorded_metric_is_rejected(metric):
+    with pytest.raises(
+        ConfigError, match=f"metric='{metric}': the runs do not record.*accuracy_mean"
+    ):
         Plan.make(Sweep("dfrost", metric=metric), Request(seeds=(0,), workers=0))
 
 
-def test_a_sweep_that_ended_early_did_not_succeed(tmp_path, capsys):
+def test_aborted_sweep_exits_with_an_error(tmp_path, capsys):
     request = Request(seeds=(0,), workers=0, results=str(tmp_path))
     plan = Plan.make(Sweep("dfrost", name="tiny"), request)
     runs = pd.DataFrame([{"run_id": name, "status": "completed"} for name in plan.run_ids])
-    told = runs.assign(reason="", warnings=""), Console(), "the command"
-    assert _tell_problems(plan, *told) == 0 and "go on" not in capsys.readouterr().out
+    arguments = runs.assign(reason="", warnings=""), Console(), "the command"
+    assert _report_problems(plan, *arguments) == 0 and "resume" not in capsys.readouterr().out
     plan.reasons[EARLY] = "No space left on device"
-    assert _tell_problems(plan, *told) == 1
-    assert "go on with: the command" in capsys.readouterr().out
+    assert _report_problems(plan, *arguments) == 1
+    assert "resume with: the command" in capsys.readouterr().out
 
 
-def test_a_search_that_is_complete_says_again_what_it_found(tmp_path):
-    asked = {"search": "optuna", "num_samples": 2, "seeds": (0,), "results": str(tmp_path)}
+def test_completed_search_reports_its_best_point_again(tmp_path):
+    options = {"search": "optuna", "num_samples": 2, "seeds": (0,), "results": str(tmp_path)}
     sweep = Sweep("dfrost", grid={"merge.epsilon": Axis(low=0.1, high=1)}, name="s")
-    study = Plan.make(sweep, Request(**asked)).study
-    study.tell(study.next(), 0.0)
-    assert study.findings(0.0)[0].startswith("the search found nothing")  # all runs have failed
+    study = Plan.make(sweep, Request(**options)).study
+    study.tell(study.next(), float("nan"))
+    assert study.findings()[0].startswith("the search found nothing")  # all runs have failed
     study.tell(study.next(), 0.75)
-    plan = Plan.make(sweep, Request(**asked))
+    plan = Plan.make(sweep, Request(**options))
     tune_runner.execute(plan, Console(), Stop(Console()))
-    assert plan.found[0].startswith("best of the search: merge.epsilon=")
-    assert plan.found[0].endswith("(accuracy_mean 0.7500)")
+    assert plan.findings[0].startswith("best of the search: merge.epsilon=")
+    assert plan.findings[0].endswith("(accuracy_mean 0.7500)")
 
 
-def test_the_page_and_the_terminal_know_one_importance(tmp_path):
+def test_html_report_and_terminal_show_the_same_importances(tmp_path):
     pytest.importorskip("plotly")
     search = study(tmp_path, about={"metric": "accuracy_mean"})
     for number in range(20):

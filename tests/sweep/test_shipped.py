@@ -1,5 +1,6 @@
-"""Sweeps by name: what an installation has without a clone."""
+"""Built-in sweeps, run by name and included in the wheel."""
 
+import re
 import shutil
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from fedscale.sweep.options import run_command
 ROOT = Path(__file__).parents[2]
 
 
-def test_a_wheel_has_the_sweeps_the_claims_and_the_page(tmp_path):
+def test_wheel_contains_sweeps_claims_and_html_template(tmp_path):
     pytest.importorskip("setuptools")
     source = tmp_path / "source"
     for name in ("fedscale", "analysis", "sweeps"):
@@ -28,7 +29,7 @@ def test_a_wheel_has_the_sweeps_the_claims_and_the_page(tmp_path):
     subprocess.run([sys.executable, "-c", code], cwd=source, check=True, capture_output=True)
     names = zipfile.ZipFile(next(tmp_path.glob("*.whl"))).namelist()
     scripts = {f"fedscale/scripts/{path.name}" for path in (ROOT / "sweeps").glob("*.py")}
-    assert scripts | {"analysis/claims.csv", "fedscale/report/html_report.html"} <= {*names}
+    assert scripts | {"analysis/claims.csv", "fedscale/report/page.html"} <= {*names}
     assert {name.partition("/")[0].partition("-")[0] for name in names} == {
         "analysis",
         "fedscale",
@@ -36,7 +37,7 @@ def test_a_wheel_has_the_sweeps_the_claims_and_the_page(tmp_path):
     }
 
 
-def test_a_sweep_by_name_is_its_script(capsys, monkeypatch):
+def test_sweep_by_name_equals_its_script(capsys, monkeypatch):
     assert run_command(cli, ["sweep", "dfrost_topology", "rounds=3", "--dry-run"]) == 0
     by_name = capsys.readouterr().out
     script = shipped.load(shipped.scripts()["dfrost_topology"])
@@ -47,21 +48,21 @@ def test_a_sweep_by_name_is_its_script(capsys, monkeypatch):
     assert "seed = 0, 1  (each run once)" in by_name
 
 
-def test_the_list_and_what_is_not_in_it(capsys):
+def test_listing_and_hints_for_unknown_names(capsys):
     assert run_command(cli, ["sweep", "--list"]) == run_command(cli, ["sweep"]) == 0
-    assert "dfrost_topology    D-FROST over communication graphs" in capsys.readouterr().out
+    assert re.search(r"(?m)^dfrost_topology +.*D-FROST", capsys.readouterr().out)
     assert shipped.scripts().keys() & METHODS.keys() == {"fedopal_gossip"}
     assert shipped.find("fedopal_gossip") is None
-    assert "taken as the method; for the sweep type: python" in capsys.readouterr().out
-    for typed, hint in {
+    assert "using the method of this name; for the sweep, run: python" in capsys.readouterr().out
+    for argument, hint in {
         "dfrost_esp": "did you mean dfrost_eps",
-        "sweeps/dfrost_eps.py": "type: fedscale sweep dfrost_eps",
-        "mine.py": "type: python mine.py",
+        "sweeps/dfrost_eps.py": "run: fedscale sweep dfrost_eps",
+        "mine.py": "run: python mine.py",
     }.items():
         with pytest.raises(ConfigError, match=hint):
-            shipped.find(typed)
+            shipped.find(argument)
 
 
-def test_a_script_of_one_s_own_begins_as_a_copy(tmp_path, capsys):
+def test_save_copies_a_built_in_script(tmp_path, capsys):
     assert run_command(cli, ["sweep", "joint", "--save", str(tmp_path / "mine.py")]) == 0
     assert (tmp_path / "mine.py").read_text() == (ROOT / "sweeps" / "joint.py").read_text()

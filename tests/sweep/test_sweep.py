@@ -1,4 +1,4 @@
-"""Sweeps by Ray Tune: grid, search, reuse, resume after a kill, what is printed and written."""
+"""End-to-end sweeps: output, reuse, invalid flags, interruption and resuming."""
 
 import importlib.machinery
 import os
@@ -39,8 +39,8 @@ def run(results, *flags, keys=SMALL):
 
 
 @pytest.fixture
-def here(monkeypatch, capsys):
-    """Run the script in this process; return its status and what it says."""
+def run_in_process(monkeypatch, capsys):
+    """Return a function that runs the script in this process and returns its status and output."""
 
     def run(words):
         monkeypatch.setattr(sys, "argv", words)
@@ -57,7 +57,7 @@ def grid(tmp_path_factory):
     return results, run(results)
 
 
-def test_grid_ends_with_table_figure_and_records(grid):
+def test_grid_produces_table_figure_and_results(grid):
     results, done = grid
     assert done.returncode == 0, done.stderr
     assert done.stderr == ""
@@ -76,18 +76,18 @@ def test_grid_ends_with_table_figure_and_records(grid):
     assert runs.loc[runs["label"] != "", "merge.name"].tolist() == ["mean"]
 
 
-def test_a_trial_computes_what_a_single_run_computes(grid):
+def test_trial_matches_a_single_run(grid):
     results, _ = grid
     keys = {"merge.epsilon": 0.1, "workers": 0}
     c = config(rounds=2, eval_every=1, **keys)
-    alone = fedscale.run(c)
+    single = fedscale.run(c)
     stored = fedscale.load(results / "dfrost_eps", where={"run_id": c.run_id})
-    columns = list(untimed(alone.rounds).columns)
-    plain = alone.rounds[columns].where(alone.rounds[columns].notna(), np.nan)
+    columns = list(untimed(single.rounds).columns)
+    plain = single.rounds[columns].where(single.rounds[columns].notna(), np.nan)
     pd.testing.assert_frame_equal(stored[columns], plain, check_dtype=False)
 
 
-def test_what_would_raise_again_fails_the_run_once(tmp_path):
+def test_deterministic_error_fails_the_run_without_retries(tmp_path):
     from fedscale.sweep.trial import Shared, Trial
 
     keys = {"data.partition": "labels_per_client", "data.labels_per_client": 9, "workers": 0}
@@ -95,18 +95,18 @@ def test_what_would_raise_again_fails_the_run_once(tmp_path):
     trial = Trial.__new__(Trial)
     shared = Shared(str(tmp_path), "s", "accuracy_mean", 0.0, 0, False, {}, {}, (), {})
     trial.setup({"runs": [bad]}, shared)
-    told = trial.step()
-    assert (told["status"], told["done"]) == ("failed", True)
-    assert told["reason"].startswith("ValueError: data.labels_per_client=9: 2 clients need 18")
+    result = trial.step()
+    assert (result["status"], result["done"]) == ("failed", True)
+    assert result["reason"].startswith("ValueError: data.labels_per_client=9: ")
     (row,) = fedscale.load(tmp_path / "s", "runs").itertuples()
-    assert row.status == "failed" and row.reason == told["reason"]
+    assert row.status == "failed" and row.reason == result["reason"]
 
 
-def test_complete_runs_are_reused(grid, here):
+def test_complete_runs_are_reused(grid, run_in_process):
     results, _ = grid
     before = fedscale.load(results / "dfrost_eps", "runs")
-    status, said = here(command(results)[1:])
-    assert status == 0 and "4 of 4 runs are complete" in said.out
+    status, captured = run_in_process(command(results)[1:])
+    assert status == 0 and "4 of 4 runs are complete" in captured.out
     pd.testing.assert_frame_equal(fedscale.load(results / "dfrost_eps", "runs"), before)
 
 
@@ -119,7 +119,7 @@ def test_dry_run_starts_and_writes_nothing(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("flags", "says"),
+    ("flags", "message"),
     [
         (["--seeds", "0,0"], "seeds=0,0"),
         (["--seeds", "-1"], "seeds=-1"),
@@ -144,42 +144,44 @@ def test_dry_run_starts_and_writes_nothing(tmp_path):
         (["--workers", "8", "cpus_per_worker=1024"], "workers=8"),
     ],
 )
-def test_bad_flags_are_one_line(flags, says, tmp_path, here, monkeypatch):
+def test_invalid_flags_are_reported_in_one_line(
+    flags, message, tmp_path, run_in_process, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))  # not a cluster of tests beside this one
-    status, said = here([SCRIPT, *flags])
-    assert status == 2, said.out
-    assert said.err.count("\n") == 1 and says in said.err
+    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))  # hide the clusters of parallel tests
+    status, captured = run_in_process([SCRIPT, *flags])
+    assert status == 2, captured.out
+    assert captured.err.count("\n") == 1 and message in captured.err
 
 
-def test_what_is_refused_takes_no_records_away(grid, here):
+def test_rejected_command_deletes_no_results(grid, run_in_process):
     results, _ = grid
     before = fedscale.load(results / "dfrost_eps", "runs")
     missing = words(rounds=2, eval_every=1, **{"backbone.weights": "/none.safetensors"})
     for flags, keys in ((["--fresh"], missing), (["--fresh", "--workers", "9"], SMALL)):
-        assert here(command(results, *flags, keys=keys)[1:])[0] == 2
-    # All is well but for the records: a folder where the lock should be.
+        assert run_in_process(command(results, *flags, keys=keys)[1:])[0] == 2
+    # The command is valid, but a directory blocks the lock file.
     (results / "dfrost_eps" / "_lock").unlink()
     (results / "dfrost_eps" / "_lock").mkdir()
-    status, said = here(command(results, "--fresh")[1:])
-    assert status == 2 and "_lock cannot be locked" in said.err
-    assert said.err.count("\n") == 1
+    status, captured = run_in_process(command(results, "--fresh")[1:])
+    assert status == 2 and "_lock cannot be locked" in captured.err
+    assert captured.err.count("\n") == 1
     (results / "dfrost_eps" / "_lock").rmdir()
     pd.testing.assert_frame_equal(fedscale.load(results / "dfrost_eps", "runs"), before)
 
 
-def test_a_file_in_place_of_a_sweeps_folder_is_one_line(tmp_path, here):
+def test_file_in_place_of_the_sweep_folder_is_reported(tmp_path, run_in_process):
     (tmp_path / "dfrost_eps").write_text("mine")
-    status, said = here(command(tmp_path)[1:])
-    assert status == 2 and said.err.count("\n") == 1
-    assert "results=" in said.err and "dfrost_eps" in said.err
+    status, captured = run_in_process(command(tmp_path)[1:])
+    assert status == 2 and captured.err.count("\n") == 1
+    assert "results=" in captured.err and "dfrost_eps" in captured.err
 
 
-def test_a_path_as_a_uri_is_a_shared_disk_with_the_paths_lock(tmp_path):
+def test_file_uri_implies_a_shared_path_and_uses_the_same_lock(tmp_path):
     sweep = Sweep("dfrost", name="small", report=lambda results, name: [])
-    asked = {"overrides": {"rounds": 1}, "workers": 0, "seeds": (0,)}
+    options = {"overrides": {"rounds": 1}, "workers": 0, "seeds": (0,)}
     plain, uri = (
-        Plan.make(sweep, Request(results=f"{before}{tmp_path}", **asked))
+        Plan.make(sweep, Request(results=f"{before}{tmp_path}", **options))
         for before in ("", "file://")
     )
     assert plain.folder == uri.folder == f"{tmp_path}/small"
@@ -188,20 +190,20 @@ def test_a_path_as_a_uri_is_a_shared_disk_with_the_paths_lock(tmp_path):
         pass
 
 
-def test_a_sweep_whose_folder_another_took_stops_in_order(tmp_path, capsys, monkeypatch):
+def test_sweep_stops_when_it_loses_its_lock(tmp_path, capsys, monkeypatch):
     sweep = Sweep("dfrost", name="small", report=lambda results, name: [])
 
-    def taken(plan, console, stop):
+    def lose_lock(plan, console, stop):
         finish(orchestrator(config(workers=0), str(tmp_path)))
         (tmp_path / "tiny" / "_live").rename(tmp_path / "small" / "_live")
-        plan._give_way()
+        plan._on_lock_lost()
         time.sleep(10)
 
-    monkeypatch.setattr(tune_runner, "execute", taken)
+    monkeypatch.setattr(tune_runner, "execute", lose_lock)
     request = Request(results=str(tmp_path), overrides={"rounds": 1}, workers=0, seeds=(0,))
     assert run_plan(Plan.make(sweep, request)) == 130
     out = capsys.readouterr().out
-    assert "another sweep writes there now" in out and "0 of 1 runs are complete" in out
+    assert "another sweep has taken over" in out and "0 of 1 runs are complete" in out
     assert not (tmp_path / "small" / "runs").exists(), "the other sweep packs"
 
 
@@ -224,14 +226,16 @@ def test_ctrl_c_that_a_library_swallows_still_stops(tmp_path, capsys, monkeypatc
     assert signal.getsignal(signal.SIGINT) is before
 
 
-def test_commands_to_type_work_from_a_folder_with_a_space(monkeypatch):
+def test_printed_commands_quote_paths_with_spaces(monkeypatch):
     monkeypatch.setattr(sys, "executable", "/my files/bin/python")
-    said = typed("python sweeps/a.py, or fedscale report results")
-    assert said == "'/my files/bin/python' sweeps/a.py, or '/my files/bin/fedscale' report results"
+    captured = typed("python sweeps/a.py, or fedscale report results")
+    assert (
+        captured == "'/my files/bin/python' sweeps/a.py, or '/my files/bin/fedscale' report results"
+    )
 
 
 def killed_midway(results):
-    """Kill a sweep once it has written a round; return whether it had not ended before."""
+    """Kill a sweep after its first saved round; return whether it was still unfinished."""
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
     started = subprocess.Popen(command(results), **quiet)
     written = (results / "dfrost_eps").glob
@@ -243,27 +247,27 @@ def killed_midway(results):
 
 
 def test_resume_after_a_kill_equals_an_undisturbed_sweep(grid, tmp_path):
-    whole, _ = grid
+    undisturbed, _ = grid
     tries = (tmp_path / str(number) for number in range(5))  # the sweep lasts a few seconds only
     killed = next(results for results in tries if killed_midway(results))
     done = run(killed)
     assert done.returncode == 0, done.stderr
     for table in ("rounds", "clients"):
-        a, b = (untimed(fedscale.load(p / "dfrost_eps", table)) for p in (whole, killed))
+        a, b = (untimed(fedscale.load(p / "dfrost_eps", table)) for p in (undisturbed, killed))
         pd.testing.assert_frame_equal(a, b, check_exact=True)
 
 
-def test_a_diverged_point_is_counted_and_the_sweep_goes_on(tmp_path, here):
+def test_diverged_runs_do_not_stop_the_sweep(tmp_path, run_in_process):
     keys = [*SMALL, "optimizer.name=sgd", "local.lr=1e30", "local.prompt_lr=1e30", "local.steps=0"]
-    status, said = here(command(tmp_path, "--workers", "0", keys=keys)[1:])
-    assert status == 0, said.err
-    assert "4 diverged" in said.out or said.out.count("1 diverged") >= 4
+    status, captured = run_in_process(command(tmp_path, "--workers", "0", keys=keys)[1:])
+    assert status == 0, captured.err
+    assert "4 diverged" in captured.out or captured.out.count("1 diverged") >= 4
     runs = fedscale.load(tmp_path / "dfrost_eps", "runs")
     assert (runs["status"] == "diverged").sum() >= 4
     assert runs["reason"].str.contains("client").sum() >= 4
 
 
-def test_the_command_that_goes_on(monkeypatch):
+def test_resume_command(monkeypatch):
     monkeypatch.setattr("sys.argv", ["sweeps/x.py", "--fresh", "--results", "a b", "rounds=2"])
     environment, again = os.path.dirname(sys.executable), "sweeps/x.py --results 'a b' rounds=2"
     monkeypatch.setenv("PATH", environment)

@@ -1,4 +1,4 @@
-"""Sweeps from Python, and the script that typed words make; the notebook in docs/."""
+"""The Python sweep API, scripts written by `--save`, and the notebook in docs/."""
 
 import json
 import os
@@ -33,23 +33,25 @@ class Trimmed(fs.Merge):
         return near.each(lambda v: v.sort(0).values[self.trim : len(v) - self.trim].mean(0))
 
 
-def runs(sweep, **asked):
-    plan = Plan.make(sweep, Request(seeds=sweep.seeds, address="local", **asked))
+def runs(sweep, **options):
+    plan = Plan.make(sweep, Request(seeds=sweep.seeds, address="local", **options))
     return {config.run_id: config for config, _ in plan.grid}
 
 
-def test_whole_parts_are_values_and_keys_go_to_who_has_them():
+def test_components_can_be_grid_values():
     sweep = Sweep("dpsgd_pt", grid={"merge": ["ot", Trimmed()], "merge.trim": [0, 2]}, seeds=2)
-    found = [(run.merge.display_name.rpartition(":")[2], run.seed) for run in runs(sweep).values()]
-    assert sorted(found) == [("Trimmed", 0)] * 2 + [("Trimmed", 1)] * 2 + [("ot", 0), ("ot", 1)]
+    planned = [
+        (run.merge.display_name.rpartition(":")[2], run.seed) for run in runs(sweep).values()
+    ]
+    assert sorted(planned) == [("Trimmed", 0)] * 2 + [("Trimmed", 1)] * 2 + [("ot", 0), ("ot", 1)]
 
 
-def test_what_is_given_by_name_holds_for_all_runs():
+def test_keyword_overrides_apply_to_all_runs():
     sweep = Sweep(["dpsgd_pt", "dfrost"], merge=Trimmed(trim=2), seeds=(4,), rounds=3)
     assert {(run.merge.trim, run.rounds, run.seed) for run in runs(sweep).values()} == {(2, 3, 4)}
 
 
-def test_numbers_of_numpy_are_numbers():
+def test_numpy_values_become_python_numbers():
     sweep = Sweep(
         "dfrost", grid={"merge.epsilon": np.logspace(-2, 0, 3), "rounds": np.arange(1, 3)}
     )
@@ -57,14 +59,14 @@ def test_numbers_of_numpy_are_numbers():
     assert {type(value) for axis in sweep.axes.values() for value in axis.values} == {int, float}
 
 
-def test_no_colour_is_one_line(tmp_path):
+def test_invalid_colour_is_rejected(tmp_path):
     sweep = Sweep("dfrost", colors={"dfrost": "reddish"})
     with pytest.raises(ConfigError, match="color dfrost=reddish"):
         sweep.run(results=str(tmp_path))
 
 
 @pytest.mark.parametrize(
-    ("asked", "says"),
+    ("options", "message"),
     [
         ({"grids": {"rounds": (1, 2)}}, "grids="),
         ({"seed": 3}, "seed=3: .*seeds"),
@@ -74,74 +76,74 @@ def test_no_colour_is_one_line(tmp_path):
         ({"grid": {"rounds": ()}}, "rounds="),
         ({"grid": {"merge.epsilon": Axis(low=1, high=2)}}, "search=20"),
         ({"grid": {"seed": (0, 1)}}, "seed=0, 1: .*--seeds"),
-        ({"grid": {"cpus_per_worker": (1, 2)}}, "cpus_per_worker=1, 2: changes no result"),
+        ({"grid": {"cpus_per_worker": (1, 2)}}, "cpus_per_worker=1, 2: .*does not affect results"),
         ({"name": "my sweep"}, "sweep='my sweep'"),
-        ({"name": "runs"}, "sweep='runs': is where single runs are recorded"),
+        ({"name": "runs"}, "sweep='runs': this name is reserved"),
     ],
 )
-def test_what_is_wrong_is_one_line(asked, says, tmp_path):
-    with pytest.raises(ConfigError, match=says) as caught:
-        Sweep("dfrost", **asked).run(results=str(tmp_path / "none"))
+def test_invalid_arguments_are_reported_in_one_line(options, message, tmp_path):
+    with pytest.raises(ConfigError, match=message) as caught:
+        Sweep("dfrost", **options).run(results=str(tmp_path / "none"))
     assert "\n" not in str(caught.value) and not (tmp_path / "none").exists()
 
 
-def test_a_whole_part_that_a_method_has_no_use_for_is_refused():
-    with pytest.raises(ConfigError, match=r"graph.name=ring: .*regime.name=server has no use"):
+def test_unused_component_is_rejected():
+    with pytest.raises(ConfigError, match=r"graph.name=ring: .*regime.name=server"):
         fs.preset("fedavg", graph="ring")
 
 
-def test_a_grid_has_nothing_to_prune():
-    with pytest.raises(ConfigError, match=r"prune=True: ends points of a search early"):
+def test_pruning_a_grid_is_rejected():
+    with pytest.raises(ConfigError, match=r"prune=True: pruning applies only to searches"):
         Sweep("dpsgd", grid={"local.lr": [0.1, 0.2]}).run(prune=True)
 
 
-def test_two_names_for_one_configuration_are_told():
+def test_duplicate_configurations_are_reported():
     cases = {"a": {"merge.epsilon": 0.1}, "b": {"merge.epsilon": 0.2}, "c": {"merge.epsilon": 0.1}}
     sweep = Sweep("dfrost", cases=cases, seeds=1)
     plan = Plan.make(sweep, Request(seeds=sweep.seeds, address="local"))
     assert [config.case for config, _ in plan.grid] == ["a", "b"]
-    assert plan.notes == ("'c' has the settings of 'a': listed there",)
+    assert plan.notes == ("'c' has the same settings as 'a' and is listed once",)
     sweep = Sweep("dfrost", grid={"merge.epsilon": (0.01, 0.1)}, references={"preset": "dfrost"})
     plan = Plan.make(sweep, Request(seeds=(0,), address="local"))
-    assert plan.notes == ("a swept run has the settings of 'preset': listed there",)
+    assert plan.notes == ("a swept run has the same settings as 'preset' and is listed once",)
 
 
-def test_a_key_is_named_with_the_method_that_has_no_use_for_it():
+def test_ignored_key_is_reported_with_its_method():
     sweep = Sweep(["dfrost", "dpsgd"], grid={"local.prompt_lr": (0.1, 0.2)})
     plan = Plan.make(sweep, Request(seeds=(0,), address="local"))
-    assert plan.notes[0] == "local.prompt_lr is no setting of dpsgd: runs without it"
+    assert plan.notes[0] == "local.prompt_lr does not apply to dpsgd and is ignored there"
     assert [config.method for config, _ in plan.grid] == ["dfrost", "dfrost", "dpsgd"]
 
 
-def test_methods_with_other_data_are_told_with_what_makes_them_comparable():
+def test_data_mismatch_note_gives_the_aligning_overrides():
     request = Request(seeds=(0,), address="local")
     (note,) = Plan.make(Sweep(["dfrost", "davg_adam_pt", "fedavg"]), request).notes
-    said, _, advice = note.partition("; add ")
-    assert said == "fedavg: other data than dfrost, not to be compared"
+    text, _, advice = note.partition("; add ")
+    assert text == "fedavg: not comparable with dfrost, which uses different data"
     keys = dict(word.split("=") for word in advice.split())
     plan = Plan.make(Sweep(["dfrost", "davg_adam_pt", "fedavg"], **keys), request)
     assert plan.notes == ()
     assert {(run.data.name, run.data.clients) for run, _ in plan.grid} == {("scenes", 8)}
 
 
-def test_room_is_asked_for_the_run_with_the_most_workers():
+def test_resources_are_sized_for_the_run_with_most_workers():
     sweep = Sweep("fedavg", grid={"data.clients": (4, 8)}, clients_per_worker=4)
     plan = Plan.make(sweep, Request(seeds=(0,), workers=0, address="local"))
     assert [len(run.blocks()) for run in plan.every] == [1, 2]
     assert len(plan.widest.blocks()) == 2
 
 
-def test_a_method_that_lost_what_makes_it_is_told():
+def test_replacing_a_defining_component_is_reported():
     def notes(methods, **keys):
         sweep = Sweep(methods, grid={"local.lr": (0.1, 0.2)}, seeds=1, **keys)
         return Plan.make(sweep, Request(seeds=(0,), address="local")).notes
 
     (note,) = notes(["fedavg", "scaffold"], local="fedprox")
-    assert note == "scaffold is another method here: it has lost its local.name=scaffold"
+    assert note.startswith("scaffold is no longer") and note.endswith("its local.name=scaffold")
     assert not notes("scaffold", local="fedprox") and not notes(["fedavg", "scaffold"])
 
 
-def test_a_script_that_is_stopped_does_not_go_on_with_some_runs(monkeypatch):
+def test_interrupted_sweep_raises_in_a_script(monkeypatch):
     from fedscale.sweep import running
 
     monkeypatch.setattr(running, "run", lambda plan: running.STOPPED)
@@ -149,7 +151,7 @@ def test_a_script_that_is_stopped_does_not_go_on_with_some_runs(monkeypatch):
         Sweep("dfrost", seeds=1).run(address="local")
 
 
-def test_tables_wait_for_a_run():
+def test_table_requires_run_first():
     with pytest.raises(ConfigError, match=r"call run\(\)"):
         Sweep("dfrost").table()
 
@@ -162,10 +164,10 @@ def test_complete_runs_give_table_and_figure_without_ray(tmp_path, capsys, monke
         name = records.write(tmp_path, sweep.name, keys, accuracy=0.3 + 0.1 * number)
         rename(tmp_path / sweep.name, name, run.run_id)
     other = records.config(rounds=2, epsilon=0.5)
-    records.write(tmp_path, sweep.name, other)  # an earlier question in the same folder
+    records.write(tmp_path, sweep.name, other)  # an unrelated run in the same folder
     sweep.run(results=str(tmp_path), address="local")
-    said = capsys.readouterr().out
-    assert "4 of 4 runs are complete" in said and "takes" not in said
+    text = capsys.readouterr().out
+    assert "4 of 4 runs are complete" in text and "estimated duration" not in text
     table = sweep.table()
     assert table["merge.epsilon"].tolist() == [0.01, 0.1] and table["runs"].tolist() == [2, 2]
     assert table["accuracy"].tolist() == pytest.approx([0.35, 0.55])
@@ -185,7 +187,7 @@ def test_complete_runs_give_table_and_figure_without_ray(tmp_path, capsys, monke
 
 
 def rename(folder, old, new):
-    """Give synthetic records the name that the run has."""
+    """Replace the run ID in synthetic result files."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 
@@ -218,7 +220,7 @@ SEARCH = ["--search", "optuna"]
         ["davg_adam_pt", "merge.name=ideas/half.py:Half", "merge.share=0.2,0.5"],
     ],
 )
-def test_a_saved_script_asks_for_the_same_runs(words, tmp_path, monkeypatch, capsys):
+def test_saved_script_produces_the_same_runs(words, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "ideas").mkdir()
     part = "import fedscale as fs\n\n\nclass Half(fs.Merge):\n    share: float = 0.5\n"
@@ -232,19 +234,19 @@ def test_a_saved_script_asks_for_the_same_runs(words, tmp_path, monkeypatch, cap
     monkeypatch.setattr("sys.argv", [script, *flags])
     with pytest.raises(SystemExit) as ended:
         runpy.run_path("sweeps/mine.py", run_name="__main__")
-    typed, saved = plans
-    assert ended.value.code == 0 and typed.run_ids == saved.run_ids
-    assert typed.folder == saved.folder and typed.count == saved.count
-    assert typed.request.prune == saved.request.prune
-    assert typed.request.labels == saved.request.labels
-    if typed.space:
-        assert typed.space.distributions() == saved.space.distributions()
+    direct, saved = plans
+    assert ended.value.code == 0 and direct.run_ids == saved.run_ids
+    assert direct.folder == saved.folder and direct.count == saved.count
+    assert direct.request.prune == saved.request.prune
+    assert direct.request.labels == saved.request.labels
+    if direct.space:
+        assert direct.space.distributions() == saved.space.distributions()
     checks = ["check", "--quiet"], ["format", "--check", "--quiet"]
     for check in checks:
         settings = ["--config", str(ROOT / "pyproject.toml")]
         subprocess.run([sys.executable, "-m", "ruff", *check, *settings, "sweeps"], check=True)
     assert run_command(cli.cli, ["sweep", *words, "--save", "sweeps/mine.py"]) == 2
-    assert "is there already" in capsys.readouterr().err
+    assert "already exists" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -258,21 +260,21 @@ def test_the_notebook_runs(tmp_path):
         cwd=tmp_path,
         capture_output=True,
         text=True,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        env={**os.environ, "PYTHONPATH": str(ROOT), "RAY_ADDRESS": "local"},
     )
     assert done.returncode == 0, done.stderr[-2000:]
     cells = json.loads((tmp_path / "sweep.ipynb").read_text())["cells"]
     (swept,) = [cell for cell in cells if "sweep.run()" in cell["source"][-1]]
     (line,) = [each for each in swept["outputs"] if each["output_type"] == "display_data"]
-    assert "run 8/8 · 160/160 rounds" in "".join(line["data"]["text/plain"])
+    assert "run 8/8 · 32/32 rounds" in "".join(line["data"]["text/plain"])
     written = ["".join(each.get("text", "")) for each in swept["outputs"] if each is not line]
     assert len(written) <= 2 and not any("\x1b" in text for text in written)
-    pictures = [each for cell in cells for each in cell.get("outputs", []) if "data" in each]
-    assert sum("image/png" in each["data"] for each in pictures) == 2
+    outputs = [each for cell in cells for each in cell.get("outputs", []) if "data" in each]
+    assert sum("image/png" in each["data"] for each in outputs) == 2
 
 
 @pytest.mark.slow
-def test_a_search_cuts_arrays_that_were_given_in_python(tmp_path):
+def test_search_can_vary_the_size_of_in_memory_data(tmp_path):
     x = np.eye(4, dtype=np.float32)[np.arange(200) % 4]
     sweep = Sweep(
         "fedavg",
@@ -289,7 +291,7 @@ def test_a_search_cuts_arrays_that_were_given_in_python(tmp_path):
     assert sweep.runs["data.train_size"].between(40, 120).all()
 
 
-def test_runs_of_another_question_in_the_same_folder_are_told():
+def test_saved_runs_with_other_settings_are_reported():
     def grid(**keys):
         sweep = Sweep("dfrost", grid={"merge.epsilon": (0.1, 1)}, seeds=1, **keys)
         return [config for config, _ in Plan.make(sweep, Request(seeds=(0,))).grid]
@@ -299,19 +301,19 @@ def test_runs_of_another_question_in_the_same_folder_are_told():
         for run in grid(overrides={"regime.participation": 0.5})
     ]
     recorded = pd.DataFrame(rows)
-    (told,) = reuse.beside(grid(), ["merge.epsilon"], recorded)
-    assert told.startswith("runs with regime.participation=0.5 are recorded there too")
+    (note,) = reuse.beside(grid(), ["merge.epsilon"], recorded)
+    assert note.startswith("runs with regime.participation=0.5 are saved in the same folder")
     assert not reuse.beside(grid(), ["regime.participation"], recorded)
     other = recorded.assign(method="dpsgd_pt", **{"data.alpha": 0.1, "data.clients": 4})
-    (told,) = reuse.beside(grid(), ["merge.epsilon"], other)  # of another method, the data alone
-    assert told.startswith("runs with data.clients=4 are recorded there too")
+    (note,) = reuse.beside(grid(), ["merge.epsilon"], other)  # only data keys count
+    assert note.startswith("runs with data.clients=4 are saved in the same folder")
 
 
-def test_a_sweep_that_is_complete_has_nothing_beside_it(tmp_path, capsys):
+def test_rerunning_a_complete_sweep_reports_no_other_settings(tmp_path, capsys):
     cases = {"a": {"data.alpha": 0.1}, "b": {"data.alpha": 1.0}}
     small = {"data.train_size": 60, "data.test_size": 20, "data.clients": 4, "rounds": 1}
     sweep = Sweep("fedavg", name="c", cases=cases, seeds=1, overrides=small)
     for _ in range(2):
         sweep.run(results=str(tmp_path), workers=0)
-    said = capsys.readouterr().out
-    assert "2 of 2 runs are complete" in said and "recorded there too" not in said
+    text = capsys.readouterr().out
+    assert "2 of 2 runs are complete" in text and "saved in the same folder" not in text

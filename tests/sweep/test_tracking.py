@@ -1,4 +1,4 @@
-"""Trackers get what is recorded; one that fails or hangs never stops a sweep."""
+"""Experiment trackers receive the saved metrics; a failing or hanging one never stops a sweep."""
 
 import sys
 import threading
@@ -10,6 +10,7 @@ import pytest
 import fedscale
 from fedscale.cli import cli
 from fedscale.config import ConfigError
+from fedscale.install import install_command
 from fedscale.records.schemas import SCHEMAS
 from fedscale.sweep import tracking
 from fedscale.sweep.options import run_command
@@ -22,52 +23,52 @@ RESULTS = [
 ]
 
 
-class Kept:
-    """Keeps what it is told."""
+class Recorder:
+    """A fake tracker that records its calls."""
 
     needs = "json"
 
     def __init__(self, results, sweep):
-        self.told = TOLD
-        self.told.append((results, sweep))
+        self.calls = CALLS
+        self.calls.append((results, sweep))
 
     def begin(self, run_id, settings):
-        self.told.append(("begin", run_id, settings["seed"]))
+        self.calls.append(("begin", run_id, settings["seed"]))
 
     def log(self, run_id, round, row):
-        self.told.append((run_id, round, row))
+        self.calls.append((run_id, round, row))
 
     def end(self, run_id, status):
-        self.told.append(("end", run_id, status))
+        self.calls.append(("end", run_id, status))
 
 
-class Down(Kept):
+class Down(Recorder):
     def log(self, run_id, round, row):
         raise ConnectionError("nobody answers")
 
 
-class Hangs(Kept):
+class Hangs(Recorder):
     def begin(self, run_id, settings):
         threading.Event().wait(60)
 
 
-TOLD = []
+CALLS = []
 
 
 def track(monkeypatch, *names):
-    monkeypatch.setattr(tracking, "TRACKERS", {"kept": Kept, "down": Down, "hangs": Hangs})
-    TOLD.clear()
-    said = []
+    monkeypatch.setattr(tracking, "TRACKERS", {"kept": Recorder, "down": Down, "hangs": Hangs})
+    CALLS.clear()
+    messages = []
     tracking.check(names, "results")
-    with tracking.Tracking(names, "results", "eps", said.append) as sent:
+    with tracking.Tracking(names, "results", "eps", messages.append) as tracker:
         for result in RESULTS:
-            sent.take({**result, "settings": {"seed": 3}})
-    return said
+            tracker.take({**result, "settings": {"seed": 3}})
+    return messages
 
 
-def test_every_run_is_begun_logged_and_ended(monkeypatch):
+def test_every_run_is_opened_logged_and_closed(monkeypatch):
     assert track(monkeypatch, "kept") == []
-    assert TOLD == [
+    assert CALLS == [
         ("results", "eps"),
         ("begin", "a", 3),
         ("a", 2, {"loss": 1.5}),
@@ -81,38 +82,40 @@ def test_every_run_is_begun_logged_and_ended(monkeypatch):
     ]
 
 
-def test_one_that_fails_is_told_of_once_and_the_others_go_on(monkeypatch):
+def test_failing_tracker_is_reported_once_and_others_continue(monkeypatch):
     (line,) = track(monkeypatch, "down", "kept")
-    assert line == ("--track down: ConnectionError: nobody answers; the sweep goes on without it")
-    assert ("end", "a", "completed") in TOLD
+    assert line == (
+        "--track down: ConnectionError: nobody answers; the sweep continues without this tracker"
+    )
+    assert ("end", "a", "completed") in CALLS
 
 
-def test_one_that_hangs_is_waited_for_some_seconds_only(monkeypatch):
+def test_hanging_tracker_times_out(monkeypatch):
     monkeypatch.setattr(tracking, "PATIENCE_S", 0.2)
-    assert track(monkeypatch, "hangs") == ["--track: not all was sent after 0 s"]
+    assert track(monkeypatch, "hangs") == ["--track: some metrics were still unsent after 0 s"]
 
 
 def test_without_trackers_nothing_starts(monkeypatch):
-    assert track(monkeypatch) == [] and TOLD == []
+    assert track(monkeypatch) == [] and CALLS == []
 
 
-def test_one_that_is_not_there_is_refused_before_anything_starts(monkeypatch, capsys, tmp_path):
+def test_unusable_tracker_is_rejected_before_the_sweep_starts(monkeypatch, capsys, tmp_path):
     monkeypatch.setitem(tracking.TRACKERS, "wandb", type("Missing", (), {"needs": "no_such_one"}))
-    asked = ["sweep", "fedavg", "local.lr=0.1,0.2", "--track", "wandb", "--dry-run"]
-    assert run_command(cli, asked) == 2
-    assert "pip install 'fedscale-sweeps[wandb]'" in capsys.readouterr().err
-    (tmp_path / "a_folder").mkdir()  # Python imports it, as it does the folder `wandb` of runs
+    arguments = ["sweep", "fedavg", "local.lr=0.1,0.2", "--track", "wandb", "--dry-run"]
+    assert run_command(cli, arguments) == 2
+    assert install_command("wandb") in capsys.readouterr().err
+    (tmp_path / "a_folder").mkdir()  # importable as a namespace package, like ./wandb
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(tracking.TRACKERS["wandb"], "needs", "a_folder")
     with pytest.raises(ConfigError, match="--track wandb: not installed"):
         tracking.check(["wandb"], "results")
-    with pytest.raises(ConfigError, match="track=other: unknown; allowed: tensorboard"):
+    with pytest.raises(ConfigError, match="track=other: unknown tracker; choose from tensorboard"):
         tracking.check(["other"], "results")
-    with pytest.raises(ConfigError, match="writes to a folder, not to s3://bucket/results"):
+    with pytest.raises(ConfigError, match="cannot write to s3://bucket/results"):
         tracking.check(["tensorboard"], "s3://key:secret@bucket/results")
 
 
-def test_a_login_is_asked_for_before_anything_starts(monkeypatch):
+def test_wandb_login_is_checked_before_the_sweep_starts(monkeypatch):
     """`wandb.init` would ask for a key in the middle of the sweep."""
     library = ModuleType("wandb")
     library.Settings = SimpleNamespace
@@ -122,7 +125,7 @@ def test_a_login_is_asked_for_before_anything_starts(monkeypatch):
     modes, keys = ["online"], [True]
     tracking.check(["wandb"], "results")
     keys[0] = False
-    with pytest.raises(ConfigError, match="no login; type `wandb login`"):
+    with pytest.raises(ConfigError, match="not logged in; run `wandb login`"):
         tracking.check(["wandb"], "results")
     modes[0] = "offline"
     tracking.check(["wandb"], "results")
@@ -133,7 +136,7 @@ TINY = ["data.clients=4", "data.train_size=20", "data.test_size=10", "rounds=4",
 
 @pytest.fixture(scope="module")
 def tracked(tmp_path_factory):
-    """Send one sweep to all trackers; return its folder and its measured rounds."""
+    """Log one sweep to all trackers; yield its folder and its evaluated rounds."""
     client = pytest.importorskip("mlflow.tracking").MlflowClient
     for needs in ("tensorboard", "wandb"):
         pytest.importorskip(needs)
@@ -153,39 +156,39 @@ def tracked(tmp_path_factory):
         yield folder, rounds
 
 
-def assert_equal(found, rounds):
-    """Compare {(run, round, column): value} with the records, both ways."""
+def assert_equal(logged, rounds):
+    """Assert that {(run, round, column): value} contains exactly the saved metrics."""
     columns = [name for name in SCHEMAS["rounds"].names if name in rounds]
     numbers = rounds[columns].select_dtypes("number")
     recorded = {(*row, name): v for name, values in numbers.items() for row, v in values.items()}
     assert len(rounds) == 4
-    assert found == {key: pytest.approx(v) for key, v in recorded.items() if pd.notna(v)}
+    assert logged == {key: pytest.approx(v) for key, v in recorded.items() if pd.notna(v)}
 
 
-def test_tensorboard_holds_the_records(tracked):
+def test_tensorboard_matches_the_saved_results(tracked):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    found = {}
+    logged = {}
     for folder in (tracked[0] / "results/tensorboard/own").iterdir():
         events = EventAccumulator(str(folder)).Reload()
         for name in events.Tags()["scalars"]:
-            found |= {(folder.name, e.step, name): e.value for e in events.Scalars(name)}
-    assert_equal(found, tracked[1])
+            logged |= {(folder.name, e.step, name): e.value for e in events.Scalars(name)}
+    assert_equal(logged, tracked[1])
 
 
-def test_mlflow_holds_the_records_also_in_an_experiment_that_was_deleted(tracked):
+def test_mlflow_matches_the_saved_results_in_a_restored_experiment(tracked):
     from mlflow.tracking import MlflowClient
 
-    found, client = {}, MlflowClient()
+    logged, client = {}, MlflowClient()
     experiment = client.get_experiment_by_name("own")
     assert experiment.lifecycle_stage == "active"
     for run in client.search_runs([experiment.experiment_id]):
         assert run.info.status == "FINISHED" and run.data.params["method"] == "davg_adam_pt"
         for name in run.data.metrics:
             each = client.get_metric_history(run.info.run_id, name)
-            found |= {(run.info.run_name, m.step, name): m.value for m in each}
-    assert_equal(found, tracked[1])
+            logged |= {(run.info.run_name, m.step, name): m.value for m in each}
+    assert_equal(logged, tracked[1])
 
 
-def test_wandb_takes_the_runs_offline(tracked):
+def test_wandb_logs_offline(tracked):
     assert len(list(tracked[0].glob("wandb/offline-run-*/*.wandb"))) == 2

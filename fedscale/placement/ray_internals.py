@@ -1,0 +1,157 @@
+"""Every use of Ray's private interfaces. Review this module when upgrading Ray.
+
+Each function falls back to Ray's default behaviour, with a warning, if the interface it needs is
+missing. The tests check that the pinned Ray version needs no fallback.
+"""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+
+@contextmanager
+def _fallback(consequence: str) -> Iterator[None]:
+    """Skip the rest of the block with a warning if it uses an interface that Ray has changed."""
+    try:
+        yield
+    except (ImportError, AttributeError, TypeError) as error:
+        warnings.warn(
+            f"this Ray version is not supported ({error}), so {consequence}; install the Ray "
+            "version that fedscale pins",
+            RuntimeWarning,
+            stacklevel=3,
+        )
+
+
+def init_local(directory: Path, **options: Any) -> None:
+    """Start a local Ray session that keeps its files in `directory`."""
+    import ray
+
+    try:
+        ray.init(address="local", _temp_dir=str(directory), **options)
+    except (RuntimeError, TypeError) as error:
+        if "_temp_dir" not in str(error):
+            raise
+        warnings.warn("this Ray version will leave its log files behind", RuntimeWarning, 2)
+        ray.init(address="local", **options)
+
+
+def reload_authentication() -> bool:
+    """Make Ray reread its authentication mode and token; return whether it found a token."""
+    with _fallback("a second session in this process may fail to authenticate"):
+        from ray._raylet import AuthenticationTokenLoader, Config  # type: ignore[attr-defined]
+
+        loader = AuthenticationTokenLoader.instance()
+        Config.initialize("")
+        loader.reset_cache()
+        has_token = bool(loader.has_token(ignore_auth_mode=True))
+        loader.reset_cache()  # the query above caches the token
+        return has_token
+    return "RAY_AUTH_TOKEN" in os.environ
+
+
+@contextmanager
+def isolated_nodes() -> Iterator[None]:
+    """Bind nodes started in this block to the loopback interface and omit Ray's API server."""
+    with ExitStack() as undo:
+
+        def override(owner: Any, name: str, value: Any) -> None:
+            undo.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, value)
+
+        with _fallback("Ray may listen on all network interfaces"):
+            from ray._private import ray_constants
+
+            override(ray_constants, "ENABLE_RAY_CLUSTER", False)
+        with _fallback("Ray may query cloud metadata services"):
+            from ray._private.node import Node
+            from ray.experimental.internal_kv import _initialize_internal_kv
+
+            gcs_client = Node.get_gcs_client
+
+            def connect(node: Any, **_: Any) -> None:
+                # Further nodes started by this process rely on this side effect of the API server.
+                _initialize_internal_kv(gcs_client(node))
+
+            override(Node, "start_api_server", connect)
+        yield
+
+
+def prepare_shutdown(force: bool) -> list[int]:
+    """Return the IDs of the processes that the local session started.
+
+    Args:
+        force: Make `ray.shutdown` kill them at once instead of trying SIGTERM for a second each.
+    """
+    with _fallback("shutting down takes longer"):
+        from ray._private import worker
+
+        node: Any = worker._global_node
+        if node is not None:
+            kill = node.kill_all_processes
+            if force:
+                node.kill_all_processes = lambda **kw: kill(**{**kw, "allow_graceful": False})
+            return [info.process.pid for kind in node.all_processes.values() for info in kind]
+    return []
+
+
+def diagnose_cluster(address: str, remedy: str) -> str:
+    """Return why this machine cannot join the cluster at host:port, or "" if it can.
+
+    Args:
+        address: A host and port at which a gRPC server answers.
+        remedy: Advice to append if the user is on the wrong machine.
+    """
+    with _fallback("a wrong cluster address or token is reported only after Ray's timeout"):
+        from ray._private.authentication import authentication_token_setup
+        from ray._private.services import find_node_ids
+        from ray._raylet import GcsClient  # type: ignore[attr-defined]
+
+        answer = _probe(GcsClient, address)
+        if "InvalidAuthToken" in answer and "RAY_AUTH_MODE" not in os.environ:
+            # Ray presents a stored token by itself only when no address is given.
+            authentication_token_setup.maybe_enable_token_auth_if_token_available(False)
+            answer = _probe(GcsClient, address)
+        if "InvalidAuthToken" in answer:
+            return (
+                "the cluster rejected the authentication token; put the cluster's token in "
+                "~/.ray/auth_token or RAY_AUTH_TOKEN"
+            )
+        if "WrongClusterID" not in answer:
+            return f"no Ray cluster answers there; {remedy}"
+        try:
+            nodes = GcsClient(address=address).get_all_node_info(timeout=5)
+        except (AttributeError, TypeError):  # the interface has changed
+            raise
+        except Exception as error:  # the cluster has just shut down
+            return f"the cluster does not answer: {' '.join(str(error).split())[:200]}"
+        if not {node.hex() for node in nodes} & set(find_node_ids()):
+            return f"this machine is not a node of that cluster; {remedy}"
+    return ""
+
+
+def _probe(client_class: Any, address: str) -> str:
+    """Return the error with which Ray's server answers a placeholder cluster ID.
+
+    With the correct ID, Ray retries for 20 s before it reports a wrong token. A wrong ID is
+    answered immediately.
+    """
+    try:
+        client_class(address=address, cluster_id="ab" * 28).check_alive([], timeout=3)
+    except (AttributeError, TypeError):  # the interface has changed
+        raise
+    except Exception as error:  # Ray raises several private exception types
+        return str(error)
+    return ""
+
+
+def reset_failure_count(trial: Any) -> None:
+    """Reset the number of failures that Tune compares with `max_failures`."""
+    with _fallback("all lost nodes count toward a run's retry limit, not only consecutive ones"):
+        if trial.run_metadata.num_failures:
+            trial.run_metadata.num_failures = 0

@@ -1,0 +1,64 @@
+"""The output of `fedscale sweep --dry-run`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+
+from rich.console import Console
+
+from fedscale.config import gpu_share
+from fedscale.placement import sessions
+from fedscale.records import files
+from fedscale.sweep import duration
+from fedscale.sweep.plan import Plan
+
+
+def describe(plan: Plan, console: Console) -> None:
+    """Print the resolved configuration, the number of runs and the resources that they need."""
+    console.print(f"sweep {plan.sweep.name} at scale {plan.request.scale}")
+    for line in chain(_settings(plan), _resources(plan)):
+        console.print(line, highlight=False)
+    console.print(f"results would be saved in {files.shown(plan.folder)}", highlight=False)
+
+
+def _settings(plan: Plan) -> Iterator[str]:
+    """Yield a line for each setting, case and reference."""
+    sweep, search = plan.sweep, plan.space is not None
+    for key, value in {**plan.base.flat(), **dict.fromkeys(sweep.axes, "")}.items():
+        if key in sweep.axes:
+            yield f"  {key} = {sweep.axes[key].text(search)}  ({'searched' if search else 'swept'})"
+        elif key == "seed":
+            more = "" if plan.request.until is None else "; --until adds more as needed"
+            yield f"  seed = {', '.join(map(str, plan.request.seeds))}  (each run once{more})"
+        elif key != "method" or len(sweep.methods) == 1:
+            yield f"  {key} = {value}"
+    if len(sweep.methods) > 1:
+        yield f"  methods: {', '.join(sweep.methods)}"
+    if search:
+        yield f"  objective: {plan.mode}imize {plan.metric}"
+    for name, overrides in ({} if search else sweep.cases_at(plan.request.scale)).items():
+        yield f"  case {name!r}: " + ", ".join(f"{k}={v}" for k, v in overrides.items())
+    for label, (method, overrides) in sweep.references.items():
+        changes = "".join(f", {k}={v}" for k, v in overrides.items())
+        yield f"  reference {label!r}: {method}{changes}"
+
+
+def _resources(plan: Plan) -> Iterator[str]:
+    """Yield lines about the number of runs, their hardware needs and their duration."""
+    bases = plan.space.bases.values() if plan.space else [plan.base]
+    rounds = {run.total_steps for run in [*bases, *(run for run, _ in plan.grid)]}
+    span = " to ".join(map(str, sorted({min(rounds), max(rounds)})))
+    yield (
+        f"runs: {plan.count} ({len(plan.grid)} from the grid and references, "
+        f"{plan.searched} searched), {span} rounds each"
+    )
+    share = gpu_share(plan.base.gpus_per_worker)
+    gpus = "up to 1 GPU, if available" if share < 0 else f"{share:g} GPU"
+    workers = len(plan.widest.blocks()) if plan.widest.uses_ray else 1
+    yield (
+        f"each run requests {workers} worker(s) × {plan.base.cpus} CPU and {gpus}; "
+        f"Ray address: {plan.address}; this machine has {sessions.cpu_count()} CPUs"
+    )
+    yield from plan.notes
+    yield from duration.preview(plan)

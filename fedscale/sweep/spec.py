@@ -1,0 +1,44 @@
+"""The interface through which planning reads a sweep's definition."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+from fedscale.config import RunConfig
+from fedscale.sweep.axes import Axis
+from fedscale.sweep.request import Point, Request
+
+Report = Callable[[str, str], Sequence[str]]
+"""A function of (results folder, sweep name) that prints tables and returns the files it wrote."""
+
+
+class SweepSpec(Protocol):
+    """The members of `fedscale.Sweep` that planning and execution use; see there for details."""
+
+    name: str
+    methods: tuple[str, ...]
+    axes: dict[str, Axis]
+    overrides: dict[str, Any]
+    references: dict[str, tuple[str, Mapping[str, Any]]]
+    metric: str
+    mode: str
+    penalty: float | None
+    about: str
+    advice: str
+    report: Report | None
+
+    def check(self, request: Request) -> None:
+        """Validate the sweep together with the options of this invocation."""
+
+    def config(self, request: Request, point: Point, spare: list[str] | None = None) -> RunConfig:
+        """Return the run configuration of a point."""
+
+    def cases_at(self, scale: str) -> Mapping[str, Mapping[str, Any]]:
+        """Return the named groups of overrides that apply at `scale`."""
+
+    def points(self, scale: str) -> list[Point]:
+        """Return all points of the grid."""
+
+    def reference_points(self) -> list[Point]:
+        """Return the baselines that the swept points are compared with."""
