@@ -1,1 +1,1 @@
-"""Datasets held as uint8 arrays, and how they are split over clients."""
+"""Datasets and their partitioning among clients."""

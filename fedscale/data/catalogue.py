@@ -1,7 +1,7 @@
-"""Datasets by name: what they hold, whether they are here, and their arrays.
+"""The built-in datasets, and the `Dataset` and `Split` containers used for all data.
 
-Images stay uint8 at native resolution, one array per domain because domains differ in size;
-labels are offset by domain, so that a composite of four ten-class domains has 40 classes.
+Images are stored as uint8 at their native resolution, in one array per domain. Labels are offset by
+domain, so a dataset of four ten-class domains has 40 classes.
 """
 
 from __future__ import annotations
@@ -27,18 +27,19 @@ __all__ = ["CATALOGUE", "DataUnavailable", "Dataset", "Domain", "Split", "availa
 
 log = logging.getLogger(__name__)
 
-_PART = 512
-"""Images that are looked at together."""
+_CHUNK = 512
+"""Number of images processed at a time."""
 _KEYS = {True: "train_size", False: "test_size"}
 _KINDS = {True: "training", False: "test"}
 
 
 @dataclass(frozen=True)
 class Domain:
-    """One source of images at the size a dataset uses it; `source` is for people.
+    """One data source within a dataset, with its default split sizes.
 
     Attributes:
-        whole: whether the sizes are all the images there are; else they are balanced subsets.
+        source: a human-readable description.
+        whole: whether the sizes cover the full source, rather than a class-balanced subset.
     """
 
     name: str
@@ -49,41 +50,40 @@ class Domain:
     whole: bool = True
 
     def size(self, train: bool, asked: int = 0) -> int:
-        """Return how many images are used when `asked` are asked for (0: the catalogue's size).
+        """Return the actual size of a split when `asked` samples are requested (0 = the default).
 
-        A subset has the same number of each class, so the rest of a division is left out.
+        Subsets are class-balanced, so their size is rounded down to a multiple of the class count.
 
         Raises:
-            ValueError: a size that leaves a class without an image.
+            ValueError: the size would leave a class empty.
         """
-        key, most = _KEYS[train], self.train_size if train else self.test_size
+        key, default = _KEYS[train], self.train_size if train else self.test_size
         if asked < 0 or 0 < asked < self.classes:
             raise ValueError(
-                f"data.{key}={asked}: {self.name} has {self.classes} classes; allowed: 0 (the "
-                f"catalogue's {most:,}) or at least {self.classes}"
+                f"data.{key}={asked}: {self.name} has {self.classes} classes; use 0 (the "
+                f"default of {default:,}) or at least {self.classes}"
             )
-        size = min(asked or most, most)
-        return size if self.whole and size == most else size - size % self.classes
+        size = min(asked or default, default)
+        return size if self.whole and size == default else size - size % self.classes
 
 
 @dataclass(frozen=True, eq=False)
 class Split:
-    """Images and labels in the order of the domains: all of domain 0, then all of domain 1, ...
+    """The samples and labels of a training or test set, ordered by domain.
 
-    A user's own data may be numbers (float32) or tokens (int64) of any shape instead of pictures,
-    or `Texts`, which a network's tokenizer turns into tokens before a run begins.
+    Besides images, samples can be float32 features or int64 tokens of any shape, or `Texts`, which
+    the model tokenizes before training.
 
     Attributes:
-        images: per domain, uint8 (N_d, H_d, W_d, 3).
-        labels: int64 (N,), offset by the classes of the domains before.
-        domains: int64 (N,), the number of each image's domain.
-        clients: int64 (N,), with which client each image came, −1 where that is not known; None =
-            they came without.
-        rows: int64 (N,), the place of each image in `images`, which the splits of a user's data
-            share; None = they are in order.
-        scale: what standardises the numbers that `groups` yields; None = they stay.
-        targets: labels as they were given that are no classes, numbers (N,) or zeros and ones
-            (N, K); `labels` has the groups of them that are shared out. None = they are classes.
+        images: one sample array per domain; for images, uint8 (N_d, H_d, W_d, 3).
+        labels: int64 (N,), offset by the number of classes in the preceding domains.
+        domains: int64 (N,), the domain index of each sample.
+        clients: int64 (N,), the natural client of each sample or −1; None without client IDs.
+        rows: int64 (N,), the position of each sample in `images`, which splits may share; None if
+            the samples are stored in order.
+        scale: the standardization that `groups` applies, if any.
+        targets: regression targets (N,) or multi-label indicators (N, K), in which case `labels`
+            holds the groups used for partitioning; None for classification.
     """
 
     images: tuple[NDArray[np.uint8], ...]
@@ -95,11 +95,11 @@ class Split:
     targets: NDArray[Any] | None = None
 
     def __len__(self) -> int:
-        """Return the number of images N."""
+        """Return the number of samples."""
         return len(self.labels)
 
     def at(self, chosen: NDArray[np.int64]) -> Split:
-        """Return the images at these positions, (n,)."""
+        """Return the subset at the given positions, without copying the samples."""
         return replace(
             self,
             labels=self.labels[chosen],
@@ -111,28 +111,28 @@ class Split:
 
     @property
     def pictures(self) -> bool:
-        """Whether these are pictures, not numbers or tokens."""
+        """Whether the samples are images."""
         return all(images.dtype == np.uint8 for images in self.images)
 
     @property
     def grey(self) -> bool:
-        """Whether all are pictures with three equal channels."""
+        """Whether all samples are grayscale images, stored with three equal channels."""
         return self.pictures and all(
             bool((part == part[..., :1]).all())
             for images in self.images
-            for part in np.split(images, range(_PART, len(images), _PART))
+            for part in np.split(images, range(_CHUNK, len(images), _CHUNK))
         )
 
     def given(self, images: NDArray[Any]) -> NDArray[Any]:
-        """Return some of the images as networks are given them."""
+        """Apply this split's standardization, if any, to a batch of samples."""
         return images if self.scale is None else self.scale(images)
 
     def groups(
         self, indices: NDArray[np.integer]
     ) -> Iterator[tuple[NDArray[np.intp], NDArray[np.uint8]]]:
-        """Yield, per domain present, the positions in `indices` and their images.
+        """Gather samples by domain, yielding their positions in `indices` and their values.
 
-        Concatenated over the groups the positions are a permutation of 0..len(indices)-1.
+        Every position is yielded exactly once, and the cost is proportional to `len(indices)`.
         """
         indices = np.asarray(indices, dtype=np.int64)
         if self.rows is not None:
@@ -147,8 +147,15 @@ class Split:
 
 @dataclass(frozen=True, eq=False)
 class Dataset:
-    """A loaded dataset: domain names, classes of each, the two splits; names of classes, if any;
-    what was black and white in pictures that came as numbers; of texts, how many tokens there are.
+    """A loaded dataset with its training and test splits.
+
+    Attributes:
+        domains: the name of each domain.
+        classes: the number of classes in each domain.
+        named: the class names, if the data provides them.
+        black_white: the original values of black and white, for images converted from arrays.
+        vocabulary: the vocabulary size of tokenized text, otherwise 0.
+        preprocessing: a JSON description of how the raw samples of custom data were encoded.
     """
 
     name: str
@@ -159,16 +166,17 @@ class Dataset:
     named: tuple[str, ...] = field(default=(), kw_only=True)
     black_white: BlackWhite = field(default=USUAL, kw_only=True)
     vocabulary: int = field(default=0, kw_only=True)
+    preprocessing: str = field(default="", kw_only=True)
 
     @property
     def num_classes(self) -> int:
-        """Classes over all domains, i.e. rows of a classifier's head."""
+        """The total number of classes over all domains."""
         return sum(self.classes)
 
     def validating(self, share: float) -> Dataset:
-        """Return a dataset that is tested on a share of each class's training images.
+        """Return a dataset whose test split is a stratified fraction of the training split.
 
-        They are the same ones every time; each class keeps one image at least to train on.
+        The selection is deterministic, and every class keeps at least one training sample.
         """
         train = self.train
         testing = held_out(train.labels, lambda n: min(max(1, round(share * n)), n - 1))
@@ -176,7 +184,7 @@ class Dataset:
         return replace(self, train=kept, test=tested)
 
     def standardised(self) -> Dataset:
-        """Return a dataset whose numbers are scaled by what the training samples have in common."""
+        """Return a dataset whose features are standardized with the training set's statistics."""
         rows = self.train.rows
         rows = np.arange(len(self.train)) if rows is None else rows
         scale = Spread.of(self.train.images[0], rows).scale()
@@ -184,7 +192,7 @@ class Dataset:
         return replace(self, train=train, test=test)
 
     def resized(self, side: int) -> Dataset:
-        """Return a dataset whose pictures are squares of this side."""
+        """Return a dataset whose images are cropped and resized to `side` × `side`."""
         train, test = (
             replace(split, images=tuple(of_side(images, side) for images in split.images))
             for split in (self.train, self.test)
@@ -193,16 +201,16 @@ class Dataset:
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        """One for each class; where the data have none, numbers beside the domain."""
+        """The class names; unnamed classes are numbered within their domain."""
         if self.named:
             return self.named
         if len(self.domains) == 1:
             return tuple(map(str, range(self.num_classes)))
         domains = zip(self.domains, self.classes, strict=True)
-        return tuple(f"{name} {k}" for name, many in domains for k in range(many))
+        return tuple(f"{name} {k}" for name, count in domains for k in range(count))
 
 
-def _whole(name: str) -> Domain:
+def _full_domain(name: str) -> Domain:
     source = SOURCES[name]
     return Domain(name, source.classes, *source.published, source.about)
 
@@ -232,9 +240,12 @@ CATALOGUE: dict[str, tuple[Domain, ...]] = {
         Domain("red_digits_m", 10, 2_000, 1_000, "likewise, the red one is a digit over a photo"),
         Domain("negative_glyphs", 10, 2_000, 1_000, "likewise, the negative is a letter A-J"),
     ),
-    **{name: (_whole(name),) for name in ("mnist", "fmnist", "cifar10", "cifar100", "svhn", "dtd")},
+    **{
+        name: (_full_domain(name),)
+        for name in ("mnist", "fmnist", "cifar10", "cifar100", "svhn", "dtd")
+    },
 }
-"""Every dataset's domains with the sizes that `load` gives by default."""
+"""The domains of each built-in dataset, with their default sizes."""
 
 _OFFLINE: dict[str, Callable[[bool], tuple[NDArray[np.uint8], NDArray[np.int64]]]] = {
     "fashion": offline.fashion,
@@ -246,14 +257,13 @@ _OFFLINE: dict[str, Callable[[bool], tuple[NDArray[np.uint8], NDArray[np.int64]]
 
 
 def load(name: str, train_size: int = 0, test_size: int = 0) -> Dataset:
-    """Load a dataset, at most `train_size` and `test_size` images per domain, balanced.
+    """Load a built-in dataset with at most `train_size` and `test_size` images per domain.
 
-    Size 0 is the catalogue's. A smaller size takes size // K images of each of a domain's K
-    classes, the same ones every time (see `shares.balanced`).
+    A size of 0 selects the default. A smaller size selects a deterministic, class-balanced subset.
 
     Raises:
-        ValueError: unknown name, or a size that leaves a class without an image.
-        DataUnavailable: the images cannot be had on this machine.
+        ValueError: the name is unknown, or a size would leave a class empty.
+        DataUnavailableError: the files cannot be found or downloaded.
     """
     domains = _domains(name)
     splits = []
@@ -261,18 +271,18 @@ def load(name: str, train_size: int = 0, test_size: int = 0) -> Dataset:
         images, labels = [], []
         offset = 0
         for domain in domains:
-            ours, theirs = _domain(domain, train, size)
-            images.append(ours)
-            labels.append(theirs + offset)
+            domain_images, domain_labels = _load_domain(domain, train, size)
+            images.append(domain_images)
+            labels.append(domain_labels + offset)
             offset += domain.classes
-        owner = np.repeat(np.arange(len(domains)), [len(part) for part in images])
-        splits.append(Split(tuple(images), np.concatenate(labels), owner))
+        domain_ids = np.repeat(np.arange(len(domains)), [len(part) for part in images])
+        splits.append(Split(tuple(images), np.concatenate(labels), domain_ids))
     names = tuple(domain.name for domain in domains)
     return Dataset(name, names, tuple(domain.classes for domain in domains), *splits)
 
 
 def available(name: str) -> tuple[bool, str]:
-    """Say whether a dataset is on this machine, and where, or how to get it, in one line.
+    """Return whether a dataset is available locally, and its location or how to get it.
 
     Downloads nothing.
 
@@ -287,23 +297,23 @@ def available(name: str) -> tuple[bool, str]:
         return False, sources.how_to_get(missing[0])
     if missing:
         return False, (
-            f"lacks {', '.join(missing)}: `fedscale data fetch {name}` fetches each or says where "
-            "its files go"
+            f"missing {', '.join(missing)}: run `fedscale data fetch {name}` to download them or "
+            "get instructions"
         )
     return True, ", ".join(dict.fromkeys(str(sources.find(source)) for source in wanted))
 
 
 def _domains(name: str) -> tuple[Domain, ...]:
     if name not in CATALOGUE:
-        raise ValueError(f"data.name={name!r} is unknown; allowed: {', '.join(CATALOGUE)}")
+        raise ValueError(f"data.name={name!r} is unknown; choose from {', '.join(CATALOGUE)}")
     return CATALOGUE[name]
 
 
 def read(domain: Domain, train: bool, size: int = 0) -> Read:
-    """Return a domain's images; `size`: at least how many, balanced (0: all that are there).
+    """Read one split of a domain; the reader may stop at `size` balanced images (0 = all).
 
     Raises:
-        DataUnavailable: the images cannot be had on this machine.
+        DataUnavailableError: the files cannot be found or downloaded.
     """
     if domain.name in _OFFLINE:
         images, labels = _OFFLINE[domain.name](train)
@@ -312,21 +322,17 @@ def read(domain: Domain, train: bool, size: int = 0) -> Read:
 
 
 def shortage(domain: Domain, train: bool, size: int, split: Read) -> str:
-    """Say in one line what is there and what is needed where a size cannot be had, else "".
-
-    A class with fewer than its share gives all it has, as the balanced rule has it, as long as
-    all classes together have `size` images and none is empty.
-    """
+    """Return a message if a split has fewer than `size` images or an empty class, otherwise ""."""
     counts = np.bincount(split.labels, minlength=domain.classes)
     empty = np.flatnonzero(counts == 0)
     if split.there >= size and not len(empty):
         return ""
-    without = f", none of {len(empty)} of its {domain.classes} classes" if len(empty) else ""
+    without = f", with {len(empty)} of {domain.classes} classes empty" if len(empty) else ""
     return f"holds {split.there:,} {_KINDS[train]} images{without}; {size:,} are needed"
 
 
 def uneven(domain: Domain, train: bool, size: int, split: Read) -> str:
-    """Say what a balanced subset has where classes have less than their share, else ""."""
+    """Return a message if some classes are too small for a balanced subset, otherwise ""."""
     share = size // domain.classes
     counts = np.bincount(split.labels, minlength=domain.classes)
     short = [f"{counts[label]:,} of class {label}" for label in np.flatnonzero(counts < share)]
@@ -334,12 +340,14 @@ def uneven(domain: Domain, train: bool, size: int, split: Read) -> str:
         return ""
     kept = int(np.minimum(counts, share).sum())
     return (
-        f"{kept:,} of {size:,} {_KINDS[train]} images, there being only {', '.join(short)} "
+        f"{kept:,} of {size:,} {_KINDS[train]} images, because there are only {', '.join(short)} "
         f"({share:,} wanted)"
     )
 
 
-def _domain(domain: Domain, train: bool, asked: int) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
+def _load_domain(
+    domain: Domain, train: bool, asked: int
+) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
     size = domain.size(train, asked)
     split = read(domain, train, size)
     if text := shortage(domain, train, size, split):

@@ -387,8 +387,8 @@ class Data(Part):
                 if self.least > 1 and clients <= size:
                     hint = f"data.min_size={size // clients}, "
                 raise ValueError(
-                    f"data.clients={self.clients}: {clients} clients share domain {domain.name} and "
-                    f"need {clients * self.least} of its {size} training samples; use at most "
+                    f"data.clients={self.clients}: {clients} clients share domain {domain.name} "
+                    f"and need {clients * self.least} of its {size} training samples; use at most "
                     f"{size // self.least} clients per domain, {hint}or a larger data.train_size"
                 )
             self.check_domain(domain, clients)

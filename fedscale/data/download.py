@@ -1,4 +1,4 @@
-"""Where the public datasets' files are fetched from, and what they must sum up to."""
+"""URLs and checksums of public datasets, with functions to download and extract them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ AGENT = {"User-Agent": "fedscale"}
 
 Listing = list[tuple[str, list[str], str]]
 
-_ELSEWHERE: dict[str, Listing] = {
+_OTHER_DOWNLOADS: dict[str, Listing] = {
     "cinic10": [
         (
             "CINIC-10.tar.gz",
@@ -43,7 +43,7 @@ _ELSEWHERE: dict[str, Listing] = {
             "6fb458f1232090904fb40fe944165e91",
         )
     ],
-    # The record and its checksum as torch-uncertainty has them.
+    # The URL and checksum are those used by torch-uncertainty.
     "notmnist": [
         (
             "notMNIST_large.zip",
@@ -60,7 +60,7 @@ _ELSEWHERE: dict[str, Listing] = {
     ],
 }
 
-# Of the unpacked files: Debian's package holds the same images, packed anew.
+# Checksums of the decompressed files, because Debian's package compresses them differently.
 _UNPACKED = {
     "MNIST": {
         "train-images-idx3-ubyte": "6bbc9ace898e44ae57da46a324031adb",
@@ -78,28 +78,27 @@ _UNPACKED = {
 
 
 def remote(kind: str) -> Listing:
-    """Return (file, addresses to try in turn, MD5) of what is fetched for a dataset.
+    """Return (file name, mirror URLs, MD5) for each file of a dataset.
 
-    `kind` is the name of a class of torchvision.datasets, which keeps both, or a key of the
-    table above.
+    `kind` is a class name in `torchvision.datasets` or a key of `_OTHER_DOWNLOADS`.
     """
-    if kind in _ELSEWHERE:
-        return _ELSEWHERE[kind]
+    if kind in _OTHER_DOWNLOADS:
+        return _OTHER_DOWNLOADS[kind]
     from torchvision import datasets
 
-    keeper = getattr(datasets, kind)
+    dataset = getattr(datasets, kind)
     if kind in ("MNIST", "FashionMNIST"):
-        return [(file, [m + file for m in keeper.mirrors], md5) for file, md5 in keeper.resources]
+        return [(file, [m + file for m in dataset.mirrors], md5) for file, md5 in dataset.resources]
     if kind == "SVHN":
-        splits = [keeper.split_list[split] for split in ("train", "test")]
+        splits = [dataset.split_list[split] for split in ("train", "test")]
         return [(file, [address], md5) for address, file, md5 in splits]
     if kind == "DTD":
-        return [(keeper._URL.rpartition("/")[2], [keeper._URL], keeper._MD5)]
-    return [(keeper.filename, [keeper.url], keeper.tgz_md5)]
+        return [(dataset._URL.rpartition("/")[2], [dataset._URL], dataset._MD5)]
+    return [(dataset.filename, [dataset.url], dataset.tgz_md5)]
 
 
 def checksums(kind: str) -> dict[str, str]:
-    """Return {file: MD5 when unpacked} of a dataset's files on disk, {} where none is known."""
+    """Return the known MD5 checksums of a dataset's extracted files, by file name."""
     if kind in _UNPACKED:
         return _UNPACKED[kind]
     if kind in ("SVHN", "shakespeare"):
@@ -107,29 +106,29 @@ def checksums(kind: str) -> dict[str, str]:
     if kind in ("CIFAR10", "CIFAR100"):
         from torchvision import datasets
 
-        keeper = getattr(datasets, kind)
-        return {file: md5 for file, md5 in (*keeper.train_list, *keeper.test_list)}
+        dataset = getattr(datasets, kind)
+        return {file: md5 for file, md5 in (*dataset.train_list, *dataset.test_list)}
     return {}
 
 
 def weight(kind: str) -> int:
-    """Return the bytes that a dataset's download has; 0 = nobody answers, or says."""
+    """Return the download size of a dataset in bytes, or 0 if the server does not report it."""
     total = 0
     for _, addresses, _ in remote(kind):
         request = urllib.request.Request(addresses[0], headers=AGENT, method="HEAD")
         try:
-            with urllib.request.urlopen(request, timeout=LOOK_SECONDS) as answer:
-                total += int(answer.headers["Content-Length"])
+            with urllib.request.urlopen(request, timeout=LOOK_SECONDS) as response:
+                total += int(response.headers["Content-Length"])
         except (OSError, http.client.HTTPException, TypeError, ValueError):
             return 0
     return total
 
 
 def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str], None]) -> None:
-    """Write to `path` what the first address gives that answers with the right MD5.
+    """Download a file to `path`, trying each URL until the MD5 checksum matches.
 
     Raises:
-        OSError: none did; one line that says of each why.
+        OSError: all URLs failed; the message gives the reason for each.
     """
     failures = []
     for address in addresses:
@@ -137,17 +136,17 @@ def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str]
         md5 = hashlib.md5(usedforsecurity=False)
         try:
             with (
-                urllib.request.urlopen(request, timeout=ANSWER_SECONDS) as answer,
+                urllib.request.urlopen(request, timeout=ANSWER_SECONDS) as response,
                 path.open("wb") as out,
             ):
-                length = answer.headers.get("Content-Length") or ""
+                length = response.headers.get("Content-Length") or ""
                 size = f" ({int(length) / 2**20:,.1f} MiB)" if length.isdecimal() else ""
                 tell(f"downloading {path.name}{size}")
-                with _shown(answer, length) as stream:
+                with _with_progress(response, length) as stream:
                     while block := stream.read(1 << 20):
                         md5.update(block)
                         out.write(block)
-        # A connection that breaks off is no OSError where the answer comes in chunks.
+        # An interrupted chunked response raises HTTPException rather than OSError.
         except (OSError, http.client.HTTPException) as error:
             failures.append(f"{address}: {' '.join(f'{type(error).__name__}: {error}'.split())}")
             continue
@@ -158,41 +157,43 @@ def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str]
 
 
 @contextmanager
-def _shown(answer: Any, length: str) -> Iterator[Any]:
-    """Show how far a download is, where somebody may watch."""
+def _with_progress(response: Any, length: str) -> Iterator[Any]:
+    """Wrap a response in a progress bar if stderr is a terminal and the size is known."""
     from rich.console import Console
     from rich.progress import wrap_file
 
     console = Console(stderr=True)
     if not length.isdecimal() or not console.is_terminal:
-        yield answer
+        yield response
         return
-    with wrap_file(answer, int(length), description="", console=console, transient=True) as stream:
+    with wrap_file(
+        response, int(length), description="", console=console, transient=True
+    ) as stream:
         yield stream
 
 
 def unpack(path: Path, folder: Path, files: Iterable[str]) -> None:
-    """Move a download into a folder; of a .tar.gz or .zip, only the files that are read.
+    """Extract the needed files of a .tar.gz or .zip archive; move any other file unchanged.
 
     Args:
-        path: what was downloaded.
-        folder: where it goes.
-        files: paths relative to the dataset's top folder, wherever that lies in the archive; one
-            that ends in "/" stands for all below it.
+        path: the downloaded file.
+        folder: the destination.
+        files: paths relative to the dataset's root, at any depth in the archive. A path ending in
+            "/" includes everything below it.
     """
     wanted = frozenset(files)
     if path.name.endswith(".tar.gz"):
         with tarfile.open(path) as archive:
             for member in archive:
-                place = _place(member.name, wanted) if member.isfile() else ""
-                if place and (content := archive.extractfile(member)):
-                    _write(content, folder / place)
+                destination = _destination(member.name, wanted) if member.isfile() else ""
+                if destination and (content := archive.extractfile(member)):
+                    _write(content, folder / destination)
     elif path.name.endswith(".zip"):
         with zipfile.ZipFile(path) as archive:
             for name in archive.namelist():
-                place = "" if name.endswith("/") else _place(name, wanted)
-                if place:
-                    _write(archive.open(name), folder / place)
+                destination = "" if name.endswith("/") else _destination(name, wanted)
+                if destination:
+                    _write(archive.open(name), folder / destination)
     else:
         os.rename(path, folder / path.name)
 
@@ -203,8 +204,8 @@ def _write(content: IO[bytes], target: Path) -> None:
         shutil.copyfileobj(content, out)
 
 
-def _place(name: str, wanted: frozenset[str]) -> str:
-    """Where a member of an archive goes, "" for nowhere: only ever below the wanted paths."""
+def _destination(name: str, wanted: frozenset[str]) -> str:
+    """Return an archive member's destination within the wanted paths, or "" to skip it."""
     parts = [part for part in name.split("/") if part not in ("", ".")]
     if not parts or any(part.startswith(".") for part in parts):
         return ""

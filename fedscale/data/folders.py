@@ -1,8 +1,8 @@
-"""Readers of datasets that lie as folders of picture files (PNG or JPEG).
+"""Readers for built-in datasets stored as folders of PNG or JPEG files.
 
-Each takes (folder, train, size) and gives a `Read`; only the files of the balanced subset of
-`size` images are opened (0: all). Names are sorted before any draw, so that the subset does not
-depend on the file system. Hidden files and files of other kinds are not looked at.
+A reader takes (folder, train, size) and opens only a class-balanced subset of `size` images (0 =
+all). File names are sorted before sampling, so the subset does not depend on the file system.
+Hidden files and other file types are ignored.
 """
 
 from __future__ import annotations
@@ -26,13 +26,12 @@ _HELD_OUT = 3  # key of the random streams, see offline.py for the others
 
 
 def picture(path: Path, side: int = 0) -> Images:
-    """Open one picture in colour: uint8 (H, W, 3), or (side, side, 3).
+    """Read one image as uint8 RGB (H, W, 3).
 
-    With a side given, the largest centred square is cut out and resized (bicubic): the usual
-    preparation of pictures of mixed sizes, which keeps their proportions.
+    If `side` is given, the image is center-cropped to a square and resized bicubically.
 
     Raises:
-        ValueError: not a picture, or cut short; names the file.
+        ValueError: the file is truncated or is not an image.
     """
     from PIL import Image, ImageOps
 
@@ -42,16 +41,16 @@ def picture(path: Path, side: int = 0) -> Images:
     except MemoryError:
         raise
     except Exception as error:  # decoders raise OSError, SyntaxError, struct.error, ...
-        raise ValueError(f"{path.parent.name}/{path.name} is not a whole picture") from error
+        raise ValueError(f"{path.parent.name}/{path.name} is not a valid image") from error
     if side and colour.size != (side, side):
         colour = ImageOps.fit(colour, (side, side), Image.Resampling.BICUBIC)
     return np.asarray(colour)
 
 
 def pictures(paths: Sequence[Path], side: int = 0) -> Images:
-    """Open pictures, which must be of one size unless a side is given: uint8 (N, H, W, 3)."""
+    """Read images as uint8 (N, H, W, 3); their sizes must match unless `side` is given."""
     if not paths:
-        raise ValueError("its folders hold no pictures")
+        raise ValueError("its folders contain no images")
     first = picture(paths[0], side)
     images = np.empty((len(paths), *first.shape), np.uint8)
     for index, path in enumerate(paths):
@@ -59,7 +58,7 @@ def pictures(paths: Sequence[Path], side: int = 0) -> Images:
         if image.shape != first.shape:
             raise ValueError(
                 f"{path.parent.name}/{path.name} is {image.shape[1]}x{image.shape[0]}, "
-                f"{paths[0].name} {first.shape[1]}x{first.shape[0]}"
+                f"but {paths[0].name} is {first.shape[1]}x{first.shape[0]}"
             )
         images[index] = image
     return images
@@ -76,13 +75,13 @@ def names(folder: Path, endings: tuple[str, ...] = PICTURES) -> list[str]:
 
 
 def chosen(paths: Sequence[Path], labels: Labels, size: int, side: int = 0) -> Read:
-    """Open the balanced subset of `size` pictures (0, or as many as there are: all)."""
+    """Read a class-balanced subset of `size` images, or all of them if `size` is 0."""
     indices = balanced(labels, size) if 0 < size < len(labels) else np.arange(len(labels))
     return Read(pictures([paths[i] for i in indices], side), labels[indices], len(labels))
 
 
 def class_folders(classes: Sequence[str], side: int = 0) -> Reader:
-    """Return the reader of train/<class>/ and test/<class>/; `side`: see `picture`."""
+    """Return a reader for train/<class>/ and test/<class>/ that resizes to `side`, if given."""
 
     def read(folder: Path, train: bool, size: int) -> Read:
         split = folder / ("train" if train else "test")
@@ -96,39 +95,39 @@ def class_folders(classes: Sequence[str], side: int = 0) -> Reader:
 def dtd(side: int) -> Reader:
     """Return the reader of the Describable Textures Dataset, images/<class>/ and labels/*.txt.
 
-    Of its ten partitions the first is read, as torchvision does: train1 and val1 for training,
-    test1 for testing. The pictures differ in size, so a side is needed (see `picture`).
+    Like torchvision, it uses the first of the ten official splits: train1 and val1 for training,
+    test1 for testing. The images differ in size and are resized to `side`.
     """
 
     def read(folder: Path, train: bool, size: int) -> Read:
         listed = {
-            name: [_two_parts(line) for line in lines(folder / "labels" / f"{name}.txt")]
+            name: [_parse_entry(line) for line in lines(folder / "labels" / f"{name}.txt")]
             for name in ("train1", "val1", "test1")
         }
         classes = sorted({line[0] for lines in listed.values() for line in lines})
         if len(classes) != DTD_CLASSES:
             raise ValueError(f"labels/ names {len(classes)} classes, not {DTD_CLASSES}")
         number = {name: label for label, name in enumerate(classes)}
-        mine = [*listed["train1"], *listed["val1"]] if train else listed["test1"]
-        labels = np.array([number[name] for name, _ in mine], np.int64)
-        return chosen([folder / "images" / name / file for name, file in mine], labels, size, side)
+        entries = [*listed["train1"], *listed["val1"]] if train else listed["test1"]
+        labels = np.array([number[name] for name, _ in entries], np.int64)
+        return chosen([folder / "images" / name / file for name, file in entries], labels, size, side)
 
     return read
 
 
 def letters(folder: Path, train: bool, size: int) -> Read:
-    """Read notMNIST: PNG files in folders A-J; of each, a seeded nine tenths are for training.
+    """Read notMNIST from the folders A-J, using a fixed random 90 % of each for training.
 
-    At most size // 10 images of each letter are opened (size 0: all); files that are no images,
-    of which the published archives hold a few, are skipped.
+    At most size // 10 images per letter are opened (0 = all). The published archives contain a few
+    unreadable files, which are skipped.
     """
-    images, labels, there = [], [], 0
+    images, labels, total = [], [], 0
     for label, letter in enumerate(LETTERS):
         files = np.array(names(folder / letter, (".png",)))
         seeds.stream(0, "images", round=_HELD_OUT, client=label).shuffle(files)
-        border = len(files) * 9 // 10
-        files = files[:border] if train else files[border:]
-        there += len(files)
+        boundary = len(files) * 9 // 10
+        files = files[:boundary] if train else files[boundary:]
+        total += len(files)
         wanted = size // len(LETTERS) if size else len(files)
         for file in files:
             if wanted == 0:
@@ -141,8 +140,10 @@ def letters(folder: Path, train: bool, size: int) -> Read:
             labels.append(label)
             wanted -= 1
     if not images:
-        raise ValueError(f"its folders hold no PNG files for {'training' if train else 'testing'}")
-    return Read(rgb(np.stack(images)), np.array(labels, np.int64), there)
+        raise ValueError(
+            f"its folders contain no PNG files for {'training' if train else 'testing'}"
+        )
+    return Read(rgb(np.stack(images)), np.array(labels, np.int64), total)
 
 
 def lines(file: Path) -> list[str]:
@@ -150,7 +151,7 @@ def lines(file: Path) -> list[str]:
     return [line.strip() for line in file.read_text("utf-8").splitlines() if line.strip()]
 
 
-def _two_parts(line: str) -> tuple[str, str]:
+def _parse_entry(line: str) -> tuple[str, str]:
     parts = line.split("/")
     if len(parts) != 2 or not all(parts) or ".." in parts:
         raise ValueError(f"{line[:80]!r} is not <class>/<file>")

@@ -1,7 +1,7 @@
-"""Readers of datasets' own array files, none of which can run code that a file brings.
+"""Readers for the MNIST, CIFAR and SVHN file formats. None executes code from a file.
 
-Each takes (folder, train, size) and gives a `Read`. A damaged file raises whatever its parser
-does. These read all they have whatever the size; those of folders.py open only what is wanted.
+A reader takes (folder, train, size) and returns the whole split, ignoring `size`. For a damaged
+file, the parser's exception propagates.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ LETTERS = "ABCDEFGHIJ"
 
 
 class Read(NamedTuple):
-    """One split: images uint8 (N, H, W, 3), labels int64 (N,), and how many images are there.
+    """One split as read from disk: uint8 images (N, H, W, 3) and int64 labels (N,).
 
-    `there` exceeds N where only a balanced subset was opened, or where files are no images.
+    `there` is the number of images on disk. It exceeds N if only a subset was read or some files
+    were unreadable.
     """
 
     images: Images
@@ -36,7 +37,7 @@ Reader = Callable[[Path, bool, int], Read]
 
 
 def rgb(gray: Images) -> Images:
-    """Repeat a gray value (...,) in three channels (..., 3)."""
+    """Convert grayscale values (...) to three equal channels (..., 3)."""
     return np.repeat(gray[..., None], 3, axis=-1)
 
 
@@ -60,14 +61,14 @@ def _idx(folder: Path, name: str, dimensions: int) -> NDArray[np.uint8]:
 
 
 def unpacked(path: Path) -> bytes:
-    """Return what a file holds, or what the file of that name with .gz holds when unpacked."""
+    """Return the decompressed contents of `path`.gz if it exists, otherwise those of `path`."""
     packed = path.with_name(f"{path.name}.gz")
     content = gzip.decompress(packed.read_bytes()) if packed.exists() else b""
     return content or path.read_bytes()
 
 
 def cifar(files: Mapping[bool, Sequence[str]], key: str) -> Reader:
-    """Return the reader of CIFAR's "python version"; `key` holds the labels in its batches."""
+    """Return a reader for CIFAR's "python version" batches, whose labels are stored under `key`."""
 
     def read(folder: Path, train: bool, size: int) -> Read:
         pixels, labels = [], []
@@ -90,7 +91,7 @@ class _ArraysOnly(pickle.Unpickler):
             return getattr(np, name)
         if name == "_reconstruct" and module in ("numpy.core.multiarray", "numpy._core.multiarray"):
             return np.empty(0).__reduce__()[0]
-        raise pickle.UnpicklingError(f"{module}.{name} has no place in a file of images")
+        raise pickle.UnpicklingError(f"{module}.{name} is not allowed in a dataset file")
 
 
 def svhn(folder: Path, train: bool, size: int) -> Read:

@@ -1,4 +1,4 @@
-"""What the public datasets look like on disk: folders, files, readers, published sizes."""
+"""The on-disk layout, reader and published size of each public dataset."""
 
 from __future__ import annotations
 
@@ -13,21 +13,20 @@ DTD_SIDE = 224
 
 @dataclass(frozen=True)
 class Source:
-    """One dataset on disk.
+    """The on-disk layout of one dataset.
 
     Attributes:
-        about: its name, for people.
-        classes: labels are 0 to classes - 1.
-        folders: where it may lie below a root; the first is where it is downloaded to.
-        forms: what a folder must hold, in one of these forms, of which the first is downloaded;
-            a file whose name ends in .gz may be unpacked, a name that ends in "/" is a folder.
-        read: see formats.py and folders.py; None = texts, which data.own reads.
-        published: training and test images it has, (0, 0) where versions differ.
-        kind: what download.py knows it by, or "".
-        system: other folders to look in.
-        layout: what belongs into the folder, where a list of the files would not tell.
-        command: what fetches it, when that is not `fedscale data fetch`; {root} stands for the
-            root.
+        about: a human-readable description.
+        classes: the number of classes.
+        folders: candidate folders below a data root; downloads go to the first.
+        forms: alternative lists of required files; the first is the one downloaded. A .gz file may
+            be decompressed, and a name ending in "/" is a folder.
+        read: the image reader, or None for text, which `data.custom` reads.
+        published: the official training and test sizes, or (0, 0) if versions differ.
+        kind: the dataset's key in `download.py`, or "" if it cannot be downloaded.
+        system: additional absolute folders to search.
+        layout: a description of the required files, shown instead of their list.
+        command: a download command that replaces `fedscale data fetch`; {root} is the data root.
     """
 
     about: str
@@ -149,7 +148,7 @@ SOURCES: dict[str, Source] = {
         "mnist_m_test with their _labels.txt (a pickle is not read),",
     ),
     "cinic10": Source(
-        "CINIC-10, its valid images unused",
+        "CINIC-10, without its validation split",
         len(_CINIC10),
         ("cinic10", "CINIC-10", "cinic-10"),
         (_both_splits(_CINIC10),),

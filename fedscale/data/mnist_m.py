@@ -20,21 +20,21 @@ from fedscale.data.partitioning import balanced
 
 _CROPS, _TEST_PHOTOGRAPHS = 4, 5  # keys of the random streams, see offline.py for the others
 _SIDE = 28
-_TEST_SHARE = 5  # one photograph in five serves the test images
+_TEST_SHARE = 5  # One photograph in five is reserved for the test set.
 
 
 def read(folder: Path, train: bool, size: int) -> Read:
-    """Read mnist_m_<split>.pt, else the folder mnist_m_<split> and its mnist_m_<split>_labels.txt.
+    """Read MNIST-M from mnist_m_<split>.pt, or from an image folder and its _labels.txt file.
 
-    The tensor file is a pair of images uint8 (N, H, W, 3) and labels (N,), and is loaded without
-    running what a pickle may bring; the text file has a line "<name>.png <digit>" per picture.
+    The .pt file holds uint8 images (N, H, W, 3) and labels (N,), and is loaded with `weights_only`.
+    The label file has one line "<name>.png <digit>" per image.
 
     Raises:
-        ValueError: other content than that.
+        ValueError: a file has a different format.
     """
     split = f"mnist_m_{'train' if train else 'test'}"
     if (folder / f"{split}.pt").exists():
-        return _tensors(folder / f"{split}.pt")
+        return _read_tensors(folder / f"{split}.pt")
     paths, labels = [], []
     for line in lines(folder / f"{split}_labels.txt"):
         name, _, label = line.rpartition(" ")
@@ -45,11 +45,11 @@ def read(folder: Path, train: bool, size: int) -> Read:
     return chosen(paths, np.array(labels, np.int64), size)
 
 
-def _tensors(file: Path) -> Read:
+def _read_tensors(file: Path) -> Read:
     import torch
 
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # of old pickles: they load, or are refused
+        warnings.simplefilter("ignore", UserWarning)  # PyTorch warns about old pickle protocols.
         content = torch.load(file, map_location="cpu", weights_only=True)
     pair = content if isinstance(content, tuple | list) and len(content) == 2 else (None, None)
     if not all(isinstance(part, torch.Tensor) for part in pair):
@@ -68,9 +68,9 @@ def _tensors(file: Path) -> Read:
 def blended(mnist: Path, photographs: Path, train: bool, size: int) -> Read:
     """Make MNIST-M from MNIST's files and a folder of photographs: images (N, 28, 28, 3).
 
-    Every fifth photograph, in a seeded order of their names, serves the test digits and the
-    others the training digits. A digit's crop depends on nothing but the digit's number, the split
-    and the photographs, so a smaller subset lies inside a larger one.
+    A fixed random fifth of the photographs is reserved for the test set. A digit's background
+    depends only on its index, its split and the photographs, so smaller subsets are nested in
+    larger ones.
 
     Raises:
         ValueError: fewer than two photographs, or one smaller than a digit.
@@ -78,21 +78,28 @@ def blended(mnist: Path, photographs: Path, train: bool, size: int) -> Read:
     digits = formats.mnist(mnist, train, size)
     count = len(digits.labels)
     indices = balanced(digits.labels, size) if 0 < size < count else np.arange(count)
-    ours = _photographs(photographs, train)
-    place = seeds.stream(0, "images", round=_CROPS, client=int(train)).random((count, 3))[indices]
-    which = (place[:, 0] * len(ours)).astype(np.int64)
+    backgrounds = _photographs(photographs, train)
+    position = seeds.stream(0, "images", round=_CROPS, client=int(train)).random((count, 3))[
+        indices
+    ]
+    photo_ids = (position[:, 0] * len(backgrounds)).astype(np.int64)
     images = digits.images[indices]
-    for number in np.unique(which):
-        mine = np.flatnonzero(which == number)
-        images[mine] = _over(images[mine], picture(ours[number]), place[mine, 1:], ours[number])
+    for number in np.unique(photo_ids):
+        selected = np.flatnonzero(photo_ids == number)
+        images[selected] = _blend(
+            images[selected],
+            picture(backgrounds[number]),
+            position[selected, 1:],
+            backgrounds[number],
+        )
     return Read(images, digits.labels[indices], count)
 
 
-def _over(digits: Images, photograph: Images, place: NDArray[np.float64], path: Path) -> Images:
+def _blend(digits: Images, photograph: Images, position: NDArray[np.float64], path: Path) -> Images:
     height, width = photograph.shape[:2]
     if min(height, width) < _SIDE:
         raise ValueError(f"{path.name} is {width}x{height}, smaller than {_SIDE}x{_SIDE}")
-    corners = (place * (height - _SIDE + 1, width - _SIDE + 1)).astype(np.int64)
+    corners = (position * (height - _SIDE + 1, width - _SIDE + 1)).astype(np.int64)
     rows = corners[:, 0, None, None] + np.arange(_SIDE)[:, None]
     columns = corners[:, 1, None, None] + np.arange(_SIDE)
     crops = photograph[rows, columns].astype(np.int16)
@@ -106,7 +113,7 @@ def _photographs(folder: Path, train: bool) -> list[Path]:
         if path.suffix.lower() in PICTURES and not path.name.startswith(".")
     )
     if len(paths) < 2:
-        raise ValueError(f"it holds {len(paths)} photographs (PNG or JPEG), at least 2 are needed")
+        raise ValueError(f"found {len(paths)} photographs (PNG or JPEG); at least 2 are needed")
     order = seeds.stream(0, "images", round=_TEST_PHOTOGRAPHS).permutation(len(paths))
-    border = max(1, len(paths) // _TEST_SHARE)
-    return [paths[i] for i in (order[border:] if train else order[:border])]
+    boundary = max(1, len(paths) // _TEST_SHARE)
+    return [paths[i] for i in (order[boundary:] if train else order[:boundary])]

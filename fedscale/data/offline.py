@@ -1,4 +1,4 @@
-"""The four image domains that need neither network nor root.
+"""The four bundled image domains, which need no download.
 
 fashion and glyphs are shipped as PNG sheets of tiles, sorted by class; digits and digits_m are
 computed from what scikit-learn bundles. `python -m fedscale.data.offline --build` remakes the
@@ -23,7 +23,8 @@ ASSETS = Path(__file__).parent / "assets"
 FASHION = {True: 6000, False: 1000}
 DIGITS = {True: 1400, False: 397}
 GLYPHS = {True: 2000, False: 500}
-"""Images by "is training"; every domain has 10 classes, all balanced but the digits' test."""
+"""Split sizes, keyed by `train`. Each split has 10 balanced classes, except the digits' test
+set."""
 
 GLYPH_FONTS = {
     True: [
@@ -48,9 +49,9 @@ GLYPH_FONTS = {
     ],
     False: ["STIXGeneral", "STIXGeneralBol", "STIXGeneralItalic", "STIXGeneralBolIta", "cmss10"],
 }
-"""matplotlib's fonts whose A-J are letters; STIX and Computer Modern Sans are for tests only."""
+"""Matplotlib fonts for the letters A-J, keyed by `train`; the two sets are disjoint."""
 
-_CROPS, _GLYPHS = 1, 2  # keys of the random streams, beside 0 for balanced subsets
+_CROPS, _GLYPHS = 1, 2  # keys of the random streams; balanced subsets use 0
 
 
 def fashion(train: bool) -> tuple[Images, Labels]:
@@ -69,10 +70,10 @@ def digits(train: bool) -> tuple[Images, Labels]:
 
 @lru_cache(maxsize=2)
 def digits_m(train: bool) -> tuple[Images, Labels]:
-    """Return the same digits, same split, over photographs: |crop - digit|, (N, 32, 32, 3), (N,).
+    """Return `digits` blended with photographs as |crop - digit|: (N, 32, 32, 3) and labels (N,).
 
-    Crops come from scikit-learn's two photographs, cut into eight vertical bands: two bands serve
-    the test images and the other six the training images, so that no pixel serves both.
+    Scikit-learn's two sample photographs are cut into eight vertical bands. Test images use two
+    bands and training images the other six, so the splits share no background pixels.
     """
     from PIL import Image
 
@@ -97,7 +98,7 @@ def digits_m(train: bool) -> tuple[Images, Labels]:
 def glyphs(train: bool) -> tuple[Images, Labels]:
     """Return the shipped letters A-J in matplotlib's fonts: images (N, 32, 32, 3), labels (N,).
 
-    The test fonts serve no training image, see `GLYPH_FONTS`.
+    The training and test sets use different fonts; see `GLYPH_FONTS`.
     """
     return _from_sheet("glyphs", GLYPHS, train)
 
@@ -120,7 +121,7 @@ def _digits() -> dict[bool, tuple[Images, Labels]]:
 
 
 def _bundled(name: str) -> Path:
-    """Return a file that scikit-learn brings; to import that package takes most of a second."""
+    """Return the path of a scikit-learn data file, avoiding the slow import of that package."""
     package = find_spec("sklearn")
     assert package is not None and package.origin is not None
     return Path(package.origin).parent / "datasets" / name
@@ -180,7 +181,7 @@ def build(folder: Path = ASSETS) -> list[Path]:
     """Write the sheets fashion.png and glyphs.png into a folder; return their paths.
 
     Raises:
-        DataUnavailable: the full Fashion-MNIST cannot be had here.
+        DataUnavailableError: the full Fashion-MNIST cannot be found or downloaded.
     """
     from PIL import Image
 

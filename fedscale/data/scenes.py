@@ -1,8 +1,8 @@
-"""Scenes of the four offline domains: pictures of four objects, one of which is to be named.
+"""The `scenes` dataset: each image shows four objects, and the marked one determines the label.
 
-Every domain has a mark of its own that tells which object is meant: it is blue, framed, red or a
-negative. The other three objects come from any domain and have none of these marks. All are
-images of `offline.py`, grey, at half their size; a split's scenes show that split's images alone.
+Each domain uses its own marker: blue, a frame, red, or inverted intensities. The three distractors
+come from any domain and are unmarked. Objects are half-size grayscale images from the matching
+split of the bundled domains in `offline.py`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ DOMAINS: dict[str, Callable[[bool], tuple[Images, Labels]]] = {
     "negative_glyphs": offline.glyphs,
 }
 SIZES = {True: 2000, False: 1000}
-"""Scenes of each domain by "is training", balanced over its 10 classes."""
+"""Number of scenes per domain, keyed by `train` and balanced over 10 classes."""
 
 RED, BLUE = (255, 50, 40), (60, 90, 255)
 OTHERS = ((255, 220, 50), (150, 255, 50), (50, 255, 120), (50, 255, 255), (230, 70, 255))
@@ -39,14 +39,14 @@ def scenes(domain: str, train: bool) -> tuple[Images, Labels]:
     number, count = list(DOMAINS).index(domain), SIZES[train]
     rng = seeds.stream(0, "images", round=_SCENES, client=2 * number + train)
     objects, labels = _objects(train)
-    meant = []
+    targets = []
     for label in range(10 * number, 10 * number + 10):
-        mine = rng.permutation(np.flatnonzero(labels == label))
-        meant.append(np.resize(mine, count // 10))  # more scenes than images: some serve again
+        candidates = rng.permutation(np.flatnonzero(labels == label))
+        targets.append(np.resize(candidates, count // 10))  # Repeats images if needed.
     shown = rng.integers(len(objects), size=(count, 4))
     colours = rng.integers(2, len(_COLOURS), size=(count, 4))
     target = np.arange(count), rng.integers(4, size=count)
-    shown[target] = np.concatenate(meant)
+    shown[target] = np.concatenate(targets)
     grey = objects[shown]
     if domain == "negative_glyphs":
         grey[target] = 255 - grey[target]
@@ -64,22 +64,22 @@ def scenes(domain: str, train: bool) -> tuple[Images, Labels]:
 
 @lru_cache(maxsize=2)
 def _objects(train: bool) -> tuple[NDArray[np.uint8], Labels]:
-    """All images of a split, grey at half size (N, 16, 16), and their labels (N,) in 0..39."""
+    """Return a split's objects as grayscale tiles (N, 16, 16), with labels (N,) in 0..39."""
     objects, labels = [], []
     for number, source in enumerate(DOMAINS.values()):
-        images, own = source(train)
+        images, domain_labels = source(train)
         border = (2 * TILE - images.shape[1]) // 2
-        # Written out, means over two or three numbers take a fifth of the time of `mean`.
+        # Explicit sums are five times faster than `mean` over such short axes.
         red, green, blue = images.transpose(3, 0, 1, 2).astype(np.float32)
         grey = np.pad((red + green + blue) / 3, ((0, 0), (border,) * 2, (border,) * 2))
         top, bottom = (grey[:, row::2, ::2] + grey[:, row::2, 1::2] for row in (0, 1))
         objects.append(((top + bottom) / 4).round().astype(np.uint8))
-        labels.append(own + 10 * number)
+        labels.append(domain_labels + 10 * number)
     return np.concatenate(objects), np.concatenate(labels)
 
 
 def draw(path: Path, columns: int = 12, zoom: int = 2) -> None:
-    """Write a picture of test scenes: a row for each domain, one scene after another."""
+    """Save a figure of example test scenes, with one row per domain."""
     from PIL import Image
 
     gap = 2

@@ -1,4 +1,4 @@
-"""Who holds which labels, before anything is trained: sizes in words, and the picture of papers."""
+"""Summarize and plot the label distribution of a partition, for `fedscale data show`."""
 
 from __future__ import annotations
 
@@ -16,25 +16,27 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 BUBBLES = 60
-"""Clients that have room for bubbles; more are drawn as a map of shades."""
+"""Largest number of clients drawn as a bubble chart; more are drawn as a heat map."""
+MAX_COLUMNS = 1000
+"""Largest number of clients in the heat map; of more clients, an evenly spaced sample is drawn."""
 LISTED = 30
-"""Clients whose sizes are printed one by one."""
+"""Largest number of clients whose sizes are listed individually."""
 NAMES = 12
-"""Classes whose names are printed."""
+"""Number of class names that are printed."""
 WIDEST = 0.2
-"""Inches of the largest bubble at most."""
+"""Maximum bubble diameter in inches."""
 LABELS = {
     "classes": "classes",
-    "numbers": "ranges of the labels, which are numbers",
-    "several": "labels, any number for each sample, which counts to its rarest",
+    "numbers": "bins of the regression target",
+    "several": "labels (multi-label; a sample is counted under its rarest label)",
 }
-"""What is shared out, by what the labels are."""
-_LEAST = ("allow_empty", "min_size")
+"""Description of the groups used for partitioning, by label type."""
+_HIDDEN_SETTINGS = ("allow_empty", "min_size")
 
 
 @dataclass(frozen=True)
 class Shares:
-    """Training samples by client and class, (M, K), with what is said of them."""
+    """A partition's training sample counts by client and class, (M, K)."""
 
     data: Data
     dataset: Dataset
@@ -43,119 +45,126 @@ class Shares:
 
     @staticmethod
     def of(data: Data, seed: int) -> Shares:
-        """Load a dataset and share it out as a run with this seed does.
+        """Load a dataset and partition it exactly as a run with this seed would.
 
         Raises:
-            ValueError: it cannot be shared out so.
-            DataUnavailable: it cannot be had on this machine.
+            ValueError: the partition settings cannot be satisfied.
+            DataUnavailableError: the dataset cannot be found or downloaded.
         """
         data.check_images()
         dataset = data.load()
-        parts = data.of(dataset.train, seed)
+        parts = data.partition_of(dataset.train, seed)
         counts = partitioning.counts(dataset.train.labels, parts, dataset.num_classes)
         return Shares(data, dataset, counts, dataset.class_names)
 
     @property
     def how(self) -> str:
-        """How they are shared out: the partition with its own settings."""
-        own = [n for n in type(self.data).model_fields if n not in {*Data.model_fields, *_LEAST}]
-        settings = [f"{name}={getattr(self.data, name)}" for name in own]
+        """The name of the partitioning scheme, followed by its settings."""
+        fields = [
+            n
+            for n in type(self.data).model_fields
+            if n not in {*Data.model_fields, *_HIDDEN_SETTINGS}
+        ]
+        settings = [f"{name}={getattr(self.data, name)}" for name in fields]
         return ", ".join([self.data.display_name, *settings])
 
     def lines(self) -> list[str]:
-        """Return the sizes in words."""
+        """Return a text summary of the dataset and the client sizes."""
         train, test = self.dataset.train, self.dataset.test
         shapes = dict.fromkeys(images.shape[1:] for images in train.images)
         if train.pictures:
-            what = f"pictures of {', '.join(f'{s[1]}x{s[0]}' for s in shapes)}"
+            kind = f"images of {', '.join(f'{s[1]}x{s[0]}' for s in shapes)}"
         elif isinstance(train.images[0], Texts):
-            what = "texts"
+            kind = "texts"
         else:
-            what = f"samples of {train.images[0].dtype} {next(iter(shapes))}"
-            what += ", standardised" * (train.scale is not None)
+            kind = f"samples of {train.images[0].dtype} {next(iter(shapes))}"
+            kind += ", standardized" * (train.scale is not None)
         more = f", … {self.classes[-1]}" if len(self.classes) > NAMES else ""
-        sizes, kinds = self.counts.sum(1), (self.counts > 0).sum(1)
+        sizes, distinct = self.counts.sum(1), (self.counts > 0).sum(1)
         columns = self.data.facts.about if self.data.facts else ""
         labels = LABELS[self.data.labels_are or "classes"]
         lines = [
-            f"{self.dataset.name}: {len(train):,} {what} for training, {len(test):,} for testing",
+            f"{self.dataset.name}: {len(train):,} {kind} for training, {len(test):,} for testing",
             *filter(None, [columns]),
             f"{len(self.classes)} {labels}: {', '.join(self.classes[:NAMES])}{more}"
             if len(self.classes) > 1
             else "no labels",
             f"{len(sizes):,} clients ({self.how}): {sizes.min():,} to {sizes.max():,} samples "
-            f"each, median {np.median(sizes):g}; {kinds.min()} to {kinds.max()} classes each",
+            f"each, median {np.median(sizes):g}; {distinct.min()} to {distinct.max()} classes each",
         ]
         if isinstance(self.data, Natural) and self.data.facts:
-            lines[-1] += f"; the data have {self.data.facts.clients:,} clients"
+            lines[-1] += f"; the dataset has {self.data.facts.clients:,} clients"
         if len(sizes) <= LISTED:
             lines.append(f"samples of each client: {', '.join(f'{size:,}' for size in sizes)}")
         return lines + remarks(self.data, self.dataset, sizes)
 
     def figure(self) -> Figure:
-        """Draw samples by client (across) and class (up): bubbles, or shades for many clients."""
+        """Plot the sample counts by client and class, as a bubble chart or a heat map."""
         from matplotlib.figure import Figure
 
         clients, classes = self.counts.shape
         width = min(12.0, max(4.5, 1.8 + 0.16 * clients))
         figure = Figure((width, min(9.0, max(2.6, 1.1 + 0.2 * classes))), layout="constrained")
         axes = figure.add_subplot()
-        (_bubbles if clients <= BUBBLES else _shades)(figure, axes, self.counts)
+        (_draw_bubbles if clients <= BUBBLES else _draw_heat_map)(figure, axes, self.counts)
         step = -(-classes // 40)
         longest = max(len(name) for name in self.classes)
-        axes.set_yticks(range(0, classes, step), [name[:18] for name in self.classes[::step]])
+        names = [name[:18] for name in self.classes[::step]]
+        axes.set_yticks(range(0, classes, step), names, parse_math=False)
         axes.set_ylabel("class" if longest <= 3 else "")
-        axes.set_xlabel("client")
-        axes.set_title(f"{self.dataset.name}: {self.how}", fontsize="medium")
+        axes.set_xlabel("client" if clients <= MAX_COLUMNS else f"client ({MAX_COLUMNS:,} shown)")
+        axes.set_title(f"{self.dataset.name}: {self.how}", fontsize="medium", parse_math=False)
         return figure
 
 
 def remarks(data: Data, dataset: Dataset, samples: np.ndarray) -> list[str]:
-    """Say what a user may not expect of the images that clients hold.
+    """Return warnings about adjusted split sizes, ignored client IDs and empty clients.
 
     Args:
-        data: how they are shared out.
-        dataset: what is shared out.
-        samples: (M,) of each client.
+        data: the data settings.
+        dataset: the loaded dataset.
+        samples: (M,) the number of training samples of each client.
     """
     remarks = []
     for key, split in (("train_size", dataset.train), ("test_size", dataset.test)):
-        asked = getattr(data, key)
+        requested = getattr(data, key)
+        if not requested or data.validation:
+            continue
         sizes = np.bincount(split.domains, minlength=len(dataset.domains)).tolist()
-        if asked and set(sizes) != {asked} and not data.validation:
+        if set(sizes) != {requested}:
             used = ", ".join(map(str, sizes))
-            remarks.append(f"data.{key}={asked}: {used} images per domain are used")
+            remarks.append(f"data.{key}={requested}: {used} samples per domain are used")
     facts = data.facts
     if facts and facts.clients and not isinstance(data, Natural):
         remarks.append(
-            f"{data.as_setting}: the {facts.clients:,} clients of the data are not used "
-            "(natural has them)"
+            f"{data.as_setting}: the {facts.clients:,} clients of the data are not used; "
+            "set data.partition=natural to keep them"
         )
     if (samples == 0).any() and not getattr(data, "allow_empty", False):
-        remarks.append(f"{(samples == 0).sum()} of {len(samples)} clients have no images")
+        remarks.append(f"{(samples == 0).sum()} of {len(samples)} clients have no samples")
     return remarks
 
 
-def _bubbles(figure: Any, axes: Any, counts: np.ndarray) -> None:
+def _draw_bubbles(figure: Any, axes: Any, counts: np.ndarray) -> None:
     from matplotlib.ticker import MaxNLocator
 
     clients, classes = counts.shape
     client, label = np.nonzero(counts)
-    most = int(counts.max())
+    largest = int(counts.max())
     # The largest bubble is as wide as a row or a column, whichever is narrower.
-    room = (figure.get_figwidth() - 1.8) / clients, (figure.get_figheight() - 1) / classes
-    full = (72 * min(*room, WIDEST)) ** 2
+    cell = (figure.get_figwidth() - 1.8) / clients, (figure.get_figheight() - 1) / classes
+    full = (72 * min(*cell, WIDEST)) ** 2
     drawn = axes.scatter(
-        client, label, s=full * counts[client, label] / most, color="#0072b2", linewidths=0
+        client, label, s=full * counts[client, label] / largest, color="#0072b2", linewidths=0
     )
     axes.set_xlim(-0.7, clients - 0.3)
     axes.set_ylim(-0.7, classes - 0.3)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.grid(linewidth=0.3, color="#dddddd")
     axes.set_axisbelow(True)
-    sizes = sorted({most, max(1, most // 4)}, reverse=True)
+    sizes = sorted({largest, max(1, largest // 4)}, reverse=True)
     handles = [
-        axes.scatter([], [], s=full * size / most, color=drawn.get_facecolor()[0], linewidths=0)
+        axes.scatter([], [], s=full * size / largest, color=drawn.get_facecolor()[0], linewidths=0)
         for size in sizes
     ]
     axes.legend(
@@ -165,12 +174,21 @@ def _bubbles(figure: Any, axes: Any, counts: np.ndarray) -> None:
     )  # fmt: skip
 
 
-def _shades(figure: Any, axes: Any, counts: np.ndarray) -> None:
+def _draw_heat_map(figure: Any, axes: Any, counts: np.ndarray) -> None:
     from matplotlib.colors import LogNorm
 
+    clients, classes = counts.shape
+    counts = counts[np.linspace(0, clients - 1, min(clients, MAX_COLUMNS)).round().astype(int)]
     shown = np.ma.masked_equal(counts.T, 0)
     scale = LogNorm(1, max(2, int(counts.max())))
     image = axes.imshow(
-        shown, aspect="auto", origin="lower", interpolation="nearest", cmap="Blues", norm=scale
+        shown,
+        aspect="auto",
+        origin="lower",
+        interpolation="nearest",
+        cmap="Blues",
+        norm=scale,
+        extent=(-0.5, clients - 0.5, -0.5, classes - 0.5),
     )
+    axes.xaxis.set_major_formatter("{x:,.0f}")
     figure.colorbar(image, ax=axes, label="samples")

@@ -1,8 +1,8 @@
-"""Public datasets as files: where they may lie, and how they are fetched.
+"""Locate, download and read the files of public datasets.
 
-Searched in this order: `$FEDSCALE_DATA`, the system's folders, the user's cache. A missing one
-is downloaded once per machine (`fedscale data fetch NAME`, or the run that needs it): under a file
-lock, into a temporary folder that gets its name only when every checksum held.
+The search order is `$FEDSCALE_DATA`, system folders, then the user's cache. A missing dataset is
+downloaded once per machine, under a file lock, into a temporary folder that is renamed only after
+all checksums match.
 """
 
 from __future__ import annotations
@@ -29,57 +29,58 @@ _PHOTOGRAPHS = ("photographs", "BSR/BSDS500/data/images", "BSDS500/data/images")
 
 
 class DataUnavailable(RuntimeError):
-    """Images that cannot be had here; the message is one line that says how to get them."""
+    """A dataset is missing or damaged; the message explains how to get it."""
 
 
 def load(name: str, train: bool, size: int = 0) -> tuple[Images, Labels]:
-    """Return images uint8 (N, H, W, 3) and labels int64 (N,); downloads what is missing.
+    """Return uint8 images (N, H, W, 3) and int64 labels (N,), downloading them if necessary.
 
     Args:
         name: a key of `SOURCES`.
-        train: training or test images.
-        size: how many are wanted (0 = all); more may come, unless there are fewer.
+        train: whether to read the training split instead of the test split.
+        size: the number of images needed (0 = all); some readers return more.
 
     Raises:
-        DataUnavailable: not here and not to be had, or damaged.
+        DataUnavailableError: the files are damaged, or missing and cannot be downloaded.
     """
     return read(name, train, size)[:2]
 
 
 def read(name: str, train: bool, size: int = 0) -> Read:
-    """Return what `load` does and how many images are there.
-
-    Raises:
-        DataUnavailable: not here and not to be had, or damaged.
-    """
+    """Like `load`, but also return the total number of images in the split."""
     folder = find(name) or fetch(name)
     reader = SOURCES[name].read
     assert reader is not None, name
-    if name == "mnist_m" and _lacking(name, folder):  # then they are photographs
+    if name == "mnist_m" and _missing_files(
+        name, folder
+    ):  # The folder holds background photographs.
         reader = partial(mnist_m.blended, find("mnist") or fetch("mnist"))
     try:
-        return _checked(reader(folder, train, size), SOURCES[name].classes)
+        return _validate(reader(folder, train, size), SOURCES[name].classes)
     except MemoryError:
         raise
     except Exception as error:  # parsers raise anything on damaged files
         raise DataUnavailable(
-            f"{name}: the files in {folder} are damaged ({_line(error)}); "
+            f"{name}: the files in {folder} are damaged ({_one_line(error)}); "
             f"remove them, then {how_to_get(name)}"
         ) from error
 
 
 def find(name: str) -> Path | None:
-    """Return the folder that holds all files of a source, or None; downloads nothing.
+    """Return the local folder with all files of a dataset, or None; never downloads.
 
-    MNIST-M without files of its own is made from MNIST and photographs: then theirs.
+    If MNIST-M is missing but can be generated from MNIST, return the folder of background
+    photographs.
     """
-    if here := next((path for path in _places(name) if not _lacking(name, path)), None):
-        return here
+    if existing := next(
+        (path for path in _search_paths(name) if not _missing_files(name, path)), None
+    ):
+        return existing
     return _photographs() if name == "mnist_m" and find("mnist") else None
 
 
 def how_to_get(name: str) -> str:
-    """Say in one line where a source's files go and which command fetches them."""
+    """Return one-line instructions for installing or downloading a dataset."""
     source, root = SOURCES[name], _roots()[0]
     files = source.forms[0]
     layout = source.layout or f"{', '.join(files[:-1])} and {files[-1]}"
@@ -88,40 +89,42 @@ def how_to_get(name: str) -> str:
     return f"put {layout} into {root / source.folders[0]}, {photographs}or run `{command}`"
 
 
-def _say(text: str) -> None:
+def _print_progress(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def fetch(name: str, tell: Callable[[str], None] = _say) -> Path:
-    """Download a source unless it is here, and return its folder.
+def fetch(name: str, tell: Callable[[str], None] = _print_progress) -> Path:
+    """Download a dataset unless it is available locally, and return its folder.
 
     Args:
         name: a key of `SOURCES`.
-        tell: is given a line per file before it is downloaded.
+        tell: called with a progress message before each file is downloaded.
 
     Raises:
-        DataUnavailable: no address answered, a checksum failed, or the folder cannot be written.
+        DataUnavailableError: the download or a checksum failed, or the folder is not writable.
     """
     from filelock import FileLock, Timeout
 
-    if here := find(name):
-        return here
+    if existing := find(name):
+        return existing
     if name == "mnist_m" and (photographs := _photographs()):
         fetch("mnist", tell)
         return photographs
     source, root = SOURCES[name], _roots()[0]
     target = root / source.folders[0]
-    absent = f"{name} is not here: looked in {', '.join(str(path) for path in _places(name))}"
+    absent = f"{name} was not found in {', '.join(str(path) for path in _search_paths(name))}"
     if not source.kind:
         raise DataUnavailable(f"{absent}; {how_to_get(name)}")
     try:
         root.mkdir(parents=True, exist_ok=True)
         with FileLock(root / f".{name}.lock", timeout=LOCK_SECONDS):
-            if here := find(name):  # another process has just fetched it
-                return here
+            if existing := find(name):  # another process has just fetched it
+                return existing
             if target.exists():
-                raise OSError(f"{target} exists but lacks {_few(_lacking(name, target))}")
-            for left_over in root.glob(f".{name}-*"):  # of a process that was killed
+                raise OSError(
+                    f"{target} exists but lacks {_abbreviate(_missing_files(name, target))}"
+                )
+            for left_over in root.glob(f".{name}-*"):  # Left behind by a killed process.
                 shutil.rmtree(left_over)
             with tempfile.TemporaryDirectory(prefix=f".{name}-", dir=root) as scratch:
                 complete = Path(scratch) / "complete"
@@ -129,18 +132,18 @@ def fetch(name: str, tell: Callable[[str], None] = _say) -> Path:
                 for file, addresses, digest in remote(source.kind):
                     download(Path(scratch) / file, addresses, digest, tell)
                     unpack(Path(scratch) / file, complete, source.forms[0])
-                if lacking := _lacking(name, complete):
-                    raise OSError(f"the download lacks {_few(lacking)}")
+                if missing := _missing_files(name, complete):
+                    raise OSError(f"the download lacks {_abbreviate(missing)}")
                 os.rename(complete, target)
     except (OSError, EOFError, zlib.error, tarfile.TarError, zipfile.BadZipFile, Timeout) as error:
         raise DataUnavailable(
-            f"{absent}; download failed ({_line(error)}); "
-            f"{how_to_get(name)} where there is a network"
+            f"{absent}; download failed ({_one_line(error)}); "
+            f"{how_to_get(name)} with network access"
         ) from error
     return target
 
 
-def _checked(split: Read, classes: int) -> Read:
+def _validate(split: Read, classes: int) -> Read:
     images, labels, _ = split
     if len(images) != len(labels):
         raise ValueError(f"there are {len(images)} images and {len(labels)} labels")
@@ -152,13 +155,13 @@ def _checked(split: Read, classes: int) -> Read:
 
 
 def cache() -> Path:
-    """Return the user's cache folder; a temporary one for who has no home that can be written."""
+    """Return the user's cache folder, or a temporary one if the home folder is not writable."""
     if folder := os.environ.get("XDG_CACHE_HOME"):
         return Path(os.path.expanduser(folder), "fedscale")
-    usual = Path(os.path.expanduser("~/.cache"), "fedscale")
-    there = next((path for path in (usual, *usual.parents) if path.exists()), usual)
-    if usual.is_absolute() and (there == usual or os.access(there, os.W_OK)):
-        return usual
+    default = Path(os.path.expanduser("~/.cache"), "fedscale")
+    ancestor = next((path for path in (default, *default.parents) if path.exists()), default)
+    if default.is_absolute() and (ancestor == default or os.access(ancestor, os.W_OK)):
+        return default
     return Path(tempfile.gettempdir(), f"fedscale-cache-{os.getuid()}")
 
 
@@ -167,10 +170,10 @@ def _roots() -> list[Path]:
     return [Path(root).expanduser() for root in (folders, cache()) if root]
 
 
-def _places(name: str) -> list[Path]:
+def _search_paths(name: str) -> list[Path]:
     source = SOURCES[name]
-    below = [[root / folder for folder in source.folders] for root in _roots()]
-    return [*(below[0] if len(below) > 1 else []), *map(Path, source.system), *below[-1]]
+    by_root = [[root / folder for folder in source.folders] for root in _roots()]
+    return [*(by_root[0] if len(by_root) > 1 else []), *map(Path, source.system), *by_root[-1]]
 
 
 def _photographs() -> Path | None:
@@ -178,20 +181,20 @@ def _photographs() -> Path | None:
     return next((path for path in places if path.is_dir()), None)
 
 
-def _lacking(name: str, folder: Path) -> list[str]:
-    def here(file: str) -> bool:
+def _missing_files(name: str, folder: Path) -> list[str]:
+    def exists(file: str) -> bool:
         if file.endswith("/"):
             return (folder / file).is_dir()
         return (folder / file).exists() or (folder / file.removesuffix(".gz")).exists()
 
-    forms = [[file for file in form if not here(file)] for form in SOURCES[name].forms]
+    forms = [[file for file in form if not exists(file)] for form in SOURCES[name].forms]
     return min(forms, key=len)
 
 
-def _few(files: list[str]) -> str:
+def _abbreviate(files: list[str]) -> str:
     more = f" and {len(files) - 4} more" if len(files) > 4 else ""
     return f"{', '.join(files[:4])}{more}"
 
 
-def _line(error: BaseException) -> str:
+def _one_line(error: BaseException) -> str:
     return " ".join(f"{type(error).__name__}: {error}".split())

@@ -1,15 +1,13 @@
-"""Cluster formation of SSD-FL: Algorithms 1 and 2 of arXiv 2606.06687, under two rules.
+"""Cluster formation for SSD-FL (Algorithms 1 and 2 of arXiv:2606.06687).
 
-Algorithm 1 walks from the connected components towards single devices; each partition on the way
-is a candidate. `rule="sound"` (accept `first`, split `cut`, order `cure`) recovers planted
-clusters; `rule="literal"` (accept `score`, the lowest one, split `maxmin`, order `literal`) is the
-text as printed. Devices without any link are forced singletons: never split, exempt from the
-threshold, and not counted in its N and S.
+Algorithm 1 starts from the connected components and repeatedly splits a cluster; every intermediate
+partition is a candidate. `rule="sound"` recovers planted clusters, and `rule="literal"` follows the
+paper as printed (see `RULES`). Isolated devices form singleton clusters that are exempt from the
+conductance threshold and are not counted in its N and S.
 
-The result depends neither on the order of edges nor on rounding noise, and where λ₂ of every
-cluster that is split is simple, not on the devices' numbers. On symmetric networks (cycles,
-grids) it may, and so it may where a cluster's eigenvector has equal entries or mirrors itself,
-or two clusters have the same conductance: such ties go by device.
+The result does not depend on edge order or rounding noise. It depends on device IDs only through
+ties: a repeated λ₂ (as in rings and grids), equal or mirrored eigenvector entries, or clusters with
+equal conductance.
 """
 
 from __future__ import annotations
@@ -49,14 +47,14 @@ CHOICES = {
     "threshold": ("plain", "with_tau_a"),
     "threshold_size": ("network", "cluster"),
 }
-"""Single choices that a rule makes, and may be given otherwise.
+"""The options that make up a rule; each can be overridden individually.
 
 accept: of the feasible partitions, `first` takes the smallest S, `score` the lowest mean of (28),
 `cycle` the lowest right-hand side of (33); ties go to the smallest S.
 split: `cut`, `maxmin`, see `Partitions.split`.
 order: `literal` is Algorithm 2; `cure` splits the cluster of lowest Φ among those below their
-threshold, and when none is, ends (accept `first`) or goes on by Algorithm 2 (else there would be
-one feasible partition, and nothing to choose).
+threshold. If there is none, it stops (accept `first`) or continues with Algorithm 2 to produce
+more feasible candidates.
 threshold: `plain` (37) or `with_tau_a`.
 threshold_size: ⌊N/S⌋ of the `network` or N_s of the `cluster`.
 """
@@ -74,15 +72,15 @@ COLUMNS = (
 
 @dataclass(frozen=True)
 class Clusters:
-    """What `form_clusters` found.
+    """The selected clustering and all candidates that were considered.
 
     Attributes:
-        members: the devices of each cluster, sorted; clusters by their smallest device.
-        candidates: one row per partition on the way, S rising: S (isolated devices not counted),
-            clusters (with isolated devices), and of every counted cluster its conductance Φ, the
-            lower bound (1 − λ₂)/2 on it and its threshold Φ_S^min, in the order of smallest
-            devices; score of the accepting rule ((28) for `first` too), feasible, chosen.
-        warnings: what a reader of the result must know, one line each; logged as well (info).
+        members: the sorted devices of each cluster, ordered by first device.
+        candidates: one row per candidate, by increasing number S of clusters. It lists the clusters
+            and each one's conductance Φ, lower bound (1 − λ₂)/2 and threshold, then the score
+            (equation 28 or 33) and whether the candidate is feasible and chosen. Isolated devices
+            appear only in `clusters`.
+        warnings: caveats about the result, which are also logged at INFO level.
     """
 
     members: list[list[int]]
@@ -108,30 +106,30 @@ def form_clusters(
     rule: str = "sound",
     **rules: str,
 ) -> Clusters:
-    """Partition a network's devices into clusters.
+    """Partition the devices of a communication graph into well-connected clusters.
 
     Args:
-        graph: the network, undirected, nodes 0 … N−1; self-loops are ignored.
-        labels: per device its labels (N_i,); None = equal shares everywhere.
+        graph: an undirected graph on the nodes 0 … N−1; self-loops are ignored.
+        labels: each device's labels (N_i,); None = identical label distributions.
         samples: per device (D̂, features) pixels in 0 … 1, for the energy distance; None = equal.
         optimizers: per device (kind, μ, ρ); None = homogeneous.
         eta: learning rate η.
-        tau_a, tau_r: training instances and mixings (`accept="cycle"`) per cycle.
+        tau_a, tau_r: training steps and mixing steps (`accept="cycle"`) per cycle.
         B: bound on the norm of a device's gradient.
-        gamma: smoothness γ_i of the devices' losses, one for all or one each.
+        gamma: smoothness γ_i of the devices' losses, a scalar or one per device.
         tolerance: Δtol of the threshold (37).
-        loss: loss of the devices at the common initial point, one for all or one each.
-        gradients: (N, P) gradients there (`accept="cycle"`).
+        loss: loss of the devices at the common initial point, a scalar or one per device.
+        gradients: (N, P) gradients at the initial point (`accept="cycle"`).
         lazy: mixing by (I + W)/2; conductances and gaps are then doubled before they are compared.
         rule: "sound" or "literal".
-        rules: single `CHOICES` that replace the rule's.
+        rules: overrides of individual options; see `CHOICES`.
 
     Raises:
-        ValueError: a choice that is not allowed, numbers or sequences that do not fit.
+        ValueError: an option is unknown, or an argument has an invalid value or length.
     """
-    chosen = _rules(rule, rules)
+    options = _rules(rule, rules)
     partitions = Partitions(graph, lazy)
-    by_cycle = chosen["accept"] == "cycle"
+    by_cycle = options["accept"] == "cycle"
     inputs = make_problem(
         partitions,
         labels=labels,
@@ -144,49 +142,52 @@ def form_clusters(
         gamma=gamma,
         tolerance=tolerance,
         loss=loss,
-        with_tau_a=chosen["threshold"] == "with_tau_a",
-        per_cluster=chosen["threshold_size"] == "cluster",
+        with_tau_a=options["threshold"] == "with_tau_a",
+        per_cluster=options["threshold_size"] == "cluster",
         gradients=gradients,
         cycle=by_cycle,
     )
-    return _accept(partitions, inputs, chosen, _walk(partitions, inputs, chosen))
+    return _select(partitions, inputs, options, _candidates(partitions, inputs, options))
 
 
-def _walk(
-    partitions: Partitions, inputs: ScoreInputs, chosen: dict[str, str]
+def _candidates(
+    partitions: Partitions, inputs: ScoreInputs, options: dict[str, str]
 ) -> list[dict[str, Any]]:
-    """Algorithm 1: return the candidates, one row each."""
+    """Run Algorithm 1 and return one table row per candidate partition."""
     current, isolated = partitions.start()
     counted = sum(len(part.devices) for part in current)
-    alone = [partitions.part((device,)) for device in isolated]
+    singletons = [partitions.part((device,)) for device in isolated]
     scale = 2.0 if partitions.lazy else 1.0
-    measure = cycle_score if chosen["accept"] == "cycle" else stationarity_score
+    measure = cycle_score if options["accept"] == "cycle" else stationarity_score
     rows: list[dict[str, Any]] = []
     while current:
         limits = [threshold(inputs, len(p.devices), counted, len(current)) for p in current]
-        good = [_holds(part, limit, scale) for part, limit in zip(current, limits, strict=True)]
+        passing = [
+            _meets_threshold(part, limit, scale)
+            for part, limit in zip(current, limits, strict=True)
+        ]
         rows.append(
             {
                 "S": len(current),
-                "clusters": sorted(list(part.devices) for part in [*current, *alone]),
+                "clusters": sorted(list(part.devices) for part in [*current, *singletons]),
                 "conductances": [part.phi for part in current],
                 "lower_bounds": [(1 - part.lambda2) / 2 for part in current],
                 "thresholds": limits,
-                "score": measure(inputs, partitions, [*current, *alone]),
-                "feasible": all(good),
+                "score": measure(inputs, partitions, [*current, *singletons]),
+                "feasible": all(passing),
             }
         )
         if any(len(part.devices) == 1 for part in current):
-            break  # Φ = 0: infeasible, as every later partition
-        if all(good) and (chosen["order"], chosen["accept"]) == ("cure", "first"):
+            break  # Φ = 0: this and all later partitions are infeasible.
+        if all(passing) and (options["order"], options["accept"]) == ("cure", "first"):
             break
         ascending = sorted(current, key=lambda part: (round(part.phi, 12), part.devices[0]))
-        below = {part.devices for part, fine in zip(current, good, strict=True) if not fine}
-        if chosen["order"] == "cure" and below:
+        below = {part.devices for part, passes in zip(current, passing, strict=True) if not passes}
+        if options["order"] == "cure" and below:
             pick = next(part for part in ascending if part.devices in below)
-            pieces = partitions.split(pick, chosen["split"])
+            pieces = partitions.split(pick, options["split"])
         else:
-            pick, pieces = _algorithm2(partitions, inputs, chosen["split"], ascending, counted)
+            pick, pieces = _algorithm2(partitions, inputs, options["split"], ascending, counted)
         current = sorted(
             [*(part for part in current if part is not pick), *pieces],
             key=lambda part: part.devices[0],
@@ -201,10 +202,10 @@ def _algorithm2(
     ascending: list[Subgraph],
     counted: int,
 ) -> tuple[Subgraph, tuple[Subgraph, Subgraph]]:
-    """Return the first cluster whose two parts reach the threshold, else the first, and its parts.
+    """Choose the next cluster to split (Algorithm 2) and return it with its two halves.
 
-    Parts are held against the threshold of the partition as it is, with S clusters; under
-    `threshold_size="cluster"` each against that of its own size.
+    This is the first cluster whose halves both reach the conductance threshold, or else the first
+    cluster. The threshold uses the current S, or each half's size if `threshold_size="cluster"`.
     """
     scale = 2.0 if partitions.lazy else 1.0
     for part in ascending:
@@ -215,18 +216,18 @@ def _algorithm2(
     return ascending[0], partitions.split(ascending[0], split)
 
 
-def _holds(part: Subgraph, limit: float, scale: float) -> bool:
-    """Whether a cluster is as well connected as the threshold asks (35), (37)."""
+def _meets_threshold(part: Subgraph, limit: float, scale: float) -> bool:
+    """Return whether a cluster meets the conductance threshold of equations (35) and (37)."""
     if scale * part.phi < limit - EQUAL:
         return False
     # A swept conductance is an upper bound and does not certify (35).
     return part.exact or scale * (1 - part.lambda2) >= limit * limit / 2 - EQUAL
 
 
-def _accept(
+def _select(
     partitions: Partitions,
     inputs: ScoreInputs,
-    chosen: dict[str, str],
+    options: dict[str, str],
     rows: list[dict[str, Any]],
 ) -> Clusters:
     isolated = partitions.start()[1]
@@ -239,17 +240,17 @@ def _accept(
         best = max(rows, key=lambda row: (round(min(row["conductances"]), 12), -row["S"]))
         warnings.append(
             f"no partition reaches its conductance threshold ({rows[0]['thresholds'][0]:.3g} at "
-            f"S = {rows[0]['S']}): taken the one whose worst cluster is best connected"
+            f"S = {rows[0]['S']}): using the one whose worst cluster is best connected"
         )
     elif rows:
         best = feasible[0]
-        if chosen["accept"] != "first":
+        if options["accept"] != "first":
             lowest = min(row["score"] for row in feasible)
             best = next(row for row in feasible if row["score"] <= lowest * (1 + EQUAL))
             if math.isinf(lowest):
                 warnings.append(
-                    "the bound of the score holds for no feasible partition (denominator not "
-                    "positive): taken the one with the fewest clusters"
+                    "the convergence bound is infinite for every feasible partition, so the one "
+                    "with the fewest clusters is used; a lower learning rate can make it finite"
                 )
     for line in warnings:
         log.info("cluster formation: %s", line)
@@ -262,12 +263,12 @@ def _accept(
 
 def _rules(rule: str, changes: dict[str, str]) -> dict[str, str]:
     if rule not in RULES:
-        raise ValueError(f"rule={rule!r}: allowed: {', '.join(RULES)}")
-    chosen = {"threshold": "plain", "threshold_size": "network", **RULES[rule]}
+        raise ValueError(f"rule={rule!r}: choose from {', '.join(RULES)}")
+    options = {"threshold": "plain", "threshold_size": "network", **RULES[rule]}
     for key, value in changes.items():
         if key not in CHOICES:
-            raise ValueError(f"{key}={value!r}: unknown rule; allowed: {', '.join(CHOICES)}")
+            raise ValueError(f"{key}={value!r}: unknown rule; choose from {', '.join(CHOICES)}")
         if value not in CHOICES[key]:
-            raise ValueError(f"{key}={value!r}: allowed: {', '.join(CHOICES[key])}")
-        chosen[key] = value
-    return chosen
+            raise ValueError(f"{key}={value!r}: choose from {', '.join(CHOICES[key])}")
+        options[key] = value
+    return options

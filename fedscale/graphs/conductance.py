@@ -1,7 +1,8 @@
-"""Conductance of weighted graphs: exact on small ones, a swept bound on large ones (SSD-FL, V-A).
+"""Conductance of weighted graphs: exact for small graphs, a sweep bound for large ones.
 
-A graph is its symmetric mixing matrix A, self-loops included. With rows that sum to 1, I − A is
-its normalised Laplacian, and Cheeger's inequality reads Φ²/2 ≤ 1 − λ₂ ≤ 2Φ.
+A graph is represented by its symmetric mixing matrix A, including self-loops (SSD-FL, section V-A).
+If the rows sum to 1, I − A is the normalized Laplacian, and Cheeger's inequality reads Φ²/2 ≤ 1 −
+λ₂ ≤ 2Φ.
 """
 
 from __future__ import annotations
@@ -16,22 +17,22 @@ from fedscale.compat.decorators import backward_compatible
 from fedscale.graphs.fiedler import Matrix
 
 EXACT = 14
-"""Up to so many nodes every subset is tried."""
+"""Largest number of nodes for which conductance is computed by enumerating all subsets."""
 
 NOISE = 1e-12
-"""Entries up to this share of the largest are rounding noise, not links."""
+"""Entries up to this fraction of the largest are treated as rounding noise rather than edges."""
 
 
 @backward_compatible("calls.conductance")
 def conductance(A: Matrix, order: np.ndarray) -> float:
-    """Return Φ = min over proper non-empty V of cut(V) / min(vol V, vol V̄), equations (2), (3).
+    """Return the conductance Φ = min_V cut(V) / min(vol V, vol V̄), equations (2) and (3).
 
     Volumes are row sums, self-loops included; with mixing weights all rows sum to 1, and Φ is the
     smallest cut per node of the smaller side. A single node and a disconnected graph have Φ = 0.
     Φ is not monotone: one more link can lower it.
 
     Args:
-        A: (n, n) symmetric, not negative, dense or sparse.
+        A: (n, n) symmetric, non-negative, dense or sparse.
         order: the Fiedler order. Above 14 nodes only its prefixes are tried: an upper bound.
     """
     if not connected(A):
@@ -40,7 +41,7 @@ def conductance(A: Matrix, order: np.ndarray) -> float:
 
 
 def connected(A: Matrix) -> bool:
-    """Whether the graph of A's links is connected; noise is no link."""
+    """Return whether the graph of A is connected, ignoring entries that are rounding noise."""
     links = abs(A) > NOISE * A.max()
     if issparse(links):
         return int(connected_components(links, directed=False)[0]) == 1
@@ -51,7 +52,7 @@ def connected(A: Matrix) -> bool:
 
 
 def exact(A: Matrix) -> float:
-    """Return Φ of a connected graph by trying all subsets; 0 for a single node."""
+    """Return the conductance of a connected graph by enumerating subsets; 0 for a single node."""
     A = A.toarray() if issparse(A) else A
     if len(A) == 1:
         return 0.0
@@ -62,18 +63,18 @@ def exact(A: Matrix) -> float:
 
 
 def swept(A: Matrix, order: np.ndarray) -> float:
-    """Return the smallest ratio (3) of the prefixes of an order, ≥ Φ; 0 for a single node."""
+    """Return the best sweep cut of a node order, an upper bound on conductance; 0 for one node."""
     return float(cuts(A, order).min(initial=np.inf)) if len(order) > 1 else 0.0
 
 
 def cuts(A: Matrix, order: np.ndarray) -> np.ndarray:
-    """Return the ratio (3) of every prefix order[:1] … order[:n−1], (n − 1,), in O(edges)."""
+    """Return the cut ratio (equation 3) of each proper prefix of a node order, in O(edges)."""
     n = len(order)
     volume, loops = np.asarray(A.sum(axis=1)).ravel(), A.diagonal()
-    place = np.empty(n, dtype=int)
-    place[order] = np.arange(n)
+    rank = np.empty(n, dtype=int)
+    rank[order] = np.arange(n)
     rows, columns, weights = _entries(A)
-    before = place[columns] < place[rows]
+    before = rank[columns] < rank[rows]
     back = np.bincount(rows[before], weights[before], minlength=n)
     steps = (volume - loops - 2 * back)[order]
     cut = np.cumsum(steps)[:-1].clip(min=0)
@@ -82,19 +83,19 @@ def cuts(A: Matrix, order: np.ndarray) -> np.ndarray:
 
 
 def whole_prefixes(A: Matrix, order: np.ndarray) -> np.ndarray:
-    """Say for every prefix order[:1] … order[:n−1] whether it and the rest are connected."""
+    """Return for each proper prefix of `order` whether it and its complement are connected."""
     n = len(order)
-    place = np.empty(n, dtype=int)
-    place[order] = np.arange(n)
+    rank = np.empty(n, dtype=int)
+    rank[order] = np.arange(n)
     rows, columns, weights = _entries(A)
     links = weights > NOISE * weights.max(initial=0)
-    a, b = place[rows[links]], place[columns[links]]
-    forth = _growing(n, a, b)
-    return forth[:-1] & _growing(n, n - 1 - a, n - 1 - b)[:-1][::-1]
+    a, b = rank[rows[links]], rank[columns[links]]
+    forward = _prefix_connectivity(n, a, b)
+    return forward[:-1] & _prefix_connectivity(n, n - 1 - a, n - 1 - b)[:-1][::-1]
 
 
-def _growing(n: int, a: np.ndarray, b: np.ndarray) -> np.ndarray:
-    """Whether the nodes 0 … i are connected, for every i: (n,), by union–find."""
+def _prefix_connectivity(n: int, a: np.ndarray, b: np.ndarray) -> np.ndarray:
+    """Return for each i whether the subgraph on the nodes 0 … i is connected, using union–find."""
     earlier = b < a
     a, b = a[earlier], b[earlier]
     by_node = np.argsort(a, kind="stable")

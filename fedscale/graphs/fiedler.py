@@ -1,4 +1,4 @@
-"""Outer eigenvalues and the Fiedler order of weighted graphs, the same under rounding noise."""
+"""Extreme eigenvalues and the Fiedler ordering of weighted graphs, robust to rounding noise."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ Matrix = Any
 """A symmetric np.ndarray or scipy.sparse.csr_array, (n, n)."""
 
 LANCZOS = 200
-"""Above so many nodes only the outer eigenvalues are computed, by Lanczos iterations."""
+"""Above this number of nodes, only the extreme eigenvalues are computed, by Lanczos iteration."""
 
 _TIE = 1e-9
-"""Eigenvalues this near count as one, entries of eigenvectors are rounded to 9 decimals."""
+"""Tolerance within which eigenvalues are considered equal."""
 
 _DEFLATED = 3.0
-"""Subtracted from the trivial eigenvalue 1: below all others, which lie in [−1, 1]."""
+"""Shift that moves the trivial eigenvalue 1 below all others, which lie in [−1, 1]."""
 
 
 @dataclass(frozen=True, eq=False)
 class Spectrum:
-    """What clustering needs of the normalised matrix D^(−½) A D^(−½), D the row sums.
+    """Spectral properties of the normalized matrix D^(−½) A D^(−½), where D holds the row sums.
 
     Attributes:
         lambda2: its second largest eigenvalue; 1 on a disconnected graph and on a single node.
         lambda_min: its smallest eigenvalue.
-        order: (n,) nodes by their entry in the eigenvector of λ₂, see `spectrum`.
+        order: (n,) nodes sorted by their entry in the eigenvector of λ₂, see `spectrum`.
     """
 
     lambda2: float
@@ -38,33 +38,33 @@ class Spectrum:
 
 
 def spectrum(A: Matrix) -> Spectrum:
-    """Return λ₂, λ_min and the Fiedler order of a symmetric matrix that is not negative.
+    """Return λ₂, λ_min and the Fiedler ordering of a symmetric non-negative matrix.
 
-    Where λ₂ is multiple (|λ − λ₂| < 1e-9), the vector is the projection of the centred node index
-    onto its eigenspace, or if that is 0 the first column of the projector that is not. Where λ₂ is
-    simple its sign makes Σ v³ positive; only if that is 0 too, the index decides. Entries (of
-    D^(−½) v, length 1) are rounded to 9 decimals and ties go by index. So rounding noise does not
-    change the order, and where λ₂ is simple and entries neither tie nor mirror each other, labels
-    do not either; on symmetric graphs (cycles, grids) they may.
+    The eigenvector v is made unique so that rounding noise cannot change the ordering. If λ₂ is
+    repeated (within 1e-9), v is the projection of the centered node indices onto the eigenspace or,
+    if that vanishes, the projector's first nonzero column. If λ₂ is simple, the sign makes Σ v³
+    positive, with the node indices as a tie-break. The entries of the normalized D^(−½) v are
+    rounded to 9 decimals, and ties are broken by index. Node labels therefore matter only in ties,
+    as in rings and grids.
 
-    Above 200 nodes the eigenvalues come from Lanczos iterations (`eigsh`) that start at the
-    index, and if they show a multiple λ₂ or do not converge, from a full decomposition.
+    Above 200 nodes, Lanczos iteration is tried first. A full decomposition is used if it does not
+    converge or λ₂ is repeated.
 
     Args:
-        A: (n, n), dense or sparse; a mixing matrix has D = I. A row of zeros is a node by itself.
+        A: (n, n), dense or sparse. A row of zeros is an isolated node.
     """
     n = A.shape[0]
     B, root = _normalised(A)
     index = np.arange(n) - (n - 1) / 2
     if n == 1:
         return Spectrum(1.0, 1.0, np.zeros(1, dtype=int))
-    outer = _iterated(B, index) if n > LANCZOS else None
-    if outer is None:
+    extremes = _lanczos(B, index) if n > LANCZOS else None
+    if extremes is None:
         u = root / np.linalg.norm(root) if root.any() else np.full(n, n**-0.5)
         dense = B.toarray() if issparse(B) else B
         values, vectors = np.linalg.eigh(dense - _DEFLATED * np.outer(u, u))
-        outer = float(values[-1]), float(values[1]), vectors[:, values > values[-1] - _TIE]
-    lambda2, lambda_min, space = outer
+        extremes = float(values[-1]), float(values[1]), vectors[:, values > values[-1] - _TIE]
+    lambda2, lambda_min, space = extremes
     vector = np.divide(_direction(space, index), root, out=np.zeros(n), where=root > 0)
     entries = np.round(vector / (np.linalg.norm(vector) or 1.0), 9)
     return Spectrum(lambda2, lambda_min, np.lexsort((np.arange(n), entries)))
@@ -73,25 +73,25 @@ def spectrum(A: Matrix) -> Spectrum:
 def _normalised(A: Matrix) -> tuple[Matrix, np.ndarray]:
     """Return D^(−½) A D^(−½) and the diagonal of D^½."""
     root = np.sqrt(np.asarray(A.sum(axis=1)).ravel())
-    alone = root == 0
-    scale = 1 / np.where(alone, 1.0, root)
+    isolated = root == 0
+    scale = 1 / np.where(isolated, 1.0, root)
     if issparse(A):
         entries = A.tocoo()
         rows, columns = entries.coords
         data = entries.data * scale[rows] * scale[columns]
-        loops = np.flatnonzero(alone)
-        places = np.concatenate([rows, loops]), np.concatenate([columns, loops])
-        return csr_array((np.concatenate([data, alone[loops]]), places), shape=A.shape), root
-    return A * scale[:, None] * scale + np.diag(alone.astype(float)), root
+        loops = np.flatnonzero(isolated)
+        positions = np.concatenate([rows, loops]), np.concatenate([columns, loops])
+        return csr_array((np.concatenate([data, isolated[loops]]), positions), shape=A.shape), root
+    return A * scale[:, None] * scale + np.diag(isolated.astype(float)), root
 
 
-def _iterated(B: Matrix, index: np.ndarray) -> tuple[float, float, np.ndarray] | None:
-    """Return λ₂, λ_min and the one eigenvector of λ₂; None where a full decomposition must say."""
+def _lanczos(B: Matrix, index: np.ndarray) -> tuple[float, float, np.ndarray] | None:
+    """Return λ₂, λ_min and the Fiedler vector by Lanczos iteration, or None if inconclusive."""
     n = len(index)
-    other = np.cos(np.arange(n) + 1.0)
-    # The iterations see of every eigenspace only what the start holds of it: mostly the index, and
-    # a little of something else, lest an eigenspace orthogonal to the index stay unseen.
-    start = index / np.linalg.norm(index) + 1e-6 * other / np.linalg.norm(other)
+    perturbation = np.cos(np.arange(n) + 1.0)
+    # Lanczos only finds eigenspaces that overlap the start vector. The perturbation exposes those
+    # that are orthogonal to the node indices.
+    start = index / np.linalg.norm(index) + 1e-6 * perturbation / np.linalg.norm(perturbation)
     try:
         values, vectors = eigsh(
             csr_array(B), k=6, which="BE", ncv=30, v0=start, maxiter=100 + n // 5
@@ -105,11 +105,11 @@ def _iterated(B: Matrix, index: np.ndarray) -> tuple[float, float, np.ndarray] |
 
 
 def _direction(space: np.ndarray, index: np.ndarray) -> np.ndarray:
-    """Return the vector of an eigenspace (n, m) that does not depend on its basis."""
+    """Return a unit vector in an eigenspace (n, m), independent of the choice of basis."""
     vector = space @ (space.T @ index)
     if np.linalg.norm(vector) < _TIE * np.linalg.norm(index):
         first = np.flatnonzero(np.linalg.norm(space, axis=1) > _TIE)[0]
         vector = space @ space[first]
     vector = vector / np.linalg.norm(vector)
-    lean = float((vector**3).sum())
-    return -vector if space.shape[1] == 1 and lean < -_TIE else vector
+    skew = float((vector**3).sum())
+    return -vector if space.shape[1] == 1 and skew < -_TIE else vector

@@ -1,4 +1,4 @@
-"""How different the devices of a cluster are: optimizers (38)–(39), data (40)–(41) of SSD-FL."""
+"""SSD-FL's measures of optimizer (eq. 38–39) and data (eq. 40–41) heterogeneity in a cluster."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from scipy.spatial.distance import cdist
 from scipy.special import rel_entr
 
 SAMPLE = 64
-"""D̂: images per device that the energy distance compares."""
+"""Number of images per device used for the energy distance (D̂ in the paper)."""
 
 LARGEST = 0.2
-"""α^{o,max} and α^{d,max}; the minima are 0."""
+"""Maximum of both heterogeneity scores (α^{o,max} and α^{d,max}); the minimum is 0."""
 
 Optimizer = tuple[str, float, float]
-"""(kind, μ, ρ) of a device."""
+"""A device's optimizer: its name, proximal coefficient μ and momentum ρ."""
 
 
 def optimizer_score(optimizers: Sequence[Optimizer]) -> float:
-    """Return α^o of a cluster's devices, equations (38), (39) with ζ = 1.
+    """Return a cluster's optimizer heterogeneity α^o, equations (38) and (39) with ζ = 1.
 
     Raises:
         ValueError: μ or ρ that are not finite.
@@ -27,7 +27,7 @@ def optimizer_score(optimizers: Sequence[Optimizer]) -> float:
     kinds = np.unique([kind for kind, _, _ in optimizers], return_inverse=True)[1]
     numbers = np.array([[mu, rho] for _, mu, rho in optimizers], dtype=np.float64)
     if not np.isfinite(numbers).all():
-        raise ValueError("optimizers: allowed are (kind, μ, ρ) with finite numbers")
+        raise ValueError("optimizers: each must be (kind, μ, ρ) with finite numbers")
     beta = float((kinds[:, None] != kinds).mean())
     beta += float(np.abs(numbers[:, None] - numbers).mean(axis=(0, 1)).sum())
     return beta / 3 * LARGEST
@@ -38,21 +38,21 @@ def link_divergences(
     labels: Sequence[np.ndarray] | None,
     samples: Sequence[np.ndarray] | None,
 ) -> np.ndarray:
-    """Return the summand of (40) for every link: JSD of labels + energy distance per feature.
+    """Return the data divergence across each link, the summand of equation (40).
 
-    The energy distance of two samples is the squared one, 2E‖x − y‖ − E‖x − x'‖ − E‖y − y'‖.
+    It is the Jensen–Shannon divergence of the label distributions plus the squared energy distance
+    2E‖x − y‖ − E‖x − x'‖ − E‖y − y'‖ divided by the number of features.
 
     Args:
         links: (E, 2) pairs of devices.
-        labels: of each of the N devices, (N_i,) whole numbers; None leaves the first term out.
-        samples: of each of the N devices, (D̂, features) pixels in 0 … 1, as many for all; None
-            leaves the second term out.
+        labels: each device's integer labels; None omits the first term.
+        samples: each device's (D̂, features) pixels in 0 … 1; None omits the second term.
 
     Returns:
-        (E,); NaN where one of the two devices has no labels, since it trains on nothing.
+        (E,) divergences, with NaN where a device has no labels.
 
     Raises:
-        ValueError: labels or samples that are not so.
+        ValueError: the labels or samples have an invalid shape or range.
     """
     divergences = np.zeros(len(links))
     if labels is not None:
@@ -71,14 +71,16 @@ def label_shares(labels: Sequence[np.ndarray]) -> np.ndarray:
     """Return relative frequencies of the labels, (N, distinct labels); NaN without labels.
 
     Raises:
-        ValueError: labels that are not one row of whole numbers per device.
+        ValueError: a device's labels are not a 1-D integer array.
     """
-    each = [np.asarray(own) for own in labels]
-    if any(own.ndim != 1 or (len(own) and own.dtype.kind not in "iub") for own in each):
-        raise ValueError("labels: allowed is one row of whole numbers per device")
-    owner = np.repeat(np.arange(len(each)), [len(own) for own in each])
-    known, kind = np.unique(np.concatenate([own.astype(int) for own in each]), return_inverse=True)
-    counts = np.zeros((len(each), len(known)))
+    arrays = [np.asarray(array) for array in labels]
+    if any(array.ndim != 1 or (len(array) and array.dtype.kind not in "iub") for array in arrays):
+        raise ValueError("labels: must be one 1-D integer array per device")
+    owner = np.repeat(np.arange(len(arrays)), [len(array) for array in arrays])
+    known, kind = np.unique(
+        np.concatenate([array.astype(int) for array in arrays]), return_inverse=True
+    )
+    counts = np.zeros((len(arrays), len(known)))
     np.add.at(counts, (owner, kind), 1)
     sizes = counts.sum(axis=1, keepdims=True)
     return np.divide(counts, sizes, out=np.full_like(counts, np.nan), where=sizes > 0)
@@ -92,7 +94,7 @@ def jensen_shannon(p: np.ndarray, q: np.ndarray) -> np.ndarray:
 
 
 def data_score(divergences: np.ndarray) -> float:
-    """Return α^d of a cluster, (41), from its `link_divergences`; without links 0.
+    """Return a cluster's data heterogeneity α^d (equation 41), or 0 if it has no links.
 
     NaN entries are left out.
     """
@@ -101,11 +103,11 @@ def data_score(divergences: np.ndarray) -> float:
 
 
 def _stacked(samples: Sequence[np.ndarray]) -> np.ndarray:
-    each = [np.asarray(own, dtype=np.float64) for own in samples]
-    shapes = {own.shape for own in each}
-    if len(shapes) > 1 or len(each[0].shape) != 2 or not each[0].size:
-        raise ValueError(f"samples: shapes {sorted(shapes)!s:.60}; allowed is one (D̂, features)")
-    stacked = np.stack(each)
+    arrays = [np.asarray(array, dtype=np.float64) for array in samples]
+    shapes = {array.shape for array in arrays}
+    if len(shapes) > 1 or len(arrays[0].shape) != 2 or not arrays[0].size:
+        raise ValueError(f"samples: shapes {sorted(shapes)!s:.60}; must all be (D̂, features)")
+    stacked = np.stack(arrays)
     if not ((stacked >= 0) & (stacked <= 1)).all():
-        raise ValueError("samples: allowed are pixels from 0 to 1")
+        raise ValueError("samples: pixel values must be from 0 to 1")
     return stacked

@@ -1,4 +1,4 @@
-"""Clusters of a network and their splits, computed once per set of devices."""
+"""Cached spectral properties and splits of the subgraphs considered during clustering."""
 
 from __future__ import annotations
 
@@ -9,32 +9,32 @@ from dataclasses import dataclass
 import networkx as nx
 import numpy as np
 from scipy.sparse import csr_array
-from scipy.sparse.csgraph import connected_components
 
 from fedscale.graphs import conductance
 from fedscale.graphs.fiedler import LANCZOS, Matrix, spectrum
+from fedscale.graphs.topology import EdgeList
 
 log = logging.getLogger(__name__)
 
 WIDE = 64
-"""Above so many devices `maxmin` tries only the 16 smallest cuts."""
+"""For clusters larger than this, `maxmin` tries only the 16 smallest cuts."""
 
 TRIED = 16
 
 EQUAL = 1e-12
-"""Conductances this near are equal."""
+"""Tolerance within which conductances are considered equal."""
 
 
 @dataclass(frozen=True, eq=False)
 class Subgraph:
-    """A cluster by itself, mixing by Metropolis weights Ã of its induced subgraph.
+    """A cluster, with properties of the Metropolis matrix Ã of its induced subgraph.
 
     Attributes:
-        devices: sorted.
+        devices: the sorted device IDs.
         phi: conductance of Ã; 0 for one device and for a disconnected cluster.
         exact: whether phi is exact (at most 14 devices), not the best of a sweep.
         lambda2, lambda_min: eigenvalues of Ã; both 1 for one device.
-        order: places in `devices` in Fiedler order.
+        order: positions in `devices` in Fiedler order.
     """
 
     devices: tuple[int, ...]
@@ -46,43 +46,35 @@ class Subgraph:
 
 
 class Partitions:
-    """A network, and what was computed of sets of its devices.
+    """A communication graph with a cache of results for its subgraphs.
 
     Attributes:
-        devices: N.
+        devices: the number of devices N.
         links: (E, 2), sorted, the smaller device first.
         lazy: whether devices mix by (I + W)/2.
     """
 
     def __init__(self, graph: nx.Graph, lazy: bool) -> None:
         if not isinstance(graph, nx.Graph) or graph.is_directed():
-            raise ValueError(
-                f"graph={type(graph).__name__}: allowed are undirected networkx graphs"
-            )
+            raise ValueError(f"graph={type(graph).__name__}: must be an undirected NetworkX graph")
         if not len(graph) or set(graph) != set(range(len(graph))):
-            raise ValueError(f"graph={graph}: allowed are graphs on the nodes 0 … N−1, N from 1")
+            raise ValueError(f"graph={graph}: must have the nodes 0 … N−1, with N at least 1")
         self.devices, self.lazy = len(graph), lazy
-        # Sorted and each once, so that nothing depends on how the graph was put together.
-        pairs = sorted({(min(e[:2]), max(e[:2])) for e in graph.edges if e[0] != e[1]})
-        self.links = np.array(pairs, dtype=int).reshape(-1, 2)
+        self.links = EdgeList.of(graph).pairs
         self._parts: dict[tuple[int, ...], Subgraph] = {}
         self._splits: dict[tuple[tuple[int, ...], str], tuple[Subgraph, Subgraph]] = {}
         self._values: dict[tuple[str, tuple[int, ...]], float] = {}
 
     def start(self) -> tuple[list[Subgraph], list[int]]:
-        """Return the connected components with links, and the devices without."""
-        n, (u, v) = self.devices, self.links.T
-        linked = csr_array((np.ones(len(u)), (u, v)), shape=(n, n))
-        group = connected_components(linked, directed=False)[1]
-        groups = [np.flatnonzero(group == g) for g in range(group.max() + 1)]
-        groups.sort(key=lambda rows: int(rows[0]))
+        """Return the connected components with at least two devices, and the isolated devices."""
+        groups = EdgeList(self.devices, self.links).components()
         isolated = [int(rows[0]) for rows in groups if len(rows) == 1]
         return [self.part(tuple(rows.tolist())) for rows in groups if len(rows) > 1], isolated
 
     def part(self, devices: tuple[int, ...]) -> Subgraph:
-        """Return the cluster of these devices (sorted)."""
+        """Return the subgraph induced by a sorted tuple of devices."""
         if devices not in self._parts:
-            self._parts[devices] = _measure(devices, self.weights(devices))
+            self._parts[devices] = _analyze(devices, self.weights(devices))
         return self._parts[devices]
 
     def inside(self, devices: tuple[int, ...]) -> np.ndarray:
@@ -92,14 +84,14 @@ class Partitions:
         return np.flatnonzero(member[self.links].all(axis=1))
 
     def weights(self, devices: tuple[int, ...]) -> Matrix:
-        """Return Ã of these devices (sorted), (n, n); sparse above 200 devices."""
-        place = np.zeros(self.devices, dtype=int)
-        place[list(devices)] = np.arange(len(devices))
-        u, v = place[self.links[self.inside(devices)]].T
+        """Return the Metropolis matrix of a sorted tuple of devices; sparse above 200 devices."""
+        position = np.zeros(self.devices, dtype=int)
+        position[list(devices)] = np.arange(len(devices))
+        u, v = position[self.links[self.inside(devices)]].T
         return metropolis(len(devices), u, v, self.lazy)
 
     def remembered(self, name: str, part: Subgraph, compute: Callable[[], float]) -> float:
-        """Return a number of a cluster, computed once per name and set of devices."""
+        """Return `compute()`, cached by name and cluster."""
         key = name, part.devices
         if key not in self._values:
             self._values[key] = compute()
@@ -120,10 +112,10 @@ class Partitions:
         if key not in self._splits:
             A, n = self.weights(part.devices), len(part.devices)
             ratios = conductance.cuts(A, part.order)
-            whole = conductance.whole_prefixes(A, part.order)
-            whole[[0, -1]] = False
+            connected = conductance.whole_prefixes(A, part.order)
+            connected[[0, -1]] = False
             sizes = np.arange(1, n)
-            usable = sizes[whole] if whole.any() else sizes
+            usable = sizes[connected] if connected.any() else sizes
             if how == "cut":
                 size = _smallest_cut(ratios, usable, n)
             elif n <= WIDE:
@@ -132,23 +124,23 @@ class Partitions:
                 smallest = np.argsort(np.round(ratios[usable - 1], 12), kind="stable")[:TRIED]
                 log.info("maxmin: %d of %d prefixes of a cluster tried", len(smallest), n - 1)
                 size = self._maxmin(part, np.sort(usable[smallest]))
-            a, b = (self.part(devices) for devices in _pieces(part, size))
+            a, b = (self.part(devices) for devices in _halves(part, size))
             self._splits[key] = (a, b) if a.devices[0] < b.devices[0] else (b, a)
         return self._splits[key]
 
     def _maxmin(self, part: Subgraph, sizes: np.ndarray) -> int:
-        best, found = -1.0, int(sizes[0])
+        best, best_size = -1.0, int(sizes[0])
         for size in sizes.tolist():
-            lower = min(self._phi(devices) for devices in _pieces(part, size))
+            lower = min(self._phi(devices) for devices in _halves(part, size))
             if lower > best + EQUAL:
-                best, found = lower, size
-        return found
+                best, best_size = lower, size
+        return best_size
 
     def _phi(self, devices: tuple[int, ...]) -> float:
-        # Trials of large clusters are many and rarely come back: they would fill the memory.
+        # Large trial clusters rarely recur, and caching them would use too much memory.
         if len(devices) <= WIDE:
             return self.part(devices).phi
-        return _measure(devices, self.weights(devices)).phi
+        return _analyze(devices, self.weights(devices)).phi
 
 
 def metropolis(n: int, u: np.ndarray, v: np.ndarray, lazy: bool) -> Matrix:
@@ -165,10 +157,10 @@ def metropolis(n: int, u: np.ndarray, v: np.ndarray, lazy: bool) -> Matrix:
     return csr_array((np.concatenate([weights, weights, 1.0 - sums]), (rows, columns)), (n, n))
 
 
-def _measure(devices: tuple[int, ...], A: Matrix) -> Subgraph:
-    found, exact = spectrum(A), len(devices) <= conductance.EXACT
-    phi = conductance.conductance(A, found.order)
-    return Subgraph(devices, phi, exact, found.lambda2, found.lambda_min, found.order)
+def _analyze(devices: tuple[int, ...], A: Matrix) -> Subgraph:
+    spectral, exact = spectrum(A), len(devices) <= conductance.EXACT
+    phi = conductance.conductance(A, spectral.order)
+    return Subgraph(devices, phi, exact, spectral.lambda2, spectral.lambda_min, spectral.order)
 
 
 def _smallest_cut(ratios: np.ndarray, usable: np.ndarray, n: int) -> int:
@@ -176,8 +168,8 @@ def _smallest_cut(ratios: np.ndarray, usable: np.ndarray, n: int) -> int:
     return int(usable[np.lexsort((usable, np.abs(2 * usable - n)))[0]])
 
 
-def _pieces(part: Subgraph, size: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Return the devices of the first `size` places of the Fiedler order, and the others."""
+def _halves(part: Subgraph, size: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Split a cluster's devices after the first `size` in Fiedler order."""
     devices = np.array(part.devices)
     first, second = np.sort(devices[part.order[:size]]), np.sort(devices[part.order[size:]])
     return tuple(first.tolist()), tuple(second.tolist())

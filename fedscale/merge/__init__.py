@@ -1,1 +1,1 @@
-"""How a client's payload and those of its neighbours become one payload."""
+"""Aggregation rules, which combine the updates of several clients."""

@@ -1,4 +1,4 @@
-"""Co-Boosting: DENSE with harder images and learnt client weights.
+"""Co-Boosting: DENSE with hard synthetic samples and learned ensemble weights.
 
 Dai et al. 2024, Enhancing One-Shot Federated Learning Through Data and Ensemble Co-Boosting,
 arXiv:2402.15070.
@@ -20,7 +20,7 @@ from fedscale.tasks.classification import CLASSES
 
 TEMPERATURE = 4.0
 PERTURBATION = 8 / 255
-"""In units of the network's inputs, which span 2."""
+"""Size of the adversarial perturbation, for inputs in the range −1 … 1."""
 
 WEIGHT_RATE, DECAY = 0.01, 0.99
 
@@ -28,7 +28,7 @@ WEIGHT_RATE, DECAY = 0.01, 0.99
 def perturbed(
     cnn: Cnn, payload: Params, images: Tensor, weights: Tensor, directions: Tensor
 ) -> Tensor:
-    """Return x + (8/255)·sign(∇_x Σ u·softmax(ens(x)/4)), with u (B, K) one direction per image."""
+    """Perturb images as x + (8/255)·sign(∇_x Σ u·softmax(ensemble(x)/4)), with u = `directions`."""
     x = images.detach().requires_grad_()
     soft = (dense.ensemble(cnn, payload, x, weights) / TEMPERATURE).softmax(1)
     (g,) = torch.autograd.grad((soft * directions).sum(), x)
@@ -36,13 +36,15 @@ def perturbed(
 
 
 def reweighted(logits: Tensor, labels: Tensor, weights: Tensor, epoch: int) -> Tensor:
-    """Return clip(w − 0.01·0.99^epoch·sign(∇_w CE(Σ_c w_c f_c(x), y)), 0, 1) (C,).
+    """Take one signed gradient step on the ensemble weights and clip them to 0 … 1.
+
+    The step is 0.01·0.99^epoch·sign(∇_w CE(Σ_c w_c f_c(x), y)).
 
     Args:
-        logits: (C, B, K) of the clients, f_c(x).
-        labels: (B,) int64.
-        weights: (C,), w.
-        epoch: from 0.
+        logits: (C, B, K) the clients' logits f_c(x).
+        labels: (B,) the labels y.
+        weights: (C,) the ensemble weights w.
+        epoch: the server epoch, from 0.
     """
     w = weights.detach().requires_grad_()
     loss = CLASSES.total(torch.einsum("c,cbk->bk", w, logits), labels) / len(labels)
@@ -60,19 +62,20 @@ def boosted(
     seed: int,
     epoch: int,
 ) -> tuple[Tensor, Iterator[tuple[Tensor, Tensor]]]:
-    """Return the clients' new weights, one step per batch, and the student's lessons by these.
+    """Update the ensemble weights on each batch; return them and the distillation batches.
 
-    Weights start equal and sum to 1; nothing keeps that sum, which scales the teacher.
+    The weights initially sum to 1 but are not renormalized, so they also scale the teacher's
+    logits.
     """
     for rows in batches:
         with torch.no_grad():
             logits = cnn.logits(payload, images[rows])
         weights = reweighted(logits, labels[rows], weights, epoch)
-    shown = [images[rows] for rows in batches]
-    return weights, _lessons(cnn, payload, weights, shown, seed, epoch)
+    image_batches = [images[rows] for rows in batches]
+    return weights, _distillation_batches(cnn, payload, weights, image_batches, seed, epoch)
 
 
-def _lessons(
+def _distillation_batches(
     cnn: Cnn, payload: Params, weights: Tensor, batches: list[Tensor], seed: int, epoch: int
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield perturbed images and the ensemble's logits on them."""
@@ -82,7 +85,7 @@ def _lessons(
         x = perturbed(cnn, payload, images, weights, u)
         with torch.no_grad():
             teacher = dense.ensemble(cnn, payload, x, weights)
-        yield x, teacher  # outside: a suspended no_grad holds for whoever asks for the next
+        yield x, teacher  # Yielding inside no_grad would disable the caller's gradients.
 
 
 distil = partial(dense.distil, boost=boosted, temperature=TEMPERATURE)

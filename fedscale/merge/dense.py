@@ -1,8 +1,8 @@
-"""DENSE: a server distils clients' networks into one, on images of a generator that it trains.
+"""DENSE: the server distills the client models into one model, using generated images.
 
-Zhang et al. 2022, DENSE: Data-Free One-Shot Federated Learning, arXiv:2112.12371. Where the text
-is silent, as in the authors' experiments: every epoch trains a new generator together with its
-noise, keeps the images of its best step, and the student learns from all images so far.
+Zhang et al. 2022, DENSE: Data-Free One-Shot Federated Learning, arXiv:2112.12371. Details that the
+paper omits follow the authors' experiments: each epoch trains a new generator jointly with its
+noise and keeps the images of its best step, and the student trains on all images so far.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from fedscale.payload import Payload
 from fedscale.tasks.classification import CLASSES
 
 Params = dict[str, Tensor]
-"""A network's parameters by name; those of clients with a leading axis."""
+"""Model parameters by name; client parameters have a leading client axis."""
 
 Lessons = Iterable[tuple[Tensor, Tensor]]
-"""Images, and the logits that the ensemble has for them."""
+"""Batches of images with the teacher ensemble's logits."""
 Boost = Callable[..., tuple[Tensor, Lessons]]
-"""See `coboosting.boosted`."""
+"""A function that updates the ensemble weights and distillation batches, as in Co-Boosting."""
 
 NOISE = 256
-"""nz, length of the generator's input."""
+"""Dimension of the generator's noise input (nz in the paper)."""
 
 TEMPERATURE = 20.0
 GENERATOR_RATE, GENERATOR_BETAS = 1e-3, (0.5, 0.999)
@@ -40,10 +40,10 @@ WEIGHTS, SAMPLES, ORDER, DIRECTIONS = range(4)
 
 
 def draw_generator(cnn: Cnn, width: int, rng: np.random.Generator) -> Params:
-    """Draw a generator's parameters: weights N(0, 0.02²), scales N(1, 0.02²), biases 0.
+    """Initialize a generator: weights N(0, 0.02²), BatchNorm scales N(1, 0.02²), biases 0.
 
-    A linear layer to 2·width maps of a quarter of the side, then 3×3 convolutions to 2·width,
-    width and the image's channels; see `generate`.
+    A linear layer produces 2·width feature maps at a quarter of the image size. Three 3×3
+    convolutions map them to 2·width, width and finally the image's channels.
     """
     start = -(-cnn.image_size // 4)
     shapes: dict[str, tuple[int, ...]] = {
@@ -65,10 +65,9 @@ def draw_generator(cnn: Cnn, width: int, rng: np.random.Generator) -> Params:
 
 
 def generate(generator: Params, z: Tensor, cnn: Cnn) -> Tensor:
-    """Return the images (B, c, S, S) in −1 … 1 of noise z (B, 256); B·⌈S/4⌉² must exceed 1.
+    """Map noise (B, 256) to images (B, c, S, S) with values in −1 … 1.
 
-    Batch norm on the batch's own statistics before and after the first convolution and after
-    the second, leaky ReLU (0.2), doubled by repetition before each of the two.
+    The generator upsamples twice and normalizes with batch statistics, so B·⌈S/4⌉² must exceed 1.
     """
     start, half = -(-cnn.image_size // 4), -(-cnn.image_size // 2)
     x = F.linear(z, generator["input.weight"], generator["input.bias"])
@@ -91,7 +90,7 @@ def _norm(x: Tensor, generator: Params, name: str) -> Tensor:
 
 
 def voters(payload: Params, samples: Sequence[int]) -> tuple[Params, Tensor]:
-    """Return the payload of the clients that have samples, and their equal weights of sum 1."""
+    """Return the parameters of the clients that have data, and uniform ensemble weights."""
     clients = [client for client, count in enumerate(samples) if count > 0]
     chosen = {name: value[clients] for name, value in payload.items()}
     return chosen, torch.full_like(chosen["head.bias"][:, 0], 1 / len(clients))
@@ -103,29 +102,29 @@ def ensemble(cnn: Cnn, payload: Params, images: Tensor, weights: Tensor) -> Tens
 
 
 def generator_loss(teacher: Tensor, student: Tensor, labels: Tensor, hard: bool = False) -> Tensor:
-    """CE(t, y) − mean(1[argmax s ≠ argmax t] · KL(t ‖ s)), of logits (B, K): what G minimises.
+    """Return the generator's loss, CE(t, y) − mean(1[argmax s ≠ argmax t] · KL(t ‖ s)).
 
-    The term on batch norm's statistics is absent, since the clients' networks have none.
+    The paper's BatchNorm term is omitted because the client models have no BatchNorm layers.
 
     Args:
         teacher: logits of the ensemble.
         student: logits of the student.
-        labels: (B,) int64, what the images should show.
+        labels: (B,) the target classes of the generated images.
         hard: weigh the cross-entropy of every image by its difficulty 1 − p_y (Co-Boosting), p_y
             the ensemble's probability of the label, taken as a constant.
     """
     errors = CLASSES.losses(teacher, labels)
     if hard:
         errors = errors * (1 - teacher.softmax(1).gather(1, labels[:, None])[:, 0]).detach()
-    apart = F.kl_div(
+    divergence = F.kl_div(
         student.log_softmax(1), teacher.log_softmax(1), reduction="none", log_target=True
     )
     differ = student.argmax(1) != teacher.argmax(1)
-    return errors.mean() - (differ * apart.sum(1)).mean()
+    return errors.mean() - (differ * divergence.sum(1)).mean()
 
 
 def distillation_loss(student: Tensor, teacher: Tensor, temperature: float) -> Tensor:
-    """T² · mean KL(softmax(t / T) ‖ softmax(s / T)), of logits (B, K)."""
+    """Return the distillation loss T² · mean KL(softmax(teacher / T) ‖ softmax(student / T))."""
     s, t = ((logits / temperature).log_softmax(1) for logits in (student, teacher))
     return temperature**2 * F.kl_div(s, t, reduction="batchmean", log_target=True)
 
@@ -152,19 +151,21 @@ def synthesise(
     noise = torch.tensor(rng.standard_normal((batch, NOISE)), dtype=cnn.dtype, device=cnn.device)
     labels = torch.tensor(rng.integers(cnn.num_classes, size=batch), device=cnn.device)
     leaves = {**generator, "noise": noise}
-    rule = Adam(beta1=GENERATOR_BETAS[0], beta2=GENERATOR_BETAS[1])
-    moments, rates = rule.init(leaves), dict.fromkeys(leaves, GENERATOR_RATE)
+    optimizer = Adam(beta1=GENERATOR_BETAS[0], beta2=GENERATOR_BETAS[1])
+    moments, rates = optimizer.init(leaves), dict.fromkeys(leaves, GENERATOR_RATE)
     best, lowest = torch.empty(0), float("inf")
     for step in range(steps):
-        moving = {name: value.requires_grad_() for name, value in leaves.items()}
-        images = generate(moving, moving["noise"], cnn)
+        trainable = {name: value.requires_grad_() for name, value in leaves.items()}
+        images = generate(trainable, trainable["noise"], cnn)
         teacher = ensemble(cnn, payload, images, weights)
         loss = generator_loss(teacher, cnn.logits(student, images)[0], labels, hard)
-        grads = torch.autograd.grad(loss, list(moving.values()))
+        grads = torch.autograd.grad(loss, list(trainable.values()))
         if step == 0 or float(loss.detach()) < lowest:
             best, lowest = images.detach(), float(loss.detach())
         with torch.no_grad():
-            rule.update(leaves, dict(zip(leaves, grads, strict=True)), moments, rates, step + 1)
+            optimizer.update(
+                leaves, dict(zip(leaves, grads, strict=True)), moments, rates, step + 1
+            )
     return best.contiguous(), labels
 
 
@@ -177,17 +178,17 @@ def study(
     lr: float,
     temperature: float,
 ) -> None:
-    """Take one SGD step (momentum 0.9) per lesson (images, teacher's logits), in place."""
-    rule, rates = SGD(momentum=MOMENTUM), dict.fromkeys(student, lr)
+    """Update the student in place, with one momentum SGD step per distillation batch."""
+    optimizer, rates = SGD(momentum=MOMENTUM), dict.fromkeys(student, lr)
     for images, teacher in lessons:
-        own = {name: value.detach().requires_grad_() for name, value in student.items()}
-        loss = distillation_loss(cnn.logits(own, images)[0], teacher, temperature)
-        grads = torch.autograd.grad(loss, list(own.values()))
-        rule.update(student, dict(zip(student, grads, strict=True)), moments, rates, 1)
+        params = {name: value.detach().requires_grad_() for name, value in student.items()}
+        loss = distillation_loss(cnn.logits(params, images)[0], teacher, temperature)
+        grads = torch.autograd.grad(loss, list(params.values()))
+        optimizer.update(student, dict(zip(student, grads, strict=True)), moments, rates, 1)
 
 
 def shuffled(total: int, batch: int, limit: int, *, seed: int, epoch: int) -> list[Tensor]:
-    """Cut a permutation of 0 … total − 1 into batches, at most `limit` of them if not 0."""
+    """Return shuffled batches of the indices 0 … total − 1; `limit` caps their number unless 0."""
     order = torch.from_numpy(seeds.stream(seed, "generator", epoch, ORDER).permutation(total))
     batches = list(order.split(batch))
     return batches[:limit] if limit else batches
@@ -208,40 +209,40 @@ def distil(
     temperature: float = TEMPERATURE,
     boost: Boost | None = None,
 ) -> Params:
-    """Learn one network from the clients' networks, without data.
+    """Distill the client models into one student model without real data.
 
     Args:
-        cnn: the clients' architecture, and the student's.
-        payload: the clients' parameters, leading axis C.
-        samples: (C,) training samples of each client; those without do not vote.
-        epochs: new generators, each followed by a pass of the student over the images so far.
-        lr: of the student's SGD.
-        batch: images per generator and per step of the student, at least 2.
-        seed: the run's seed; the student starts at the draw of client 0, as shared clients do.
-        generator_steps: Adam steps of each generator.
-        generator_width: channels of its last hidden layer.
-        student_steps: at most so many steps of the student per epoch; 0 = the whole pass.
-        temperature: at which the student learns the ensemble's answers.
-        boost: changes the clients' weights and the lessons of every epoch, whose generator then
-            looks for hard images (Co-Boosting); None = equal weights, the images as they are.
+        cnn: the architecture of the clients and the student.
+        payload: the clients' parameters, with a leading axis of size C.
+        samples: (C,) the clients' sample counts; empty clients are excluded from the ensemble.
+        epochs: the number of generators; after each, the student trains on all images so far.
+        lr: the student's learning rate.
+        batch: the batch size of the generator and the student, at least 2.
+        seed: the run's seed; the student uses the initialization of client 0.
+        generator_steps: the number of Adam steps per generator.
+        generator_width: the number of channels in the generator's last hidden layer.
+        student_steps: the maximum number of student steps per epoch; 0 = a full pass.
+        temperature: the distillation temperature.
+        boost: Co-Boosting's update of the ensemble weights and batches, which also makes the
+            generator favor hard samples; None = plain DENSE.
 
     Returns:
-        The student's parameters, leading axis 1.
+        The student's parameters, with a leading axis of size 1.
     """
     payload, weights = voters(payload, samples)
     student = cnn.initial([0], seed=seed)
     moments = SGD(momentum=MOMENTUM).init(student)
     generator = dict(steps=generator_steps, width=generator_width, batch=batch, seed=seed)
     pool: list[Tensor] = []
-    answers: list[Tensor] = []
+    targets: list[Tensor] = []
     for epoch in range(epochs):
         images, labels = synthesise(
             cnn, payload, weights, student, epoch=epoch, hard=boost is not None, **generator
         )
         pool.append(images)
         with torch.no_grad():
-            answers.append(labels if boost else ensemble(cnn, payload, images, weights))
-        x, y = torch.cat(pool), torch.cat(answers)
+            targets.append(labels if boost else ensemble(cnn, payload, images, weights))
+        x, y = torch.cat(pool), torch.cat(targets)
         batches = shuffled(len(x), batch, student_steps, seed=seed, epoch=epoch)
         lessons: Lessons = ((x[rows], y[rows]) for rows in batches)
         if boost:

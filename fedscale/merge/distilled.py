@@ -1,4 +1,4 @@
-"""Merges in which a server distils one network from those of the clients, without data."""
+"""Aggregation by data-free knowledge distillation on the server."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from fedscale.payload import Payload
 
 
 class Distilled(Merge):
-    """The base of both; `merge.dense` and `merge.coboosting` have the algorithms."""
+    """Settings shared by DENSE and Co-Boosting."""
 
-    # Clients that are not sampled would teach what they never learnt.
+    # Unsampled clients would add untrained models to the ensemble.
     needs: ClassVar[Set[str]] = {"cnn", "server", "all clients", "classes"}
 
     epochs: Annotated[int, Field(ge=1, le=100_000)] = 50
-    """Of the server; each makes new images."""
+    """Number of server epochs; each generates a new batch of synthetic images."""
     lr: Positive = 0.01
-    """Learning rate of the distilled network."""
+    """Learning rate of the student model."""
     generator_steps: Annotated[int, Field(ge=1, le=100_000)] = 30
-    """Steps of each epoch's generator."""
+    """Generator training steps per server epoch."""
     generator_width: Annotated[int, Field(ge=1, le=4096)] = 64
-    """Channels of its last hidden layer."""
+    """Number of channels in the generator's last hidden layer."""
     student_steps: Annotated[int, Field(ge=0, le=10**6)] = 0
-    """Steps of the distilled network per epoch at most; 0 = all images so far."""
+    """Maximum student steps per server epoch; 0 makes one pass over all generated images."""
 
     def check(self, run: RunSettings) -> None:
-        """Refuse heads that stay with their clients, and batches of one image."""
+        """Reject personalized classifier heads and a batch size of 1."""
         if self.head == "local":
             raise ValueError(f"merge.head=local: must be mixed when {self.as_setting}")
         if run.local.batch_size < 2:
             raise ValueError(
                 f"local.batch_size={run.local.batch_size}: must be at least 2 when "
-                f"{self.as_setting} (its networks normalise over the batch)"
+                f"{self.as_setting} (the generator uses batch normalization)"
             )
 
     def _distil(self, module: Any, everyone: Clients) -> Payload:
@@ -53,24 +53,24 @@ class Distilled(Merge):
 
 
 class Dense(Distilled):
-    """DENSE (Zhang et al. 2022, arXiv:2112.12371)."""
+    """Data-free ensemble distillation with DENSE (Zhang et al. 2022, arXiv:2112.12371)."""
 
     key: ClassVar[str] = "dense"
 
     def serve(self, everyone: Clients) -> Payload:
-        """Distil."""
+        """Distill the ensemble of client models into one global model."""
         from fedscale.merge import dense
 
         return self._distil(dense, everyone)
 
 
 class Coboosting(Distilled):
-    """Co-Boosting (Dai et al. 2024, arXiv:2402.15070)."""
+    """Data-free ensemble distillation with Co-Boosting (Dai et al. 2024, arXiv:2402.15070)."""
 
     key: ClassVar[str] = "coboosting"
 
     def serve(self, everyone: Clients) -> Payload:
-        """Distil, on harder images and with learnt weights of the clients."""
+        """Distill the client models, using hard samples and learned ensemble weights."""
         from fedscale.merge import coboosting
 
         return self._distil(coboosting, everyone)

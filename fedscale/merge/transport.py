@@ -1,7 +1,7 @@
-"""The transport behind the OT merge: sets of points become n representatives (D-FROST, eq. 6–9).
+"""The optimal transport solver of D-FROST (eq. 6–9), which reduces prompts to n representatives.
 
-It runs in float64 whatever the input: it is a percent or so of a round, and in float32 the softmax
-of costs divided by a small epsilon has no correct digits left.
+It always computes in float64: it takes about 1 % of a round, and in float32 the softmax of costs
+divided by a small epsilon loses all precision.
 """
 
 from __future__ import annotations
@@ -60,15 +60,14 @@ def ot_merge(
 
     Args:
         omega: (…, N, d) prompts of the neighbourhood, equal mass each.
-        phi0: (…, n, d) start, with the same leading axes, dtype and device.
+        phi0: (…, n, d) initial representatives, with the same leading axes, dtype and device.
         steps: S, the number of alternations.
         lam: 0 or more; Theorem 1 needs more than 0.
         mask: (…, N) bool, False for padding, whose values are ignored.
         schedule: "fixed", or "anneal": geometric from epsilon_init at the first step to epsilon
             at the last.
-        tolerance: an element of the batch stops, whatever the others do, after the first step
-            whose delta is below this; 0 runs all steps. Not for "anneal", whose epsilon arrives
-            at the last step only.
+        tolerance: each batch element stops independently once its delta falls below this; 0 runs
+            all steps. Use 0 with "anneal", which reaches epsilon only at the last step.
         objective: also return J.
 
     Raises:
@@ -79,7 +78,7 @@ def ot_merge(
     z, f = torch.where(mask.unsqueeze(-1), omega, 0).double(), phi0.double()
     smallest = min(epsilon, epsilon_init) if schedule == "anneal" else epsilon
     _check_values(z, f, sigma2, smallest)
-    lam = max(lam, 1e-300)  # so that at lam = 0, too, a representative without mass goes to 0
+    lam = max(lam, 1e-300)  # Sends a massless representative to 0 even if lam = 0.
     epsilons = _epsilons(schedule, epsilon, epsilon_init, steps)
     plan, delta, history = _alternate(z, f, mask, epsilons, lam, sigma2, tolerance, objective)
     mass = plan.sum(-1)
@@ -103,7 +102,7 @@ def _alternate(
     tolerance: float,
     objective: bool,
 ) -> tuple[torch.Tensor, torch.Tensor, list[torch.Tensor]]:
-    """Return the last plan, transposed, and of every step Δ and, if asked for, J."""
+    """Run the iterations; return the final transposed plan, step sizes and objective history."""
     steps, epsilon = len(epsilons), epsilons[-1]
     q = (mask.double() / mask.sum(-1, keepdim=True)).unsqueeze(-2)
     y, origin, x = _coordinates(phi0, z, mask)
@@ -156,7 +155,7 @@ def _coordinates(
 
 
 def _cost(y: torch.Tensor, x: torch.Tensor, sigma2: float) -> torch.Tensor:
-    # By differences: |x|² + |y|² − 2xy loses the small distances beside large norms.
+    # Expanding |x|² + |y|² − 2xy would lose small distances between points with large norms.
     mode = "donot_use_mm_for_euclid_dist"
     return torch.cdist(y, x, compute_mode=mode).square() / (2 * sigma2)
 
@@ -179,7 +178,7 @@ def _check_values(z: torch.Tensor, phi0: torch.Tensor, sigma2: float, epsilon: f
     digits = 2 * math.log10(largest) + math.log10(4 * z.shape[-1] / sigma2)
     if digits - min(0.0, math.log10(epsilon)) > 300:
         raise ValueError(
-            f"omega, phi0: values up to {largest:g} are too large for float64; allowed are costs "
+            f"omega, phi0: values up to {largest:g} are too large for float64; costs must stay "
             f"below 1e300 and below 1e300 x epsilon ({epsilon:g})"
         )
 
@@ -189,7 +188,7 @@ def _largest(name: str, values: torch.Tensor) -> float:
     largest = max(float(high), -float(low))
     if not math.isfinite(float(high) - float(low)) and not values.isfinite().all():
         where = tuple((~values.isfinite()).nonzero()[0].tolist())
-        raise ValueError(f"{name}: {float(values[where])} at {where}; allowed are finite values")
+        raise ValueError(f"{name}: {float(values[where])} at {where}; all values must be finite")
     return largest
 
 

@@ -19,7 +19,7 @@ def root(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     fmnist = replace(sources.SOURCES["fmnist"], system=())
     monkeypatch.setitem(sources.SOURCES, "fmnist", fmnist)
-    monkeypatch.setattr(sources, "remote", lambda kind: [("x", ["http://127.0.0.1:9/"], "0")])
+    monkeypatch.setattr(sources, "remote", lambda kind: [("x", [(tmp_path / "absent").as_uri()], "0")])
     return tmp_path / "data"
 
 

@@ -19,7 +19,7 @@ from tests.support import tiny_datasets as tiny
 def root(tmp_path, monkeypatch):
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path / "data"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(sources, "remote", lambda kind: [("x", ["http://127.0.0.1:9/"], "0")])
+    monkeypatch.setattr(sources, "remote", lambda kind: [("x", [(tmp_path / "absent").as_uri()], "0")])
     return tmp_path / "data"
 
 

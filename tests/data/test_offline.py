@@ -44,7 +44,7 @@ def test_no_image_is_in_both_splits(domain):
 def test_a_fresh_process_computes_the_same_bytes():
     run = [sys.executable, "-c", "from tests.data import test_offline as t; print(t._digest())"]
     fresh = subprocess.run(
-        run, capture_output=True, text=True, check=True, cwd=Path(__file__).parent
+        run, capture_output=True, text=True, check=True, cwd=Path(__file__).parents[2]
     )
     assert fresh.stdout.strip() == _digest()
 

@@ -77,7 +77,7 @@ def test_splits_share_no_object():
 def test_a_fresh_process_makes_the_same_scenes():
     run = [sys.executable, "-c", "from tests.data import test_scenes as t; print(t.digest())"]
     fresh = subprocess.run(
-        run, capture_output=True, text=True, check=True, cwd=Path(__file__).parent
+        run, capture_output=True, text=True, check=True, cwd=Path(__file__).parents[2]
     )
     assert fresh.stdout.strip() == digest()
 

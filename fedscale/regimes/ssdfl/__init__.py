@@ -1,5 +1,5 @@
-"""SSD-FL (arXiv 2606.06687): cycles of training inside clusters and mixing across them.
+"""SSD-FL (arXiv:2606.06687): cycles of intra-cluster training and inter-cluster mixing.
 
-`cycles` has the regime and its baselines, `formation` the clusters, `bounds` what theorems say of a
-run. The graph's side (conductance, scores, Algorithms 1 and 2) is in `fedscale.graphs`.
+`cycles` defines the protocol and its baselines, `formation` forms the clusters, and `bounds`
+evaluates the paper's bounds during a run. The graph algorithms are in `fedscale.graphs`.
 """

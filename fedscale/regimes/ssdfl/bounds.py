@@ -1,8 +1,8 @@
-"""A run in cycles beside what SSD-FL proves of it: bounds (28), (31) and (32) of arXiv 2606.06687.
+"""Diagnostics that compare a run with the bounds (28), (31) and (32) of SSD-FL (arXiv:2606.06687).
 
-Theorems speak of one gradient step per training instance, of gradients that B bounds, and of fixed
-clusters. B, γ_i and the losses are estimates where the run starts, so a bound is a yardstick, not
-a certificate, and it is null where its premises fail.
+The theorems assume one gradient step per training round, gradient norms at most B, and fixed
+clusters. B, γ_i and the losses are estimates, so the bounds are indicative rather than guaranteed.
+A bound is null when its assumptions fail.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ COLUMNS = (
     "stationarity",
     "stationarity_bound",
 )
-"""Columns of `rounds` that diagnostics fill."""
+"""The columns that these diagnostics add to the `rounds` table."""
 
 
 def watch(
@@ -39,13 +39,13 @@ def watch(
     before: Mapping[str, np.ndarray],
     after: Mapping[str, np.ndarray],
 ) -> dict[str, Any]:
-    """Measure a step.
+    """Compute the consensus gaps and stationarity terms of one step.
 
     Args:
         clusters: S groups of devices.
         eta: learning rate η.
-        step: the step; its weights are Ã in training instances.
-        before, after: what all M devices train, before and after the step.
+        step: the step; during training its mixing matrix is the intra-cluster matrix Ã.
+        before, after: the trainable parameters of all M devices, before and after the step.
 
     Returns:
         gap: ‖Δ̂‖, the distance of all devices' parameters to their mean, after the step;
@@ -53,20 +53,20 @@ def watch(
         ‖∇F̃_s(θ)‖² by (14); coupling: (S,) θᵀ(I − Ã)θ/(2η) before, term (d) of (15).
     """
     old, new = _stacked(before), _stacked(after)
-    spread = np.einsum("mp,mp->m", old, old - step.weights @ old) / (2 * eta)
-    moved = np.square((old - new) / eta).sum(axis=1)
+    coupling = np.einsum("mp,mp->m", old, old - step.weights @ old) / (2 * eta)
+    squares = np.square((old - new) / eta).sum(axis=1)
     groups = [list(cluster) for cluster in clusters]
     return {
         "gap": _gap(new),
         "cluster_gaps": np.array([_gap(new[group]) for group in groups]),
         "start_gaps": np.array([_gap(old[group]) for group in groups]),
-        "squares": np.array([moved[group].sum() for group in groups]),
-        "coupling": np.array([spread[group].sum() for group in groups]),
+        "squares": np.array([squares[group].sum() for group in groups]),
+        "coupling": np.array([coupling[group].sum() for group in groups]),
     }
 
 
-def _stacked(held: Mapping[str, np.ndarray]) -> np.ndarray:
-    return np.concatenate([v.reshape(len(v), -1) for v in held.values()], 1, dtype=np.float64)
+def _stacked(params: Mapping[str, np.ndarray]) -> np.ndarray:
+    return np.concatenate([v.reshape(len(v), -1) for v in params.values()], 1, dtype=np.float64)
 
 
 def _gap(theta: np.ndarray) -> float:
@@ -74,17 +74,17 @@ def _gap(theta: np.ndarray) -> float:
 
 
 class Bounds:
-    """The columns of a run's steps, one after the other from the start of a cycle."""
+    """Tracks the measured quantities and their bounds over the consecutive steps of a cycle."""
 
     def __init__(self, run: RunSettings, clusters: Sequence[Sequence[int]], facts: Facts) -> None:
-        """Take a run; clusters: S groups of devices."""
+        """Precompute the constants of the bounds for a run with the given clusters."""
         regime = run.regime
         local, self.eta, self.clusters = run.local, run.local.lr, clusters
         self.length = regime.tau_a + regime.tau_r
         self.partitions = Partitions(run.graph.network(run), regime.lazy)
-        given = formation.numbers(run, facts)
+        inputs = formation.numbers(run, facts)
         self.problem = make_problem(
-            self.partitions, **{k: v for k, v in given.items() if k not in ("tau_r", "gradients")}
+            self.partitions, **{k: v for k, v in inputs.items() if k not in ("tau_r", "gradients")}
         )
         self.parts = [self.partitions.part(tuple(sorted(cluster))) for cluster in clusters]
         self.fixed = not regime.half_links and not run.graph.link_drop
@@ -97,26 +97,26 @@ class Bounds:
 
     @property
     def watch(self) -> Any:
-        """What a worker computes: (step, before, after) → numbers; small enough to be sent."""
+        """A small, serializable function of (step, before, after) for a worker to evaluate."""
         return partial(watch, self.clusters, self.eta)
 
     def surveys(self, step: Step) -> bool:
-        """Whether the step begins a cycle: the bound starts from the losses there."""
+        """Return whether this step starts a cycle, so that client losses must be measured."""
         return (step.round - 1) % self.length == 0
 
     def columns(
         self, step: Step, watched: Mapping[str, Any], rho: float, facts: Facts | None
     ) -> dict[str, float | None]:
-        """Return the columns `COLUMNS` of a step.
+        """Return the diagnostic columns of a step.
 
         Gaps and stationarity of clusters are means over the clusters; the stationarity sums over
-        the instances of the regime so far.
+        the training steps of the current cycle.
 
         Args:
             step: the step.
-            watched: what `watch` found.
+            watched: the measurements returned by `watch`.
             rho: largest absolute eigenvalue of the step's weights below 1.
-            facts: the survey before the step, in the first instance of a cycle.
+            facts: the client statistics measured before the first step of a cycle.
         """
         row: dict[str, float | None] = {**dict.fromkeys(COLUMNS), "gap": watched["gap"]}
         if not step.train:
@@ -127,8 +127,8 @@ class Bounds:
             assert facts is not None
             losses = facts["loss"]
             self.start, self.total = watched["start_gaps"], np.zeros(len(self.parts))
-            own = [losses[list(part.devices)].sum() for part in self.parts]
-            self.losses = np.array(own) + watched["coupling"]
+            cluster_losses = [losses[list(part.devices)].sum() for part in self.parts]
+            self.losses = np.array(cluster_losses) + watched["coupling"]
             self.instances = 0
         self.instances += 1
         self.gap, self.total = watched["gap"], self.total + watched["squares"]
@@ -149,23 +149,24 @@ class Bounds:
         return row
 
     def _gap(self, part: Subgraph, start: float) -> float:
-        """(31) after `instances`; inf if η ≥ 1 − λ₂.
+        """Return the bound (31) on a cluster's current consensus gap, or inf if η ≥ 1 − λ₂.
 
-        (31) has one gradient per instance, and lets each count in all q instances. Of several
-        steps each moves by all gradients before it that momentum ρ keeps, at most 1/(1 − ρ).
+        The paper assumes one gradient per round, which may affect all q rounds. With several local
+        steps, each accumulates earlier gradients through momentum ρ, by a factor of at most 1/(1 −
+        ρ).
 
-        λ₂ is the largest absolute eigenvalue below 1: plain Metropolis weights may have negative
-        ones, which Assumption 3 excludes.
+        Here λ₂ is the second largest absolute eigenvalue, because Metropolis matrices can have
+        negative eigenvalues, which Assumption 3 excludes.
         """
         eta, q, size = self.problem.eta, self.instances, len(part.devices)
-        top = max(part.lambda2, -part.lambda_min) if size > 1 else 0.0
-        if eta >= 1 - top:
+        radius = max(part.lambda2, -part.lambda_min) if size > 1 else 0.0
+        if eta >= 1 - radius:
             return math.inf
         counted = self.local_steps * max(q, min(q * self.local_steps, self.kept))
         drift = 2 * eta * counted * self.problem.B * math.sqrt(size)
-        return (top + eta) ** (q - 1) * float(start) + drift / (1 - eta - top)
+        return (radius + eta) ** (q - 1) * float(start) + drift / (1 - eta - radius)
 
 
 def _mean(values: Sequence[float]) -> float | None:
-    found = float(np.mean(values))
-    return found if math.isfinite(found) else None
+    mean = float(np.mean(values))
+    return mean if math.isfinite(mean) else None

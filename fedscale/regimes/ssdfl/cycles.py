@@ -1,8 +1,8 @@
-"""SSD-FL's two regimes in cycles, and its four baselines with the same budget.
+"""The SSD-FL protocol and four baselines with the same step budget.
 
-A cycle is τ_a intra-cluster instances, in which devices train and combine inside their cluster
-(equation 11), then τ_r inter-cluster mixings without training (equation 18). The baselines differ
-in who combines with whom while they train.
+A cycle has τ_a steps in which devices train and mix within their cluster (equation 11), followed by
+τ_r steps of mixing over the whole graph without training (equation 18). The baselines differ in
+which devices mix during training.
 """
 
 from __future__ import annotations
@@ -13,34 +13,48 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import Field
 
-from fedscale.graphs import mixing, topology
+from fedscale.graphs import mixing
+from fedscale.graphs.rounds import round_edges
+from fedscale.graphs.topology import EdgeList
 from fedscale.lazy import nx
 from fedscale.part import Clients, NotNegative, Positive, RunSettings, Step
 from fedscale.payload import Facts, Payload
 from fedscale.regimes.base import Groups, Regime
 from fedscale.regimes.ssdfl import formation
 
+MAX_CLUSTERED_CLIENTS = 5_000
+"""Client limit for spectral clustering and diagnostics, whose memory grows quadratically."""
+
 
 class Cycles(Regime):
-    """Train in clusters for τ_a instances, then mix across them τ_r times; `rounds` are cycles."""
+    """Alternate τ_a intra-cluster training steps and τ_r global mixing steps.
+
+    For these protocols, `rounds` counts cycles.
+    """
 
     cycles: ClassVar[bool] = True
     half_links: ClassVar[bool] = False
-    """Whether each link is there with probability ½ while devices train."""
+    """Whether each link is dropped with probability ½ during training steps."""
 
     tau_a: Annotated[int, Field(ge=1, le=10_000)] = 1
-    """Instances per cycle that train and mix inside clusters."""
+    """Number of steps per cycle in which clients train and mix within their cluster."""
     tau_r: Annotated[int, Field(ge=0, le=10_000)] = 1
-    """Instances per cycle that mix over the whole network."""
+    """Number of steps per cycle in which clients mix over the whole graph without training."""
     lazy: bool = False
-    """Mix with (I + W)/2."""
+    """Use the lazy mixing matrix (I + W)/2."""
     bound: NotNegative = 0.0
-    """B, the bound on gradients; 0 = estimated at the initial point."""
+    """Bound B on the gradient norms; 0 estimates it at the initial model."""
     gamma: NotNegative = 0.0
-    """γ, the smoothness of the losses; 0 = estimated at the initial point."""
+    """Smoothness constant γ of the losses; 0 estimates it at the initial model."""
 
     def check(self, run: RunSettings) -> None:
-        """Refuse graphs that change, heads whose statistics would not spread, and no rounds."""
+        """Reject settings that are incompatible with fixed clusters or with the diagnostics."""
+        if run.data.clients > MAX_CLUSTERED_CLIENTS and self.needs_survey(run):
+            raise ValueError(
+                f"data.clients={run.data.clients}: SSD-FL's cluster formation and diagnostics "
+                f"support at most {MAX_CLUSTERED_CLIENTS:,} clients; lower data.clients, or use "
+                "sdfl, pdfl, stc or cstc without diagnostics"
+            )
         if run.graph.resample:
             raise ValueError(
                 f"graph.resample=True: must be False when {self.as_setting} (clusters are "
@@ -48,154 +62,164 @@ class Cycles(Regime):
             )
         if run.head.from_statistics:
             raise ValueError(
-                f"{run.head.as_setting}: its statistics are not spread when "
-                f"{self.as_setting}; allowed: trained"
+                f"{run.head.as_setting}: its statistics are not exchanged when "
+                f"{self.as_setting}; use head.name=trained"
             )
         if run.diagnostics and run.local.decay != 1:
             raise ValueError(
                 f"local.decay={run.local.decay:g}: must be 1 when diagnostics=True (the bounds "
-                "hold for one learning rate)"
+                "assume a constant learning rate)"
             )
         if self.half_links and run.graph.link_drop:
             raise ValueError(
                 f"graph.link_drop={run.graph.link_drop:g}: must be 0 when "
-                f"{self.as_setting} (it drops half of the links by itself)"
+                f"{self.as_setting} (this protocol already drops half of the links)"
             )
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """The bounds are asked for by SSD-FL's clusters and by diagnostics."""
+        """Report `bound` and `gamma` as ignored unless clustering or diagnostics use them."""
         return (
             {} if self.needs_survey(run) else dict.fromkeys(("bound", "gamma"), "diagnostics=False")
         )
 
     def total(self, run: RunSettings) -> int:
-        """Return the steps of all cycles."""
+        """Return the total number of steps over all cycles."""
         return run.rounds * (self.tau_a + self.tau_r)
 
     def needs_survey(self, run: RunSettings) -> bool:
-        """Return whether first gradients are needed: for the clusters or the bounds."""
+        """Return whether clustering or diagnostics need the clients' initial gradients."""
         return isinstance(self, SSDFL) or run.diagnostics
 
     def survey(self, me: Clients) -> Payload:
-        """Return loss, gradient and smoothness at the initial point, and pixels of some images."""
+        """Return each client's loss, gradient, smoothness estimate and a sample of its images."""
         return formation.survey(me)
 
     def clusters(self, run: RunSettings) -> list[list[int]]:
-        """Return the baseline's clusters."""
-        raise NotImplementedError(f"{type(self).__name__} has no clusters")
+        """Return the client IDs of each cluster; every baseline implements this."""
+        raise NotImplementedError(f"{type(self).__name__} must implement clusters()")
 
     def groups(self, run: RunSettings, facts: Facts) -> Groups:
-        """Return the clusters, with the network that they are drawn on."""
+        """Return the clusters and their rows for the `clusters` results table."""
         return formation.groups(run, self.clusters(run))
 
     def observer(self, run: RunSettings, facts: Facts, groups: Groups | None) -> Any:
-        """Return the bounds (28), (31) and (32) beside what they bound."""
+        """Return the tracker that compares the run with the paper's bounds (28), (31), (32)."""
         from fedscale.regimes.ssdfl.bounds import Bounds
 
         assert groups is not None
         return Bounds(run, groups.members, facts)
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield the steps; draws are keyed by the step."""
-        network, length = run.graph.network(run), self.tau_a + self.tau_r
-        inside = within(network, facts["cluster"])
-        fixed, across = (mixing.metropolis(each, self.lazy) for each in (inside, network))
+        """Yield the steps from `start` on; each step's randomness depends only on its number."""
+        network, length = round_edges(run), self.tau_a + self.tau_r
+        inside = _intra_cluster_edges(network, facts["cluster"])
+        intra, inter = (mixing.metropolis(each, self.lazy) for each in (inside, network))
         drop = run.graph.link_drop
         for round in range(start, self.total(run) + 1):
-            cycle, instance = divmod(round - 1, length)
-            training = instance < self.tau_a
-            links, weights = (inside, fixed) if training else (network, across)
-            away = 0.5 if self.half_links and training else drop
-            if away:
+            cycle, position = divmod(round - 1, length)
+            training = position < self.tau_a
+            links, weights = (inside, intra) if training else (network, inter)
+            failure = 0.5 if self.half_links and training else drop
+            if failure:
                 rng = run.stream("link_drop", round)
-                weights = mixing.metropolis(topology.drop_links(links, away, seed=rng), self.lazy)
-            due = (cycle + 1) % run.eval_every == 0 or cycle + 1 == run.rounds
+                weights = mixing.metropolis(links.drop_links(failure, rng), self.lazy)
+            evaluate = (cycle + 1) % run.eval_every == 0 or cycle + 1 == run.rounds
             yield Step(
                 round=round,
                 phase="intra" if training else "inter",
                 train=training,
                 weights=weights,
-                measure=due and instance == length - 1,
+                measure=evaluate and position == length - 1,
                 order="combine",
-                remember=instance < self.tau_a - 1,
+                remember=position < self.tau_a - 1,
                 cycle=cycle + 1,
             )
 
 
 class SSDFL(Cycles):
-    """Clusters by Algorithm 1: from conductance, data, optimizers and first gradients."""
+    """SSD-FL: clusters are formed from the topology, data, optimizers and initial gradients."""
 
     key: ClassVar[str] = "ssdfl"
     forms_clusters: ClassVar[bool] = True
 
     clustering: Literal["planted", "paper", "cycle"] = "planted"
-    """planted: the fewest clusters that hold together. paper: Algorithms 1 and 2 as printed, with
-    the score (28). cycle: as planted, but those with the lowest bound (33)."""
+    """Clustering rule. `planted`: the fewest clusters that meet the conductance threshold. `paper`:
+    Algorithms 1 and 2 as printed, scored by equation (28). `cycle`: split like `planted`, but
+    choose the lowest bound (33)."""
     split: Literal["by_rule", "cut", "maxmin"] = "by_rule"
-    """Where a cluster is cut, if not as `clustering` has it; see `graphs.clusters`."""
+    """How to split a cluster: at the smallest `cut`, or by `maxmin` conductance of the halves.
+    `by_rule` follows `clustering`."""
     order: Literal["by_rule", "cure", "literal"] = "by_rule"
-    """Which cluster is split next, likewise."""
+    """Which cluster to split next: the worst one below its threshold (`cure`), or as in Algorithm 2
+    (`literal`). `by_rule` follows `clustering`."""
     threshold: Literal["plain", "with_tau_a"] = "plain"
-    """Of the conductance: (37), or with τ_a in it."""
+    """Conductance threshold: equation (37) as printed, or with an additional factor τ_a."""
     threshold_size: Literal["network", "cluster"] = "network"
-    """Devices that the threshold counts."""
+    """Cluster size used in the threshold: the mean over the `network`, or that of each
+    `cluster`."""
     tolerance: Positive = 10.0
-    """Δtol of the conductance threshold."""
+    """Tolerated consensus gap Δtol; larger values lower the conductance threshold."""
 
     def check(self, run: RunSettings) -> None:
-        """Refuse a score over cycles that never mix."""
+        """Also require at least one global mixing step for `clustering=cycle`."""
         super().check(run)
         if self.clustering == "cycle" and self.tau_r == 0:
             raise ValueError("regime.tau_r=0: must be at least 1 when regime.clustering=cycle")
 
     def groups(self, run: RunSettings, facts: Facts) -> Groups:
-        """Form the clusters."""
+        """Form the clusters with the paper's Algorithm 1."""
         return formation.form(run, facts)
 
 
 class SDFL(Cycles):
-    """Everybody in one cluster."""
+    """Synchronous baseline: all clients form one cluster and mix in every step."""
 
     key: ClassVar[str] = "sdfl"
 
     def clusters(self, run: RunSettings) -> list[list[int]]:
-        """Return one."""
+        """Return a single cluster of all clients."""
         return [list(range(run.data.clients))]
 
 
 class PDFL(Cycles):
-    """Every device alone while it trains."""
+    """Periodic baseline: clients train locally and mix only in the global steps."""
 
     key: ClassVar[str] = "pdfl"
 
     def clusters(self, run: RunSettings) -> list[list[int]]:
-        """Return one per device."""
+        """Return one singleton cluster per client."""
         return [[device] for device in range(run.data.clients)]
 
 
 class STC(SDFL):
-    """One cluster, over links that are each there with probability ½."""
+    """Stochastic baseline: one cluster, whose links fail with probability ½ during training."""
 
     key: ClassVar[str] = "stc"
     half_links: ClassVar[bool] = True
 
 
 class CSTC(Cycles):
-    """Random clusters, over links that are each there with probability ½."""
+    """Clustered stochastic baseline: random clusters, whose links fail with probability ½."""
 
     key: ClassVar[str] = "cstc"
     half_links: ClassVar[bool] = True
 
     def clusters(self, run: RunSettings) -> list[list[int]]:
-        """Draw S from 1 … N and put every device into one of S groups; empty ones are left out."""
+        """Assign clients at random to S clusters, S uniform in 1 … N; omit empty clusters."""
         n, rng = run.data.clients, run.stream("clusters")
         count = int(rng.integers(1, n + 1))
         group = rng.integers(0, count, size=n)
-        return [np.flatnonzero(group == s).tolist() for s in range(count) if (group == s).any()]
+        clusters: list[list[int]] = [[] for _ in range(count)]
+        for client, cluster in enumerate(group.tolist()):
+            clusters[cluster].append(client)
+        return [members for members in clusters if members]
 
 
 def within(network: nx.Graph, cluster: Sequence[int] | np.ndarray) -> nx.Graph:
-    """Return the network without the links between clusters; cluster: (N,) of every device."""
-    inside = nx.empty_graph(len(network))
-    inside.add_edges_from((u, v) for u, v in network.edges if cluster[u] == cluster[v])
-    return inside
+    """Return a NetworkX graph without inter-cluster edges, given each node's cluster index."""
+    return _intra_cluster_edges(EdgeList.of(network), np.asarray(cluster)).to_networkx()
+
+
+def _intra_cluster_edges(edges: EdgeList, cluster: np.ndarray) -> EdgeList:
+    first, second = cluster[edges.pairs].T
+    return EdgeList(edges.nodes, edges.pairs[first == second])

@@ -1,4 +1,4 @@
-"""Clusters of a run in cycles, from the network, the data and the clients' first gradients."""
+"""Form SSD-FL's clusters from a run's topology, data and initial gradients."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 
 from fedscale import seeds
-from fedscale.lazy import nx, torch
+from fedscale.graphs.rounds import round_edges
+from fedscale.lazy import torch
 from fedscale.local.optimizers import kinds
 from fedscale.part import Clients, RunSettings
 from fedscale.payload import Facts, Payload
@@ -19,68 +20,67 @@ CLUSTERING = {
     "paper": {"rule": "literal"},
     "cycle": {"rule": "sound", "accept": "cycle"},
 }
-"""`regime.clustering` → what `form_clusters` is asked for."""
+"""The arguments of `form_clusters` for each value of `regime.clustering`."""
 SLOPE_SAMPLES = 256
 """Samples per client from which gradients at the initial point are estimated."""
 
 
 def survey(me: Clients) -> Payload:
-    """Describe every client's loss where it stands, on at most 256 of its samples, and its images.
+    """Estimate each client's loss, gradient and smoothness on at most 256 of its samples.
 
     Returns:
-        loss (C,), gradient (C, P), smoothness (C,): ‖∇L(θ − η g) − ∇L(θ)‖ / ‖η g‖, which is γ_i
-        along the own gradient g; zeros for clients without data. pixels (C, D̂, features) uint8 of
-        images drawn anew; no features where these are no pictures of one size or a client has no
-        data.
+        `loss` (C,), `gradient` g (C, P) and `smoothness` ‖∇L(θ − η g) − g‖ / ‖η g‖ (C,), all zero
+            for clients without data. `pixels` (C, D̂, features) holds randomly sampled uint8
+            images; it is empty unless all images have the same size and every client has data.
 
     Raises:
-        FloatingPointError: one of them is not finite; names the client.
+        FloatingPointError: an estimate is not finite.
     """
-    # Rows may be in the order of their labels: a draw, not the first ones.
+    # Sample at random, because the rows may be sorted by label.
     rows = [
         seeds.stream(me.run.seed, "slopes", 0, client).permutation(part)[:SLOPE_SAMPLES]
         for client, part in zip(me.ids, me.data.rows, strict=True)
     ]
-    own = [c for c, part in enumerate(rows) if len(part)]
+    nonempty = [c for c, part in enumerate(rows) if len(part)]
     count, size = len(me.ids), sum(value[0].numel() for value in me.trained.values())
-    found = {
+    stats = {
         "loss": torch.zeros(count, dtype=torch.float64),
         "gradient": torch.zeros(count, size),
         "smoothness": torch.zeros(count, dtype=torch.float64),
     }
-    if not own:
-        return Payload(found) | _pixels(me)
-    index = torch.from_numpy(np.concatenate([rows[c] for c in own]))
+    if not nonempty:
+        return Payload(stats) | _pixels(me)
+    index = torch.from_numpy(np.concatenate([rows[c] for c in nonempty]))
     inputs = me.data.inputs[index].to(me.model.device)
     labels = me.data.labels[index].to(me.model.device)
-    counts = [len(rows[c]) for c in own]
-    at = me.trained.at(own)
-    grads, losses = me.model.gradients(at, inputs, labels, counts)
+    counts = [len(rows[c]) for c in nonempty]
+    params = me.trained.at(nonempty)
+    grads, losses = me.model.gradients(params, inputs, labels, counts)
     eta = me.run.local.lr
-    moved = Payload({name: value - eta * grads[name] for name, value in at.items()})
+    moved = Payload({name: value - eta * grads[name] for name, value in params.items()})
     after, _ = me.model.gradients(moved, inputs, labels, counts)
-    flat, other = (torch.cat([v.flatten(1) for v in g.values()], 1) for g in (grads, after))
-    bent = (other - flat).norm(dim=1) / (eta * flat.norm(dim=1)).clamp(min=1e-30)
-    for name, value in zip(list(found), (losses, flat, bent), strict=True):
-        found[name][own] = value.cpu().to(found[name].dtype)
-    broken = ~found["smoothness"].isfinite()
+    flat, flat_after = (torch.cat([v.flatten(1) for v in g.values()], 1) for g in (grads, after))
+    smoothness = (flat_after - flat).norm(dim=1) / (eta * flat.norm(dim=1)).clamp(min=1e-30)
+    for name, value in zip(list(stats), (losses, flat, smoothness), strict=True):
+        stats[name][nonempty] = value.cpu().to(stats[name].dtype)
+    broken = ~stats["smoothness"].isfinite()
     if broken.any():
         raise FloatingPointError(
-            f"first gradients, client {me.ids[int(broken.nonzero()[0])]}: not finite within a step "
-            f"of local.lr={eta:g}"
+            f"initial gradients, client {me.ids[int(broken.nonzero()[0])]}: not finite within a "
+            f"step of local.lr={eta:g}; lower the learning rate"
         )
-    return Payload(found) | _pixels(me)
+    return Payload(stats) | _pixels(me)
 
 
 def _pixels(me: Clients) -> Payload:
-    """Draw D̂ images of every device, as rows of pixels."""
+    """Sample a fixed number of images per client and flatten each to a row of pixels."""
     from fedscale.graphs.heterogeneity import SAMPLE
 
     train = me.dataset.train
-    alike = len({images.shape[1:] for images in train.images}) == 1 and train.pictures
-    if not (alike and me.facts["samples"].all()):
+    same_size = len({images.shape[1:] for images in train.images}) == 1 and train.pictures
+    if not (same_size and me.facts["samples"].all()):
         return Payload(pixels=torch.zeros(len(me.ids), 0, 0, dtype=torch.uint8))
-    channels = 1 if train.grey else 3  # three equal ones are one feature per pixel
+    channels = 1 if train.grey else 3  # Grayscale images have one feature per pixel.
     drawn = []
     for client, rows in zip(me.ids, me.rows, strict=True):
         rng = seeds.stream(me.run.seed, "clusters", 0, client + 1)
@@ -91,7 +91,7 @@ def _pixels(me: Clients) -> Payload:
 
 
 def numbers(run: RunSettings, facts: Facts) -> dict[str, Any]:
-    """Return what the bounds are made of (see `graphs.scores.make_problem`).
+    """Return the constants of the convergence bounds as keyword arguments of `form_clusters`.
 
     regime.bound and regime.gamma replace the estimates where they are not 0.
     """
@@ -101,8 +101,8 @@ def numbers(run: RunSettings, facts: Facts) -> dict[str, Any]:
     classes = np.arange(facts["labels"].shape[1])
     pixels = facts["pixels"]
     return {
-        "labels": [np.repeat(classes, own) for own in facts["labels"]],
-        "samples": [own / 255 for own in pixels] if pixels.size else None,
+        "labels": [np.repeat(classes, row) for row in facts["labels"]],
+        "samples": [row / 255 for row in pixels] if pixels.size else None,
         "optimizers": devices(run),
         "eta": run.local.lr,
         "tau_a": regime.tau_a,
@@ -116,7 +116,7 @@ def numbers(run: RunSettings, facts: Facts) -> dict[str, Any]:
 
 
 def devices(run: RunSettings) -> list[tuple[str, float, float]]:
-    """Return (kind, μ, ρ) of every device's optimizer."""
+    """Return the name, proximal coefficient μ and momentum ρ of every client's optimizer."""
     if run.optimizer.key == "mixed":
         return kinds(run.seed, range(run.data.clients))
     momentum = getattr(run.optimizer, "momentum", 0.0)
@@ -134,15 +134,15 @@ def form(run: RunSettings, facts: Facts) -> Groups:
     from fedscale.graphs.clusters import form_clusters
 
     regime = run.regime
-    single = {"split": regime.split, "order": regime.order}
-    asked = {name: value for name, value in single.items() if value != "by_rule"}
+    options = {"split": regime.split, "order": regime.order}
+    overrides = {name: value for name, value in options.items() if value != "by_rule"}
     formed = form_clusters(
         run.graph.network(run),
         **numbers(run, facts),
         lazy=regime.lazy,
         threshold=regime.threshold,
         threshold_size=regime.threshold_size,
-        **{**CLUSTERING[regime.clustering], **asked},
+        **{**CLUSTERING[regime.clustering], **overrides},
     )
     rows = [{str(k): v for k, v in row.items()} for row in formed.candidates.to_dict("records")]
     return groups(run, formed.members, rows, formed.warnings)
@@ -154,26 +154,28 @@ def groups(
     rows: Sequence[dict[str, Any]] = (),
     warnings: tuple[str, ...] = (),
 ) -> Groups:
-    """Return clusters with their rows; the chosen one has the network to draw it by.
+    """Combine a clustering with its rows for the `clusters` results table.
+
+    The chosen row also stores the graph's edges and the clients' optimizers, for plotting.
 
     Args:
-        run: the run.
-        members: devices of every cluster.
-        rows: the partitions that were considered; none = this one, of which nothing is known.
-        warnings: what a reader must know.
+        run: the run's configuration.
+        members: the client IDs of each cluster.
+        rows: the candidate partitions; if empty, one row is created for `members`.
+        warnings: caveats to record with the result.
     """
     from fedscale.graphs.clusters import COLUMNS
 
-    network = run.graph.network(run)
-    if (parts := nx.number_connected_components(network)) > 1:
-        split = f"the graph has {parts} parts without a link between them"
+    edges = round_edges(run)
+    if (parts := len(edges.components())) > 1:
+        split = f"the graph has {parts} disconnected components"
         warnings = (*warnings, f"{split}; graph.connect=bridge joins them")
-    only = {**dict.fromkeys(COLUMNS), "S": len(members), "clusters": members, "chosen": True}
-    links = sorted([min(edge), max(edge)] for edge in network.edges)
-    kind = [each for each, _, _ in devices(run)]
-    picture: dict[bool, dict[str, Any]] = {
-        True: {"links": links, "optimizers": kind},
+    default_row = {**dict.fromkeys(COLUMNS), "S": len(members), "clusters": members, "chosen": True}
+    links = edges.pairs.tolist()
+    optimizers = [each for each, _, _ in devices(run)]
+    plot_data: dict[bool, dict[str, Any]] = {
+        True: {"links": links, "optimizers": optimizers},
         False: {"links": None, "optimizers": None},
     }
-    found = [row | picture[bool(row["chosen"])] for row in (rows or [only])]
-    return Groups([list(each) for each in members], found, warnings)
+    table = [row | plot_data[bool(row["chosen"])] for row in (rows or [default_row])]
+    return Groups([list(each) for each in members], table, warnings)
