@@ -30,8 +30,7 @@ def shakespeare(cache, tmp_path, monkeypatch):
     content = fedscale.RunConfig.content
 
     def with_real_hash(config):
-        settings = content(config)
-        return settings | {"data": settings["data"] | {"sha256": SHAKESPEARE_SHA256}}
+        return content(config) | {"data.sha256": SHAKESPEARE_SHA256}
 
     monkeypatch.setattr(fedscale.RunConfig, "content", with_real_hash)
 
