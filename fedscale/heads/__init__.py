@@ -1,1 +1,1 @@
-"""Where the classifier comes from: trained, or computed from what clients send of their data."""
+"""Classifier heads, trained or computed from feature statistics, and evaluation metrics."""

@@ -1,4 +1,4 @@
-"""The base of heads: where the classifier comes from."""
+"""Base class of classifier heads, and the default head trained by gradient descent."""
 
 from __future__ import annotations
 
@@ -9,7 +9,17 @@ from fedscale.payload import Payload
 
 
 class Head(Part):
-    """A linear classifier on the backbone's features."""
+    """Base class for linear classifiers on the backbone's features.
+
+    To compute the classifier from feature statistics instead of training it, implement `describe`
+    and `deploy`.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> head = fs.preset("afl").head
+        >>> isinstance(head, fs.Head), head.from_statistics
+        (True, True)
+    """
 
     slot: ClassVar[str] = "head"
 
@@ -22,40 +32,40 @@ class Head(Part):
         return type(self).describe is not Head.describe
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Without prompts before a frozen network nothing is trained."""
+        """Disable local training for a closed-form head on a frozen backbone without prompts."""
         backbone, prompts = run["backbone"], run["prompts"]
         prompted = prompts.count and "prompts" not in backbone.unused_slots(run)
         untrained = self.from_statistics and backbone.frozen and not prompted
         return ("local", "optimizer") if untrained else ()
 
     def check(self, run: RunSettings) -> None:
-        """Refuse networks that have no frozen features."""
+        """Reject backbones that do not provide frozen features when the head needs them."""
         if self.from_statistics and not run.backbone.frozen:
-            also = ", or backbone.train=head" if hasattr(run.backbone, "train") else ""
+            alternative = ", or backbone.train=head" if hasattr(run.backbone, "train") else ""
             raise ValueError(
                 f"{self.as_setting}: needs a frozen backbone, not {run.backbone.display_name}; "
-                f"allowed: trained{also}"
+                f"use head.name=trained{alternative}"
             )
         if self.normalise and run.prompts is None:
             raise ValueError(
                 f"head.normalise=True: needs a frozen transformer, not "
-                f"{run.backbone.display_name}; allowed: False"
+                f"{run.backbone.display_name}; use head.normalise=False"
             )
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Keep at home what statistics replace."""
+        """Exclude the classifier's weights from communication when statistics replace them."""
         return ("head.",) if self.from_statistics else ()
 
     def describe(self, me: Clients) -> Payload:
-        """Return statistics of each client's data, `sent.*`, under its own prompts."""
+        """Return each client's feature statistics as `sent.*` entries, using its own prompts."""
         return Payload()
 
     def measure(self, deployed: Payload, average: Payload) -> dict[str, float]:
-        """Return columns of `rounds` from what all clients deploy, and what their mean deploys."""
+        """Return extra `rounds` columns from the clients' heads and the averaged model's head."""
         return {}
 
 
 class Trained(Head):
-    """Clients train it with the rest."""
+    """A linear classifier that clients train by gradient descent with the rest of the model."""
 
     key: ClassVar[str] = "trained"

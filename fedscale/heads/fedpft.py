@@ -16,37 +16,37 @@ MIXTURES = "sent.mixtures"
 
 
 class FedPFT(Head):
-    """Clients send mixtures of their features, the server learns from samples of them."""
+    """The server trains the head on features sampled from the clients' Gaussian mixtures."""
 
     key: ClassVar[str] = "fedpft"
     needs: ClassVar[Set[str]] = {"server", "classes"}
 
     def check_labels(self, run: RunSettings, labels: np.ndarray) -> None:
-        """Refuse data in which no client has enough images of a class."""
+        """Reject a partition in which no client has enough samples of any class."""
         from fedscale.heads.mixtures import FEWEST
 
         if labels.max() <= FEWEST:
             raise ValueError(
-                f"head.name=fedpft: needs more than {FEWEST} images of one class at a client, the "
-                f"most is {labels.max()}; give a larger data.train_size or fewer data.clients"
+                f"head.name=fedpft: needs more than {FEWEST} samples of one class on some client, "
+                f"but the maximum is {labels.max()}; raise data.train_size or lower data.clients"
             )
 
     def describe(self, me: Clients) -> Payload:
-        """Return the mixtures (C, K, J, 2d + 1), float64."""
+        """Fit each client's Gaussian mixtures and return them as (C, K, J, 2d + 1) float64."""
         from fedscale.heads import mixtures
 
         classes, sent = me.facts["labels"].shape[1], []
         empty = np.zeros((0, me.model.width), np.float32), np.zeros(0, np.int64)
-        for place, client in enumerate(me.ids):
-            chunks = me.features(place)
+        for index, client in enumerate(me.ids):
+            chunks = me.features(index)
             pairs = [empty, *((h.cpu().numpy(), y.cpu().numpy()) for h, y in chunks)]
             features, labels = (np.concatenate(part) for part in zip(*pairs, strict=True))
-            mixed = mixtures.fit(features, labels, classes, seed=me.run.seed, client=client)
-            sent.append(torch.from_numpy(mixed))
+            fitted = mixtures.fit(features, labels, classes, seed=me.run.seed, client=client)
+            sent.append(torch.from_numpy(fitted))
         return Payload({MIXTURES: torch.stack(sent)})
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
-        """Return the bytes of the mixtures that there are."""
+        """Return each client's upload size, counting only classes that have a mixture."""
         from fedscale.heads import mixtures
 
         if name != MIXTURES:
@@ -54,7 +54,7 @@ class FedPFT(Head):
         return np.array([float(mixtures.message_bytes(each)) for each in values.numpy()])
 
     def serve(self, everyone: Clients) -> Payload:
-        """Train the classifier."""
+        """Train the classifier on features sampled from all clients' mixtures."""
         from fedscale.heads import mixtures
 
         sent = everyone.payload[MIXTURES].cpu().numpy()

@@ -19,11 +19,11 @@ from fedscale.local.optimizers import SGD
 
 COMPONENTS = 10
 FEWEST = 10
-"""A class with at most so many samples at a client is not sent."""
+"""A client sends a mixture only for classes with more than this many samples."""
 
 RATE, MOMENTUM, BATCH, EPOCHS = 0.01, 0.9, 128, 50
 FIT, SAMPLE, TRAIN = 0, 1, 2
-"""Streams of the purpose "mixtures", in the place of a round: the method has only one."""
+"""Random stream IDs. They replace the round number, because the method has only one round."""
 
 Mixtures = NDArray[np.float64]
 """(K, J, 2d + 1) per client: for every class and component its mass n_c·π, mean, variances."""
@@ -37,23 +37,23 @@ def fit(
     seed: int,
     client: int,
 ) -> Mixtures:
-    """Fit 10 Gaussians with diagonal covariances to each class of a client, by scikit-learn.
+    """Fit a 10-component diagonal Gaussian mixture to each class of one client.
 
-    The fit depends on its key and on the samples alone, not on the number of threads.
+    The result depends on the seed, the client and the samples, but not on the thread count.
 
     Args:
-        h: (N, d) features, within float32's range.
+        h: (N, d) features within the float32 range.
         y: (N,) integer labels in 0 … K−1.
         num_classes: K.
-        seed: the run's seed.
-        client: global client number.
+        seed: The run's seed.
+        client: The client's ID.
 
     Returns:
-        (K, 10, 2d + 1): per component the class's samples n_c times the weight, the mean (d) and
-        the variances (d). Zeros for a class with at most 10 samples, which is not sent.
+        A (K, 10, 2d + 1) array. Each component has its weight times the class size, d means and d
+        variances. Classes with at most 10 samples are all zeros.
 
     Raises:
-        ValueError: features that are not finite, or too large to be fitted.
+        ValueError: The features are not finite or are too large to fit.
     """
     from sklearn.exceptions import ConvergenceWarning
     from sklearn.mixture import GaussianMixture
@@ -62,43 +62,43 @@ def fit(
     h, y = torch.as_tensor(h), torch.as_tensor(y)
     # A comparison with NaN is false.
     if not bool((h.double().abs() <= torch.finfo(torch.float32).max).all()):
-        raise ValueError("features: allowed are finite values within float32's range")
+        raise ValueError("features must be finite and within float32's range; check the input data")
     features, labels = h.detach().cpu().double().numpy(), y.cpu().long().numpy()
     d = features.shape[1]
     mixtures = np.zeros((num_classes, COMPONENTS, 2 * d + 1))
     starts = seeds.stream(seed, "mixtures", FIT, client).integers(2**31, size=num_classes)
     for label in np.flatnonzero(np.bincount(labels, minlength=num_classes) > FEWEST):
-        own = features[labels == label]
+        class_features = features[labels == label]
         model = GaussianMixture(COMPONENTS, covariance_type="diag", random_state=int(starts[label]))
-        # k-means adds up in an order that depends on its threads, and ends in other optima.
+        # Multithreaded k-means sums in a varying order and can reach different optima.
         with threadpool_limits(1), warnings.catch_warnings(), np.errstate(all="ignore"):
             warnings.simplefilter("ignore", ConvergenceWarning)
             try:
-                model.fit(own)
+                model.fit(class_features)
             except ValueError as error:
                 raise ValueError(
                     f"features: the mixture of client {client}, class {label} cannot be fitted at "
-                    f"magnitude {np.abs(own).max():.3g}; allowed: head.normalise=True"
+                    f"magnitude {np.abs(class_features).max():.3g}; use head.normalise=True"
                 ) from error
-        mass = len(own) * model.weights_
+        mass = len(class_features) * model.weights_
         mixtures[label] = np.column_stack((mass, model.means_, model.covariances_))
     return mixtures
 
 
 def sample(sent: NDArray[np.floating], *, seed: int) -> tuple[Tensor, Tensor]:
-    """Draw n_c features of every class that a client sent, for every client.
+    """Sample as many features from each mixture as it was fitted on.
 
-    A client's samples depend on its own message and number alone.
+    Each client has an independent random stream.
 
     Args:
-        sent: (M, K, J, 2d + 1) of `mixtures`, all clients in order.
-        seed: the run's seed.
+        sent: (M, K, J, 2d + 1) mixtures of all clients, in order.
+        seed: The run's seed.
 
     Returns:
         Features (N, d) float32 and labels (N,) int64.
 
     Raises:
-        ValueError: features beyond float32.
+        ValueError: A sampled feature overflows float32.
     """
     d = sent.shape[3] // 2
     mass, mean, variance = sent[..., 0], sent[..., 1 : d + 1], sent[..., d + 1 :]
@@ -114,10 +114,12 @@ def sample(sent: NDArray[np.floating], *, seed: int) -> tuple[Tensor, Tensor]:
             deviation = np.sqrt(variance[client, label, picked])
             features.append(mean[client, label, picked] + noise * deviation)
             labels += [label] * count
-    drawn = np.concatenate(features)
-    if np.abs(drawn).max() > np.finfo(np.float32).max:
-        raise ValueError("mixtures: samples beyond float32; allowed: head.normalise=True")
-    return torch.from_numpy(drawn.astype(np.float32)), torch.tensor(labels)
+    sampled = np.concatenate(features)
+    if np.abs(sampled).max() > np.finfo(np.float32).max:
+        raise ValueError(
+            "features sampled from the mixtures overflow float32; use head.normalise=True"
+        )
+    return torch.from_numpy(sampled.astype(np.float32)), torch.tensor(labels)
 
 
 def train_head(h: Tensor, y: Tensor, num_classes: int, *, seed: int) -> tuple[Tensor, Tensor]:
@@ -127,14 +129,14 @@ def train_head(h: Tensor, y: Tensor, num_classes: int, *, seed: int) -> tuple[Te
         h: (N, d) float32.
         y: (N,) integer labels in 0 … K−1.
         num_classes: K.
-        seed: the run's seed, of the order of the samples.
+        seed: the run's seed, used for shuffling.
 
     Raises:
-        ValueError: a head that does not stay finite.
+        ValueError: Training diverged.
     """
     params = {"weight": torch.zeros(num_classes, h.shape[1]), "bias": torch.zeros(num_classes)}
-    rule = SGD(momentum=MOMENTUM)
-    moments, rates = rule.init(params), dict.fromkeys(params, RATE)
+    optimizer = SGD(momentum=MOMENTUM)
+    moments, rates = optimizer.init(params), dict.fromkeys(params, RATE)
     rng = seeds.stream(seed, "mixtures", TRAIN)
     target = F.one_hot(y.long(), num_classes)
     for _ in range(EPOCHS):
@@ -142,26 +144,22 @@ def train_head(h: Tensor, y: Tensor, num_classes: int, *, seed: int) -> tuple[Te
             x = h[rows]
             error = F.linear(x, params["weight"], params["bias"]).softmax(dim=1) - target[rows]
             grads = {"weight": error.T @ x / len(rows), "bias": error.mean(dim=0)}
-            rule.update(params, grads, moments, rates, 1)
+            optimizer.update(params, grads, moments, rates, 1)
     if not all(value.isfinite().all() for value in params.values()):
         raise ValueError(
             f"features: the head overflows at magnitude {float(h.abs().max()):.3g}; "
-            "allowed: head.normalise=True"
+            "use head.normalise=True"
         )
     return params["weight"], params["bias"]
 
 
 def learn(sent: NDArray[np.floating], *, seed: int) -> tuple[Tensor, Tensor]:
-    """Return the server's head (K, d), (K,) float32 from mixtures (M, K, J, 2d + 1).
-
-    Raises:
-        ValueError: as `sample` and `train_head`.
-    """
+    """Train the server's head on samples of the mixtures. Return weight (K, d) and bias (K,)."""
     h, y = sample(sent, seed=seed)
     return train_head(h, y, sent.shape[1], seed=seed)
 
 
 def message_bytes(message: NDArray[np.floating]) -> int:
-    """Bytes that a client sends once: per class with a mixture J(2d + 1) numbers and its label."""
+    """Return a client's upload size: J(2d + 1) numbers and a label for each fitted class."""
     classes = int((message[..., 0].sum(axis=1) > 0).sum())
     return classes * (message[0].size + 1) * message.itemsize

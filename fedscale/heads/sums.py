@@ -1,7 +1,7 @@
-"""Classifiers in closed form from sums of statistics: FedOPAL's and AFL's ridge, FedCGS.
+"""Closed-form classifiers from feature statistics: ridge regression (FedOPAL, AFL) and FedCGS.
 
-A client sends sums over its features once. What it holds after mixing is the network's mean, or
-its view of it; sums over the network are M times that.
+Each client sends sums over its features once. Aggregation gives it the mean over all M clients, or
+an estimate of it under gossip, and multiplying by M recovers the global sums.
 """
 
 from __future__ import annotations
@@ -20,47 +20,47 @@ STATS = "sent.stats"
 
 
 class Sums(Head):
-    """The base of both; subclasses solve for the classifier."""
+    """Base class of heads computed from summed feature statistics. Subclasses implement `solve`."""
 
     needs: ClassVar[Set[str]] = {"classes"}
     counted: ClassVar[bool] = False
-    """Whether samples per class are sent too."""
+    """Whether clients also send their number of samples per class."""
 
     def describe(self, me: Clients) -> Payload:
-        """Return gram, Σ h hᵀ packed (d(d+1)/2), sums, Σ h yᵀ (d, K), and counts (K,); float64."""
+        """Return each client's packed Gram matrix, per-class feature sums and class counts."""
         from fedscale.local import statistics
 
         by_name: dict[str, list[torch.Tensor]] = {}
         width, classes = me.model.width, me.facts["labels"].shape[1]
-        for place in range(len(me.ids)):
-            sums = statistics.client_statistics(me.features(place), width, classes)
+        for index in range(len(me.ids)):
+            sums = statistics.client_statistics(me.features(index), width, classes)
             for name in ("gram", "sums", *(["counts"] if self.counted else [])):
                 by_name.setdefault(name, []).append(getattr(sums, name))
         return Payload({name: torch.stack(rows) for name, rows in by_name.items()}).under(STATS)
 
     def deploy(self, me: Clients) -> Payload:
-        """Return the classifiers that the statistics give; equal statistics are solved once.
+        """Solve for each client's classifier. Clients with equal statistics share one solve.
 
         Raises:
-            SingularSystem: the statistics decide no classifier; says what to do.
+            SingularSystemError: The statistics are rank-deficient and `lam` is 0.
         """
         if f"{STATS}.gram" not in me.payload:
             return Payload()
         statistics, clients = me.payload.inside(STATS), len(me.facts["samples"])
-        first, where = distinct(statistics)
+        first, inverse = distinct(statistics)
         solved = [self.solve(statistics.at(row) * clients) for row in first]
-        weight = torch.stack([w.T.float() for w, _ in solved])[where]
-        bias = torch.stack([b.float() for _, b in solved])[where]
+        weight = torch.stack([w.T.float() for w, _ in solved])[inverse]
+        bias = torch.stack([b.float() for _, b in solved])[inverse]
         return Payload({"head.weight": weight, "head.bias": bias})
 
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:
         """Return W (d, K) and b (K,) float64 from the sums of all clients together."""
-        raise NotImplementedError(f"{type(self).__name__} has no solve")
+        raise NotImplementedError(f"{type(self).__name__} must implement solve()")
 
     def measure(self, deployed: Payload, average: Payload) -> dict[str, float]:
-        """Return head_error: the mean over clients of ‖W_u − W‖ / ‖W‖.
+        """Return `head_error`, the mean over clients u of ‖W_u − W‖ / ‖W‖.
 
-        W is the head of all statistics together: symmetric mixing keeps their mean.
+        W is the exact head of the pooled statistics, whose mean symmetric mixing preserves.
         """
         if "head.weight" not in average:
             return {}
@@ -73,12 +73,12 @@ class Sums(Head):
 
 
 class Ridge(Sums):
-    """W = (Σ h hᵀ + λI)⁻¹ Σ h yᵀ, equation (9) of FedOPAL; without prompts it is AFL."""
+    """Closed-form ridge regression, equation (9) of FedOPAL. Without prompts, this is AFL."""
 
     key: ClassVar[str] = "ridge"
 
     lam: NotNegative = 1e-6
-    """λ."""
+    """Ridge regularization weight λ in W = (Σ h hᵀ + λI)⁻¹ Σ h yᵀ."""
 
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:
         """Solve the ridge regression."""
@@ -90,16 +90,16 @@ class Ridge(Sums):
 
 
 class FedCGS(Sums):
-    """A Gaussian per class with one covariance."""
+    """A Gaussian classifier with one mean per class and a shared covariance."""
 
     key: ClassVar[str] = "fedcgs"
     counted: ClassVar[bool] = True
 
     lam: NotNegative = 1e-3
-    """γ, added to the covariance's diagonal."""
+    """Regularization weight γ, added to the diagonal of the covariance."""
 
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:
-        """Solve for the Gaussians."""
+        """Return the weights and bias of the Gaussian classifier."""
         from fedscale.heads import fedcgs
         from fedscale.local.statistics import unpack_symmetric
 

@@ -1,1 +1,1 @@
-"""What is written and read: tables, states, one writer at a time. Neither torch nor Ray."""
+"""Result storage: Parquet tables, checkpoints and locks. Imports neither torch nor Ray."""

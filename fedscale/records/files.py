@@ -1,8 +1,8 @@
-"""Whole files on any filesystem: a reader sees the old bytes or the new ones, never a part.
+"""Atomic file access on local disks and object stores.
 
-A place is a local path or any URI that pyarrow knows (s3://, gs://, abfs://, fsspec+…://).
-Locally a file is written beside under a name that starts with ".", brought to the disk and
-renamed; in an object store it appears when its upload is complete.
+A `Place` is a local path or any URI that pyarrow supports (s3://, gs://, abfs://, fsspec+…://). A
+local file is written under a hidden temporary name, synced and renamed. In an object store, a file
+appears when its upload completes. Readers never see a partially written file.
 """
 
 from __future__ import annotations
@@ -25,67 +25,72 @@ from pyarrow import fs
 Place: TypeAlias = "str | os.PathLike[str]"
 
 ATTEMPTS = 6
-"""Times that S3 is asked: some 25 s in all if it is silent (pyarrow's own retries: 100 s)."""
-_OWN = ("mock://", "fsspec+memory://", "fsspec+file://", "fsspec+local://")
-"""Filesystems of one process, and such of one machine as have plain paths (and locks) too."""
+"""Attempts per S3 request: about 25 s for an unresponsive server, instead of pyarrow's 100 s."""
+_UNSHARED_SCHEMES = ("mock://", "fsspec+memory://", "fsspec+file://", "fsspec+local://")
+"""URI schemes that other processes cannot see, or that bypass local file locking."""
 PARTIAL = ".tmp"
-"""End of the names of files that are being written."""
+"""Suffix of the temporary files used for atomic writes."""
 GIVE_UP_S = 20
-"""Seconds after which Google's store is given up (its own: 15 minutes)."""
+"""Retry time limit for Google Cloud Storage, in seconds. Its default is 15 minutes."""
 
 
 class StoreError(RuntimeError):
-    """Something cannot be written or read; one line naming the place and the reason."""
+    """Reading or writing results failed. The one-line message names the path and the cause."""
 
 
 class NotThere(StoreError):
-    """A file that would be read does not exist."""
+    """A file in the results folder does not exist."""
 
 
 def join(place: Place, *names: str) -> str:
-    """Append path parts to a path or URI (before the URI's query, where there is one)."""
+    """Append path components to a path or URI, keeping a URI's query string at the end."""
     text = os.fspath(place)
     base, mark, query = text.partition("?") if "://" in text else (text, "", "")
     return "/".join([base.rstrip("/"), *names]) + mark + query
 
 
 def absolute_path(place: Place) -> str:
-    """Return a place that means the same in every process and folder: an absolute path, or a URI.
+    """Return an absolute path or URI that identifies the same location in every process.
 
-    "~" is the user's home; file:// URIs become paths, so that one folder has one name.
+    "~" is expanded and file:// URIs become plain paths, so that each folder has one spelling.
 
     Raises:
-        StoreError: nothing, a home that is not known, or a place that no other process would see.
+        StoreError: The path is empty, names an unknown user, or is not visible to other processes.
     """
     text = os.fspath(place)
     if not text:
-        raise StoreError("empty; allowed: a folder or a URI (s3://…, gs://…)")
+        raise StoreError("the path is empty; give a folder or a URI (s3://…, gs://…)")
     if text.startswith("file://"):
         text = locate(text)[1]
-    if text.startswith(_OWN):
-        raise StoreError(f"{shown(text)}: seen by one process or machine only; give a path or URI")
+    if text.startswith(_UNSHARED_SCHEMES):
+        raise StoreError(
+            f"{shown(text)}: not visible to other processes or machines; use a plain path or an "
+            "object-store URI"
+        )
     if "://" in text:
         locate(text)
         return text
     path = os.path.expanduser(text)
     if path.startswith("~"):
-        raise StoreError(f"{shown(text)}: no such user; ./{shown(text)} is a folder of that name")
+        raise StoreError(
+            f"{shown(text)}: no such user; write ./{shown(text)} for a folder of that name"
+        )
     path = os.path.abspath(path)
-    _check_text(path)
+    _check_utf8(path)
     return path
 
 
 def locate(place: Place) -> tuple[fs.FileSystem, str]:
-    """Return the filesystem of a place and the path in it.
+    """Split a path or URI into a pyarrow filesystem and a path within it.
 
-    In a URI "%20" is a space; in a plain path it stays "%20". An object store that does not answer
-    is given up within half a minute.
+    Percent escapes are decoded in URIs but not in plain paths. Requests to an unresponsive object
+    store time out within about 30 seconds.
 
     Raises:
-        StoreError: not a URI, or a filesystem that pyarrow does not know.
+        StoreError: The URI is malformed or its scheme is not supported.
     """
     text = os.fspath(place)
-    _check_text(text)
+    _check_utf8(text)
     if "://" not in text:
         return fs.LocalFileSystem(), os.path.abspath(os.path.expanduser(text))
     uri = quote(text, safe="%/:?&=+,;@~!$'()*[]")
@@ -94,70 +99,68 @@ def locate(place: Place) -> tuple[fs.FileSystem, str]:
     try:
         files, path = fs.FileSystem.from_uri(uri)
         if files.type_name == "s3":
-            files = _impatient(files, text)
+            files = _limit_retries(files, text)
     except (pa.ArrowException, OSError, ImportError, ValueError) as error:
         raise StoreError(f"{shown(text)}: {one_line(error)}") from None
     if not path.strip("/") and files.type_name in ("s3", "gcs", "abfs"):
         raise StoreError(
-            f"{shown(text)}: no bucket; allowed: {text.partition(':')[0]}://BUCKET/PATH"
+            f"{shown(text)}: the URI has no bucket; use {text.partition(':')[0]}://BUCKET/PATH"
         )
     return files, path.rstrip("/")
 
 
-def _impatient(files: fs.FileSystem, text: str) -> fs.FileSystem:
-    """Return the S3 of a URI, but with fewer attempts.
+def _limit_retries(files: fs.FileSystem, text: str) -> fs.FileSystem:
+    """Rebuild an S3 filesystem with fewer retries.
 
-    No URI can say how often to try. The form in which pyarrow pickles a filesystem can, but it
-    lacks some options of URIs. Workers would not have these either.
+    A URI cannot specify a retry strategy, so the filesystem is rebuilt from its serialized options.
+    Serialization drops some URI options, which Ray workers would lose as well.
 
     Raises:
-        StoreError: the URI has such an option.
+        StoreError: The URI has an option that serialization drops.
     """
     rebuild, (options,) = files.__reduce__()
     if lost := sorted(set(parse_qs(text.partition("?")[2])) - set(options)):
         raise StoreError(
-            f"{shown(text)}: {', '.join(lost)}: workers would not get it; allowed for a server's "
-            "own certificate: tls_ca_file_path=FILE"
+            f"{shown(text)}: {', '.join(lost)} cannot be passed to workers; for a self-signed "
+            "certificate, use tls_ca_file_path=FILE"
         )
     retries = fs.AwsStandardS3RetryStrategy(max_attempts=ATTEMPTS)
     return rebuild({**options, "retry_strategy": retries})
 
 
-def _check_text(text: str) -> None:
+def _check_utf8(text: str) -> None:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise StoreError(f"{shown(text)}: not UTF-8; allowed: a path in UTF-8") from None
+        raise StoreError(
+            f"{shown(text)}: the path is not UTF-8; rename it or use another"
+        ) from None
 
 
 def shown(place: Place) -> str:
-    """Return a place as it may be printed: below the current folder, without a URI's user and key.
+    """Format a location for display: relative to the working directory and without credentials.
 
-    Bytes that are not UTF-8 become "?".
+    Bytes that are not valid UTF-8 become "?".
     """
     text = os.fspath(place).encode(errors="replace").decode()
     if os.path.isabs(text):
-        below = os.path.relpath(text)
-        return text if below.startswith("..") else below
+        relative = os.path.relpath(text)
+        return text if relative.startswith("..") else relative
     return re.sub(r"://[^/?#]*@", "://", text)
 
 
 def put(files: fs.FileSystem, path: str, data: bytes) -> None:
-    """Write a file atomically and durably, with the folders above it.
-
-    Raises:
-        StoreError: it cannot be written.
-    """
+    """Write a file atomically and durably, creating parent folders. Raise StoreError on failure."""
     with named(path):
         if files.type_name != "local":
-            # In a thread, which Ctrl-C does not reach: a stream that is closed early is complete.
+            # Upload in a thread: Ctrl-C would close the stream and commit a truncated file.
             with ThreadPoolExecutor(1) as writer:
                 writer.submit(_upload, files, path, data).result()
             return
         folder, name = os.path.split(path)
         partial = os.path.join(folder, f".{name}.{uuid.uuid4().hex}{PARTIAL}")
         try:
-            with _new(partial) as file:
+            with _create_file(partial) as file:
                 file.write(data)
                 file.flush()
                 _sync(file.fileno())
@@ -169,9 +172,9 @@ def put(files: fs.FileSystem, path: str, data: bytes) -> None:
         _sync_folder(folder)
 
 
-def _new(path: str) -> BinaryIO:
-    """Open a new file, with the folders above it."""
-    for _ in range(2):  # another process' `check_writable` may just have removed an empty folder
+def _create_file(path: str) -> BinaryIO:
+    """Create a file and its parent folders, and open it for writing."""
+    for _ in range(2):  # A concurrent `check_writable` may have just removed the empty folder.
         with contextlib.suppress(FileNotFoundError):
             _make_folder(os.path.dirname(path))
             return open(path, "xb")
@@ -179,7 +182,7 @@ def _new(path: str) -> BinaryIO:
 
 
 def remove_partial(files: fs.FileSystem, folder: str) -> None:
-    """Remove what killed processes left half-written below a folder in which nobody else writes."""
+    """Delete temporary files left by killed processes. The caller must be the only writer."""
     if files.type_name == "local":
         for path in glob.glob(f"{glob.escape(folder)}/**/.*{PARTIAL}", recursive=True):
             with contextlib.suppress(OSError):
@@ -192,32 +195,20 @@ def _upload(files: fs.FileSystem, path: str, data: bytes) -> None:
 
 
 def write_bytes(root: Place, name: str, data: bytes) -> str:
-    """Write the file `name` below `root` atomically; return where it is.
-
-    Raises:
-        StoreError: it cannot be written.
-    """
+    """Atomically write the file `name` under `root` and return its location."""
     files, folder = locate(root)
     put(files, f"{folder}/{name}", data)
     return join(root, name)
 
 
 def read_bytes(root: Place, name: str) -> bytes | None:
-    """Return the content of the file `name` below `root`, or None where there is none.
-
-    Raises:
-        StoreError: it cannot be read.
-    """
+    """Return the content of the file `name` under `root`, or None if it does not exist."""
     files, folder = locate(root)
     return get(files, f"{folder}/{name}")
 
 
 def get(files: fs.FileSystem, path: str) -> bytes | None:
-    """Return the content of a file, or None where there is none.
-
-    Raises:
-        StoreError: it cannot be read.
-    """
+    """Return a file's content, or None if it does not exist. Raise StoreError on other failures."""
     try:
         with named(path), files.open_input_file(path) as source:
             return bytes(source.read())
@@ -226,11 +217,7 @@ def get(files: fs.FileSystem, path: str) -> bytes | None:
 
 
 def remove(root: Place, name: str) -> None:
-    """Remove the file `name` below `root`, if it is there.
-
-    Raises:
-        StoreError: it cannot be removed.
-    """
+    """Delete the file `name` under `root` if it exists."""
     files, folder = locate(root)
     path = f"{folder}/{name}"
     with named(path):
@@ -239,11 +226,7 @@ def remove(root: Place, name: str) -> None:
 
 
 def remove_folder(files: fs.FileSystem, path: str) -> None:
-    """Remove a folder with what is in it, if it is there.
-
-    Raises:
-        StoreError: it cannot be removed.
-    """
+    """Delete a folder and its contents if it exists."""
     with named(path):
         if files.get_file_info(path).type == fs.FileType.Directory:
             files.delete_dir(path)
@@ -251,13 +234,13 @@ def remove_folder(files: fs.FileSystem, path: str) -> None:
 
 @contextlib.contextmanager
 def in_turn(files: fs.FileSystem, lock: str) -> Iterator[None]:
-    """Make others who would be in here with the same lock wait: to read a file, then change it.
+    """Hold an exclusive file lock, so that read-modify-write sequences do not interleave.
 
-    An object store has no locks, nor have some network disks: there nobody waits.
+    This has no effect on object stores and on network filesystems without locks.
 
     Args:
-        files: where the lock is.
-        lock: path of an empty file, which stays.
+        files: The filesystem of the lock file.
+        lock: Path of the lock file, which is created empty and never deleted.
     """
     if files.type_name != "local":
         yield
@@ -266,7 +249,7 @@ def in_turn(files: fs.FileSystem, lock: str) -> Iterator[None]:
         _make_folder(os.path.dirname(lock))
         try:
             handle = os.open(lock, os.O_RDWR | os.O_CREAT, 0o666)
-        except PermissionError:  # another user's
+        except PermissionError:  # The lock file belongs to another user.
             handle = os.open(lock, os.O_RDONLY)
     try:
         with contextlib.suppress(OSError):
@@ -277,18 +260,14 @@ def in_turn(files: fs.FileSystem, lock: str) -> Iterator[None]:
 
 
 def check_writable(root: Place) -> None:
-    """Try to write below `root` and leave nothing behind, not even `root` if it was not there.
-
-    Raises:
-        StoreError: nothing can be written there, and why.
-    """
+    """Raise StoreError unless `root` is writable. The check leaves no files or folders behind."""
     files, folder = locate(root)
     probe = f"{folder}/.writable-{uuid.uuid4().hex}"
     missing = []
-    above = folder if files.type_name == "local" else ""
-    while above and not os.path.lexists(above):
-        missing.append(above)
-        above = os.path.dirname(above)
+    ancestor = folder if files.type_name == "local" else ""
+    while ancestor and not os.path.lexists(ancestor):
+        missing.append(ancestor)
+        ancestor = os.path.dirname(ancestor)
     try:
         put(files, probe, b"")
         with named(probe):
@@ -304,7 +283,7 @@ def check_writable(root: Place) -> None:
 
 @contextlib.contextmanager
 def named(path: str) -> Iterator[None]:
-    """Turn an error of the system or the object store into a StoreError that names the path."""
+    """Convert operating-system and object-store errors to a StoreError that names the path."""
     try:
         yield
     except (OSError, pa.ArrowException) as error:
@@ -342,7 +321,7 @@ def _sync_folder(folder: str) -> None:
 
 
 def _sync(handle: int) -> None:
-    """Bring a file or folder to the disk, where the filesystem can: not all have it for folders."""
+    """Flush a file or folder to disk, unless the filesystem does not support it."""
     try:
         os.fsync(handle)
     except OSError as error:

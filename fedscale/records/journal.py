@@ -1,4 +1,4 @@
-"""The journal of a sweep's searches: what was asked and answered, as JSON beside the records."""
+"""The search journal: a JSON log of suggestions and results, stored in the sweep's folder."""
 
 from __future__ import annotations
 
@@ -15,38 +15,40 @@ if TYPE_CHECKING:
 NAME = "_search.json"
 
 
-ANEW = f"remove {NAME} there to begin the search anew; its runs stay"
+ANEW = f"remove {NAME} to restart the search; its completed runs are kept"
 
 
 class OtherSearch(files.StoreError):
-    """A journal with which a search cannot go on."""
+    """A hyperparameter search cannot be resumed from the stored journal."""
 
 
 def read(place: files.Place) -> list[dict[str, Any]]:
-    """Return the searches of a sweep, that of the latest suggestion last.
+    """Return a sweep's searches, with the most recently active one last.
 
-    Returns:
-        about: what decides a search's results; events: [kind, number of the point, value], kind is
-        "ask" (value: the point), "tell" (its result), "report" ([round, value]) or "prune" (the
-        last). Every point was asked for in order.
+    Each search has `about`, the settings that determine its results, and `events`, a list of
+    `[kind, trial number, value]`. The kinds and their values are "ask" (the suggested settings),
+    "tell" (the result), "report" (`[round, value]`), "prune" (the last value) and "fail" (null).
+    Trials are numbered in the order of their "ask" events.
 
     Raises:
-        OtherSearch: the journal is damaged.
-        StoreError: it cannot be read.
+        SearchJournalError: The journal is damaged.
+        StoreError: The journal cannot be read.
     """
     content = files.read_bytes(place, NAME)
     if content is None:
         return []
     try:
         searches = json.loads(content)
-        return [_checked(each) for each in (searches if isinstance(searches, list) else [searches])]
+        return [
+            _validate(each) for each in (searches if isinstance(searches, list) else [searches])
+        ]
     except (ValueError, TypeError, KeyError) as error:
         raise OtherSearch(
             f"{files.shown(place)}/{NAME}: damaged ({files.one_line(error)}); {ANEW}"
         ) from None
 
 
-def _checked(search: Mapping[str, Any]) -> dict[str, Any]:
+def _validate(search: Mapping[str, Any]) -> dict[str, Any]:
     asked = 0
     for kind, number, value in search["events"]:
         if kind == "ask" and number == asked and isinstance(value, dict):
@@ -61,34 +63,28 @@ def _checked(search: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def write(place: files.Place, searches: Sequence[Mapping[str, Any]]) -> None:
-    """Write the searches of a sweep, as `read` returns them.
-
-    Raises:
-        StoreError: they cannot be written.
-    """
+    """Write a sweep's searches, in the format that `read` returns."""
     files.write_bytes(place, NAME, json.dumps(searches).encode())
 
 
 def study(place: files.Place) -> optuna.Study | None:
-    """Return the latest search of which something has ended, to look at; None where there is none.
-
-    Raises:
-        StoreError: the journal cannot be read.
-    """
+    """Return the latest search with finished trials as an in-memory Optuna study, or None."""
     import optuna
 
     for search in reversed(read(place)):
-        if ended := _ended(search):
+        if trials := _finished_trials(search):
             optuna.logging.set_verbosity(optuna.logging.ERROR)
-            way = optuna.study.StudyDirection
-            direction = way.MAXIMIZE if search["about"]["mode"] == "max" else way.MINIMIZE
-            searched = optuna.create_study(direction=direction, study_name=files.shown(place))
-            searched.add_trials(ended)
-            return searched
+            directions = optuna.study.StudyDirection
+            direction = (
+                directions.MAXIMIZE if search["about"]["mode"] == "max" else directions.MINIMIZE
+            )
+            restored = optuna.create_study(direction=direction, study_name=files.shown(place))
+            restored.add_trials(trials)
+            return restored
     return None
 
 
-def _ended(search: Mapping[str, Any]) -> list[optuna.trial.FrozenTrial]:
+def _finished_trials(search: Mapping[str, Any]) -> list[optuna.trial.FrozenTrial]:
     from optuna.distributions import json_to_distribution
     from optuna.trial import TrialState, create_trial
 
@@ -96,8 +92,10 @@ def _ended(search: Mapping[str, Any]) -> list[optuna.trial.FrozenTrial]:
     axes = {key: json_to_distribution(json.dumps(axis)) for key, axis in space.items()}
     for kind, number, value in search["events"]:
         if kind == "ask":
-            own = {key: axes[key] for key in value}
-            points.append({"params": value, "distributions": own, "intermediate_values": {}})
+            distributions = {key: axes[key] for key in value}
+            points.append(
+                {"params": value, "distributions": distributions, "intermediate_values": {}}
+            )
         elif kind == "report":
             points[number]["intermediate_values"][value[0]] = value[1]
         elif kind == "fail":

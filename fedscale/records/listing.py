@@ -1,4 +1,4 @@
-"""What lies in a sweep's folder: packs with the rows of many runs, and files of single runs."""
+"""List a sweep's result files: packs, which hold many runs, and per-run files."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from fedscale.records.files import Place, StoreError
 from fedscale.records.schemas import SCHEMAS
 
 ALL_COLUMNS = "all-columns.parquet"
-"""A file without rows that comes first in its folder: readers take the columns from the first."""
+"""An empty table with every column. It sorts first, so Parquet readers adopt its schema."""
 LIVE = "_live"
-"""Folder of the runs that are in no pack yet; other readers pass over it."""
+"""Subfolder for runs that are not packed yet. Parquet readers skip names that start with "_"."""
 
 _TABLES = {"run" if table == "runs" else table: table for table in SCHEMAS}
-"""How the name of a run's file begins → its table."""
+"""Prefix of a per-run file's name → table name."""
 _PACK = re.compile(r"(pack-\d{5}|run-[^/]+)\.parquet")
 _RUN_FILE = re.compile(
     rf"(?:run_id=)?([^/]+)/({'|'.join(_TABLES)})(?:-(\d{{5,}})-(\d{{5,}}))?\.parquet"
@@ -27,9 +27,9 @@ _RUN_FILE = re.compile(
 
 
 class RunFile(NamedTuple):
-    """A file with rows of one run, or a pack: its `run_id` is "".
+    """A result file and the range of rounds that it covers.
 
-    First and last round are 0 where a table has one file per run.
+    `run_id` is "" for a pack. `first` and `last` are 0 for tables with one file per run.
     """
 
     path: str
@@ -45,13 +45,13 @@ class Listing:
     system: fs.FileSystem
     folder: str
     packs: dict[str, dict[str, RunFile]] = field(default_factory=lambda: {t: {} for t in SCHEMAS})
-    """Table → its packs by name; the packs of one name in all tables have the same runs."""
+    """Table → file name → pack. Packs with the same name hold the same runs in every table."""
     run_files: dict[str, list[RunFile]] = field(default_factory=lambda: {t: [] for t in SCHEMAS})
-    """Table → files of single runs: the living ones', and all of earlier versions."""
+    """Table → per-run files, from unpacked runs and from releases that had no packs."""
 
 
 class DamagedFile(StoreError):
-    """A file that is not whole, or files that do not belong together."""
+    """A result file is corrupt or inconsistent with the other files of its sweep."""
 
 
 def folder_of(place: Place, sweep: str) -> tuple[fs.FileSystem, str]:
@@ -60,19 +60,19 @@ def folder_of(place: Place, sweep: str) -> tuple[fs.FileSystem, str]:
 
 
 def file_name(table: str, first: int = 0, last: int = 0) -> str:
-    """Return the name of a run's file, with its first and last round where a table has several."""
+    """Return the name of a per-run file, including its range of rounds if one is given."""
     name = next(name for name, known in _TABLES.items() if known == table)
     return f"{name}-{first:05d}-{last:05d}.parquet" if last else f"{name}.parquet"
 
 
 def look(system: fs.FileSystem, folder: str) -> Listing:
-    """List a sweep's folder.
+    """List the result files in a sweep's folder.
 
-    A run's rows are written into its pack before its own files are removed, those of `runs` last.
-    So `_live` is listed first and `runs` second: what is missing in one is there in the next.
+    Packing writes the packs, `runs` last, before it deletes per-run files. Listing `_live` first
+    and `runs` second therefore never misses a run that is being packed concurrently.
 
     Raises:
-        StoreError: the folder cannot be listed; a file that is not of the records.
+        StoreError: The folder cannot be listed or contains an unrecognized file.
     """
     listing = Listing(system, folder)
     for path in _paths(system, f"{folder}/{LIVE}"):
@@ -80,10 +80,10 @@ def look(system: fs.FileSystem, folder: str) -> Listing:
         listing.run_files[table].append(file)
     for name in SCHEMAS:
         for path in _paths(system, f"{folder}/{name}"):
-            inside = path.removeprefix(f"{folder}/{name}/")
-            if _PACK.fullmatch(inside):
-                listing.packs[name][inside] = RunFile(path)
-            elif inside != ALL_COLUMNS:
+            relative = path.removeprefix(f"{folder}/{name}/")
+            if _PACK.fullmatch(relative):
+                listing.packs[name][relative] = RunFile(path)
+            elif relative != ALL_COLUMNS:
                 table, file = _run_file(path, f"{folder}/{name}")
                 if table != name:
                     raise StoreError(f"{path}: not a file of the {name} table; move it elsewhere")
@@ -92,26 +92,27 @@ def look(system: fs.FileSystem, folder: str) -> Listing:
 
 
 def living(system: fs.FileSystem, folder: str, table: str) -> list[RunFile]:
-    """Return the files of a table of one living run, given the run's folder."""
-    there = [_run_file(path, folder.rpartition("/")[0]) for path in _paths(system, folder)]
-    return [file for name, file in there if name == table]
+    """Return one table's files in the folder of an unpacked run."""
+    entries = [_run_file(path, folder.rpartition("/")[0]) for path in _paths(system, folder)]
+    return [file for name, file in entries if name == table]
 
 
 def without_overlaps(run_files: Iterable[RunFile], run_ids: Collection[str]) -> list[RunFile]:
-    """Return the files of some runs, but for those inside of the range of another.
+    """Return the files of the given runs, except those whose rounds another file covers.
 
     Raises:
-        DamagedFile: two files have a round in part.
+        DamagedFile: The rounds of two files overlap only partially.
     """
     latest: dict[str, RunFile] = {}
     kept = []
     for file in sorted(run_files, key=lambda file: (file.run_id, file.first, -file.last)):
-        before = latest.get(file.run_id, RunFile(""))
-        if file.run_id not in run_ids or 0 < file.last <= before.last:
+        previous = latest.get(file.run_id, RunFile(""))
+        if file.run_id not in run_ids or 0 < file.last <= previous.last:
             continue
-        if 0 < file.first <= before.last:
+        if 0 < file.first <= previous.last:
             raise DamagedFile(
-                f"{file.path}: has rounds {file.first}..{before.last} that {before.path} has too"
+                f"{file.path}: rounds {file.first}..{previous.last} are also in {previous.path}; "
+                "delete the run's folder to rerun it"
             )
         latest[file.run_id] = file
         kept.append(file)
@@ -119,7 +120,7 @@ def without_overlaps(run_files: Iterable[RunFile], run_ids: Collection[str]) -> 
 
 
 def _paths(system: fs.FileSystem, folder: str) -> list[str]:
-    """Return the committed files below a folder, sorted; none where there is no folder."""
+    """Return the sorted paths of the committed files under a folder, which may be missing."""
     with files.named(folder):
         infos = system.get_file_info(fs.FileSelector(folder, recursive=True, allow_not_found=True))
     return sorted(
@@ -134,7 +135,7 @@ def _run_file(path: str, folder: str) -> tuple[str, RunFile]:
     match = _RUN_FILE.fullmatch(path.removeprefix(f"{folder}/"))
     if match is None:
         table = folder.rpartition("/")[2]
-        where = "records" if table == LIVE else f"{table} table"
+        where = "stored results" if table == LIVE else f"{table} table"
         raise StoreError(f"{path}: not a file of the {where}; move it elsewhere")
     run_id, name, first, last = match.groups()
     return _TABLES[name], RunFile(path, run_id, int(first or 0), int(last or 0))

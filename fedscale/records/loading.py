@@ -1,4 +1,4 @@
-"""A sweep's records as users and figures read them: `fedscale.load`."""
+"""`fedscale.load`: read a sweep's results into pandas, hiding superseded runs."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from fedscale.compat.decorators import backward_compatible
 from fedscale.records import files, reading
 from fedscale.records.files import Place
 from fedscale.records.keys import LAYOUT_KEYS, filled
@@ -14,12 +15,13 @@ if TYPE_CHECKING:
     import pandas as pd
 
 PREFERRED = "_code.json"
-"""File of a sweep's folder: the code of parts from outside of the package that it uses now."""
+"""File that lists the code hashes of custom components, most recently used last."""
 
 REPEATS = ("seed", "eval_every", *LAYOUT_KEYS)
-"""Keys in which runs of one setting may differ."""
+"""Keys that may differ between repetitions of the same configuration."""
 
 
+@backward_compatible("calls.load")
 def load(
     path_or_uri: Place,
     table: str = "rounds",
@@ -27,31 +29,37 @@ def load(
     *,
     replaced: bool = False,
 ) -> pd.DataFrame:
-    """Read one table of a sweep; of runs that were made again, only the newest.
+    """Load one result table of a sweep as a DataFrame.
 
     Args:
-        path_or_uri: folder of the sweep (`results/dfrost_eps`, `s3://bucket/results/dfrost_eps`).
+        path_or_uri: The sweep's folder, such as `results/dfrost_eps` or `s3://bucket/dfrost_eps`.
         table: "rounds", "clients", "runs" or "clusters".
-        where: rows to keep, as column → value or list of values.
-        replaced: also runs that were made again since: a part's code has changed, or they are
-            measured more often.
+        where: Row filter, as column → value or list of values. `{"label": ""}` excludes reference
+            runs.
+        replaced: Also return runs that were superseded by a rerun with changed component code or
+            evaluation settings.
 
     Returns:
-        The table's columns; for all but `runs` also the run's label, method, seed, status,
-        precision and one column per configuration key, so that one can group by "merge.epsilon"
-        among the swept runs (`where={"label": ""}`; reference runs have a label). A key that a
-        run does not have is null.
-        Sorted by the configuration keys that vary over the sweep, seed, round (S) and client.
+        The table, joined with each run's label, method, seed, status, precision and one column per
+        setting (null if the run lacks it). Rows are sorted by the settings that vary, then by seed,
+        round and client.
 
     Raises:
-        ValueError: an unknown table or column.
-        StoreError: no such sweep, or a file that is not a complete file of this store.
+        ValueError: The table or a column in `where` is unknown.
+        StoreError: The sweep does not exist or has a damaged file.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> small = {"backbone.name": "mlp", "data.clients": 4, "data.train_size": 200}
+        >>> run = fs.run(fs.preset("fedavg", rounds=2, **small), results="results")
+        >>> fs.load("results/runs")["round"].tolist()
+        [1, 2]
     """
     records = reading.load(path_or_uri, table, where)
-    coded = any(name.endswith(".code") for name in records.columns)
-    often = [key for key in ("eval_every", "data.eval_size") if key in records.columns]
-    measured = (records[often].nunique() > 1).any()
-    if replaced or not (coded or measured):
+    has_code = any(name.endswith(".code") for name in records.columns)
+    evaluation_keys = [key for key in ("eval_every", "data.eval_size") if key in records.columns]
+    evaluation_varies = (records[evaluation_keys].nunique() > 1).any()
+    if replaced or not (has_code or evaluation_varies):
         return records
     content = files.read_bytes(path_or_uri, PREFERRED)
     runs = newest(reading.load(path_or_uri, "runs"), json.loads(content) if content else ())
@@ -59,34 +67,34 @@ def load(
 
 
 def prefer(folder: Place, configs: Sequence[str]) -> None:
-    """Note the code that a sweep uses now: its runs count, even if others were made later.
+    """Record which component code a sweep uses now, so that `load` prefers runs of that code.
 
     Args:
-        folder: of the sweep.
-        configs: of the runs with such parts, as JSON.
+        folder: The sweep's folder.
+        configs: JSON configurations of the runs that have custom components.
     """
     if codes := sorted({Split.of(text).code for text in configs}):
         content = files.read_bytes(folder, PREFERRED)
-        before = [code for code in (json.loads(content) if content else ()) if code not in codes]
-        files.write_bytes(folder, PREFERRED, json.dumps(before + codes).encode())
+        earlier = [code for code in (json.loads(content) if content else ()) if code not in codes]
+        files.write_bytes(folder, PREFERRED, json.dumps(earlier + codes).encode())
 
 
 def newest(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.DataFrame:
-    """Return the runs with the newest code, of those with the same settings.
+    """Drop runs that a rerun with the same settings has superseded.
 
-    Seeds count together: a seed that has not been made again yet is left out. Of runs that differ
-    only in how often they were measured, the last that is complete counts.
+    Code versions are never mixed within a configuration: a seed that has not been rerun with the
+    newest code is dropped. Among runs that differ only in evaluation interval or sample size, the
+    latest completed one is kept.
 
     Args:
-        runs: the table `runs`.
-        preferred: codes that count before all others, the last before those before it, as `Split`
-            has them.
+        runs: The `runs` table.
+        preferred: Values of `RerunKey.code` that take priority over start time, highest last.
     """
     import pandas as pd
 
     parts = pd.DataFrame(map(Split.of, runs["config"]), runs.index, Split._fields)
-    place = {code: number for number, code in enumerate(preferred)}
-    parts = parts.assign(used=parts["code"].map(place).fillna(-1), start=runs["start"])
+    priority = {code: number for number, code in enumerate(preferred)}
+    parts = parts.assign(used=parts["code"].map(priority).fillna(-1), start=runs["start"])
     parts = parts.sort_values(["used", "start"], kind="stable")
     parts = parts[parts["code"] == parts.groupby("settings")["code"].transform("last")]
     complete = runs["status"].eq("completed").reindex(parts.index)
@@ -95,13 +103,13 @@ def newest(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.DataFrame:
 
 
 class Split(NamedTuple):
-    """A run's configuration in parts that say what is the same run, made again."""
+    """A configuration split into settings, seed and code, to recognize reruns."""
 
     settings: str
-    """All that changes a result, but for the seed, the code and how it is measured on the way."""
+    """JSON of the settings that affect the final result, excluding seed and code."""
     seed: int
     code: str
-    """The hashes of the files of parts from outside of the package."""
+    """JSON of each component's code hash."""
 
     @staticmethod
     def of(config: str) -> Split:

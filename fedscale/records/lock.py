@@ -1,12 +1,12 @@
-"""One writer per sweep: on a disk a lock, in an object store a mark that its holder renews.
+"""Allow one writer per sweep, using a file lock on local disks and a lease elsewhere.
 
-The lock is that of the file `<sweep>/_lock`, which names its holder; it goes with the process. Some
-network disks have no locks: they get a mark, too.
+The lock file `<sweep>/_lock` names its holder and is released when that process exits. Object
+stores and network filesystems without locks use a lease: a file `<sweep>/_writer-…` that its holder
+renews periodically.
 
-A mark is a file `<sweep>/_writer-…`. Who starts writes his own, then looks for others: of two that
-start at once at least one sees the other, so two never go on. A mark that is not renewed is that of
-a dead process; a process that was only cut off from the store finds its mark gone and gives way.
-Times are the store's own.
+A process writes its lease before it looks for others, so two processes that start together cannot
+both proceed. A lease that is not renewed expires. If its holder was only disconnected, it finds the
+lease deleted and stops. Lease ages are computed from the store's timestamps.
 """
 
 from __future__ import annotations
@@ -27,34 +27,35 @@ from pyarrow import fs
 from fedscale.records import files
 
 RENEW_S = 10.0
-"""Seconds between two renewals of a mark."""
+"""Lease renewal interval in seconds."""
 DEAD_S = 40.0
-"""Seconds without renewal after which a mark counts for nothing."""
+"""Seconds after which a lease that was not renewed expires."""
 LOOKS = 6
-"""Renewals in a row at which another's mark is there, after which this process gives way: more than
-the mark of a process that was killed can live."""
+"""A writer stops after seeing a competing lease at this many consecutive renewals, which is longer
+than the lease of a killed process lasts.
+"""
 
 
 class Claimed(files.StoreError):
-    """Another process writes there."""
+    """The sweep's folder is locked by another process or cannot be locked."""
 
 
 @contextlib.contextmanager
 def claimed(place: files.Place, give_way: Callable[[], None]) -> Iterator[None]:
-    """Keep other sweeps from writing to a sweep's folder while inside.
+    """Hold exclusive write access to a sweep's folder.
 
     Args:
-        place: the folder.
-        give_way: called once, from another thread, if a mark is another's now.
+        place: The sweep's folder or URI.
+        give_way: Called once, from a background thread, if the lease is lost to another process.
 
     Raises:
-        Claimed: another process writes there, or the lock cannot be had.
-        StoreError: a mark cannot be written, or a dead one not removed.
+        SweepLockedError: Another process is writing there, or the lock file cannot be opened.
+        StoreError: A lease cannot be written, or an expired one cannot be deleted.
     """
     system, folder = files.locate(place)
     lock = _lock(folder) if system.type_name == "local" else None
     if lock is None:
-        with _marked(system, folder, files.shown(place), give_way):
+        with _hold_lease(system, folder, files.shown(place), give_way):
             yield
         return
     try:
@@ -64,28 +65,28 @@ def claimed(place: files.Place, give_way: Callable[[], None]) -> Iterator[None]:
 
 
 def is_locked(place: files.Place) -> bool:
-    """Return whether a sweep writes to a folder now, as far as can be seen from here."""
+    """Return whether a process currently holds the folder's lock or an unexpired lease."""
     system, folder = files.locate(files.absolute_path(place))
     if system.type_name == "local" and _has_lock(f"{folder}/_lock"):
         return True
     now = datetime.now(timezone.utc)
-    marks = _marks(system, folder).values()
-    return any((now - written).total_seconds() < DEAD_S for written in marks)
+    renewals = _lease_times(system, folder).values()
+    return any((now - written).total_seconds() < DEAD_S for written in renewals)
 
 
 def _has_lock(path: str) -> bool:
     try:
         handle = os.open(path, os.O_RDONLY)
     except OSError as error:
-        return not isinstance(error, FileNotFoundError)  # not ours to read
+        return not isinstance(error, FileNotFoundError)  # Assume that an unreadable lock is held.
     try:
-        return _try(handle, fcntl.LOCK_SH) is False
+        return _try_lock(handle, fcntl.LOCK_SH) is False
     finally:
         os.close(handle)
 
 
-def _try(handle: int, kind: int) -> bool | None:
-    """Lock a file; False: another process has it locked. None: the disk has no locks."""
+def _try_lock(handle: int, kind: int) -> bool | None:
+    """Try to lock a file. Return False if it is already locked, None if locks are unsupported."""
     try:
         fcntl.flock(handle, kind | fcntl.LOCK_NB)
     except OSError as error:
@@ -94,7 +95,7 @@ def _try(handle: int, kind: int) -> bool | None:
 
 
 def _lock(folder: str) -> int | None:
-    """Lock a folder on a disk; return the open file that has the lock, or None without locks."""
+    """Lock a local folder. Return the lock's file descriptor, or None if locks are unsupported."""
     path = f"{folder}/_lock"
     try:
         os.makedirs(folder, exist_ok=True)
@@ -104,109 +105,111 @@ def _lock(folder: str) -> int | None:
             f"{files.shown(path)} cannot be locked ({error.strerror}); remove it or choose another "
             "folder"
         ) from None
-    for _ in range(5):  # `is_locked` has it for a moment
-        locked = _try(handle, fcntl.LOCK_EX)
+    for _ in range(5):  # `is_locked` holds the lock briefly.
+        locked = _try_lock(handle, fcntl.LOCK_EX)
         if locked is not False:
             break
         time.sleep(0.05)
     if locked:
         with contextlib.suppress(OSError):  # a full disk
             os.ftruncate(handle, 0)
-            os.pwrite(handle, _name(), 0)
+            os.pwrite(handle, _holder_name(), 0)
         return handle
     holder = os.pread(handle, 200, 0)
     os.close(handle)
     if locked is None:
         return None
     raise Claimed(
-        f"another sweep is writing to {files.shown(folder)}{_by(holder)}; wait for it or choose "
-        f"another folder; if that process is gone, remove {files.shown(path)}"
+        f"another sweep is writing to {files.shown(folder)}{_holder_suffix(holder)}; wait for it "
+        f"or choose another folder; if that process is gone, remove {files.shown(path)}"
     )
 
 
-def _name() -> bytes:
+def _holder_name() -> bytes:
     return f"process {os.getpid()} on {socket.gethostname()}".encode()
 
 
-def _by(holder: bytes | None) -> str:
-    """Return a holder's name behind a comma, or nothing: it may have none."""
+def _holder_suffix(holder: bytes | None) -> str:
+    """Format a lock's holder as a message suffix, or return "" if the holder is unknown."""
     text = " ".join((holder or b"").decode(errors="replace").split())
     return f", {text}" if text.startswith("process ") else ""
 
 
 @contextlib.contextmanager
-def _marked(
+def _hold_lease(
     system: fs.FileSystem, folder: str, shown: str, give_way: Callable[[], None]
 ) -> Iterator[None]:
-    """Have a mark in a folder while inside; errors call the folder `shown`."""
-    mine = f"{folder}/_writer-{uuid.uuid4().hex}"
-    files.put(system, mine, _name())
+    """Hold a lease on a folder. `shown` is the folder's name in error messages."""
+    lease = f"{folder}/_writer-{uuid.uuid4().hex}"
+    files.put(system, lease, _holder_name())
     try:
-        ages = _ages(system, folder, mine)
-        if living := {path: age for path, age in ages.items() if age < DEAD_S}:
-            last = min(living, key=living.__getitem__)
+        ages = _lease_ages(system, folder, lease)
+        if active := {path: age for path, age in ages.items() if age < DEAD_S}:
+            last = min(active, key=active.__getitem__)
             raise Claimed(
-                f"another sweep is writing to {shown}{_by(files.get(system, last))} (its last "
-                f"sign: {max(0.0, living[last]):.0f} s ago); wait for it or choose another folder; "
-                f"if it was killed, its mark is void after {DEAD_S:.0f} s"
+                f"another sweep is writing to {shown}{_holder_suffix(files.get(system, last))} "
+                f"(last active {max(0.0, active[last]):.0f} s ago); wait for it or choose another "
+                f"folder; if it was killed, its lease expires after {DEAD_S:.0f} s"
             )
-        for dead in ages:
-            with contextlib.suppress(files.NotThere), files.named(dead):
-                system.delete_file(dead)
-        with _renewed(system, mine, give_way):
+        for expired in ages:
+            with contextlib.suppress(files.NotThere), files.named(expired):
+                system.delete_file(expired)
+        with _keep_renewing(system, lease, give_way):
             yield
     finally:
         with contextlib.suppress(OSError):
-            system.delete_file(mine)
+            system.delete_file(lease)
 
 
-def _marks(system: fs.FileSystem, folder: str) -> dict[str, datetime]:
-    """Return when each mark was written, by its path."""
+def _lease_times(system: fs.FileSystem, folder: str) -> dict[str, datetime]:
+    """Return the last renewal time of each lease, by path."""
     with files.named(folder):
         infos = system.get_file_info(fs.FileSelector(folder, allow_not_found=True))
     return {info.path: info.mtime for info in infos if info.base_name.startswith("_writer-")}
 
 
-def _ages(system: fs.FileSystem, folder: str, mine: str) -> dict[str, float]:
-    """Return the seconds since each mark but mine was renewed, seen from when mine was written."""
-    times = _marks(system, folder)
-    if mine not in times:
-        raise files.NotThere(f"{mine}: removed by another process")
-    now = times.pop(mine)
+def _lease_ages(system: fs.FileSystem, folder: str, lease: str) -> dict[str, float]:
+    """Return the age in seconds of every other lease, relative to this process's lease."""
+    times = _lease_times(system, folder)
+    if lease not in times:
+        raise files.NotThere(f"{lease}: removed by another process")
+    now = times.pop(lease)
     return {path: (now - written).total_seconds() for path, written in times.items()}
 
 
-def _renew(system: fs.FileSystem, mine: str) -> None:
+def _renew(system: fs.FileSystem, lease: str) -> None:
     if system.type_name != "local":
-        files.put(system, mine, _name())
+        files.put(system, lease, _holder_name())
         return
-    with files.named(mine):  # `put` has a partial file for a moment, which `remove_partial` removes
-        os.utime(mine)
+    with files.named(lease):  # Avoid `put`: `remove_partial` could delete its temporary file.
+        os.utime(lease)
 
 
 @contextlib.contextmanager
-def _renewed(system: fs.FileSystem, mine: str, give_way: Callable[[], None]) -> Iterator[None]:
-    over = threading.Event()
-    folder = mine.rpartition("/")[0]
+def _keep_renewing(
+    system: fs.FileSystem, lease: str, give_way: Callable[[], None]
+) -> Iterator[None]:
+    stopped = threading.Event()
+    folder = lease.rpartition("/")[0]
 
     def renew() -> None:
         others: list[set[str]] = []
-        while not over.wait(RENEW_S):
+        while not stopped.wait(RENEW_S):
             try:
-                ages = _ages(system, folder, mine)
+                ages = _lease_ages(system, folder, lease)
                 others = [*others, {path for path, age in ages.items() if age < DEAD_S}][-LOOKS:]
                 if len(others) == LOOKS and set.intersection(*others):
                     return give_way()
-                _renew(system, mine)
+                _renew(system, lease)
             except files.NotThere:
                 return give_way()
             except files.StoreError:
-                pass  # the store may be back the next time
+                pass  # Retry at the next renewal.
 
     thread = threading.Thread(target=renew, daemon=True)
     thread.start()
     try:
         yield
     finally:
-        over.set()
+        stopped.set()
         thread.join()

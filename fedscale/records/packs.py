@@ -1,11 +1,12 @@
-"""Packs: the rows of ended runs, a hundred runs and more to a file.
+"""Compact the results of finished runs into packs: Parquet files that hold many runs each.
 
-A living run writes small files below `_live`. Once it has ended, `pack` moves its rows into the
-packs, which other readers see: `runs/pack-00001.parquet`, `rounds/pack-00001.parquet` and so on
-have the same runs. Only the one writer of a sweep calls what is here.
+A running experiment writes small files under `_live`. After it ends, `pack` moves its rows to
+`runs/pack-00001.parquet`, `rounds/pack-00001.parquet` and so on. Callers must hold the sweep's
+lock.
 
-Every file appears whole, those of `runs` last. A run is packed when its row is in a pack of `runs`.
-Until then, and after a crash at any point, its own files count; `tidy` removes what is left of it.
+Each file is written atomically and `runs` is written last, so a run is packed exactly when a pack
+of `runs` lists it. Until then its per-run files are authoritative, which makes a crash at any point
+safe. `clean_up` removes the leftovers.
 """
 
 from __future__ import annotations
@@ -42,36 +43,36 @@ from fedscale.records.tables import (
 )
 
 SIZE = 128
-"""Runs of a pack that takes no more."""
+"""A pack with at least this many runs is not appended to."""
 ORDER = tuple(reversed(SCHEMAS))
-"""The tables as they are packed; a run's row in `runs` comes last."""
+"""The order in which tables are packed. Writing `runs`, the last one, commits the pack."""
 
 
 def pack(
     root: Place, sweep: str, run_ids: Collection[str] | None = None, alone: bool = False
 ) -> int:
-    """Move ended runs into packs; return how many.
+    """Move finished runs into packs and return their number.
 
-    A run with a damaged file stays where it is: `load` names the file.
+    A run with a damaged file is left unpacked, and `load` reports that file.
 
     Args:
-        root: folder or URI of the results.
-        sweep: name of the sweep.
-        run_ids: runs that nobody writes any more; None = all.
-        alone: give each a pack of its own, over an earlier one, but no failed run over a complete
-            one. Several processes may do so.
+        root: The results folder or URI.
+        sweep: The sweep's name.
+        run_ids: Runs that are no longer being written; all by default.
+        alone: Write a separate pack per run, which several processes may do concurrently. It
+            replaces an earlier pack of that run, unless only the earlier attempt completed.
 
     Raises:
-        StoreError: something cannot be read or written; nothing is lost.
+        StoreError: A read or write failed. No results are lost.
     """
     system, folder = folder_of(root, sweep)
     listing = look(system, folder)
-    living = {file.run_id for file in listing.run_files["runs"] if f"/{LIVE}/" in file.path}
+    unpacked = {file.run_id for file in listing.run_files["runs"] if f"/{LIVE}/" in file.path}
     if run_ids is not None:
-        living &= {*run_ids}
+        unpacked &= {*run_ids}
     if alone:
-        for run_id in living:
-            name, ended = f"run-{run_id}.parquet", _ended(listing, [run_id])
+        for run_id in unpacked:
+            name, ended = f"run-{run_id}.parquet", _read_finished(listing, [run_id])
             earlier = ""
             if ended and name in listing.packs["runs"]:
                 with suppress(DamagedFile):  # it is replaced
@@ -80,17 +81,19 @@ def pack(
                 _remove(system, [f"{folder}/{LIVE}/{run_id}"])
             else:
                 write_pack(system, folder, name, set(), ended)
-        return len(living)
-    before = members(listing) if living else {}
-    # What was packed when a process ended before it could tidy up.
-    packed = living & set().union(*before.values())
+        return len(unpacked)
+    before = members(listing) if unpacked else {}
+    # A killed process may have packed these runs without deleting their per-run files.
+    packed = unpacked & set().union(*before.values())
     _remove(system, (f"{folder}/{LIVE}/{run_id}" for run_id in packed))
     last = last_number(before)
     name = f"pack-{last:05d}.parquet"
-    there = before.get(name, set())
-    if not 0 < len(there) < SIZE:
-        name, there = f"pack-{last + 1:05d}.parquet", set()
-    return write_pack(system, folder, name, there, _ended(listing, sorted(living - packed)))
+    kept = before.get(name, set())
+    if not 0 < len(kept) < SIZE:
+        name, kept = f"pack-{last + 1:05d}.parquet", set()
+    return write_pack(
+        system, folder, name, kept, _read_finished(listing, sorted(unpacked - packed))
+    )
 
 
 Rows = dict[str, list[pa.Table]]
@@ -99,9 +102,9 @@ Rows = dict[str, list[pa.Table]]
 def write_pack(
     system: fs.FileSystem, folder: str, name: str, there: set[str], ended: dict[str, Rows]
 ) -> int:
-    """Write the rows of ended runs into a pack, beside those of the runs that are `there`.
+    """Add finished runs to a pack, keeping the runs listed in `there`.
 
-    The pack may hold rows of more runs: a process ended before it wrote them into `runs`.
+    Any other rows in the pack are leftovers of an interrupted write and are dropped.
     """
     for table in ORDER if ended else ():
         path = f"{folder}/{table}/{name}"
@@ -111,22 +114,22 @@ def write_pack(
         if old and there:
             rows.insert(0, only(read_file(system, table, RunFile(path)), there))
         if sum(map(len, rows)):
-            together = joined(rows)
-            write_columns(system, folder, table, together.schema)
-            write(system, path, together)
+            combined = joined(rows)
+            write_columns(system, folder, table, combined.schema)
+            write(system, path, combined)
         elif old:
             system.delete_file(path)
     _remove(system, (f"{folder}/{LIVE}/{run_id}" for run_id in ended))
     return len(ended)
 
 
-def _ended(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows]:
-    """Return the rows of the runs whose record says how they ended, and whose files are whole."""
-    own: dict[str, dict[str, list[RunFile]]] = {name: {t: [] for t in ORDER} for name in run_ids}
+def _read_finished(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows]:
+    """Read the rows of the given runs, skipping those that are still running or damaged."""
+    by_run: dict[str, dict[str, list[RunFile]]] = {name: {t: [] for t in ORDER} for name in run_ids}
     for table in ORDER:
         for file in listing.run_files[table]:
-            if file.run_id in own and f"/{LIVE}/" in file.path:
-                own[file.run_id][table].append(file)
+            if file.run_id in by_run and f"/{LIVE}/" in file.path:
+                by_run[file.run_id][table].append(file)
 
     def rows(run_id: str) -> Rows:
         try:
@@ -135,7 +138,7 @@ def _ended(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows]:
                     read_file(listing.system, table, file)
                     for file in without_overlaps(run_files, [run_id])
                 ]
-                for table, run_files in own[run_id].items()
+                for table, run_files in by_run[run_id].items()
             }
         except (DamagedFile, files.NotThere):
             return {}
@@ -147,65 +150,59 @@ def _ended(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows]:
 
 
 def _status(runs: pa.Table) -> str:
-    """Return how a run ended; runs: its row."""
+    """Return the status in a one-row `runs` table."""
     return str(runs["status"][0].as_py())
 
 
 def last_number(packs: Collection[str]) -> int:
-    """Return the number of the last pack; 0 where there is none."""
+    """Return the highest pack number, or 0 if there are no packs."""
     return max((int(name[5:10]) for name in packs if name.startswith("pack-")), default=0)
 
 
 def tidy(root: Place, sweep: str) -> set[str]:
-    """Remove what killed processes left half-done; return all runs that have records.
+    """Remove leftovers of killed processes and return the IDs of all stored runs.
 
-    That are files half-written, and rows of runs which a pack has in other tables, but not in
-    `runs`.
-
-    Raises:
-        StoreError: something cannot be read or written.
+    Leftovers are temporary files, and packed rows whose run never reached the pack of `runs`.
     """
     system, folder = folder_of(root, sweep)
     files.remove_partial(system, folder)
     listing = look(system, folder)
     packed = members(listing)
     for table in ORDER[:-1]:
-        for name, inside in members(listing, table).items():
-            if left := inside - packed.get(name, set()):
+        for name, run_ids in members(listing, table).items():
+            if orphans := run_ids - packed.get(name, set()):
                 file = listing.packs[table][name]
-                _cut(system, file.path, read_file(system, table, file), left)
-    alone = {file.run_id for run_files in listing.run_files.values() for file in run_files}
-    return alone.union(*packed.values())
+                _drop_runs(system, file.path, read_file(system, table, file), orphans)
+    unpacked_ids = {file.run_id for run_files in listing.run_files.values() for file in run_files}
+    return unpacked_ids.union(*packed.values())
 
 
 def take_out(
     root: Place, sweep: str, *, anew: Collection[str] = (), reopen: Collection[str] = ()
 ) -> None:
-    """Remove the records of runs that start anew; give those that go on their own files back.
-
-    Raises:
-        StoreError: something cannot be read, written or removed.
-    """
-    gone, back = {*anew}, {*reopen}
-    if not gone | back:
+    """Delete the results of the runs in `anew`, and unpack those in `reopen` so they can resume."""
+    deleted, reopened = {*anew}, {*reopen}
+    if not deleted | reopened:
         return
     system, folder = folder_of(root, sweep)
     listing = look(system, folder)
-    for name, inside in members(listing).items():
-        if not inside & (gone | back):
+    for name, run_ids in members(listing).items():
+        if not run_ids & (deleted | reopened):
             continue
         rows = of_pack(listing, name)
-        for run_id in sorted(inside & back):
+        for run_id in sorted(run_ids & reopened):
             give_back(system, f"{folder}/{LIVE}/{run_id}", run_id, rows)
         for table in reversed(ORDER):
             if table in rows:
-                _cut(system, listing.packs[table][name].path, rows[table], gone | back)
-    alone = (file for run_files in listing.run_files.values() for file in run_files)
-    _remove(system, (file.path.rpartition("/")[0] for file in alone if file.run_id in gone))
+                _drop_runs(system, listing.packs[table][name].path, rows[table], deleted | reopened)
+    unpacked_ids = (file for run_files in listing.run_files.values() for file in run_files)
+    _remove(
+        system, (file.path.rpartition("/")[0] for file in unpacked_ids if file.run_id in deleted)
+    )
 
 
 def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
-    """Return the runs that a table has in every pack, by the pack's name."""
+    """Return the run IDs in each pack of a table, by file name."""
     packs = listing.packs[table]
     rows = read(listing.system, table, [*packs.values()], ["run_id"])
     return {
@@ -215,7 +212,7 @@ def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
 
 
 def of_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
-    """Return the tables of a pack."""
+    """Read every table of a pack."""
     return {
         table: read_file(listing.system, table, listing.packs[table][name])
         for table in ORDER
@@ -226,19 +223,21 @@ def of_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
 def give_back(
     system: fs.FileSystem, folder: str, run_id: str, rows: dict[str, pa.Table], name: str = ""
 ) -> None:
-    """Write a run's rows as files of its own, under another name if there is one."""
-    for table, of_all in rows.items():
-        mine = only(of_all, [run_id])
-        if not len(mine):
+    """Write a packed run's rows back to per-run files, under the run ID `name` if given."""
+    for table, packed_rows in rows.items():
+        run_rows = only(packed_rows, [run_id])
+        if not len(run_rows):
             continue
         if name:
-            mine = with_run_id(mine, pa.array([name] * len(mine)).cast(mine["run_id"].type))
-        rounds = (1, pc.max(mine["round"]).as_py()) if "round" in ROW_KEYS[table] else ()
-        write(system, f"{folder}/{file_name(table, *rounds)}", mine)
+            run_rows = with_run_id(
+                run_rows, pa.array([name] * len(run_rows)).cast(run_rows["run_id"].type)
+            )
+        rounds = (1, pc.max(run_rows["round"]).as_py()) if "round" in ROW_KEYS[table] else ()
+        write(system, f"{folder}/{file_name(table, *rounds)}", run_rows)
 
 
-def _cut(system: fs.FileSystem, path: str, rows: pa.Table, leaving: Collection[str]) -> None:
-    """Write a pack without some of its runs."""
+def _drop_runs(system: fs.FileSystem, path: str, rows: pa.Table, leaving: Collection[str]) -> None:
+    """Rewrite a pack without the given runs, deleting it if it becomes empty."""
     rest = only(rows, set(rows["run_id"].to_pylist()) - {*leaving})
     if len(rest):
         write(system, path, rest)

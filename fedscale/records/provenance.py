@@ -1,4 +1,4 @@
-"""Where a run's numbers come from: time, versions, revision of the source."""
+"""Provenance stored with each run: start time, package versions and git revision."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ def now() -> str:
 
 @lru_cache(maxsize=1)
 def versions() -> str:
-    """Return the versions that numbers depend on, as JSON."""
+    """Return the versions of Python and of the packages that affect results, as JSON."""
     names = ("fedscale-sweeps", "torch", "ray", "timm", "numpy", "scipy", "scikit-learn", "optuna")
-    known = {"python": platform.python_version(), "machine": platform.machine()}
+    installed = {"python": platform.python_version(), "machine": platform.machine()}
     for name in names:
         try:
-            known[name] = metadata.version(name)
+            installed[name] = metadata.version(name)
         except metadata.PackageNotFoundError:
-            known[name] = "not installed"
-    return json.dumps(known, sort_keys=True)
+            installed[name] = "not installed"
+    return json.dumps(installed, sort_keys=True)
 
 
 def changed(text: str) -> str:
-    """Return which of these versions, as `versions` wrote them, are others now; "" if none."""
-    now, then = json.loads(versions()), json.loads(text)
-    return ", ".join(f"{name} {value}" for name, value in then.items() if now.get(name) != value)
+    """Given stored output of `versions`, list the entries that differ from this environment."""
+    now, stored = json.loads(versions()), json.loads(text)
+    return ", ".join(f"{name} {value}" for name, value in stored.items() if now.get(name) != value)
 
 
 @lru_cache(maxsize=1)
 def revision() -> str:
     """Return the git revision of the source tree, or "" when it is not a checkout."""
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             ["git", "describe", "--always", "--dirty", "--abbrev=12"],
             cwd=Path(__file__).parent,
             capture_output=True,
@@ -48,4 +48,4 @@ def revision() -> str:
         )
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return done.stdout.strip() if done.returncode == 0 else ""
+    return process.stdout.strip() if process.returncode == 0 else ""

@@ -1,7 +1,4 @@
-"""What the records hold: a sweep's tables read back, and which of its runs are complete.
-
-Where the files lie and what is in them is said in `fedscale.records.store`.
-"""
+"""Read result tables and find completed runs. `fedscale.records.store` describes the layout."""
 
 from __future__ import annotations
 
@@ -12,9 +9,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import fs
 
+from fedscale.compat.decorators import backward_compatible
 from fedscale.records import files
 from fedscale.records.files import Place, StoreError, join
-from fedscale.records.keys import LATER, NOT_ALWAYS, RUNS
+from fedscale.records.keys import LATER, NOT_ALWAYS, ONLY_FOR, RUNS, selector_key
 from fedscale.records.listing import (
     ALL_COLUMNS,
     LIVE,
@@ -32,7 +30,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 Answer = TypeVar("Answer")
-_JOINED = ("label", "method", "seed", "status", "precision")
+_RUN_COLUMNS = ("label", "method", "seed", "status", "precision")
 
 
 def load(
@@ -40,22 +38,22 @@ def load(
     table: str = "rounds",
     where: Mapping[str, Any] | None = None,
 ) -> pd.DataFrame:
-    """Read one table of a sweep, all its runs; arguments and result as of `newest.load`."""
+    """Read a result table like `fedscale.load`, but include superseded runs."""
     if table not in SCHEMAS:
-        raise ValueError(f"table={table!r}: allowed values: {', '.join(SCHEMAS)}")
-    return _steady(lambda: _load(path_or_uri, table, where))
+        raise ValueError(f"table={table!r}: unknown table; choose from {', '.join(SCHEMAS)}")
+    return _retry_read(lambda: _load(path_or_uri, table, where))
 
 
-def _steady(read: Callable[[], Answer]) -> Answer:
-    """Read again while others write: a file may come or go between two looks at the folder."""
-    said = ""
+def _retry_read(read: Callable[[], Answer]) -> Answer:
+    """Retry a read that raced with a writer. Raise if the same error occurs twice in a row."""
+    previous = ""
     while True:
         try:
             return read()
         except (DamagedFile, files.NotThere) as error:
-            if str(error) == said:
+            if str(error) == previous:
                 raise
-            said = str(error)
+            previous = str(error)
 
 
 def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataFrame:
@@ -67,24 +65,17 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
     except StoreError:
         if not is_sweep(join(place, RUNS)):
             raise
-        rows = ()  # a folder of sweeps, in which that of single runs looks like a table
+        rows = ()  # This is a results root, whose sweep named `runs` looks like a table.
     if not len(rows):
-        inside = sweeps(place)
-        hint = f"; sweeps in it: {', '.join(inside)}" if inside else ""
+        entries = sweeps(place)
+        hint = f"; sweeps in it: {', '.join(entries)}" if entries else ""
         raise StoreError(
             f"{files.shown(place)}: not the folder of a sweep (it has no runs table){hint}"
         )
-    runs = rows.to_pandas()
-    for key in LATER.keys() & set(runs.columns):
-        lacks = runs[key].isna()
-        slot = key.partition(".")[0]
-        if slot in NOT_ALWAYS:
-            lacks &= runs[f"{slot}.name"].notna()
-        runs.loc[lacks, key] = LATER[key]
-    runs = _in_order(runs)
+    runs = _sort_runs(_with_defaults(rows))
     leaves = [name for name in runs.columns if name not in SCHEMAS["runs"].names]
-    beside = runs if table == "runs" else runs[["run_id", *_JOINED, *leaves]]
-    columns = list(dict.fromkeys([*SCHEMAS[table].names, *beside.columns]))
+    settings = runs if table == "runs" else runs[["run_id", *_RUN_COLUMNS, *leaves]]
+    columns = list(dict.fromkeys([*SCHEMAS[table].names, *settings.columns]))
     wanted = {
         name: list(value) if pd.api.types.is_list_like(value) else [value]
         for name, value in (where or {}).items()
@@ -92,48 +83,76 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
     for name in wanted:
         if name not in columns:
             raise ValueError(f"where: unknown column {name!r}; {table} has {', '.join(columns)}")
-    beside = _keep(beside, wanted).reset_index(drop=True)
+    settings = _filter(settings, wanted).reset_index(drop=True)
     if table == "runs":
-        return beside
+        return settings
     known = packed | {file.run_id for file in listing.run_files["runs"]}
     for file in listing.run_files[table]:
         if file.run_id not in known:
             raise DamagedFile(
                 f"{file.path}: there is no record of this run; remove "
-                f"{file.path.rpartition('/')[0]}, the run is then repeated"
+                f"{file.path.rpartition('/')[0]} to rerun it"
             )
-    tables = _rows(listing, table, packed, set(beside["run_id"]))
+    tables = _rows(listing, table, packed, set(settings["run_id"]))
     frame = joined(tables or [SCHEMAS[table].empty_table()]).to_pandas()
+    # A custom metric may share its name with a run's column, such as `precision`.
+    frame = frame.rename(columns={name: f"{name}_metric" for name in (*_RUN_COLUMNS, *leaves)})
     frame["run_id"] = frame["run_id"].astype(str)
-    order = dict(zip(beside["run_id"], range(len(beside)), strict=True))
-    frame = _keep(frame.assign(_order=frame["run_id"].map(order)), wanted)
+    order = dict(zip(settings["run_id"], range(len(settings)), strict=True))
+    frame = _filter(frame.assign(_order=frame["run_id"].map(order)), wanted)
     frame = frame.sort_values(["_order", *ROW_KEYS[table]], kind="stable").reset_index(drop=True)
-    noted = [name for name in frame.columns if name not in columns and name != "_order"]
-    run = beside.drop(columns="run_id").take(frame.pop("_order").to_numpy(int))
-    return pd.concat([frame, run.reset_index(drop=True)], axis=1)[columns + noted]
+    extra = [name for name in frame.columns if name not in columns and name != "_order"]
+    run = settings.drop(columns="run_id").take(frame.pop("_order").to_numpy(int))
+    return pd.concat([frame, run.reset_index(drop=True)], axis=1)[columns + extra]
 
 
-def _keep(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.DataFrame:
+def _with_defaults(rows: pa.Table) -> pd.DataFrame:
+    """Convert `runs` to pandas, filling in settings that were added after a run was stored.
+
+    A custom component may have a field with the same name and another type. A default that does
+    not fit the column's type is left null.
+    """
+    runs = rows.to_pandas()
+    for key in LATER.keys() & set(runs.columns):
+        try:
+            default = pa.scalar(LATER[key]).cast(rows[key].type).as_py()
+        except pa.ArrowException:
+            continue
+        if not isinstance(default, str) and default != LATER[key]:
+            continue
+        slot = key.partition(".")[0]
+        component = runs.reindex(columns=[selector_key(slot)]).iloc[:, 0]
+        missing = runs[key].isna()
+        if key in ONLY_FOR:
+            missing &= component.isin(ONLY_FOR[key])
+        elif slot in NOT_ALWAYS:
+            missing &= component.notna()
+        runs.loc[missing, key] = default
+    return runs
+
+
+def _filter(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.DataFrame:
     for name, values in wanted.items():
         if name in frame.columns:
             frame = frame[frame[name].isin(values)]
     return frame
 
 
-def _in_order(runs: pd.DataFrame) -> pd.DataFrame:
+def _sort_runs(runs: pd.DataFrame) -> pd.DataFrame:
     runs["run_id"] = runs["run_id"].astype(str)
     leaves = [name for name in runs.columns if name not in SCHEMAS["runs"].names]
     varying = sorted(name for name in leaves if runs[name].nunique() > 1)
     return runs.sort_values(["label", *varying, "seed", "run_id"], kind="stable")
 
 
+@backward_compatible("records.runs")
 def _runs(listing: Listing, columns: Sequence[str] = ()) -> tuple[pa.Table, set[str]]:
-    """Return the rows of `runs`, and the runs that are in packs."""
+    """Return the `runs` table and the IDs of the packed runs."""
     packs = read(listing.system, "runs", [*listing.packs["runs"].values()], columns)
     packed = {run_id for rows in packs for run_id in rows["run_id"].to_pylist()}
     run_files = listing.run_files["runs"]
-    alone = without_overlaps(run_files, {file.run_id for file in run_files} - packed)
-    tables = [*packs, *read(listing.system, "runs", alone, columns)]
+    unpacked = without_overlaps(run_files, {file.run_id for file in run_files} - packed)
+    tables = [*packs, *read(listing.system, "runs", unpacked, columns)]
     return joined(plain(tables or [SCHEMAS["runs"].empty_table()])), packed
 
 
@@ -144,23 +163,19 @@ def _rows(
     run_ids: Collection[str],
     columns: Sequence[str] = (),
 ) -> list[pa.Table]:
-    """Return a table's rows of some runs, each from the place where its run's row is."""
+    """Read a table's rows for the given runs, from packs or per-run files as appropriate."""
     wanted = {*packed} & {*run_ids}
     paths = [*listing.packs[table].values()] if wanted else []
     packs = read(listing.system, table, paths, columns)
-    # All packs at once: as many as there are would else each look through all wanted runs.
+    # Filter once after concatenating; filtering each pack would take quadratic time.
     rows = [only(joined(plain(packs)), wanted)] if packs else []
-    alone = without_overlaps(listing.run_files[table], {*run_ids} - {*packed})
-    return rows + plain(read(listing.system, table, alone, columns))
+    unpacked = without_overlaps(listing.run_files[table], {*run_ids} - {*packed})
+    return rows + plain(read(listing.system, table, unpacked, columns))
 
 
 def completed(root: Place, sweep: str) -> frozenset[str]:
-    """Return the runs that need not run again: completed, with all rounds and their last clients.
-
-    Raises:
-        StoreError: a file that is not a complete file of this store.
-    """
-    return _steady(lambda: _completed(look(*folder_of(root, sweep))))
+    """Return the IDs of completed runs whose rounds and final client rows are all stored."""
+    return _retry_read(lambda: _completed(look(*folder_of(root, sweep))))
 
 
 def _completed(listing: Listing) -> frozenset[str]:
@@ -168,54 +183,42 @@ def _completed(listing: Listing) -> frozenset[str]:
     runs = rows.filter(pc.equal(rows["status"], "completed"))
     steps = dict(zip(runs["run_id"].to_pylist(), runs["steps"].to_pylist(), strict=True))
     done = set(steps)
-    for table, how in (("rounds", "count_distinct"), ("clients", "max")):
+    for table, aggregate in (("rounds", "count_distinct"), ("clients", "max")):
         tables = _rows(listing, table, packed, done, ["run_id", "round"])
         reached = dict.fromkeys(steps, 0)
         if tables:
-            last = joined(tables).group_by("run_id").aggregate([("round", how)])
+            last = joined(tables).group_by("run_id").aggregate([("round", aggregate)])
             reached |= zip(
-                last["run_id"].to_pylist(), last[f"round_{how}"].to_pylist(), strict=True
+                last["run_id"].to_pylist(), last[f"round_{aggregate}"].to_pylist(), strict=True
             )
         done = {run_id for run_id in done if reached[run_id] == steps[run_id]}
     return frozenset(done)
 
 
 def reaches(root: Place, sweep: str, run_id: str, last: int) -> bool:
-    """Whether the rows of a run's rounds 1..last, and of the clients at the last, are there.
-
-    Raises:
-        StoreError: a file that is not of this store.
-    """
+    """Return whether rounds 1 to `last` and the client rows of round `last` are stored."""
     system, folder = folder_of(root, sweep)
-    own = f"{folder}/{LIVE}/{run_id}"
-    if not living(system, own, "runs"):
+    run_folder = f"{folder}/{LIVE}/{run_id}"
+    if not living(system, run_folder, "runs"):
         return run_id in completed(root, sweep)
     covered = 0
-    for file in without_overlaps(living(system, own, "rounds"), [run_id]):
+    for file in without_overlaps(living(system, run_folder, "rounds"), [run_id]):
         covered = file.last if file.first == covered + 1 else covered
-    clients = living(system, own, "clients")
+    clients = living(system, run_folder, "clients")
     return covered >= last and any(file.first <= last <= file.last for file in clients)
 
 
 def sweeps(root: Place) -> list[str]:
-    """Return the names of the sweeps recorded below `root`, sorted.
-
-    Raises:
-        StoreError: there is no such folder.
-    """
+    """Return the sorted names of the sweeps under `root`. Raise StoreError if it is missing."""
     system, folder = files.locate(root)
     with files.named(folder):
-        inside = system.get_file_info(fs.FileSelector(folder))
-        names = sorted(info.base_name for info in inside if info.type == fs.FileType.Directory)
+        entries = system.get_file_info(fs.FileSelector(folder))
+        names = sorted(info.base_name for info in entries if info.type == fs.FileType.Directory)
     return [name for name in names if name[0] not in "._" and is_sweep(join(root, name))]
 
 
 def tables(folder: Place) -> list[str]:
-    """Return which tables a sweep's folder has.
-
-    Raises:
-        StoreError: the folder cannot be listed.
-    """
+    """Return the names of the tables that exist in a sweep's folder."""
     system, path = files.locate(folder)
     with files.named(path):
         infos = system.get_file_info([f"{path}/{name}" for name in SCHEMAS])
@@ -223,12 +226,12 @@ def tables(folder: Place) -> list[str]:
 
 
 def is_sweep(folder: Place) -> bool:
-    """Whether a folder is that of a sweep: it has records of runs."""
+    """Return whether a folder holds the results of one sweep."""
     system, path = files.locate(folder)
-    inside = set()
+    entries = set()
     for name in ("runs", LIVE):
         with files.named(path):
-            chosen = fs.FileSelector(f"{path}/{name}", allow_not_found=True)
-            inside |= {info.base_name for info in system.get_file_info(chosen)}
-    # Where single runs are recorded, `runs` is a sweep's folder, not a table.
-    return bool(inside - {ALL_COLUMNS}) and not inside & {"runs", LIVE}
+            selector = fs.FileSelector(f"{path}/{name}", allow_not_found=True)
+            entries |= {info.base_name for info in system.get_file_info(selector)}
+    # In a results root, `runs` is the folder of standalone runs, not a table.
+    return bool(entries - {ALL_COLUMNS}) and not entries & {"runs", LIVE}

@@ -1,6 +1,6 @@
-"""Runs that are there already, taken over: under new names, from other sweeps, from shorter runs.
+"""Reuse stored runs: relabel them, copy them from other sweeps, or extend shorter ones.
 
-Only the one writer of a sweep calls what is here.
+Callers must hold the lock of the destination sweep.
 """
 
 from __future__ import annotations
@@ -22,16 +22,7 @@ from fedscale.records.tables import joined, only, read_file, write, write_column
 
 
 def rename(root: Place, sweep: str, names: Mapping[str, tuple[str, str]]) -> None:
-    """Write another case and label into the records of runs.
-
-    Args:
-        root: folder or URI of the results.
-        sweep: name of the sweep.
-        names: run → (case, label).
-
-    Raises:
-        StoreError: something cannot be read or written.
-    """
+    """Change the case and label of stored runs. `names` maps run IDs to (case, label)."""
     system, folder = folder_of(root, sweep)
     listing = look(system, folder)
     for file in [*listing.packs["runs"].values(), *listing.run_files["runs"]]:
@@ -46,9 +37,9 @@ def rename(root: Place, sweep: str, names: Mapping[str, tuple[str, str]]) -> Non
             text = json.dumps(tree, sort_keys=True, separators=(",", ":"))
             new.append(rewritten(row, label=label, config=text))
         unchanged = only(rows, {*rows["run_id"].to_pylist()} - renamed)
-        together = joined([unchanged, *new])
-        write_columns(system, folder, "runs", together.schema)
-        write(system, file.path, together)
+        combined = joined([unchanged, *new])
+        write_columns(system, folder, "runs", combined.schema)
+        write(system, file.path, combined)
 
 
 def copy(
@@ -58,84 +49,80 @@ def copy(
     configs: Mapping[str, str],
     labels: Mapping[str, str],
 ) -> dict[str, str]:
-    """Copy complete runs of other sweeps; return the sweep that each comes from.
+    """Copy matching completed runs from other sweeps and return each copied run's source sweep.
 
-    Only those that would come out the same here: of the same layout, made by the same versions.
+    A run matches only if its configuration, worker layout and package versions are identical.
 
     Args:
-        root: folder or URI of the results.
-        sources: names of the other sweeps.
-        sweep: name of the sweep that gets them.
-        configs: run → its configuration here, as JSON.
-        labels: run → its label here, if it has one.
-
-    Raises:
-        StoreError: something cannot be written.
+        root: The results folder or URI.
+        sources: Names of the sweeps to copy from.
+        sweep: Name of the destination sweep.
+        configs: Run ID → JSON configuration in the destination sweep.
+        labels: Run ID → label in the destination sweep, for reference runs.
     """
     system, folder = folder_of(root, sweep)
-    own = packs.members(look(system, folder))
-    left = {run: json.loads(configs[run]) for run in configs.keys() - set().union(*own.values())}
-    number, copied_from = packs.last_number(own), dict[str, str]()
+    existing = packs.members(look(system, folder))
+    missing = {
+        run: json.loads(configs[run]) for run in configs.keys() - set().union(*existing.values())
+    }
+    number, copied_from = packs.last_number(existing), dict[str, str]()
     for source in sources:
-        for inside, rows in _with(*folder_of(root, source), left):
+        for members, rows in _packs_containing(*folder_of(root, source), missing):
             copies: dict[str, packs.Rows] = {}
-            for row in only(rows["runs"], inside).to_pylist():
-                run_id, asked = row["run_id"], left[row["run_id"]]
-                same = {**filled(json.loads(row["config"])), "case": asked["case"]} == asked
+            for row in only(rows["runs"], members).to_pylist():
+                run_id, wanted = row["run_id"], filled(missing[row["run_id"]])
+                same = {**filled(json.loads(row["config"])), "case": wanted["case"]} == wanted
                 if row["status"] == "completed" and same and row["versions"] == versions():
-                    now = {"label": labels.get(run_id, ""), "config": configs[run_id]}
-                    copied = {name: [only(of_all, [run_id])] for name, of_all in rows.items()}
-                    copied["runs"] = [rewritten(row, sweep=sweep, **now)]
+                    updated = {"label": labels.get(run_id, ""), "config": configs[run_id]}
+                    copied = {name: [only(packed, [run_id])] for name, packed in rows.items()}
+                    copied["runs"] = [rewritten(row, sweep=sweep, **updated)]
                     copies[run_id] = {table: copied.get(table, []) for table in packs.ORDER}
             if copies:
                 number += 1
                 packs.write_pack(system, folder, f"pack-{number:05d}.parquet", set(), copies)
             for run_id in copies:
                 copied_from[run_id] = source
-                del left[run_id]
+                del missing[run_id]
     return copied_from
 
 
-def _with(
+def _packs_containing(
     system: fs.FileSystem, folder: str, run_ids: Collection[str]
 ) -> Iterator[tuple[set[str], dict[str, pa.Table]]]:
-    """Yield each pack that has some of the runs: which, and its tables.
+    """Yield the matching run IDs and the tables of each pack that holds any of the given runs.
 
-    A sweep may write there: rows of other runs may not be whole. What is damaged is passed over.
+    Damaged packs are skipped. Rows of other runs may be incomplete if that sweep is running.
     """
-    with suppress(StoreError):  # who reads that sweep itself is told
+    with suppress(StoreError):  # Damage is reported when the source sweep itself is loaded.
         listing = look(system, folder)
-        for name, inside in packs.members(listing).items():
-            if mine := inside & {*run_ids}:
+        for name, members in packs.members(listing).items():
+            if matching := members & {*run_ids}:
                 with suppress(StoreError):
                     rows = packs.of_pack(listing, name)
-                    yield mine, rows
+                    yield matching, rows
 
 
 def branch(
     root: Place, sweep: str, starts: Mapping[str, str], configs: Mapping[str, str]
 ) -> set[str]:
-    """Give new runs the rows of packed ones, as files of their own; return which got them.
+    """Start new runs from copies of packed runs' rows and return the IDs of the new runs.
 
     Args:
-        root: folder or URI of the results.
-        sweep: name of the sweep.
-        starts: new run → the run whose rows it gets.
-        configs: new run → its configuration, as JSON.
-
-    Raises:
-        StoreError: something cannot be read or written.
+        root: The results folder or URI.
+        sweep: The sweep's name.
+        starts: New run ID → ID of the run to copy.
+        configs: New run ID → JSON configuration.
     """
     system, folder = folder_of(root, sweep)
     listing, branched = look(system, folder), set[str]()
-    for name, inside in packs.members(listing).items():
-        branches = {new: old for new, old in starts.items() if old in inside}
+    for name, members in packs.members(listing).items():
+        branches = {new: old for new, old in starts.items() if old in members}
         rows = packs.of_pack(listing, name) if branches else {}
         for new, old in branches.items():
             (row,) = only(rows["runs"], [old]).to_pylist()
-            now = rewritten(row, run_id=new, config=configs[new], status="running")
-            write(system, f"{folder}/{LIVE}/{new}/{file_name('runs')}", now)
-            further = {table: of_all for table, of_all in rows.items() if table != "runs"}
+            updated = rewritten(row, run_id=new, config=configs[new], status="running")
+            write(system, f"{folder}/{LIVE}/{new}/{file_name('runs')}", updated)
+            further = {table: packed for table, packed in rows.items() if table != "runs"}
             packs.give_back(system, f"{folder}/{LIVE}/{new}", old, further, new)
             branched.add(new)
     return branched

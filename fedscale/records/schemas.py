@@ -1,7 +1,6 @@
-"""Columns of the records, and rows checked against them.
+"""Schemas of the result tables, and validation of rows against them.
 
-pyarrow by itself takes 1.5 for an integer and True for a number, so every value is checked here:
-a run's last act must not be a row that no one can read.
+Every value is checked explicitly, because pyarrow accepts 1.5 as an integer and True as a float.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ _FLOAT, _LONG, _INT, _TEXT = pa.float64(), pa.int64(), pa.int32(), pa.string()
 
 
 def _schema(*columns: tuple[pa.DataType, str]) -> pa.Schema:
-    """Columns as (type, names); a "!" after a name = never null."""
+    """Build a schema from (type, space-separated names). A trailing "!" means not nullable."""
     return pa.schema(
         pa.field(name.rstrip("!"), kind, nullable=not name.endswith("!"))
         for kind, names in columns
@@ -73,38 +72,31 @@ SCHEMAS: dict[str, pa.Schema] = {
         (pa.list_(_TEXT), "optimizers"),
     ),
 }
-"""Columns of the tables. Accuracies are shares (0 to 1) over clients, on the global test set,
-`own` ones on test images that are distributed as the client's own labels; `accuracy_ci` is half
-the 95 % interval of `accuracy_mean`, 0 where all test images were scored (older records lack both);
-bytes are sums over the clients of a round, seconds are summed over the workers; null = not
-measured. `label` names a reference run that the swept ones are set beside, and is "" for those.
-`round` counts the steps of a run (`steps` in all), `cycle` the cycles of τ_a + τ_r steps (0 where
-there are none). `clusters` has the partitions that a run in cycles chose from, S clusters each:
-devices of every cluster, and what `graphs.clusters` says of them, null where nothing was chosen;
-beside the chosen one the network's links and the devices' kinds of optimizer, to draw it by.
-`runs` has one more column per leaf of `config` (canonical JSON), named by its dotted key; `rounds`
-one more float column for each that a part from outside of the package records, and `clients` for
-each of `metric`."""
+"""The built-in columns of each result table, which docs/records.md describes.
+
+`runs` also has one column per setting, named by its dotted key. `rounds` and `clients` also have a
+float column for each value that a metric, task or custom component records.
+"""
 
 ROW_KEYS = {
     table: [column.name for column in schema if column.type == _INT and not column.nullable]
     for table, schema in SCHEMAS.items()
 }
-"""Table → the columns that tell a run's rows apart: its whole numbers that are never null."""
+"""Table → the columns that identify a row within one run."""
 
 STATUSES = ("running", "completed", "diverged", "failed", "pruned")
 
 
 def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
-    """Return rows as the named table.
+    """Validate rows and convert them to an Arrow table.
 
     Args:
-        table: a name in `SCHEMAS`.
-        rows: mappings with every field of the table; None or NaN for what was not measured. Rows
-            that belong to a round may have further fields, numbers.
+        table: A name in `SCHEMAS`.
+        rows: Mappings with the table's fields; None or NaN marks a missing value. Rows of `rounds`
+            and `clients` may have extra numeric fields.
 
     Raises:
-        ValueError: a field is missing, unknown or of the wrong type; names the field and value.
+        ValueError: A field is missing, unknown or of the wrong type.
     """
     schema = SCHEMAS[table]
     if table == "rounds":
@@ -118,7 +110,7 @@ def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
             raise ValueError(f"{table}: a row has no field {', '.join(missing)}")
         if unknown := [name for name in row if name not in schema.names]:
             raise ValueError(f"{table}: a row has the unknown field {', '.join(map(str, unknown))}")
-    columns = [[_value(table, field, row[field.name]) for row in rows] for field in schema]
+    columns = [[_checked_value(table, field, row[field.name]) for row in rows] for field in schema]
     try:
         return pa.table(
             [pa.array(c, f.type) for c, f in zip(columns, schema, strict=True)], schema=schema
@@ -128,31 +120,35 @@ def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
 
 
 def run_table(record: Mapping[str, Any]) -> pa.Table:
-    """Return a run's row: the fields of `SCHEMAS["runs"]`, and one column per leaf of its config.
+    """Return a one-row `runs` table, with an extra column for each setting in the configuration.
 
     Raises:
-        ValueError: as `to_table`; an unknown status; a leaf that is no bool, int, float or str.
+        ValueError: A field or the status is invalid, or a setting is not a bool, int, float or str.
     """
     table = to_table("runs", [record])
     if record["status"] not in STATUSES:
-        raise ValueError(f"runs.status={record['status']!r}: allowed values: {', '.join(STATUSES)}")
-    own = SCHEMAS["runs"].names
-    others = {name for schema in SCHEMAS.values() for name in schema.names if name not in own}
-    for key, value in _leaves(_config(record["config"])):
-        if key in others:
-            raise ValueError(f"runs.config: {key}={value!r}: the name is a column of another table")
-        if key not in own:
+        raise ValueError(f"runs.status={record['status']!r}: expected one of {', '.join(STATUSES)}")
+    built_in = SCHEMAS["runs"].names
+    reserved = {
+        name for schema in SCHEMAS.values() for name in schema.names if name not in built_in
+    }
+    for key, value in _leaves(_parse_config(record["config"])):
+        if key in reserved:
+            raise ValueError(
+                f"runs.config: {key}={value!r}: the name is a result column; rename it"
+            )
+        if key not in built_in:
             table = table.append_column(key, pa.array([value], _leaf_type(key, value)))
     return table
 
 
 def rewritten(row: Mapping[str, Any], **changes: Any) -> pa.Table:
-    """Return a recorded run's row with other values of some fields; see `run_table`."""
+    """Rebuild a stored row of `runs` with some fields changed."""
     return run_table({name: row[name] for name in SCHEMAS["runs"].names} | changes)
 
 
 def common(schemas: Iterable[pa.Schema]) -> pa.Schema:
-    """Return the columns of all schemas; where types differ a number, or text if that fails."""
+    """Return the union of the schemas. Conflicting types are promoted, or become strings."""
     columns: dict[str, pa.Field] = {}
     for column in (column for schema in schemas for column in schema):
         known = columns.setdefault(column.name, column)
@@ -168,28 +164,30 @@ def common(schemas: Iterable[pa.Schema]) -> pa.Schema:
 
 def all_columns(runs: pa.Schema) -> pa.Schema:
     """Return the columns of all tables together, all of them nullable."""
-    unified = pa.unify_schemas([*(SCHEMAS[name] for name in SCHEMAS if name != "runs"), runs])
+    unified = common([*(SCHEMAS[name] for name in SCHEMAS if name != "runs"), runs])
     return pa.schema([field.with_nullable(True) for field in unified])
 
 
 def check_names(sweep: str, run_id: str) -> None:
-    """Check that the names can be part of paths and come back from them as they were.
-
-    Raises:
-        ValueError: they cannot; says what is allowed.
-    """
+    """Raise ValueError unless the sweep name and run ID are safe to use as folder names."""
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]*", str(sweep)):
-        raise ValueError(f"sweep={sweep!r}: need letters, digits, '_', '.', '-'")
-    # A run_id of digits would come back from the path as a number.
+        raise ValueError(
+            f"sweep={sweep!r}: a sweep name must start with a letter or digit and contain only "
+            "letters, digits, '_', '.' and '-'"
+        )
+    # Parquet readers would parse an all-digit run ID in a path as a number.
     if not re.fullmatch(r"[A-Za-z][A-Za-z0-9_.-]*", str(run_id)):
-        raise ValueError(f"run_id={run_id!r}: need a letter, then letters, digits, '_', '.', '-'")
+        raise ValueError(
+            f"run_id={run_id!r}: a run ID must start with a letter and contain only letters, "
+            "digits, '_', '.' and '-'"
+        )
 
 
-def _value(table: str, field: pa.Field, value: Any) -> Any:
+def _checked_value(table: str, field: pa.Field, value: Any) -> Any:
     kind: type = str
     if value is not None and pa.types.is_list(field.type):
-        inside = field.type.value_field.with_name(field.name).with_nullable(False)
-        return [_value(table, inside, element) for element in value]
+        item = field.type.value_field.with_name(field.name).with_nullable(False)
+        return [_checked_value(table, item, element) for element in value]
     if pa.types.is_boolean(field.type) and isinstance(value, bool | np.bool_):
         return bool(value)
     if pa.types.is_floating(field.type):
@@ -201,24 +199,24 @@ def _value(table: str, field: pa.Field, value: Any) -> Any:
     if value is None and field.nullable:
         return None
     if not isinstance(value, kind) or isinstance(value, bool):
-        raise ValueError(f"{table}.{field.name}={value!r}: need {field.type}")
+        raise ValueError(f"{table}.{field.name}={value!r}: expected {field.type}")
     return value
 
 
-def _config(text: str) -> Mapping[str, Any]:
+def _parse_config(text: str) -> Mapping[str, Any]:
     try:
         tree = json.loads(text)
     except ValueError:
         tree = None
     if not isinstance(tree, dict):
-        raise ValueError(f"runs.config={text[:80]!r}: need a JSON object")
+        raise ValueError(f"runs.config={text[:80]!r}: expected a JSON object")
     return tree
 
 
 def _leaf_type(key: str, value: Any) -> pa.DataType:
     kinds = {bool: pa.bool_(), int: _LONG, float: _FLOAT, str: _TEXT}
     if type(value) not in kinds:
-        raise ValueError(f"runs.config: {key}={value!r}: need a bool, int, float or str")
+        raise ValueError(f"runs.config: {key}={value!r}: expected a bool, int, float or str")
     return kinds[type(value)]
 
 

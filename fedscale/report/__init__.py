@@ -1,1 +1,1 @@
-"""Tables, figures and the page for the browser, made from the records alone."""
+"""Tables, figures and the HTML report, built from stored results only."""

@@ -1,4 +1,4 @@
-"""What a panel of a figure shows and how its axes are scaled."""
+"""Choose the metrics, scales and labels of figure axes."""
 
 from __future__ import annotations
 
@@ -11,32 +11,38 @@ from matplotlib.axes import Axes
 from matplotlib.ticker import FuncFormatter, MaxNLocator, NullLocator
 
 from fedscale.report import legends, scores
-from fedscale.report.tables import noted, text
+from fedscale.report.escaping import plot_text
+from fedscale.report.tables import noted, summary_column, text
 from fedscale.tasks.measures import Measure
 
 LOG_SPAN = 30.0
 """Positive values that span more than this factor get a logarithmic axis."""
 CLOSE = 0.08
-"""So do swept values that lie nearer together than this share of the axis: their names overlap."""
+"""Swept values closer than this fraction of the axis get a log scale, to separate their labels."""
 
 _LABELS = {
-    "local.steps": "steps between two exchanges",
-    "merge.epsilon": "entropy weight ε of the OT merge",
-    "merge.lam": "regularization weight λ of the OT merge",
+    "local.steps": "local steps per round",
+    "local.lr": "client learning rate",
+    "server.name": "server optimizer",
+    "server.lr": "server learning rate",
+    "server.momentum": "server momentum",
+    "regime.clients_per_round": "clients per round",
+    "merge.epsilon": "entropy weight ε of OT aggregation",
+    "merge.lam": "regularization weight λ of OT aggregation",
     "prompts.count": "prompts per client",
-    "graph.name": "communication graph",
+    "graph.name": "topology",
 }
 PANEL_LETTERS = 58
-"""Letters of a tick label that fit side by side under one panel."""
+"""Number of tick-label characters that fit across one panel."""
 
 
 class Panel(NamedTuple):
-    """A measure that a panel shows."""
+    """A metric plotted in one panel of a figure."""
 
     column: str
-    """Its mean in a `sweep_table`."""
+    """The column of `sweep_table` that holds the metric's mean over seeds."""
     recorded: str
-    """Column of `rounds`."""
+    """The metric's column in `rounds`."""
     factor: float
     label: str
     is_score: bool = False
@@ -53,45 +59,54 @@ _PANELS = {
 
 
 def score_label(score: Measure, on: str = "on the test set") -> str:
-    """Return what stands at the axis of a score."""
+    """Return the axis label of a primary metric."""
     return f"{score.title} {on}{' (%)' * score.percent}"
 
 
-def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
-    """Return what both panels show: the score, and a metric of one's own if there is one.
+def split_label(score: Measure, records: pd.DataFrame) -> str:
+    """Return the axis label of a primary metric, naming the split that the runs evaluated."""
+    return score_label(score, f"on the {scores.split_name(records)} set")
 
-    Of other measures one that is the same in all runs tells nothing. Runs of two tasks have their
-    scores beside each other.
+
+def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
+    """Choose the metrics for a figure's two panels.
+
+    Primary metrics come first, then the `metric` component, then `beside` and other diagnostics
+    that are not constant, and finally the local score.
     """
     tasks = scores.of(done)
-    found = [Panel(s.name, s.mean, s.factor, score_label(s), True) for s in tasks[:2]]
+    candidates = [Panel(s.name, s.mean, s.factor, split_label(s, done), True) for s in tasks[:2]]
     if "metric.name" in done and done["metric.name"].notna().any():
-        found += [Panel(name, name, 1.0, name) for name in noted(done)[-1:]]
-    asked = (_PANELS[name] for name in (beside, "consensus_error", "prompt_spread"))
-    found += [panel for panel in asked if done[panel.recorded].nunique() > (len(done) > 1)]
-    own, score = f"{tasks[0].name}_own", tasks[0]
-    label = score_label(score, "on the clients' own labels")
-    return [*found, Panel(own, f"{own}_mean", score.factor, label, True)][:2]
+        candidates += [
+            Panel(summary_column(name, done), name, 1.0, name) for name in noted(done)[-1:]
+        ]
+    diagnostics = (_PANELS[name] for name in (beside, "consensus_error", "prompt_spread"))
+    candidates += [
+        panel for panel in diagnostics if done[panel.recorded].nunique() > (len(done) > 1)
+    ]
+    local, score = f"{tasks[0].name}_own", tasks[0]
+    label = score_label(score, f"on local {scores.split_name(done)} data")
+    return [*candidates, Panel(local, f"{local}_mean", score.factor, label, True)][:2]
 
 
 def places(values: pd.Series) -> dict[Any, float]:
-    """Where each value of the swept key lies: itself, or its index when it is no number."""
+    """Map swept values to x coordinates: numbers to themselves, categories to their index."""
     if pd.api.types.is_numeric_dtype(values) and not pd.api.types.is_bool_dtype(values):
         return {value: float(value) for value in values.unique()}
     return {value: float(index) for index, value in enumerate(values.unique())}
 
 
 def scale(axes: Axes, places: list[tuple[Any, float]]) -> None:
-    """Scale the horizontal axis to swept values and name them: (value, place) each."""
+    """Set the x axis's scale and ticks from (swept value, coordinate) pairs."""
     x = [place for _, place in places]
     if not x:
         return
     if any(value != place for value, place in places):
-        names = [text(value).replace("$", r"\$") for value, _ in places]
+        names = [plot_text(text(value)) for value, _ in places]
         axes.set_xticks(x, names)
         axes.set_xlim(-0.5, len(x) - 0.5)
-        room = PANEL_LETTERS / len(names)
-        if any((len(name) + len(other)) / 2 + 1 > room for name, other in pairwise(names)):
+        available = PANEL_LETTERS / len(names)
+        if any((len(name) + len(other)) / 2 + 1 > available for name, other in pairwise(names)):
             axes.tick_params(axis="x", rotation=20 if len(names) <= 8 else 35)
             for name in axes.get_xticklabels():
                 name.set_horizontalalignment("right")
@@ -113,19 +128,19 @@ def scale(axes: Axes, places: list[tuple[Any, float]]) -> None:
 
 
 def count_along(axes: Axes, label: str) -> None:
-    """Name a horizontal axis that counts: its ticks are whole numbers."""
+    """Label the x axis and restrict its ticks to integers."""
     axes.set_xlabel(label)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
 
 
 def is_wide(values: pd.Series) -> bool:
-    """Return whether positive values span so much that a logarithmic axis shows them better."""
+    """Return whether the values are positive and span enough for a logarithmic axis."""
     finite = values[np.isfinite(values)]
     return len(finite) > 0 and finite.min() > 0 and finite.max() / finite.min() > LOG_SPAN
 
 
 def axis_label(key: str) -> str:
-    """Return what stands at the axis of a key."""
+    """Return the axis label for a configuration key."""
     if (name := legends.name(key)) != key or key in ("case", "method"):
-        return name.replace("$", r"\$")
+        return plot_text(name)
     return f"{_LABELS[key]} ({key})" if key in _LABELS else key

@@ -1,13 +1,14 @@
-"""The look of all figures: size, colours, panels, legend, and the files that they become.
+"""Shared figure layout: size, colours, panels, legends and file output.
 
-Figures are drawn for the screen; those made inside `drawn_for` are for print. In a notebook a
-figure as the last line of a cell shows itself.
+Figures are sized for the screen, or for print inside `output_format`. They display automatically in
+notebooks.
 """
 
 from __future__ import annotations
 
 import io
 import os
+import re
 import sys
 import textwrap
 from collections.abc import Iterator, Sequence
@@ -19,6 +20,7 @@ from typing import Any
 from matplotlib import rc_context, rcParams
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.legend import Legend
 
 from fedscale.records import files
 
@@ -28,21 +30,21 @@ COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7a
 @dataclass(frozen=True)
 class _Page:
     width: float
-    """Inches."""
-    letters: float
-    """Their size in points."""
+    """Figure width in inches."""
+    font_size: float
+    """Font size in points."""
     panel: float
-    """Height of a panel, as a multiple of `letters`."""
-    beside: bool
-    """Panels stand side by side, not one above the other."""
+    """Panel height in inches per point of font size."""
+    horizontal: bool
+    """Whether panels are arranged horizontally instead of vertically."""
     files: dict[str, dict[str, None]]
-    """Ending → metadata to leave out, so that the same records make the same bytes."""
+    """File extension → metadata to omit, so that equal results give identical files."""
 
 
-_PICTURES = {"png": {"Software": None}, "svg": {"Date": None, "Creator": None}}
+_IMAGES = {"png": {"Software": None}, "svg": {"Date": None, "Creator": None}}
 _PRINT = dict.fromkeys(("CreationDate", "Creator", "Producer"))
 _PAGES = {
-    "png": _Page(10.0, 10.0, 0.43, True, _PICTURES),
+    "png": _Page(10.0, 10.0, 0.43, True, _IMAGES),
     "pdf": _Page(7.16, 7.0, 0.43, True, {"pdf": _PRINT}),
     "pdf-column": _Page(3.5, 7.0, 0.33, False, {"column.pdf": _PRINT}),
 }
@@ -51,60 +53,60 @@ _page = ContextVar("page", default=_PAGES["png"])
 
 @contextmanager
 def drawn_for(form: str) -> Iterator[None]:
-    """Draw and save figures in another form than for the screen.
+    """Select the format of figures created and saved in this context.
 
     Args:
-        form: "pdf" for the width of a paper's page (7.16 inches), "pdf-column" for that of one of
-            its two columns (3.5 inches), both without titles; "png" for the screen, with SVG.
+        form: "pdf" for a paper's full width (7.16 inches) or "pdf-column" for one column (3.5
+            inches), both without titles; "png" for PNG and SVG at screen size.
     """
     page = _PAGES[form]
-    small = page.letters / 10
-    before = _page.set(page)
+    ratio = page.font_size / 10
+    token = _page.set(page)
     try:
         with rc_context():
-            rcParams["font.size"] = page.letters
-            rcParams["lines.linewidth"] *= small
-            rcParams["lines.markersize"] *= small
+            rcParams["font.size"] = page.font_size
+            rcParams["lines.linewidth"] *= ratio
+            rcParams["lines.markersize"] *= ratio
             yield
     finally:
-        _page.reset(before)
+        _page.reset(token)
 
 
 def canvas(
     title: str, shared: bool = True, widths: Sequence[float] = (1, 1)
 ) -> tuple[Figure, Sequence[Axes]]:
-    """Return a figure with a title and two panels.
+    """Return a new figure and its two panels.
 
     Args:
-        title: what all of it shows; a paper has a caption instead.
-        shared: the panels have one horizontal scale.
-        widths: of the panels where they stand side by side.
+        title: The figure's title, which PDF formats omit.
+        shared: Whether the panels share their x axis.
+        widths: Relative panel widths in a horizontal arrangement.
     """
     _show_in_notebooks()
     page = _page.get()
     figure = Figure(layout="constrained")
-    if page.beside:
+    if page.horizontal:
         panels = figure.subplots(1, 2, sharex=shared, width_ratios=widths)
     else:
         panels = figure.subplots(2, 1, sharex=shared)
         panels[0].tick_params(labelbottom=True)
-    _size(figure, 1.4)
+    _resize(figure, 1.4)
     for axes in panels:
         axes.grid(color="#e5e5e5", linewidth=0.8)
         axes.set_axisbelow(True)
         axes.spines[["top", "right"]].set_visible(False)
-    if page.files is _PICTURES:
-        letters = int(100 * page.width / page.letters)
-        shown = figure.suptitle(textwrap.fill(title, letters), fontsize="large")
+    if page.files is _IMAGES:
+        line_length = int(100 * page.width / page.font_size)
+        shown = figure.suptitle(textwrap.fill(title, line_length), fontsize="large")
         shown.set_parse_math(False)
     return figure, panels
 
 
-def _size(figure: Figure, lines: float) -> None:
-    """Make room for the panels and so many lines of text."""
+def _resize(figure: Figure, lines: float) -> None:
+    """Resize a figure to fit its panels and the given number of text lines."""
     page = _page.get()
-    panels = 1 if page.beside else 2
-    figure.set_size_inches(page.width, page.letters * (page.panel * panels + 0.022 * lines))
+    panels = 1 if page.horizontal else 2
+    figure.set_size_inches(page.width, page.font_size * (page.panel * panels + 0.022 * lines))
 
 
 def mean_line(axes: Axes, grouped: Any, color: str, label: str) -> None:
@@ -121,38 +123,50 @@ def mean_band(axes: Axes, grouped: Any, unit: float, **look: Any) -> None:
     axes.fill_between(mean.index, low, high, color=look["color"], alpha=0.12, linewidth=0)
 
 
+def _labelled_artists(axes: Axes) -> list[Any]:
+    """Return labelled artists, including those that matplotlib hides for a leading underscore."""
+    artists: list[Any] = [*axes.lines, *axes.patches, *axes.collections, *axes.containers]
+    automatic = r"(_child\d+|_container\d+|_nolegend_)?"
+    return [artist for artist in artists if not re.fullmatch(automatic, artist.get_label() or "")]
+
+
+def add_legend(parent: Figure | Axes, axes: Axes, **options: Any) -> Legend:
+    """Add a legend for the artists in `axes` to `parent`, showing every label literally."""
+    handles = _labelled_artists(axes)
+    legend = parent.legend(handles, ["label"] * len(handles), **options)
+    for text, handle in zip(legend.get_texts(), handles, strict=True):
+        text.set(text=handle.get_label(), parse_math=False)
+    legend.get_title().set_parse_math(False)
+    return legend
+
+
 def finish(figure: Figure, axes: Axes, title: str, note: str) -> Figure:
-    """Add the legend of `axes` below the panels, under its title and a note; return the figure."""
+    """Add the legend of `axes` below the panels, with a title and an optional warning note."""
     page = _page.get()
-    letters = 150 * page.width / page.letters  # that fit side by side
-    handles, labels = axes.get_legend_handles_labels()
-    columns = max(1, int(0.8 * letters / (max(len(label) for label in labels) + 8)))
-    lines = [line for text in (title, note) for line in textwrap.wrap(text, int(letters))]
-    _size(figure, -(-len(labels) // columns) + len(lines))
-    legend = figure.legend(
-        handles,
-        labels,
+    line_length = 150 * page.width / page.font_size  # characters per line
+    labels = [str(handle.get_label()) for handle in _labelled_artists(axes)]
+    columns = max(1, int(0.8 * line_length / (max(map(len, labels), default=0) + 8)))
+    lines = [line for text in (title, note) for line in textwrap.wrap(text, int(line_length))]
+    _resize(figure, -(-len(labels) // columns) + len(lines))
+    legend = add_legend(
+        figure,
+        axes,
         loc="outside lower center",
         ncols=columns,
         frameon=False,
         title="\n".join(lines) or None,
         title_fontsize="small",
     )
-    for text in (*legend.get_texts(), legend.get_title()):
-        text.set_parse_math(False)  # "$" is a user's
     if note:
         legend.get_title().set_color("#b00020")
     return figure
 
 
 def save(figure: Figure, path_stem: files.Place) -> list[str]:
-    """Write `<path_stem>.png` (1200 pixels wide) and `.svg`; inside `drawn_for` .pdf, .column.pdf.
+    """Save a figure and return the paths of the files.
 
-    Returns:
-        Where the files are.
-
-    Raises:
-        StoreError: they cannot be written.
+    By default this writes `<path_stem>.png`, 1200 pixels wide, and `.svg`. Inside `output_format`
+    it writes `.pdf` or `.column.pdf` instead.
     """
     base, mark, query = os.fspath(path_stem).partition("?")
     folder, name = os.path.split(base if "://" in base else os.fspath(path_stem))
@@ -160,7 +174,7 @@ def save(figure: Figure, path_stem: files.Place) -> list[str]:
     written = []
     for kind, metadata in _page.get().files.items():
         sink = io.BytesIO()
-        with rc_context({"svg.hashsalt": "fedscale", "pdf.fonttype": 42}):  # 42: fonts as they are
+        with rc_context({"svg.hashsalt": "fedscale", "pdf.fonttype": 42}):  # Embed TrueType fonts.
             form = kind.rpartition(".")[2]
             figure.savefig(sink, format=form, metadata=metadata, dpi=1200 / figure.get_figwidth())
         written.append(files.write_bytes(place, f"{name}.{kind}", sink.getvalue()))
@@ -168,9 +182,9 @@ def save(figure: Figure, path_stem: files.Place) -> list[str]:
 
 
 def _show_in_notebooks() -> None:
-    """Let a notebook show figures that pyplot did not make; outside of one, do nothing.
+    """Register a PNG formatter with IPython, if it is running.
 
-    IPython shows them only after `%matplotlib inline` or a first use of pyplot.
+    IPython otherwise displays figures only after `%matplotlib inline` or a call to pyplot.
     """
     shell = getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)()
     if shell is None:

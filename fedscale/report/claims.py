@@ -1,7 +1,7 @@
-"""Published numbers beside what was measured.
+"""Compare measured results with the numbers that papers report.
 
-`claims.csv` holds what papers and benchmarks state, and the verdicts. `QUERIES` says which claims
-a sweep's records answer, and how; the others need a scale or data that offline sweeps do not have.
+`analysis/claims.csv` lists the published claims and their verdicts. `QUERIES` maps claims to the
+runs that test them; the other claims need a scale or data that offline sweeps lack.
 """
 
 from __future__ import annotations
@@ -15,24 +15,28 @@ from typing import Any
 import pandas as pd
 from rich.table import Table
 
+from fedscale.report.layout import add_row
 from fedscale.report.tables import at, final_rounds, settings, text, varying_keys
 
 FILE = Path(__file__).parents[2] / "analysis" / "claims.csv"
 
 VERDICTS = ("reproduces", "does not", "not tested")
-"""What `claims.csv` says of a claim; beside it stands where it was tested, or what that would take.
-Empty where nobody has judged it yet."""
+"""Valid values of the `verdict` column, which is empty until a claim has been assessed.
+`setting_tested` says where the claim was tested, or what a test would require.
+"""
 
 
 @dataclass(frozen=True)
 class Query:
-    """Which runs of a sweep answer a claim: a method, where columns have these values.
+    """Selects the runs that test a published claim.
 
-    A tuple holds the values of the scales, where they differ.
-
-    `against` is another method, or "best": the best of the sweep's other methods, of which
-    `davg_adam_pt` is none, since the papers do not have it; `against_where` says where, if not in
-    the same place.
+    Attributes:
+        sweep: The sweep's name.
+        method: The method that the claim is about.
+        where: Required settings. A tuple lists the alternatives used at different scales.
+        against: The baseline method, or "best" for the best other method. `davg_adam_pt` is
+            excluded because the papers do not use it.
+        against_where: The baseline's settings, if they differ from `where`.
     """
 
     sweep: str
@@ -99,18 +103,16 @@ def load() -> pd.DataFrame:
 
 
 def compare(rounds: pd.DataFrame, sweep: str) -> pd.DataFrame:
-    """Set claims beside a sweep's records.
+    """Return one row for each published claim that a sweep tests.
 
     Args:
         rounds: `fedscale.load(folder)`.
-        sweep: its name.
+        sweep: The sweep's name.
 
     Returns:
-        One row per claim that the sweep answers: id, where, setting, claimed, unit and
-        against_claimed as the paper has them, measured and against_measured in percent (means
-        over the seeds that both have), against (the method that was found best, where the claim is
-        against the best), verdict and setting_tested as `claims.csv` has them.
-        Runs that differ in what no claim names, as in their rounds, have rows of their own.
+        The claim's fields from `claims.csv`, the baseline in `against`, and the accuracies
+        `measured` and `against_measured` in percent, averaged over shared seeds. Runs that differ
+        in a setting that no claim specifies get separate rows.
     """
     finals = final_rounds(rounds)
     queries = {name: query for name, query in QUERIES.items() if query.sweep == sweep}
@@ -121,35 +123,37 @@ def compare(rounds: pd.DataFrame, sweep: str) -> pd.DataFrame:
     others += ["scale"] * (finals["scale"].nunique() > 1)
     groups = settings(finals, others) if others else [((), finals)]
     rows = []
-    for values, own in groups:
-        said = "".join(f", {k}={text(v)}" for k, v in zip(others, values, strict=True))
-        rows += _answers(queries, own, said)
+    for values, selected in groups:
+        suffix = "".join(f", {k}={text(v)}" for k, v in zip(others, values, strict=True))
+        rows += _claim_rows(queries, selected, suffix)
     return pd.DataFrame(rows)
 
 
-def _answers(queries: Mapping[str, Query], finals: pd.DataFrame, said: str) -> list[dict[str, Any]]:
-    """Return the rows of claims; what is said of the runs joins the setting."""
+def _claim_rows(
+    queries: Mapping[str, Query], finals: pd.DataFrame, suffix: str
+) -> list[dict[str, Any]]:
+    """Build the comparison row of each claim, appending `suffix` to its setting."""
     rows = []
     for claim in load().to_dict("records"):
         query = queries.get(claim["id"])
         if query is None:
             continue
-        own = _by_seed(finals, query.method, query.where)
-        if own.empty:
+        selected = _by_seed(finals, query.method, query.where)
+        if selected.empty:
             continue
         where = query.where if query.against_where is None else query.against_where
         others = set(finals["method"]) - {query.method, "davg_adam_pt"}
         names = sorted(others) if query.against == "best" else [query.against]
-        each = ((name, _together(own, _by_seed(finals, name, where))) for name in names)
-        found = {name: pair for name, pair in each if pair is not None}
-        alone = query.against if query.against != "best" else ""
-        best = max(found, key=lambda name: found[name][1] - found[name][0], default=alone)
-        measured, other = found.get(best, (float(own.mean()), None))
+        pairs = ((name, _paired_means(selected, _by_seed(finals, name, where))) for name in names)
+        matches = {name: pair for name, pair in pairs if pair is not None}
+        fallback = query.against if query.against != "best" else ""
+        best = max(matches, key=lambda name: matches[name][1] - matches[name][0], default=fallback)
+        measured, other = matches.get(best, (float(selected.mean()), None))
         rows.append(
             {
                 "id": claim["id"],
                 "where": claim["where"],
-                "setting": claim["setting"] + said,
+                "setting": claim["setting"] + suffix,
                 "method": query.method,
                 "claimed": claim["claimed"],
                 "unit": claim["unit"],
@@ -165,12 +169,12 @@ def _answers(queries: Mapping[str, Query], finals: pd.DataFrame, said: str) -> l
 
 
 def render(table: pd.DataFrame, scale: str) -> Table:
-    """Lay `compare`'s rows out for the terminal; names the scale of what was measured."""
+    """Format the output of `compare` for the terminal. `scale` is named in the title."""
     shown = Table(
         title=f"Published numbers, and accuracy % measured at scale {scale}",
-        caption="other data and networks than those published unless the scale is paper: compare "
-        "differences and orders, not values; ahead: the method here less the other here; verdict: "
-        "what this project says of the claim, and where it was tested",
+        caption="Except at scale paper, data and models differ from the papers', so compare "
+        "differences and rankings, not values. Difference: measured method minus measured "
+        "baseline. Verdict: whether the claim reproduces, and in which setting it was tested.",
         title_justify="left",
         caption_justify="left",
     )
@@ -179,18 +183,19 @@ def render(table: pd.DataFrame, scale: str) -> Table:
         "setting",
         "method",
         "published",
-        "here",
-        "against",
+        "measured",
+        "baseline",
         "published",
-        "here",
-        "ahead",
+        "measured",
+        "difference",
         "verdict",
     ]
     for name in head:
         shown.add_column(name, overflow="fold")
     for row in table.to_dict("records"):
-        alone = pd.isna(row["against_measured"])
-        shown.add_row(
+        no_baseline = pd.isna(row["against_measured"])
+        add_row(
+            shown,
             f"{row['id']} ({row['where']})",
             row["setting"],
             row["method"],
@@ -198,25 +203,25 @@ def render(table: pd.DataFrame, scale: str) -> Table:
             f"{row['measured']:.1f}",
             row["against"],
             row["against_claimed"],
-            "" if alone else f"{row['against_measured']:.1f}",
-            "" if alone else f"{row['measured'] - row['against_measured']:+.1f}",
+            "" if no_baseline else f"{row['against_measured']:.1f}",
+            "" if no_baseline else f"{row['measured'] - row['against_measured']:+.1f}",
             ": ".join(filter(None, (row["verdict"], row["setting_tested"]))),
         )
     return shown
 
 
 def _by_seed(finals: pd.DataFrame, method: str, where: Mapping[str, Any]) -> pd.Series:
-    """Return a method's accuracies in percent by seed; none where nothing was measured."""
-    found = finals[finals["method"] == method]
-    found = at(found, where) if where.keys() <= {*found.columns} else found[:0]
-    return 100 * found.groupby("seed")["accuracy_mean"].mean()
+    """Return a method's final accuracy in percent for each seed."""
+    matches = finals[finals["method"] == method]
+    matches = at(matches, where) if where.keys() <= {*matches.columns} else matches[:0]
+    return 100 * matches.groupby("seed")["accuracy_mean"].mean()
 
 
-def _together(own: pd.Series, other: pd.Series) -> tuple[float, float] | None:
-    """Return both means over the seeds that both have, if there are such; None without others."""
+def _paired_means(selected: pd.Series, other: pd.Series) -> tuple[float, float] | None:
+    """Return both means, over shared seeds if there are any, or None if `other` is empty."""
     if other.empty:
         return None
-    seeds = own.index.intersection(other.index)
+    seeds = selected.index.intersection(other.index)
     if len(seeds):
-        own, other = own[seeds], other[seeds]
-    return float(own.mean()), float(other.mean())
+        selected, other = selected[seeds], other[seeds]
+    return float(selected.mean()), float(other.mean())

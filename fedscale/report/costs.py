@@ -1,4 +1,4 @@
-"""Figures of what rounds cost: seconds, bytes, prompts."""
+"""Figures of computation time, communication volume, prompt counts and head convergence."""
 
 from __future__ import annotations
 
@@ -7,22 +7,23 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from fedscale.report import scores
-from fedscale.report.axes import count_along, score_label
-from fedscale.report.canvas import COLORS, canvas, finish, mean_line
+from fedscale.report.axes import count_along, split_label
+from fedscale.report.canvas import COLORS, add_legend, canvas, finish, mean_line
+from fedscale.report.escaping import plot_text
 from fedscale.report.lines import lines
 from fedscale.report.tables import cell, completed, final_rounds, varying_keys
 from fedscale.report.titles import describe
 
 
 def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
-    """Draw seconds per client and round (training, merging) and bytes per client and round.
+    """Plot training time, aggregation time and bytes sent, per client and round.
 
-    Seconds are summed over workers and divided by the clients that took part; bars are means over
-    rounds and runs, whiskers the standard deviation over runs.
+    Times are summed over workers and divided by the number of active clients. Bars are means over
+    rounds and runs; error bars are standard deviations over runs.
 
     Args:
         rounds: `fedscale.load(folder)`.
-        key: the key whose values are set beside each other.
+        key: The key whose values get one bar each.
     """
     done = rounds[rounds["run_id"].isin(completed(rounds)["run_id"])]
     clients = done["active_clients"].clip(lower=1)
@@ -46,12 +47,12 @@ def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
     panels[0].bar(
         x, mean["train"], yerr=spread["train"], capsize=3, color=COLORS[0], label="training"
     )
-    panels[0].bar(x, mean["merge"], bottom=mean["train"], color=COLORS[1], label="merging")
+    panels[0].bar(x, mean["merge"], bottom=mean["train"], color=COLORS[1], label="aggregation")
     panels[0].set_ylabel("seconds per client and round")
     tops = mean["train"] + mean["merge"]
     for place, top, merge, above in zip(x, tops, mean["merge"], spread["train"], strict=True):
         panels[0].annotate(
-            f"merge\n{100 * merge / top:.2g} %",
+            f"aggregation\n{100 * merge / top:.2g} %",
             (place, top + above),
             (0, 3),
             textcoords="offset points",
@@ -61,7 +62,7 @@ def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
     panels[1].bar(x, mean["bytes"] / 1e3, color=COLORS[2])
     panels[1].set_ylabel("kB sent per client and round")
     for axes in panels:
-        axes.set_xticks(x, names, rotation=20, ha="right")
+        axes.set_xticks(x, [*map(plot_text, names)], rotation=20, ha="right")
     return finish(figure, panels[0], "", "")
 
 
@@ -72,7 +73,7 @@ def prompts_curve(
 ) -> Figure:
     """Draw the mean number of prompts per client, and the score, against the round.
 
-    Runs that ended early (a client passed `merge.limit`) are drawn as far as they came.
+    Runs that ended early (a client exceeded `merge.limit`) are drawn up to their last round.
 
     Args:
         rounds: `fedscale.load(folder)`.
@@ -80,7 +81,7 @@ def prompts_curve(
     """
     done = rounds[rounds["prompts_mean"].notna()]
     if done.empty:
-        raise ValueError("no measured round in the records: nothing to draw")
+        raise ValueError("no round has been evaluated, so there is nothing to draw")
     figure, panels = canvas(describe(done))
     score = scores.of(done)[0]
     measures = (
@@ -99,12 +100,10 @@ def prompts_curve(
 
 
 def fall_rate(error: pd.Series) -> float:
-    """Return the factor by which an error falls per round, fitted over the later half of rounds.
+    """Fit the per-round decay factor of an error, indexed by round, over the later half of a run.
 
-    What is at the rounding of float32 (below 1e-6) is left out; NaN with fewer than two points.
-
-    Args:
-        error: indexed by round.
+    Values below 1e-6 are float32 rounding noise and are ignored. With fewer than two points, the
+    result is NaN.
     """
     late = error[error.index > (error.index.min() + error.index.max()) / 2]
     late = late[late > 1e-6]
@@ -120,8 +119,8 @@ def head_error_curve(
 ) -> Figure:
     """Draw the error of gossiped heads, and the score, against the round.
 
-    The dashed lines fall by ρ per round, the slowest mode of the graph's mixing matrix; the legend
-    has beside it the rate at which the error falls over the second half of the rounds.
+    Dashed lines decay by ρ per round, the rate of the mixing matrix's slowest mode. The legend
+    compares ρ with the decay factor fitted over the second half of the rounds.
 
     Args:
         rounds: `fedscale.load(folder)`.
@@ -130,7 +129,7 @@ def head_error_curve(
     done = rounds[(rounds["status"] == "completed") & (rounds["label"] == "")]
     done = done[done["head_error"].notna()]
     if done.empty:
-        raise ValueError("no head error in the records: nothing to draw")
+        raise ValueError("no run recorded head_error, so there is nothing to draw")
     figure, panels = canvas(describe(done))
     score = scores.of(done)[0]
     for color, name, part in lines(done, key):
@@ -138,7 +137,7 @@ def head_error_curve(
         error, means = grouped["head_error"].mean(), score.factor * grouped[score.mean].mean()
         rho = part.groupby("run_id", observed=True)["rho"].first().mean()
         shown = error[error > 1e-12]
-        text = f"{name}: {fall_rate(error):.3f} a round, ρ {rho:.3f}" if rho > 1e-6 else f"{name}"
+        text = f"{name}: {fall_rate(error):.3f}/round, ρ {rho:.3f}" if rho > 1e-6 else f"{name}"
         panels[0].plot(shown.index, shown, color=color, marker="o", markersize=3, label=text)
         if len(shown) and rho > 1e-6:
             line = shown.iloc[0] * rho ** (shown.index - shown.index[0])
@@ -147,10 +146,10 @@ def head_error_curve(
     for label, part in final_rounds(rounds[rounds["label"] != ""]).groupby("label"):
         mean = score.factor * part[score.mean].mean()
         panels[1].axhline(mean, color="#555555", linestyle="--", label=str(label))
-        panels[1].legend(frameon=False)
+        add_legend(panels[1], panels[1], frameon=False)
     panels[0].set_yscale("log")
     panels[0].set_ylabel("relative error of clients' heads (dashed: ρ per round)")
-    panels[1].set_ylabel(score_label(score))
+    panels[1].set_ylabel(split_label(score, rounds))
     for axes in panels:
         count_along(axes, "communication round")
     return finish(figure, panels[0], "", "")

@@ -9,13 +9,14 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 from rich.table import Table
+from rich.text import Text
 
 from fedscale.records import files
 from fedscale.records.loading import load
 from fedscale.report import scores
-from fedscale.report.axes import count_along, score_label
+from fedscale.report.axes import count_along, split_label
 from fedscale.report.canvas import canvas, finish, mean_band, save
-from fedscale.report.layout import new_table
+from fedscale.report.layout import add_row, new_table
 from fedscale.report.lines import lines
 from fedscale.report.networks import network_picture
 from fedscale.report.report import report, show_table
@@ -24,17 +25,17 @@ from fedscale.report.titles import describe
 from fedscale.tasks.measures import Measure
 
 SHARES = (0.8, 0.95)
-"""Thresholds, as shares of the best final score of a setting's methods."""
+"""Score thresholds, as fractions of the best method's final score."""
 
 
 def cycles_to(rounds: pd.DataFrame, threshold: float) -> pd.Series:
-    """Return per run the first cycle whose score is at least `threshold`.
+    """Return the first cycle in which each run's score reaches a threshold.
 
-    NaN for runs that have none, or that did not complete.
+    The result is NaN for runs that never reach it or did not complete.
 
     Args:
-        rounds: `fedscale.load(folder)`; rounds that were not measured are passed over.
-        threshold: a score, as recorded: of an accuracy a share of the test images.
+        rounds: `fedscale.load(folder)`.
+        threshold: The score in stored units, such as 0.8 for 80 % accuracy.
     """
     reached = rounds[(rounds["status"] == "completed") & (scores.measured(rounds) >= threshold)]
     first = reached.groupby("run_id", observed=True)["cycle"].min()
@@ -42,15 +43,15 @@ def cycles_to(rounds: pd.DataFrame, threshold: float) -> pd.Series:
 
 
 def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
-    """Set methods beside each other by the cycles they need.
+    """Compare methods by the number of cycles they need to reach score thresholds.
 
     Args:
-        rounds: of runs that ended, see `tables.ended`.
-        keys: configuration keys that make a setting.
+        rounds: Rounds of finished runs, from `tables.finished_rounds`.
+        keys: The keys that distinguish configurations.
 
     Returns:
-        One row per setting, threshold and method: the keys, threshold (a score, as recorded),
-        method, cycles (mean over the seeds that reach it), std, reached (seeds), runs (seeds).
+        One row per configuration, `threshold` and `method`. `cycles` and `std` cover the `reached`
+        seeds that reach the threshold, out of `runs`.
     """
     rows = []
     for values, setting in settings(rounds, keys):
@@ -60,8 +61,8 @@ def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
             continue
         last = done.groupby("run_id", observed=True)["cycle"].transform("max")
         best = done[done["cycle"] == last].groupby("method")["score"].mean().max()
-        for share in SHARES:
-            threshold = round(float(share * best), 2)
+        for fraction in SHARES:
+            threshold = round(float(fraction * best), 2)
             for method, part in setting.groupby("method"):
                 cycles = cycles_to(part, threshold)
                 rows.append(
@@ -91,12 +92,12 @@ def cycles_curve(
     case: str | None = None,
     **_: object,
 ) -> Figure:
-    """Draw the score against the cycle, a line per method, in the smallest and largest setting.
+    """Plot each method's score against the cycle, for the first and last value of a key.
 
     Args:
         rounds: `fedscale.load(folder)`.
-        key: the swept key; its first and last values get a panel each.
-        case: which of the cases; None = extreme if there is such, else the first.
+        key: The swept key.
+        case: The case to plot; by default "extreme" if present, otherwise the first.
     """
     done = completed(rounds)
     case = cases(done)[0] if case is None else case
@@ -110,15 +111,15 @@ def cycles_curve(
     for axes, value in zip(panels, ends, strict=True):
         for color, name, part in lines(shown, "method", apart=key):
             grouped = at(part, {key: value}).groupby("cycle")[score.mean]
-            mean_band(axes, grouped, score.factor, color=color, label=name)  # also without runs
-        axes.set_title(f"{key} = {text(value)}", fontsize="medium")
+            mean_band(axes, grouped, score.factor, color=color, label=name)
+        axes.set_title(f"{key} = {text(value)}", parse_math=False, fontsize="medium")
         count_along(axes, "cycle")
-        axes.set_ylabel(score_label(score))
+        axes.set_ylabel(split_label(score, rounds))
     return finish(figure, panels[0], "mean and standard deviation over seeds", "")
 
 
 def cycles_report(results: str, sweep: str, key: str) -> list[str]:
-    """Report a sweep of SSD-FL and its baselines over a key, as `report` does any."""
+    """Write the standard report plus SSD-FL's cycles-to-threshold table and cluster figure."""
     written = report(results, sweep, key, cycles_curve, over_rounds=False)
     rounds = load(files.join(results, sweep))
     if not (rounds["status"] == "completed").any():
@@ -139,26 +140,26 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
 def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure) -> Table:
     methods = list(dict.fromkeys(table["method"]))
     shown = new_table(
-        "cycles to a threshold",
-        "mean over the seeds that reach it; (reached of runs) where some do not; the least of a "
-        "row is bold",
+        "Cycles to reach a threshold",
+        "Mean over the seeds that reach the threshold, with their count in parentheses if some do "
+        "not. The smallest value in each row is bold.",
         [*keys, scores.title(score), *methods],
     )
     for values, part in table.groupby([*keys, "threshold"], dropna=False):
-        own = part.set_index("method")
-        full = own[own["reached"] == own["runs"]]["cycles"]
+        by_method = part.set_index("method")
+        full = by_method[by_method["reached"] == by_method["runs"]]["cycles"]
         least = full.min() if len(full) else np.nan
-        cells = []
+        cells: list[str | Text] = []
         for method in methods:
-            if method not in own.index:  # no completed run yet
+            if method not in by_method.index:  # no completed run yet
                 cells.append("")
                 continue
-            row = own.loc[method]
-            shown_as = "–" if not row["reached"] else f"{row['cycles']:.1f}"
+            row = by_method.loc[method]
+            content = "–" if not row["reached"] else f"{row['cycles']:.1f}"
             if row["reached"] < row["runs"]:
-                shown_as += f" ({row['reached']} of {row['runs']})"
-            cells.append(f"[bold]{shown_as}[/bold]" if row["cycles"] == least else shown_as)
+                content += f" ({row['reached']} of {row['runs']})"
+            cells.append(Text(content, "bold") if row["cycles"] == least else content)
         *setting, threshold = values
         limit = f"{score.factor * float(str(threshold)):.{0 if score.percent else 2}f}"
-        shown.add_row(*(cell(value) for value in setting), limit, *cells)
+        add_row(shown, *(cell(value) for value in setting), limit, *cells)
     return shown

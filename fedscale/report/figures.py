@@ -1,7 +1,4 @@
-"""Figures from the records: DataFrame → matplotlib Figure, without pyplot's global state.
-
-Each takes what `fedscale.load` returns.
-"""
+"""Standard figures, from `fedscale.load` results to matplotlib, without pyplot's global state."""
 
 from __future__ import annotations
 
@@ -34,9 +31,9 @@ from fedscale.report.titles import describe
 from fedscale.tasks import measures
 
 MARKS = "osD"
-"""Of points; a new one where colours come again."""
+"""Marker shapes. The next one is used when the colours repeat."""
 MOST_LINES = 24
-"""Lines that a figure can tell apart; searches have more settings."""
+"""Maximum number of lines in a figure. Larger sweeps use a scatter plot or show only the best."""
 
 
 def epsilon_curve(
@@ -46,7 +43,7 @@ def epsilon_curve(
     runs: pd.DataFrame | None = None,
     order: Sequence[Any] = (),
 ) -> Figure:
-    """Draw the score, and how far a client's prompts lie apart, against ε; as `sweep_curve`."""
+    """Plot the score and the prompt spread against ε. The arguments are those of `sweep_curve`."""
     return sweep_curve(rounds, key, runs=runs, order=order, beside="prompt_spread")
 
 
@@ -58,30 +55,28 @@ def sweep_curve(
     order: Sequence[Any] = (),
     beside: str = "consensus_error",
 ) -> Figure:
-    """Draw the score and the consensus error at the last measured round against a swept key.
+    """Plot the final score and a second metric against a swept key.
 
-    Lines are means over seeds with the standard deviation as error bars, faint dots the seeds;
-    references are horizontal lines with a band of one standard deviation. Runs that differ in
-    another key too get one line per value of it; if these are too many, see `settings_cloud`.
-    Values that are names are not joined by lines.
+    Lines show mean ± standard deviation over seeds, faint dots show single runs, and references are
+    horizontal bands. Every value of another varying key gets a separate line; with too many lines,
+    the figure becomes a scatter plot. Categorical values are not connected.
 
     Args:
         rounds: `fedscale.load(folder)`.
-        key: the configuration key on the horizontal axis, numbers or names.
-        runs: `fedscale.load(folder, "runs")`, for a complete count of runs not completed.
-        order: values of the key from left to right, where they are names; () = sorted.
-        beside: what the second panel shows, "consensus_error", "prompt_spread" or "bytes_sent".
-            Where it is missing or the same in all runs, it is the next of these that is not:
-            consensus error, spread of the prompts, score on the clients' own labels. A metric of
-            one's own comes before all.
+        key: The configuration key on the x axis.
+        runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
+        order: Categorical values from left to right; sorted by default.
+        beside: The second panel's metric: "consensus_error", "prompt_spread" or "bytes_sent". If it
+            is missing or constant, the fallbacks are consensus error, prompt spread and the local
+            score. A `metric` component takes priority.
 
     Raises:
-        ValueError: an unknown key, or no completed run.
+        ValueError: The key is unknown or no run has completed.
     """
     table = sweep_table(rounds, key, runs=runs, order=order)
     finals = final_rounds(rounds)
     if finals.empty:
-        raise ValueError("no completed run in the records: nothing to draw")
+        raise ValueError("no run has completed, so there is nothing to draw")
     others = [name for name in varying_keys(rounds if runs is None else runs) if name != key]
     if len(table[["name", *others]].drop_duplicates()) > MOST_LINES:
         return settings_cloud(table, [key, *others], describe(finals))
@@ -97,7 +92,7 @@ def sweep_curve(
         if is_wide(panel.factor * table[panel.column]):
             axes.set_yscale("log")
         elif not table[panel.column].min() < 0:
-            axes.set_ylim(0, 1.04 * axes.get_ylim()[1])  # equal values lie below the edge
+            axes.set_ylim(0, 1.04 * axes.get_ylim()[1])  # Leave a margin above the data.
     legend = "mean ± standard deviation; faint dots: single runs" if table["runs"].max() > 1 else ""
     return finish(figure, both[0], legend, _not_completed(table, [key, *others]))
 
@@ -109,24 +104,22 @@ class _Curve:
         self, table: pd.DataFrame, finals: pd.DataFrame, key: str, others: Sequence[str]
     ) -> None:
         self.finals, self.key, self.others = finals, key, ["name", *others]
-        self.place = places(table.loc[table["runs"] > 0, key].dropna())
-        self.named = any(value != where for value, where in self.place.items())
+        self.position = places(table.loc[table["runs"] > 0, key].dropna())
+        self.categorical = any(value != where for value, where in self.position.items())
         self.lines = table.groupby(["reference", *self.others], dropna=False)
-        shared = self.named and table[key].duplicated().any()
-        self.side = (
-            min(0.3, 0.09 * (len(self.lines) - 1)) if shared else 0.0
-        )  # below the next value
+        shared = self.categorical and table[key].duplicated().any()
+        self.max_offset = min(0.3, 0.09 * (len(self.lines) - 1)) if shared else 0.0
 
     def draw(self, axes: Axes, panel: Panel) -> None:
-        """Draw a measure: its means, and single runs."""
+        """Plot one metric's means and individual runs."""
         column, factor = panel.column, panel.factor
         colors = {which: cycle(product(MARKS, many)) for which, many in enumerate((COLORS, GREYS))}
-        apart = iter(np.linspace(-self.side, self.side, len(self.lines)))
+        offsets = iter(np.linspace(-self.max_offset, self.max_offset, len(self.lines)))
         for (reference, *group), part in self.lines:
             part = part[part["runs"] > 0]
             if part.empty:
                 continue
-            aside = next(apart)
+            offset = next(offsets)
             mark, color = next(colors[bool(reference)])
             name = legend_text(group, self.others, part["runs"].tolist())
             color = legends.color(names_of(name, group), color)
@@ -140,13 +133,13 @@ class _Curve:
                 continue
             style: dict[str, Any] = {
                 "color": color,
-                "linestyle": "" if self.named else "--" if reference else "-",
+                "linestyle": "" if self.categorical else "--" if reference else "-",
             }
-            x = [self.place[value] + aside for value in part[self.key]]
+            x = [self.position[value] + offset for value in part[self.key]]
             axes.errorbar(x, mean, yerr=std, marker=mark, capsize=3, label=name, zorder=3, **style)
             if part["runs"].max() > 1:
                 runs = records_of(self.finals, bool(reference), self.others, group)
-                x = [self.place[value] + aside for value in runs[self.key]]
+                x = [self.position[value] + offset for value in runs[self.key]]
                 _faint_dots(axes, x, factor * runs[panel.recorded], color)
 
 
@@ -169,26 +162,29 @@ def _faint_dots(axes: Axes, x: Sequence[float], y: pd.Series, color: str) -> Non
 
 
 def settings_cloud(table: pd.DataFrame, keys: Sequence[str], title: str) -> Figure:
-    """Draw the score of every setting against the first two keys, as a search needs it.
+    """Scatter-plot each configuration's score against the first two keys, for large searches.
 
     Args:
-        table: of `sweep_table`.
-        keys: its keys, those to be shown first.
-        title: what the runs have in common.
+        table: The output of `sweep_table`.
+        keys: The table's configuration keys.
+        title: The figure's title.
     """
     figure, panels = canvas(title, shared=False)
     score = measures.score({"task.measures": table.attrs["scores"][0]})
     done = table[table["runs"] > 0]
     for axes, key in zip(panels, [*keys, *keys][:2], strict=True):
-        place, colors = places(done[key].dropna()), cycle(COLORS)
+        position, colors = places(done[key].dropna()), cycle(COLORS)
         for (reference, name), part in done.groupby(["reference", "name"]):
-            best, label = score.factor * part[score.name].max(), f"{name} ({len(part)} settings)"
+            best, label = (
+                score.factor * part[score.name].max(),
+                f"{text(name)} ({len(part)} configurations)",
+            )
             if reference or part[key].isna().all():
                 axes.axhline(best, color=next(colors), linestyle="--", label=f"best {label}")
                 continue
             part = part[part[key].notna()]
             axes.errorbar(
-                part[key].map(place),
+                part[key].map(position),
                 score.factor * part[score.name],
                 yerr=score.factor * part[f"{score.name}_std"].fillna(0.0),
                 linestyle="",
@@ -199,9 +195,9 @@ def settings_cloud(table: pd.DataFrame, keys: Sequence[str], title: str) -> Figu
                 label=label,
             )
         axes.set_xlabel(axis_label(key))
-        axes.set_ylabel(score_label(score))
-        scale(axes, list(place.items()))
-    note = "a dot per setting: mean ± standard deviation over seeds"
+        axes.set_ylabel(score_label(score, f"on the {table.attrs.get('split', 'test')} set"))
+        scale(axes, list(position.items()))
+    note = "one point per configuration: mean ± standard deviation over seeds"
     return finish(figure, panels[0], note, _not_completed(table, keys))
 
 
@@ -211,24 +207,24 @@ def rounds_curve(
     *,
     runs: pd.DataFrame | None = None,
 ) -> Figure:
-    """Draw the score and the consensus error against the round, a line per value of the swept key.
+    """Plot learning curves of the score and a second metric, with one line per configuration.
 
-    Lines are means over the seeds of completed runs, with a band of one standard deviation;
-    references are dashed. Of very many settings the best are drawn.
+    Lines show mean ± standard deviation over completed seeds, and references are dashed. For large
+    sweeps, only the best configurations are drawn.
 
     Args:
         rounds: `fedscale.load(folder)`.
-        key: the swept key or keys; () = the keys that vary.
-        runs: `fedscale.load(folder, "runs")`, for a complete count of runs not completed.
+        key: The swept key or keys; by default, all that vary.
+        runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
 
     Raises:
-        ValueError: an unknown key, or no completed run.
+        ValueError: A key is unknown or no run has completed.
     """
     table = sweep_table(rounds, key, runs=runs)
     keys = [name for name in table.columns[2 : list(table.columns).index("runs")]]
     done = completed(rounds)
     settings = int((~table["reference"]).sum())
-    if few := settings > MOST_LINES:
+    if truncated := settings > MOST_LINES:
         best = table[~table["reference"]].nlargest(MOST_LINES // 2, table.attrs["scores"][0])
         table = table.loc[[*best.index, *table.index[table["reference"]]]]
     swept = int((~table["reference"]).sum())
@@ -240,10 +236,11 @@ def rounds_curve(
         if panel.column == "consensus_error" and is_wide(done[panel.recorded]):
             axes.set_yscale("log")
         low, high = axes.get_ylim()
-        if high - low < 1e-4 * high:  # alike but for rounding: no slope
+        if high - low < 1e-4 * high:  # Do not magnify rounding noise.
             axes.set_ylim(0, 1.5 * high)
     title = "mean and standard deviation over seeds" * bool(table["runs"].max() > 1)
-    title = f"the best {swept} of {settings:,} settings{'; ' * bool(title)}{title}" * few or title
+    if truncated:
+        title = f"the best {swept} of {settings:,} configurations{'; ' * bool(title)}{title}"
     return finish(figure, both[0], title, _not_completed(table, keys))
 
 
@@ -254,11 +251,11 @@ def _draw_rounds(
     keys: Sequence[str],
     panel: Panel,
 ) -> None:
-    """Draw a line per row of the table: a measure over the rounds of its completed runs."""
+    """Plot one metric against the round, with one line per row of the summary table."""
     swept = int((~table["reference"]).sum())
     named = not keys or table["name"].iloc[:swept].nunique() > 1
     styles = looks(table[["name", *keys]].iloc[:swept])
-    styles += [(GREYS[place % len(GREYS)], "--") for place in range(len(table) - swept)]
+    styles += [(GREYS[position % len(GREYS)], "--") for position in range(len(table) - swept)]
     for row, (color, style) in zip(table.to_dict("records"), styles, strict=True):
         reference = bool(row["reference"])
         values = [row[name] for name in ("name", *keys)]

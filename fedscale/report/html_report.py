@@ -1,4 +1,4 @@
-"""All sweeps of a results folder on one page for the browser: one file, which needs no network."""
+"""The HTML report: one self-contained, offline file for all sweeps in a results folder."""
 
 from __future__ import annotations
 
@@ -12,29 +12,31 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from fedscale.config import fill
+from fedscale.config.recorded import part
 from fedscale.records import files, provenance, reading, schemas
 from fedscale.records.loading import load
-from fedscale.report import legends, scores, searches
-from fedscale.report.tables import endings, noted, varying_keys
+from fedscale.report import legends, scores, searches, sequential
+from fedscale.report.layout import render
+from fedscale.report.report import best_rows
+from fedscale.report.tables import endings, noted, run_names, sweep_table
 from fedscale.report.titles import describe
 
 TEMPLATE = Path(__file__).with_name("page.html")
 OF_SCORES = ("mean", "own_mean", "averaged", "min")
 OTHERS = ("consensus_error", "prompt_spread", "disagreement", "loss")
-"""Columns of `rounds` that the page can draw: of each task's score, and others."""
+"""Diagnostic columns of `rounds` that the report can plot, besides scores and extra metrics."""
 SECONDS = ["train_seconds", "merge_seconds", "measure_seconds"]
+MAX_NODES = 200
+"""Topologies with more clients than this are not drawn."""
+MAX_CLIENT_SCORES = 1001
+"""A run with more evaluated clients than this is summarized by evenly spaced quantiles."""
 
 
 def write(results: files.Place, names: Sequence[str]) -> str:
-    """Write `<results>/report.html` and return where it is.
-
-    Args:
-        results: folder or URI of the results.
-        names: sweeps to show.
+    """Write `<results>/report.html` for the named sweeps and return its path.
 
     Raises:
-        StoreError: records cannot be read, or the page not written.
+        StoreError: The results cannot be read or the file cannot be written.
     """
     sweeps = []
     for name in names:
@@ -42,16 +44,13 @@ def write(results: files.Place, names: Sequence[str]) -> str:
         with legends.used(place, reading.load(place, "runs")):
             sweeps.append(sweep(place, name))
     measures = list(dict.fromkeys(name for each in sweeps for name in each["measures"]))
-    for run in (run for each in sweeps for run in each["runs"]):
-        nothing = [None] * len(run["rounds"]["round"])
-        run["rounds"] = {name: nothing for name in measures} | run["rounds"]
     content = {
         "made": f"{files.shown(results)}, {provenance.now()}",
         "measures": measures,
         "shares": [name for name in measures if scores.is_percent(name)],
         "sweeps": sweeps,
     }
-    # "<" would let a text in the records end the script that holds them.
+    # Escape "<" so that text in the results cannot close the enclosing script element.
     text = json.dumps(content, separators=(",", ":"), allow_nan=False).replace("<", "\\u003c")
     page = TEMPLATE.read_text(encoding="utf-8").replace(">{}</script>", f">{text}</script>", 1)
     page = page.replace("<!-- searches -->", searches.html(results, names), 1)
@@ -59,51 +58,105 @@ def write(results: files.Place, names: Sequence[str]) -> str:
 
 
 def sweep(place: files.Place, name: str) -> dict[str, Any]:
-    """Return what the page shows of a sweep."""
+    """Return the JSON-serializable data that the report shows for one sweep."""
     runs, rounds, clients = load(place, "runs"), load(place), load(place, "clients")
     fixed = schemas.SCHEMAS["runs"].names
-    settings = runs[[column for column in runs.columns if column not in fixed]]
-    one = [key for key in settings if settings[key].notna().all() and settings[key].nunique() == 1]
-    own = settings.drop(columns=one).to_dict("records")
-    tasks = scores.of(runs)
-    measures = [f"{score.name}_{kind}" for score in tasks for kind in OF_SCORES]
-    measures += [*OTHERS, *noted(rounds)]
-    rounds = _measured(rounds).reindex(columns=[*rounds.columns, "bytes", "seconds", *measures])
-    curves = dict(list(rounds.groupby("run_id", sort=False)))
-    last = clients["round"] == clients.groupby("run_id")["round"].transform("max")
-    of_clients = clients[last].groupby("run_id")[tasks[0].name].agg(list).to_dict()
-    networks = _networks(place, runs)
+    settings = runs[[column for column in runs.columns if column not in fixed] + ["precision"]]
+    constant = [
+        key for key in settings if settings[key].notna().all() and settings[key].nunique() == 1
+    ]
+    varying = settings.drop(columns=constant).to_dict("records")
+    score = scores.of(runs)[0]
+    evaluated = rounds[scores.measured(rounds).notna()]
+    titles = _metric_titles(runs, evaluated)
+    curves = _by_run(evaluated[["run_id", *titles]])
+    costs = _by_run(_cumulative_costs(rounds).loc[evaluated.index])
+    client_scores = _client_scores(clients, score.name)
+    table = sweep_table(rounds, runs=runs, until=sequential.remembered(place))
+    networks = _topologies(place, runs)
     return {
         "name": name,
-        "score": tasks[0].name,
+        "score": score.mean,
+        "comparison": _comparison(table, name),
+        "sample": scores.client_sample_note(rounds),
         "about": f"{describe(runs)}: {endings(runs)}",
-        "keys": varying_keys(runs),
-        "measures": measures,
-        "common": {str(key): _plain(settings[key].iloc[0]) for key in one},
+        "keys": [*table.loc[:, "reference":"runs"].columns[1:-1]],
+        "measures": [*titles],
+        "titles": titles,
+        "common": {str(key): _json_value(settings[key].iloc[0]) for key in constant},
         "runs": [
             {
                 "id": run["run_id"],
-                "name": legends.name(run["label"] or run["method"]),
+                "name": legends.name(run["name"]),
                 "reference": run["label"] != "",
                 "seed": int(run["seed"]),
                 "status": run["status"],
-                "reason": _plain(run["reason"]),
-                "seconds": _plain(run["seconds"]),
-                "own": {k: _plain(v) for k, v in mine.items() if not _missing(v)},
-                "rounds": {
-                    column: [_plain(v) for v in curves.get(run["run_id"], rounds[:0])[column]]
-                    for column in ("round", "bytes", "seconds", *measures)
-                },
-                "clients": [_plain(value) for value in of_clients.get(run["run_id"], [])],
+                "reason": _json_value(run["reason"]),
+                "seconds": _json_value(run["seconds"]),
+                "own": {k: _json_value(v) for k, v in values.items() if not _missing(v)},
+                "rounds": costs.get(run["run_id"], {"round": []}),
+                "metrics": curves.get(run["run_id"], {}),
+                "clients": client_scores.get(run["run_id"], []),
                 "network": networks.get(run["run_id"]),
             }
-            for run, mine in zip(runs.to_dict("records"), own, strict=True)
+            for run, values in zip(
+                runs.assign(name=run_names(runs)).to_dict("records"), varying, strict=True
+            )
         ],
     }
 
 
-def _measured(rounds: pd.DataFrame) -> pd.DataFrame:
-    """Return the measured rounds, with the bytes and seconds that were spent until then."""
+def _comparison(table: pd.DataFrame, name: str) -> dict[str, Any]:
+    """Return the cells of the summary table, formatted exactly as in the terminal."""
+    rows, note = best_rows(table, name)
+    rendered = render(rows)
+    return {
+        "title": f"Comparison{note}",
+        "caption": str(rendered.caption),
+        "headers": [str(column.header) for column in rendered.columns],
+        "rows": [
+            [{"text": str(cell), "bold": getattr(cell, "style", "") == "bold"} for cell in row]
+            for row in zip(*(column.cells for column in rendered.columns), strict=True)
+        ],
+    }
+
+
+def _metric_titles(runs: pd.DataFrame, evaluated: pd.DataFrame) -> dict[str, str]:
+    """Return the display name of every plottable column that has at least one value."""
+    patterns = ("{}", "local {}", "{} of the averaged model", "{} of the worst client")
+    titles = {
+        f"{score.name}_{suffix}": pattern.format(f"{scores.split_name(runs)} {score.title}")
+        for score in scores.of(runs)
+        for suffix, pattern in zip(OF_SCORES, patterns, strict=True)
+    }
+    titles |= {name: name.replace("_", " ") for name in OTHERS} | {"loss": "training loss"}
+    titles |= {name: name for name in noted(evaluated)}
+    recorded = evaluated.columns[evaluated.notna().any()]
+    return {name: title for name, title in titles.items() if name in recorded}
+
+
+def _by_run(rows: pd.DataFrame) -> dict[str, dict[str, list[Any]]]:
+    """Split a table into run ID → column → values."""
+    values = {name: [*map(_json_value, rows[name])] for name in rows.columns if name != "run_id"}
+    return {
+        str(run_id): {name: [column[i] for i in indices] for name, column in values.items()}
+        for run_id, indices in rows.groupby("run_id").indices.items()
+    }
+
+
+def _client_scores(clients: pd.DataFrame, metric: str) -> dict[str, list[float]]:
+    """Return each run's sorted per-client scores at its last evaluation."""
+    column = f"{metric}_metric" if f"{metric}_metric" in clients else metric
+    last = clients[clients["round"] == clients.groupby("run_id")["round"].transform("max")]
+    by_run = {}
+    for run_id, rows in last.reindex(columns=["run_id", column]).dropna().groupby("run_id"):
+        ranks = np.linspace(0, len(rows) - 1, min(len(rows), MAX_CLIENT_SCORES)).round().astype(int)
+        by_run[str(run_id)] = [*map(_json_value, np.sort(rows[column])[ranks])]
+    return by_run
+
+
+def _cumulative_costs(rounds: pd.DataFrame) -> pd.DataFrame:
+    """Return the bytes sent and the compute seconds used up to each round."""
     spent = pd.DataFrame(
         {
             "run_id": rounds["run_id"],
@@ -111,47 +164,47 @@ def _measured(rounds: pd.DataFrame) -> pd.DataFrame:
             "seconds": rounds[SECONDS].fillna(0).sum(axis=1),
         }
     )
-    until = spent.groupby("run_id", sort=False).cumsum()
-    return rounds.assign(**until)[scores.measured(rounds).notna()]
+    return rounds[["run_id", "round"]].join(spent.groupby("run_id", sort=False).cumsum())
 
 
-def _networks(place: files.Place, runs: pd.DataFrame) -> dict[str, dict[str, Any]]:
-    """Return the links between clients of each run that has some, and its clusters.
+def _topologies(place: files.Place, runs: pd.DataFrame) -> dict[str, dict[str, Any]]:
+    """Return the edges and clusters of each run whose topology is small enough to draw.
 
-    Clusters are in the records. Other links are drawn again from the run's settings: those of the
-    first round.
+    Clustered runs store them. For other runs, the first round's topology is rebuilt from the
+    settings.
     """
     networks: dict[str, dict[str, Any]] = {}
-    rows = load(place, "clusters")
+    runs = runs[runs["data.clients"] <= MAX_NODES]
+    rows = load(place, "clusters", {"run_id": runs["run_id"]})
     rows = rows[rows["chosen"].astype(bool) & rows["links"].notna()]
     for run_id, links, clusters in rows[["run_id", "links", "clusters"]].itertuples(False):
-        networks[run_id] = _network(links, clusters)
-    drawn: dict[tuple[Any, ...], dict[str, Any] | None] = {}
-    deciding = [name for name in runs.columns if name.startswith("graph.")]
+        networks[run_id] = _topology(links, clusters)
+    rebuilt: dict[tuple[Any, ...], dict[str, Any] | None] = {}
+    graph_keys = [name for name in runs.columns if name.startswith("graph.")]
     for row in runs.to_dict("records"):
         if row["run_id"] in networks or _missing(row.get("graph.name")):
             continue
-        key = (row["seed"], row["data.clients"], *(str(row[name]) for name in deciding))
-        if key not in drawn:
-            drawn[key] = _drawn(row["config"])
-        if network := drawn[key]:
+        key = (row["seed"], row["data.clients"], *(str(row[name]) for name in graph_keys))
+        if key not in rebuilt:
+            rebuilt[key] = _rebuild_topology(row["config"])
+        if network := rebuilt[key]:
             networks[row["run_id"]] = network
     return networks
 
 
-def _drawn(config: str) -> dict[str, Any] | None:
-    """Return the first round's links; None of a graph whose code the records do not have."""
+def _rebuild_topology(config: str) -> dict[str, Any] | None:
+    """Rebuild a run's first-round topology. Return None for a custom topology component."""
     run = json.loads(config)
     clients = run["data"]["clients"]
+    settings = SimpleNamespace(seed=run["seed"], data=SimpleNamespace(clients=clients))
     try:
-        graph: Any = fill("graph", run["graph"])
+        graph: Any = part("graph", run["graph"])
+        return _topology(graph.network(settings, 1).edges, [range(clients)])
     except ValueError:
         return None
-    of = SimpleNamespace(seed=run["seed"], data=SimpleNamespace(clients=clients))
-    return _network(graph.network(of, 1).edges, [range(clients)])
 
 
-def _network(links: Iterable[Any], clusters: Iterable[Any]) -> dict[str, Any]:
+def _topology(links: Iterable[Any], clusters: Iterable[Any]) -> dict[str, Any]:
     return {
         "links": [[int(client) for client in pair] for pair in links],
         "clusters": [[int(client) for client in each] for each in clusters],
@@ -162,8 +215,8 @@ def _missing(value: Any) -> bool:
     return value is None or value is pd.NA or value != value
 
 
-def _plain(value: Any) -> Any:
-    """Return a value as JSON has it, numbers with six digits."""
+def _json_value(value: Any) -> Any:
+    """Convert a value for JSON, rounding floats to six significant digits."""
     if _missing(value):
         return None
     if isinstance(value, np.generic):

@@ -1,7 +1,7 @@
-"""Which settings of a search matter: Optuna's importances by fANOVA, in words and as a figure.
+"""Hyperparameter importance by Optuna's fANOVA, as text and as a figure.
 
-An importance is the share of the metric's variation over the suggestions that a setting explains.
-Where methods have different settings, each method's are compared among its own suggestions.
+An importance is the fraction of the metric's variance across trials that a hyperparameter explains.
+Method-specific hyperparameters are assessed on that method's trials only.
 """
 
 from __future__ import annotations
@@ -16,56 +16,54 @@ if TYPE_CHECKING:
     from plotly.graph_objects import Figure
 
 FEWEST = 4
-"""Suggestions with a result that an importance is made of."""
+"""Minimum number of completed trials for estimating importances."""
 
 
 def evaluator() -> optuna.importance.FanovaImportanceEvaluator:
-    """Return what estimates them; Optuna's own default is another from version to version."""
+    """Return a seeded fANOVA evaluator. Optuna's default evaluator varies between versions."""
     return optuna.importance.FanovaImportanceEvaluator(seed=0)
 
 
 def draw(study: optuna.Study) -> Figure:
-    """Return Optuna's figure of the importances.
-
-    Raises:
-        RuntimeError, ValueError: there are too few suggestions.
-    """
+    """Return Optuna's importance plot. Too few trials raise RuntimeError or ValueError."""
     figure = optuna.visualization.plot_param_importances(study, evaluator=evaluator())
     return figure.update_layout(title="Importances (fANOVA)")
 
 
 def importances(study: optuna.Study) -> Iterator[tuple[str, int, dict[str, float]]]:
-    """Yield (method or "", suggestions, setting → importance), the largest first.
+    """Yield (method, number of trials, importance by hyperparameter in descending order).
 
-    The first are those of the settings that all suggestions have. Settings are left out where fewer
-    than FEWEST suggestions have a result, or all have the same.
+    The first item has the method "" and covers the hyperparameters that all trials share. The
+    importances are empty if there are too few completed trials or all have the same value.
     """
     trials = study.get_trials(states=[optuna.trial.TrialState.COMPLETE])
-    yield "", len(trials), _of(study, trials)
+    yield "", len(trials), _estimate(study, trials)
     for method in dict.fromkeys(trial.params.get("method") for trial in trials):
         if method is not None:
-            own = [trial for trial in trials if trial.params["method"] == method]
-            yield method, len(own), _of(study, own)
+            of_method = [trial for trial in trials if trial.params["method"] == method]
+            yield method, len(of_method), _estimate(study, of_method)
 
 
-def _of(study: optuna.Study, trials: Sequence[optuna.trial.FrozenTrial]) -> dict[str, float]:
+def _estimate(study: optuna.Study, trials: Sequence[optuna.trial.FrozenTrial]) -> dict[str, float]:
     if len(trials) < FEWEST or len({trial.value for trial in trials}) == 1:
         return {}
-    part = optuna.create_study(direction=study.direction)
-    part.add_trials(trials)
+    subset = optuna.create_study(direction=study.direction)
+    subset.add_trials(trials)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of settings that had one value only
-        shares = optuna.importance.get_param_importances(part, evaluator=evaluator())
-    alone = len({trial.params.get("method") for trial in trials}) == 1
-    return {key: value for key, value in shares.items() if not (alone and key == "method")}
+        warnings.simplefilter("ignore")  # Optuna warns about constant hyperparameters.
+        fractions = optuna.importance.get_param_importances(subset, evaluator=evaluator())
+    single_method = len({trial.params.get("method") for trial in trials}) == 1
+    return {
+        key: value for key, value in fractions.items() if not (single_method and key == "method")
+    }
 
 
 def in_words(study: optuna.Study, metric: str) -> list[str]:
-    """Return the importances in words, one line for each method."""
-    lines = [f"what {metric} depends on (Optuna's importances by fANOVA, 1 = all):"]
+    """Format the importances as text, with one line per method."""
+    lines = [f"hyperparameter importance for {metric} (fANOVA, fraction of variance):"]
     for method, count, importance in importances(study):
-        shares = ", ".join(f"{key} {value:.2f}" for key, value in importance.items())
+        fractions = ", ".join(f"{key} {value:.2f}" for key, value in importance.items())
         if importance or method:
-            few = f"not known from {count} suggestion{'s' if count != 1 else ''}"
-            lines.append(f"  {method or 'all'}: {shares or few}")
+            fallback = f"cannot be estimated from {count} trial{'s' if count != 1 else ''}"
+            lines.append(f"  {method or 'all'}: {fractions or fallback}")
     return lines if len(lines) > 1 else []

@@ -1,7 +1,7 @@
-"""What methods, parts and settings are called in tables and figures, and their colours.
+"""Display names and colours for methods, components and settings.
 
-`_legend.json` beside a sweep's records holds what a user gave. A part of a file is called by its
-class or function alone, where that is unmistakable.
+User overrides are stored in the sweep's `_legend.json`. A custom component is shown by its class or
+function name alone if that is unambiguous.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ NAME = "_legend.json"
 
 
 class Legend(NamedTuple):
-    """Texts that stand for what the records have."""
+    """The display names and colours of one sweep."""
 
     labels: Mapping[str, str] = {}
-    """A method, value, key or whole line of a legend → its text."""
+    """Method, value, key or full legend entry → display name."""
     colors: Mapping[str, str] = {}
-    """The same → a colour of matplotlib, as "#d55e00" or "tab:red"."""
+    """Method, value or legend entry → matplotlib colour, such as "#d55e00" or "tab:red"."""
     parts: Mapping[str, str] = {}
-    """`clipped.py:Clipped` → `Clipped`."""
+    """Short names of custom components, such as `clipped.py:Clipped` → `Clipped`."""
 
 
 AS_RECORDED = Legend()
@@ -38,57 +38,50 @@ _legend = ContextVar("legend", default=AS_RECORDED)
 
 
 def name(text: str) -> str:
-    """Return what a method, part, value or line is called here."""
+    """Return the display name of a method, component, value or legend entry."""
     legend = _legend.get()
     short = legend.parts.get(text, text)
     return legend.labels.get(text, legend.labels.get(short, short))
 
 
 def color(names: Iterable[str], usual: Any) -> Any:
-    """Return the colour that was given for one of a line's names, else the usual one."""
+    """Return the colour assigned to any of a line's names, or the default `usual`."""
     colors = _legend.get().colors
     return next((colors[name] for name in names if name in colors), usual)
 
 
 @contextmanager
 def used(place: files.Place, runs: pd.DataFrame) -> Iterator[None]:
-    """Call things as a sweep's legend has them.
-
-    Args:
-        place: folder of the sweep.
-        runs: its table `runs`.
-    """
+    """Apply a sweep's display names and colours in this context, given its folder and `runs`."""
     texts = _read(place)
-    before = _legend.set(Legend(texts["labels"], texts["colors"], _short(runs)))
+    token = _legend.set(Legend(texts["labels"], texts["colors"], _short_names(runs)))
     try:
         yield
     finally:
-        _legend.reset(before)
+        _legend.reset(token)
 
 
 def check(colors: Mapping[str, str]) -> None:
-    """Refuse what is no colour; an empty text is one that is taken away.
-
-    Raises:
-        ConfigError: says which one.
-    """
+    """Raise ConfigError for an invalid colour. An empty string, which resets a colour, is valid."""
     for what, value in colors.items():
         if value and not is_color_like(value):
-            raise ConfigError(f"color {what}={value}: allowed: a colour as '#d55e00' or 'tab:red'")
+            raise ConfigError(
+                f"color {what}={value}: unknown colour; use one like '#d55e00' or 'tab:red'"
+            )
 
 
 def give(place: files.Place, labels: Mapping[str, str], colors: Mapping[str, str]) -> None:
-    """Add to a sweep's legend; an empty text takes one away.
+    """Store display names and colours for a sweep. An empty string removes an entry.
 
     Raises:
-        ConfigError: no colour.
-        StoreError: it cannot be written.
+        ConfigError: A colour is invalid.
+        StoreError: The file cannot be written.
     """
     check(colors)
     texts = _read(place)
     texts["labels"] |= labels
     texts["colors"] |= colors
-    kept = {kind: {k: v for k, v in each.items() if v} for kind, each in texts.items()}
+    kept = {kind: {k: v for k, v in entries.items() if v} for kind, entries in texts.items()}
     files.write_bytes(place, NAME, json.dumps(kept, ensure_ascii=False, indent=1).encode())
 
 
@@ -98,11 +91,13 @@ def _read(place: files.Place) -> dict[str, dict[str, str]]:
         texts = json.loads(content or "{}")
         return {kind: {**texts.get(kind, {})} for kind in ("labels", "colors")}
     except (ValueError, TypeError, AttributeError) as error:
-        raise files.StoreError(f"{files.shown(place)}/{NAME}: damaged ({error})") from None
+        raise files.StoreError(
+            f"{files.shown(place)}/{NAME}: damaged ({error}); delete it to reset labels and colours"
+        ) from None
 
 
-def _short(runs: pd.DataFrame) -> dict[str, str]:
-    """Return the parts from files and modules whose last word is no other's name."""
+def _short_names(runs: pd.DataFrame) -> dict[str, str]:
+    """Map `file.py:Name` components to `Name` wherever that is unambiguous."""
     words = {
         str(value)
         for column in map(str, runs.select_dtypes(exclude="number").columns)
@@ -111,4 +106,4 @@ def _short(runs: pd.DataFrame) -> dict[str, str]:
     }
     short = {word: word.rpartition(":")[2] for word in words if re.search(r"\.\w+:\w+$", word)}
     names = [*short.values(), *(words - short.keys())]
-    return {word: own for word, own in short.items() if names.count(own) == 1}
+    return {word: suffix for word, suffix in short.items() if names.count(suffix) == 1}

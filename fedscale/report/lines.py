@@ -1,4 +1,4 @@
-"""A figure's lines: which runs each stands for, its colour and style, its text in the legend."""
+"""Group runs into plot lines and choose their colours, styles and legend entries."""
 
 from __future__ import annotations
 
@@ -15,53 +15,52 @@ from fedscale.report.canvas import COLORS
 from fedscale.report.tables import cell, text, varying_keys, with_method
 
 GREYS = ("#555555", "#999999", "#bbbbbb")
-"""Colours of references, which are dashed."""
+"""Colours of reference runs, which are drawn dashed."""
 STYLES = ("-", ":", "-.")
 LOOKS = tuple((color, style) for style in STYLES for color in COLORS)
-"""Of lines that have no order; a new style where colours come again."""
+"""(colour, line style) pairs for categories. The style changes when the colours repeat."""
 
 
 def lines(records: pd.DataFrame, key: str, apart: str = "") -> list[tuple[str, str, pd.DataFrame]]:
-    """Return a figure's lines: colour, name and records of each.
-
-    Runs with other settings are not averaged: there is a line per value of the key, and of all
-    else in which runs of a case differ.
+    """Return (colour, name, rows) for each line. Runs with different settings are never averaged.
 
     Args:
-        records: any table that `fedscale.load` returns.
-        key: the key whose values get a line each.
-        apart: a key whose values are shown apart, as in a panel each.
+        records: Any table that `fedscale.load` returns.
+        key: The key whose values get one line each.
+        apart: A key that the caller separates itself, for example into panels.
     """
     varying = [*(["method"] if records["method"].nunique() > 1 else []), *varying_keys(records)]
     keys = [key, *(name for name in varying if name not in (key, apart, "case"))]
     lines = []
     groups = records.groupby(keys, sort=False, dropna=False, observed=True)
     for color, ((value, *others), part) in zip(cycle(COLORS), groups, strict=False):
-        more = [f"{name}={text(v)}" for name, v in zip(keys[1:], others, strict=True) if text(v)]
-        line = ", ".join([cell(value), *more])
+        settings = [
+            f"{name}={text(v)}" for name, v in zip(keys[1:], others, strict=True) if text(v)
+        ]
+        line = ", ".join([cell(value), *settings])
         names = (line, cell(value), str(value))
         lines.append((legends.color(names, color), legends.name(line), part))
     return lines
 
 
 def looks(told_apart: pd.DataFrame) -> list[tuple[Any, str]]:
-    """Return each line's colour and style; told_apart: by what, a row each.
+    """Return a colour and style for each line, given one row of settings per line.
 
-    Where that are several keys, the one with the fewest values has the styles.
+    If several settings vary, the one with the fewest values determines the style.
     """
     counts = {name: told_apart[name].nunique(dropna=False) for name in told_apart}
-    several = [name for name, count in counts.items() if count > 1]
-    styled = min(several, key=lambda name: counts[name], default="")
-    if len(several) < 2 or counts[styled] > len(STYLES):
-        numbers = len(several) == 1 and told_apart[styled].dtype.kind in "if"
-        if numbers or len(told_apart) > len(LOOKS):  # shades tell the order
+    varying = [name for name, count in counts.items() if count > 1]
+    styled = min(varying, key=lambda name: counts[name], default="")
+    if len(varying) < 2 or counts[styled] > len(STYLES):
+        numbers = len(varying) == 1 and told_apart[styled].dtype.kind in "if"
+        if numbers or len(told_apart) > len(LOOKS):  # A colour map shows the order.
             return [(color, "-") for color in _shades(len(told_apart))]
         return list(LOOKS[: len(told_apart)])
-    others = [name for name in several if name != styled]
+    others = [name for name in varying if name != styled]
     group = told_apart.groupby(others, sort=False, dropna=False).ngroup()
     colors = COLORS if group.max() < len(COLORS) else _shades(group.max() + 1)
-    place = pd.factorize(told_apart[styled], use_na_sentinel=False)[0]
-    return [(colors[g], STYLES[p]) for g, p in zip(group, place, strict=True)]
+    style_index = pd.factorize(told_apart[styled], use_na_sentinel=False)[0]
+    return [(colors[g], STYLES[p]) for g, p in zip(group, style_index, strict=True)]
 
 
 def _shades(count: int) -> Sequence[Any]:
@@ -71,7 +70,7 @@ def _shades(count: int) -> Sequence[Any]:
 def records_of(
     records: pd.DataFrame, reference: bool, names: Sequence[str], values: Sequence[Any]
 ) -> pd.DataFrame:
-    """Return the records of one line; "name" is the label of a reference, else the method."""
+    """Select the rows of one plot line. The key "name" means reference label or method."""
     chosen = (records["label"] != "") == reference
     for name, value in zip(names, values, strict=True):
         column = records[name if name != "name" else "label" if reference else "method"]
@@ -79,13 +78,13 @@ def records_of(
             chosen &= (column == value) | (with_method(records) == value)
         elif pd.notna(value):
             chosen &= column == value
-        elif column[chosen].isna().any():  # else a key that the reference does not vary in
+        elif column[chosen].isna().any():  # Otherwise the reference is constant in this key.
             chosen &= column.isna()
     return records[chosen]
 
 
 def legend_text(values: Sequence[Any], keys: Sequence[str], runs: Sequence[int]) -> str:
-    """Legend text, `dfrost, graph.name=ring (3 runs)`; the key "name" is left out."""
+    """Return a legend entry such as `dfrost, graph.name=ring (3 runs)`."""
     parts = [
         text(value) if key == "name" else f"{legends.name(key)}={text(value)}"
         for key, value in zip(keys, values, strict=True)
@@ -98,6 +97,6 @@ def legend_text(values: Sequence[Any], keys: Sequence[str], runs: Sequence[int])
 
 
 def names_of(label: str, values: Sequence[Any]) -> list[str]:
-    """Return by which names a line may have been given a colour: its text, or one of its values."""
+    """Return the names under which a user may have assigned this line a colour."""
     shown = [str(value) for value in values if text(value)]
     return [label.rpartition(" (")[0], *shown, *(text(value) for value in values)]

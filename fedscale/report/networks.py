@@ -1,4 +1,4 @@
-"""SSD-FL's clusters: the network they lie in, and scores over the number of clusters."""
+"""Figures and tables of SSD-FL's clustering: the topology, and scores by number of clusters."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fedscale.records import store
 from fedscale.records.loading import load
 from fedscale.report.axes import count_along
 from fedscale.report.canvas import COLORS, canvas, finish, mean_line, save
-from fedscale.report.layout import new_table
+from fedscale.report.layout import add_row, new_table
 from fedscale.report.lines import lines
 from fedscale.report.report import draw_figure, report, show_table
 from fedscale.report.tables import cell, varying_keys
@@ -24,22 +24,22 @@ from fedscale.report.titles import describe
 
 _MARKERS = {"sgd": "o", "prox": "s", "momentum": "^"}
 _KINDS = {"sgd": "SGD", "prox": "proximal SGD", "momentum": "SGD with momentum"}
-"""Devices' optimizers as `optimizer.name=mixed` draws them; any other has a diamond."""
+"""Legend entries for the optimizers of `optimizer.name=mixed`. Others are drawn as diamonds."""
 
 
 def network_picture(place: store.Place, run_id: str = "") -> Figure:
-    """Draw a run's network, and what its partition was chosen by.
+    """Plot a run's topology and the criterion that selected its clustering.
 
-    Left: devices coloured by cluster and shaped by optimizer, links between clusters dashed.
-    Right: the conductance of the worst cluster beside its threshold, over the number of clusters.
+    The left panel shows devices, coloured by cluster and shaped by optimizer. The right panel shows
+    the worst cluster's conductance and its threshold against the number of clusters.
 
     Args:
-        place: folder or URI of the sweep.
-        run_id: the run; "" takes the first completed one whose clusters were formed (`ssdfl`), or
-            else the first in cycles.
+        place: The sweep's folder or URI.
+        run_id: The run to plot; by default the first completed SSD-FL run, or else the first
+            completed run with clusters.
 
     Raises:
-        ValueError: no such run, or none in cycles.
+        ValueError: No matching run has clusters.
     """
     table = store.load(place, "clusters") if run_id else load(place, "clusters")
     chosen = table[table["chosen"]]
@@ -47,7 +47,7 @@ def network_picture(place: store.Place, run_id: str = "") -> Figure:
         done = chosen[chosen["status"] == "completed"]
         formed = done[done["conductances"].notna()]
         if done.empty:
-            raise ValueError("no completed run in cycles in the records: nothing to draw")
+            raise ValueError("no completed run has clusters, so there is nothing to draw")
         run_id = (formed if len(formed) else done)["run_id"].iloc[0]
     if run_id not in set(chosen["run_id"]):
         raise ValueError(f"run_id={run_id!r}: no clusters in {place}")
@@ -73,14 +73,14 @@ def _draw(
 ) -> None:
     group = {device: index for index, cluster in enumerate(members) for device in cluster}
     # Links inside clusters pull harder, so that clusters lie together.
-    pull = graph.copy()
-    for u, v in pull.edges:
-        pull.edges[u, v]["weight"] = 2.0 if group[u] == group[v] else 0.5
-    where = nx.spring_layout(pull, seed=0, k=1.6 / np.sqrt(len(graph)), iterations=200)
+    weighted = graph.copy()
+    for u, v in weighted.edges:
+        weighted.edges[u, v]["weight"] = 2.0 if group[u] == group[v] else 0.5
+    positions = nx.spring_layout(weighted, seed=0, k=1.6 / np.sqrt(len(graph)), iterations=200)
     inside = [(u, v) for u, v in graph.edges if group[u] == group[v]]
     across = [(u, v) for u, v in graph.edges if group[u] != group[v]]
-    nx.draw_networkx_edges(graph, where, inside, ax=axes, edge_color="#555555")
-    nx.draw_networkx_edges(graph, where, across, ax=axes, edge_color="#bbbbbb", style="dashed")
+    nx.draw_networkx_edges(graph, positions, inside, ax=axes, edge_color="#555555")
+    nx.draw_networkx_edges(graph, positions, across, ax=axes, edge_color="#bbbbbb", style="dashed")
     count = len(members)
     shades = COLORS if count <= len(COLORS) else colormaps["turbo"](np.linspace(0.05, 0.95, count))
     markers = _MARKERS | {kind: "D" for kind in kinds if kind not in _MARKERS}
@@ -88,7 +88,7 @@ def _draw(
         nodes = [device for device in graph if kinds[device] == kind]
         nx.draw_networkx_nodes(
             graph,
-            where,
+            positions,
             nodes,
             ax=axes,
             node_color=[shades[group[device]] for device in nodes],
@@ -97,7 +97,7 @@ def _draw(
             edgecolors="white",
         )
     if len(graph) <= 40:
-        nx.draw_networkx_labels(graph, where, ax=axes, font_size=8, font_color="white")
+        nx.draw_networkx_labels(graph, positions, ax=axes, font_size=8, font_color="white")
     axes.set_axis_off()
     handles: list[Line2D] = [
         Line2D([], [], color="#777777", marker=marker, linestyle="", label=_KINDS.get(kind, kind))
@@ -124,13 +124,13 @@ def _draw(
 def _conductances(axes: Axes, rows: pd.DataFrame) -> None:
     if rows["conductances"].isna().all():
         axes.set_axis_off()
-        axes.text(0.5, 0.5, "clusters as the method has them", ha="center")
+        axes.text(0.5, 0.5, "clusters are fixed by the method", ha="center")
         return
     worst = [int(np.argmin(np.subtract(p, t))) for p, t in _pairs(rows)]
     phi = [p[w] for (p, _), w in zip(_pairs(rows), worst, strict=True)]
     limit = [t[w] for (_, t), w in zip(_pairs(rows), worst, strict=True)]
     axes.plot(rows["S"], phi, color=COLORS[0], marker="o", label="conductance Φ, worst cluster")
-    axes.plot(rows["S"], limit, color=COLORS[1], linestyle="--", label="its threshold (37)")
+    axes.plot(rows["S"], limit, color=COLORS[1], linestyle="--", label="threshold, eq. (37)")
     picked = rows["chosen"].to_numpy()
     axes.plot(
         rows["S"][picked],
@@ -153,29 +153,29 @@ def _pairs(rows: pd.DataFrame) -> list[tuple[Sequence[float], Sequence[float]]]:
 
 
 def score_table(clusters: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
-    """Return which number of clusters was chosen, and which has the lowest score.
+    """Compare the selected number of clusters with the number that minimizes the score.
 
     Args:
         clusters: `fedscale.load(folder, "clusters")`.
-        keys: configuration keys that make a setting.
+        keys: The keys that distinguish configurations.
 
     Returns:
-        One row per setting: the keys, chosen (mean S of the chosen partition), lowest (mean S of
-        the lowest finite score, feasible or not; null if no run has one), feasible (mean number of
-        feasible partitions), runs, unbounded (runs in which every score is infinite).
+        One row per configuration, with means over its `runs`: `chosen` (selected number of
+        clusters), `lowest` (number with the lowest finite score, feasible or not) and `feasible`
+        (number of feasible clusterings). `unbounded` counts runs with only infinite scores.
     """
-    known = clusters[clusters["score"].notna()]
+    scored = clusters[clusters["score"].notna()]
     rows = []
-    for values, part in known.groupby(list(keys), dropna=False):
-        each = [own for _, own in part.groupby("run_id", observed=True)]
+    for values, part in scored.groupby(list(keys), dropna=False):
+        each = [group for _, group in part.groupby("run_id", observed=True)]
         scores = part[np.isfinite(part["score"])].sort_values("score", kind="stable")
         lowest = scores.groupby("run_id", observed=True)["S"].first()
         rows.append(
             {
                 **dict(zip(keys, values, strict=True)),
-                "chosen": np.mean([own.loc[own["chosen"], "S"].iloc[0] for own in each]),
+                "chosen": np.mean([group.loc[group["chosen"], "S"].iloc[0] for group in each]),
                 "lowest": lowest.mean(),
-                "feasible": np.mean([own["feasible"].sum() for own in each]),
+                "feasible": np.mean([group["feasible"].sum() for group in each]),
                 "runs": len(each),
                 "unbounded": len(each) - len(lowest),
             }
@@ -184,43 +184,42 @@ def score_table(clusters: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
 
 
 def score_curve(clusters: pd.DataFrame, key: str = "regime.tau_a") -> Figure:
-    """Draw the score over the number of clusters, a line per value of the key.
+    """Plot the clustering score against the number of clusters, with one panel per bound.
 
-    A panel per bound; scores are divided by the run's lowest, lines are means over the
-    runs of one case (mild, as in the paper's figure 13A) that have so many clusters; infinite
-    scores are left out.
+    Finite scores are divided by each run's minimum and averaged over the runs of one case ("mild"
+    if present, as in the paper's figure 13A).
 
     Args:
         clusters: `fedscale.load(folder, "clusters")`.
-        key: the swept key.
+        key: The key whose values get one line each.
 
     Raises:
-        ValueError: no score in the records.
+        ValueError: No run has a finite score.
     """
-    known = clusters[np.isfinite(clusters["score"].astype(float))]
-    if known.empty:
-        raise ValueError("no finite score in the records: nothing to draw")
-    case = "mild" if "mild" in set(known["case"]) else known["case"].iloc[0]
-    known = known[known["case"] == case]
-    least = known.groupby("run_id", observed=True)["score"].transform("min")
-    known = known.assign(share=known["score"] / least)
-    # `describe` names rounds, which these runs have not.
-    said = " · ".join(part for part in describe(known).split(" · ") if "rounds" not in part)
-    figure, panels = canvas(f"{said} · {case}" if case else said)
+    scored = clusters[np.isfinite(clusters["score"].astype(float))]
+    if scored.empty:
+        raise ValueError("no clustering has a finite score, so there is nothing to draw")
+    case = "mild" if "mild" in set(scored["case"]) else scored["case"].iloc[0]
+    scored = scored[scored["case"] == case]
+    least = scored.groupby("run_id", observed=True)["score"].transform("min")
+    scored = scored.assign(share=scored["score"] / least)
+    # These runs do not train, so the title omits the number of rounds.
+    title = " · ".join(part for part in describe(scored).split(" · ") if "rounds" not in part)
+    figure, panels = canvas(f"{title} · {case}" if case else title)
     titles = {"paper": "bound (28), mean over clusters", "cycle": "bound (33) of a cycle"}
     for axes, rule in zip(panels, titles, strict=True):
-        for color, name, part in lines(known, key, apart="regime.clustering"):
-            own = part[part["regime.clustering"] == rule]
-            mean_line(axes, own.groupby("S")["share"], color, f"{key} = {name}")
+        for color, name, part in lines(scored, key, apart="regime.clustering"):
+            group = part[part["regime.clustering"] == rule]
+            mean_line(axes, group.groupby("S")["share"], color, f"{key} = {name}")
         axes.set_title(titles[rule], fontsize="medium")
         count_along(axes, "number of clusters S")
-        axes.set_ylabel("score ÷ the run's lowest")
+        axes.set_ylabel("score relative to the run's minimum")
         axes.set_yscale("log")
     return finish(figure, panels[0], "mean ± standard deviation over seeds", "")
 
 
 def score_report(results: str, sweep: str, key: str = "regime.tau_a") -> list[str]:
-    """Report a sweep that forms clusters without training, as `report` does any."""
+    """Write the report of a sweep that forms clusters without training."""
     place = store.join(results, sweep)
     clusters = load(place, "clusters")
     clusters = clusters[clusters["status"] == "completed"]
@@ -230,15 +229,15 @@ def score_report(results: str, sweep: str, key: str = "regime.tau_a") -> list[st
     table = score_table(clusters, keys)
     shown = new_table(
         f"{sweep}: number of clusters, mean over seeds",
-        "chosen: the feasible partition that the rule takes; lowest score: among all "
-        "candidates of the runs that have a finite one (unbounded: runs that have none). "
-        "The paper (fig. 13): the best S goes from 4 to 2 as τ_a goes 1 → 5",
+        "Chosen: the feasible clustering that the rule selects. Lowest score: the minimum over all "
+        "candidates. Unbounded: runs without a finite score. In the paper's figure 13, the best S "
+        "falls from 4 to 2 as τ_a rises from 1 to 5.",
         [*keys, "chosen S", "lowest score at S", "feasible", "runs", "unbounded"],
     )
     for *setting, chosen, lowest, feasible, runs, unbounded in table.itertuples(index=False):
         cells = ["–" if number != number else f"{number:.2f}" for number in (chosen, lowest)]
         counts = (f"{feasible:.2f}", str(runs), str(unbounded))
-        shown.add_row(*(cell(value) for value in setting), *cells, *counts)
+        add_row(shown, *(cell(value) for value in setting), *cells, *counts)
     written = show_table(results, sweep, table, shown)
     written += draw_figure(results, sweep, lambda: score_curve(clusters, key))
     stem = store.join(results, "figures", f"{sweep}_network")

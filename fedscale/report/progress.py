@@ -1,4 +1,4 @@
-"""What a score takes: rounds, and bytes that all clients together have sent until then."""
+"""Communication efficiency: the rounds and bytes needed to reach a target score."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from rich.table import Table
 from fedscale.records import files
 from fedscale.records.loading import load
 from fedscale.report import scores
-from fedscale.report.axes import count_along, score_label
+from fedscale.report.axes import count_along, split_label
 from fedscale.report.canvas import canvas, finish
-from fedscale.report.layout import new_table
+from fedscale.report.layout import add_row, new_table
 from fedscale.report.lines import LOOKS
 from fedscale.report.report import report, show_table
 from fedscale.report.tables import cell, ended, settings, varying_keys
@@ -23,55 +23,55 @@ from fedscale.report.titles import describe
 from fedscale.tasks.measures import Measure
 
 SHARE = 0.95
-"""Of the final score of a setting's weakest method: what all methods of it reach."""
+"""The target score, as a fraction of the weakest method's final score."""
 
 
 def progress(rounds: pd.DataFrame) -> pd.DataFrame:
-    """Return the measured rounds of completed runs with `score`, and `sent`: MB since round 1."""
+    """Return completed runs' evaluated rounds with `score` and `sent` (cumulative megabytes)."""
     done = rounds[rounds["status"] == "completed"].sort_values("round", kind="stable")
     sent = done.groupby("run_id", observed=True)["bytes_sent"].cumsum() / 1e6
     return done.assign(sent=sent, score=scores.measured(done)).dropna(subset="score")
 
 
 def progress_table(rounds: pd.DataFrame, keys: Sequence[str] = ()) -> pd.DataFrame:
-    """Set methods beside each other at an equal score, and at equal bytes.
+    """Compare methods at an equal target score and at an equal communication budget.
 
     Args:
-        rounds: of runs that ended, see `tables.ended`.
-        keys: configuration keys that make a setting; () = there is one.
+        rounds: Rounds of finished runs, from `tables.finished_rounds`.
+        keys: The keys that distinguish configurations, if there are several.
 
     Returns:
-        One row per setting and method: the keys, method; accuracy (or the name of the task's
-        score), which all methods reach, as recorded, rounds and sent (MB) until then, means over
-        the seeds that reach it, and reached, their number; budget, the MB of the run that sent
-        least, accuracy_then, the mean score when so much was sent, on a line between the
-        measurements around it (null if a run was not measured by then); runs, also those that
-        diverged or failed.
+        One row per configuration and method. The column named after the primary metric, such as
+        `accuracy`, is the target. `rounds` and `sent` (MB) are the mean costs of reaching it, over
+        the `reached` seeds that did. `budget` is the smallest total of any run in MB, and
+        `accuracy_then` is the mean score at that budget, interpolated linearly (null before a run's
+        first evaluation). `runs` includes diverged and failed runs.
     """
     rows = []
-    for values, every in settings(rounds, keys) if keys else [((), rounds)]:
-        setting = progress(every)
+    for values, finished in settings(rounds, keys) if keys else [((), rounds)]:
+        setting = progress(finished)
         last = setting.groupby("run_id", observed=True).tail(1)
-        name = scores.of(every)[0].name
-        common = SHARE * last.groupby("method", observed=True)["score"].mean().min()
+        name = scores.of(finished)[0].name
+        weakest = last.groupby("method", observed=True)["score"].mean().min()
+        target = weakest * (SHARE if weakest > 0 else 2 - SHARE)  # R² can be negative.
         budget = last["sent"].min()
-        for method, own in setting.groupby("method", observed=True, sort=False):
-            first = own[own["score"] >= common].groupby("run_id", observed=True).head(1)
-            then = [
+        for method, group in setting.groupby("method", observed=True, sort=False):
+            first = group[group["score"] >= target].groupby("run_id", observed=True).head(1)
+            at_budget = [
                 np.interp(budget, run["sent"], run["score"], left=np.nan)
-                for _, run in own.groupby("run_id", observed=True)
+                for _, run in group.groupby("run_id", observed=True)
             ]
             rows.append(
                 {
                     **dict(zip(keys, values, strict=True)),
                     "method": method,
-                    name: common,
+                    name: target,
                     "rounds": first["round"].mean(),
                     "sent": first["sent"].mean(),
                     "reached": len(first),
                     "budget": budget,
-                    f"{name}_then": float(np.mean(then)),
-                    "runs": every.loc[every["method"] == method, "run_id"].nunique(),
+                    f"{name}_then": float(np.mean(at_budget)),
+                    "runs": finished.loc[finished["method"] == method, "run_id"].nunique(),
                 }
             )
     return pd.DataFrame(rows)
@@ -91,31 +91,33 @@ def progress_curve(
     Raises:
         ValueError: no completed run.
     """
-    measured = progress(rounds)
-    if measured.empty:
-        raise ValueError("no completed run in the records: nothing to draw")
-    score = scores.of(measured)[0]
-    figure, panels = canvas(describe(measured), shared=False)
-    names = list(dict.fromkeys(["method", key, *varying_keys(measured)]))
+    evaluated = progress(rounds)
+    if evaluated.empty:
+        raise ValueError("no run has completed, so there is nothing to draw")
+    score = scores.of(evaluated)[0]
+    figure, panels = canvas(describe(evaluated), shared=False)
+    names = list(dict.fromkeys(["method", key, *varying_keys(evaluated)]))
     for (color, style), (values, part) in zip(
-        cycle(LOOKS), measured.groupby(names, sort=False, observed=True, dropna=False), strict=False
+        cycle(LOOKS),
+        evaluated.groupby(names, sort=False, observed=True, dropna=False),
+        strict=False,
     ):
         means = part.groupby("round")[["score", "sent"]].mean().reset_index()
         label = ", ".join(cell(value) for value in values)
         for axes, x in zip(panels, ("round", "sent"), strict=True):
             y = score.factor * means["score"]
             axes.plot(means[x], y, color=color, linestyle=style, label=label)
-            axes.set_ylabel(score_label(score))
+            axes.set_ylabel(split_label(score, rounds))
     count_along(panels[0], "round")
     panels[1].set_xlabel("MB sent by all clients")
-    totals = measured.groupby("run_id", observed=True)["sent"].max()
+    totals = evaluated.groupby("run_id", observed=True)["sent"].max()
     if totals.min() > 0 and totals.max() > 30 * totals.min():
         panels[1].set_xscale("log")
     return finish(figure, panels[0], "mean over seeds", "")
 
 
 def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
-    """Report methods that differ in what a round costs, as `report` does any."""
+    """Write the standard report plus a table and a figure of communication efficiency."""
     written = report(results, sweep, keys or "method", progress_curve, over_rounds=False)
     rounds = load(files.join(results, sweep))
     if not (rounds["status"] == "completed").any():
@@ -129,14 +131,15 @@ def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
 def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure) -> Table:
     title = scores.title(score)
     shown = new_table(
-        f"at equal {score.title}, and at equal bytes",
-        f"rounds and MB until a value of {score.title} that all methods reach, over the seeds that "
-        f"do; {score.title} once as much is sent as the thriftiest run sends in all",
-        [*keys, "method", f"to {title}", "rounds", "MB", "after MB", title],
+        "Communication efficiency",
+        f"Rounds and MB needed to reach the target {score.title}, averaged over the seeds that "
+        f"reach it, and {score.title} at a budget equal to the smallest total that any run sent.",
+        [*keys, "method", f"target {title}", "rounds", "MB", "budget MB", title],
     )
     for row in table.to_dict("records"):
         seeds = "" if row["reached"] == row["runs"] else f" ({row['reached']} of {row['runs']})"
-        shown.add_row(
+        add_row(
+            shown,
             *(cell(row[name]) for name in (*keys, "method")),
             scores.shown(score, row[score.name]),
             f"{cell(row['rounds'])}{seeds}",

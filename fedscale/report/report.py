@@ -1,4 +1,4 @@
-"""The table and the figures of a sweep, from its Parquet records alone."""
+"""Build a sweep's standard report, a summary table and figures, from its stored results."""
 
 from __future__ import annotations
 
@@ -15,15 +15,16 @@ from fedscale.records import files
 from fedscale.records.loading import load
 from fedscale.report import claims, scores, sequential
 from fedscale.report.canvas import save
+from fedscale.report.escaping import csv_text
 from fedscale.report.figures import rounds_curve, sweep_curve
 from fedscale.report.layout import latex, render
 from fedscale.report.tables import sweep_table, varying_keys
 from fedscale.report.titles import describe
 
 ROWS = 60
-"""Rows of a table that are shown; its .csv has all."""
+"""Maximum number of swept configurations displayed. The CSV file has all of them."""
 PAGE = 70
-"""Letters of a table that fit a paper's page side by side."""
+"""Table width, in characters, that fits the page of a paper."""
 
 
 def report(
@@ -34,60 +35,62 @@ def report(
     order: Sequence[object] = (),
     over_rounds: bool = True,
 ) -> list[str]:
-    """Print a sweep's table; write it, and the figures.
+    """Print a sweep's summary table, and save it with the figures under `<results>/figures`.
 
     Args:
-        results: folder or URI of the results.
-        sweep: name of the sweep.
-        key: the swept key, or several (the first one is the figure's horizontal axis); () = the
-            keys that vary.
-        figure: draws (rounds, key, runs=runs, order=order), in place of `sweep_curve`.
-        order: values of the first key in the order in which they are shown; () = sorted.
-        over_rounds: also draw the measures over the rounds, where there are several.
+        results: The results folder or URI.
+        sweep: The sweep's name.
+        key: The swept key or keys, of which the first is the x axis; by default, all that vary.
+        figure: A replacement for `sweep_curve`, called as `(rounds, key, runs=runs, order=order)`.
+        order: Values of the first key in display order; sorted by default.
+        over_rounds: Also plot learning curves if several rounds were evaluated.
 
     Returns:
-        Where the files are: `<results>/figures/<sweep>.png`, …
+        The paths of the written files.
 
     Raises:
-        StoreError: no such sweep, or the files cannot be written.
-        ValueError: a key that the records do not have.
+        StoreError: The sweep does not exist or a file cannot be written.
+        ValueError: A key is unknown.
     """
-    place = files.join(results, sweep)
-    rounds, runs = load(place), load(place, "runs")
-    asked = [key] if isinstance(key, str) else list(key)
-    keys = [name for name in asked if name in runs.columns] or varying_keys(runs)
-    table = sweep_table(rounds, keys, runs=runs, order=order, until=sequential.remembered(place))
+    folder = files.join(results, sweep)
+    rounds, runs = load(folder), load(folder, "runs")
+    requested = [key] if isinstance(key, str) else list(key)
+    keys = [name for name in requested if name in runs.columns] or varying_keys(runs)
+    table = sweep_table(rounds, keys, runs=runs, order=order, until=sequential.remembered(folder))
     title = f"{sweep}: {describe(runs)}"
-    rows = table
-    if len(table) > ROWS:
-        title += f"; the best {ROWS} of {len(table):,} rows, {sweep}.csv has all"
-        best = table[table.attrs["scores"][0]].nlargest(ROWS).index
-        rows = table.loc[best.union(table.index[table["reference"]])]
+    rows, note = best_rows(table, sweep)
+    title += note
     console = terminal()
     console.print(render(rows, title, console.width))
     written = save_table(results, sweep, table, render(rows, title, PAGE))
     if not (runs["status"] == "completed").any():
-        console.print("no run is completed yet: no figure")
+        console.print("no figure: no run has completed yet")
         return written
     claimed = claims.compare(rounds, sweep)
     if len(claimed):
         shown = claims.render(claimed, ", ".join(sorted(set(rounds["scale"]))))
         written += show_table(results, f"{sweep}_claims", claimed, shown)
-    if name := next(iter(asked), axis_of(runs, keys)):
+    if name := next(iter(requested), axis_of(runs, keys)):
         draw = partial(figure or sweep_curve, rounds, name, runs=runs, order=order)
         written += draw_figure(results, sweep, draw)
-    measured = rounds[scores.measured(rounds).notna()].groupby("run_id", observed=True).size()
-    if over_rounds and measured.max() > 1:
+    evaluations = rounds[scores.measured(rounds).notna()].groupby("run_id", observed=True).size()
+    if over_rounds and evaluations.max() > 1:
         drawn = rounds_curve(rounds, keys, runs=runs)
         written += save(drawn, files.join(results, "figures", f"{sweep}_rounds"))
     return written
 
 
-def axis_of(runs: pd.DataFrame, keys: Sequence[str]) -> str:
-    """Return the key that a figure has on its horizontal axis; "" where nothing varies.
+def best_rows(table: pd.DataFrame, sweep: str) -> tuple[pd.DataFrame, str]:
+    """Limit a summary table to its best rows and references. Also return a note for its title."""
+    if len(table) <= ROWS:
+        return table, ""
+    best = table[table.attrs["scores"][0]].nlargest(ROWS).index
+    note = f"; the best {ROWS} of {len(table):,} rows (see {sweep}.csv for all)"
+    return table.loc[best.union(table.index[table["reference"]])], note
 
-    The first with numbers, else the first; where only methods differ, the method.
-    """
+
+def axis_of(runs: pd.DataFrame, keys: Sequence[str]) -> str:
+    """Choose the x axis: the first numeric key, else the first key, else "method" or ""."""
     numbers = [name for name in keys if runs[name].dtype.kind in "if"]
     methods = ["method"] if runs["method"].nunique() > 1 else []
     return next(iter([*numbers, *keys, *methods]), "")
@@ -99,21 +102,14 @@ def terminal() -> Console:
 
 
 def show_table(results: files.Place, name: str, table: pd.DataFrame, shown: Table) -> list[str]:
-    """Print a table and write it, see `save_table`."""
+    """Print a table and save it with `save_table`."""
     terminal().print(shown)
     return save_table(results, name, table, shown)
 
 
 def save_table(results: files.Place, name: str, table: pd.DataFrame, shown: Table) -> list[str]:
-    """Write a table as `<results>/figures/<name>.csv`, and as it is shown as `<name>.tex`.
-
-    Returns:
-        Where the files are.
-
-    Raises:
-        StoreError: they cannot be written.
-    """
-    texts = {"csv": table.to_csv(index=False, float_format="%.6g"), "tex": latex(shown)}
+    """Save `table` as `<results>/figures/<name>.csv` and `shown` as `.tex`; return the paths."""
+    texts = {"csv": csv_text(table), "tex": latex(shown)}
     return [
         files.write_bytes(results, f"figures/{name}.{kind}", text.encode())
         for kind, text in texts.items()
@@ -121,20 +117,14 @@ def save_table(results: files.Place, name: str, table: pd.DataFrame, shown: Tabl
 
 
 def draw_figure(results: files.Place, name: str, draw: Callable[[], Figure]) -> list[str]:
-    """Save a figure as `<results>/figures/<name>`; say why there is none if it has no data.
+    """Call `draw` and save its figure as `<results>/figures/<name>`, returning the paths.
 
-    Args:
-        results: folder or URI of the results.
-        name: of the files, without their endings.
-        draw: makes the figure; a ValueError says what the records lack.
-
-    Raises:
-        StoreError: it cannot be written.
+    If `draw` raises ValueError because the results lack its data, print the reason instead.
     """
     try:
         figure = draw()
     except ValueError as error:
-        terminal().print(f"no figure: {error}")
+        terminal().print(f"no figure: {error}", markup=False, emoji=False)
         return []
     return save(figure, files.join(results, "figures", name))
 
@@ -144,5 +134,5 @@ def compare_report(
     figure: Callable[..., Figure] | None = None,
     order: Sequence[object] = (),
 ) -> Callable[[str, str], list[str]]:
-    """Return the report (results, sweep) over a key, methods or cases, for a sweep script."""
+    """Return a `(results, sweep)` report function that compares the values of a key."""
     return lambda results, sweep: report(results, sweep, key, figure, order)

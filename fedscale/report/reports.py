@@ -1,4 +1,4 @@
-"""Which table and figures each sweep gets; `fedscale report` remakes them from the records."""
+"""Select and run the report function of each sweep, for `fedscale report`."""
 
 from __future__ import annotations
 
@@ -65,50 +65,42 @@ REPORTS: dict[str, Callable[[str, str], list[str]]] = {
     "ssdfl_taua": partial(cycles_report, key="regime.tau_a"),
     "ssdfl_taur": partial(cycles_report, key="regime.tau_r"),
 }
-"""Sweep → its report (results, sweep): prints, writes, returns what was written."""
+"""Shipped sweep → its report function, which takes (results, sweep) and returns written paths."""
 
 
 def report_of(
     sweep: str, own: Callable[[str, str], Sequence[str]] | None = None
 ) -> Callable[[str, str], Sequence[str]]:
-    """Return a sweep's report with its legend.
+    """Return a sweep's report function, wrapped to apply its display names and colours.
 
     Args:
-        sweep: its name; one that is not in `REPORTS` gets the keys that vary in it.
-        own: the report that its script has.
+        sweep: The sweep's name. Sweeps that are not in `REPORTS` get the standard report.
+        own: A custom report function, which takes priority.
     """
 
-    def made(results: str, name: str) -> Sequence[str]:
-        place = store.join(results, name)
-        with legends.used(place, store.load(place, "runs")):
+    def run_report(results: str, name: str) -> Sequence[str]:
+        folder = store.join(results, name)
+        with legends.used(folder, store.load(folder, "runs")):
             return (own or REPORTS.get(sweep, report))(results, name)
 
-    return made
+    return run_report
 
 
 def recorded(results: str, sweep: str | None = None) -> list[str]:
-    """Return the names of the sweeps below `results`, or the one named.
-
-    Raises:
-        StoreError: there is none.
-    """
-    there = store.sweeps(results)
-    names = there if sweep is None else [sweep.rstrip("/")]
-    if not names or not {*names} <= {*there}:
+    """Return all sweep names under `results`, or only `sweep`. Raise StoreError if none matches."""
+    available = store.sweeps(results)
+    names = available if sweep is None else [sweep.rstrip("/")]
+    if not names or not {*names} <= {*available}:
         what = "no sweep" if sweep is None else f"no sweep {sweep!r}"
-        hint = f"; there are {', '.join(there)}" if there else ""
-        if not there and store.is_sweep(results):
-            hint = "; it is a sweep's own folder, give the one above it"
+        hint = f"; available sweeps: {', '.join(available)}" if available else ""
+        if not available and store.is_sweep(results):
+            hint = "; this is the folder of a single sweep, so pass its parent folder"
         raise store.StoreError(f"{store.shown(results)}: {what} is recorded here{hint}")
     return names
 
 
 def report_all(results: str, sweep: str | None = None) -> list[str]:
-    """Report every sweep below `results`, or the one named; return what was written.
-
-    Raises:
-        StoreError: there is none.
-    """
+    """Report every sweep under `results`, or only `sweep`, and return the written paths."""
     written = list[str]()
     for name in recorded(results, sweep):
         files = report_of(name)(results, name)

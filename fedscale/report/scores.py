@@ -1,4 +1,4 @@
-"""The score of each run's task, in the tables that `fedscale.load` returns."""
+"""Look up and format each run's primary metric (its score) in tables from `fedscale.load`."""
 
 from __future__ import annotations
 
@@ -10,43 +10,43 @@ from fedscale.tasks.measures import Measure
 
 
 def by_run(records: pd.DataFrame) -> pd.Series:
-    """Return the name of each row's score: `accuracy`, `r2`, …"""
+    """Return the name of each row's primary metric, such as `accuracy` or `r2`."""
     column = "task.measures"
-    if column not in records:  # all runs learnt classes
+    if column not in records:  # Results without this column are classification runs.
         return pd.Series(measures.score({}).name, records.index)
-    places, settings = pd.factorize(records[column], use_na_sentinel=False)
+    codes, settings = pd.factorize(records[column], use_na_sentinel=False)
     names = np.array([measures.score({column: names}).name for names in settings], object)
-    return pd.Series(names[places], records.index)
+    return pd.Series(names[codes], records.index)
 
 
 def of(records: pd.DataFrame) -> list[Measure]:
-    """Return the scores of the runs' tasks, each once; mostly there is one."""
+    """Return the distinct primary metrics of the runs."""
     names = by_run(records).unique() if len(records) else [measures.score({}).name]
     return [measures.score({"task.measures": name}) for name in names]
 
 
-def measured(rounds: pd.DataFrame) -> pd.Series:
-    """Return each round's mean score over the clients, of its run's task; NaN = not measured."""
+def measured(rounds: pd.DataFrame, statistic: str = "mean") -> pd.Series:
+    """Return the primary metric's mean (or "min", …) over clients; NaN in unevaluated rounds."""
     names = by_run(rounds)
     scores = pd.Series(float("nan"), rounds.index)
     for score in of(rounds):
-        if score.mean in rounds:
-            scores = scores.where(names != score.name, rounds[score.mean].astype(float))
+        if (column := f"{score.name}_{statistic}") in rounds:
+            scores = scores.where(names != score.name, rounds[column].astype(float))
     return scores
 
 
 def title(score: Measure) -> str:
-    """Return the heading of a column with a score: `accuracy %`."""
+    """Return a metric's column header, such as `accuracy %`."""
     return f"{score.title} %" if score.percent else score.title
 
 
 def shown(score: Measure, value: float) -> str:
-    """Write a score as it stands in a table: 81.2, or 0.812 of R²."""
+    """Format a metric for a table cell: 81.2 for an accuracy, 0.812 for R²."""
     return f"{score.factor * value:.{1 if score.percent else 3}f}"
 
 
 def named(column: str, value: float) -> str:
-    """Write a recorded value where nothing else says what it is: 81.2 %, R² 0.812, loss 0.12."""
+    """Format a value with its name or unit, as in "81.2 %", "R² 0.812" or "loss 0.12"."""
     if is_percent(column):
         return f"{100 * value:.1f} %"
     score = measures.KNOWN.get(column.removesuffix("_mean"))
@@ -54,6 +54,31 @@ def named(column: str, value: float) -> str:
 
 
 def is_percent(column: str) -> bool:
-    """Whether a column of the records has shares that people read in percent."""
-    shares = (score.name for score in measures.KNOWN.values() if score.percent)
-    return column.startswith(tuple(shares))
+    """Return whether a result column holds fractions that are displayed as percentages."""
+    return any(column in columns_of(score) for score in measures.KNOWN.values() if score.percent)
+
+
+def columns_of(score: Measure) -> list[str]:
+    """Return the columns of `rounds` and `clients` that belong to a primary metric."""
+    suffixes = ("", "_own", "_mean", "_min", "_max", "_std", "_own_mean", "_averaged", "_ci")
+    return [score.name + suffix for suffix in suffixes]
+
+
+def split_name(records: pd.DataFrame) -> str:
+    """Name the split that the runs were evaluated on: "test", "validation", or both."""
+    fraction = records.get("data.validation", pd.Series([0]))
+    held_out = pd.to_numeric(fraction, errors="coerce") > 0
+    if not held_out.any():
+        return "test"
+    return "validation" if held_out.all() else "validation or test"
+
+
+def client_sample_note(rounds: pd.DataFrame) -> str:
+    """Return a caption sentence if some runs evaluated only a sample of clients, otherwise ""."""
+    counts = rounds.reindex(columns=["evaluated_clients", "data.clients"]).astype(float)
+    sampled = counts[counts["evaluated_clients"] < counts["data.clients"]].drop_duplicates()
+    if sampled.empty:
+        return ""
+    sizes = ", ".join(f"{n:,.0f} of {total:,.0f}" for n, total in sampled.to_numpy()[:3])
+    sizes += ", …" * (len(sampled) > 3)
+    return f"Per-client metrics cover a fixed random sample of {sizes} clients (data.eval_clients)."

@@ -1,4 +1,4 @@
-"""What a search found, as Optuna draws it: in the report's page, and in Optuna's own dashboard."""
+"""Optuna's plots of a hyperparameter search, for the HTML report and the Optuna dashboard."""
 
 from __future__ import annotations
 
@@ -8,27 +8,25 @@ from html import escape
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
+from fedscale.install import install_command
 from fedscale.records import files, journal
 
 if TYPE_CHECKING:
     import optuna
 
 MOST = 4
-"""Settings in the figure of pairs."""
+"""Maximum number of hyperparameters in the contour plot."""
 
 
 def html(results: files.Place, names: Sequence[str]) -> str:
-    """Return Optuna's figures of the sweeps that have a search, with all that they need.
-
-    Raises:
-        StoreError: a journal cannot be read.
-    """
+    """Return self-contained HTML with Optuna's plots for each sweep that has a search."""
     studies = {name: journal.study(files.join(results, name)) for name in names}
     searches = {name: study for name, study in studies.items() if study is not None}
     if not searches:
         return ""
     if find_spec("plotly") is None:
-        return "<p class=soft>Figures of the searches: pip install 'fedscale-sweeps[plotly]'</p>"
+        command = escape(install_command("plotly"))
+        return f"<p class=soft>Search plots need Plotly. Install it with: {command}</p>"
     from plotly.offline import get_plotlyjs
 
     sections = "".join(_section(name, study) for name, study in searches.items())
@@ -43,7 +41,7 @@ def _section(name: str, study: optuna.Study) -> str:
         f"<figure>{to_html(each, config, include_plotlyjs=False, full_html=False)}</figure>"
         for each in figures_of(study)
     )
-    title = f"Search: {len(study.trials)} suggestions"
+    title = f"Hyperparameter search: {len(study.trials)} trials"
     return (
         f'<section data-search="{escape(name)}" hidden><h2>{title}</h2>'
         f'<div class="charts">{figures}</div></section>'
@@ -51,30 +49,32 @@ def _section(name: str, study: optuna.Study) -> str:
 
 
 def figures_of(study: optuna.Study) -> list[Any]:
-    """Return Optuna's figures of a search: history, importances, settings side by side, pairs."""
+    """Return the history, importance, parallel-coordinate, contour and pruning plots of a study."""
     import optuna
     from optuna import visualization as draw
 
     from fedscale.report import importance
 
     done = study.get_trials(states=[optuna.trial.TrialState.COMPLETE])
-    shared = [key for key in (done[0].params if done else ()) if all(key in t.params for t in done)]
-    wanted: list[tuple[Callable[..., Any], dict[str, Any]]] = [
+    if not done:
+        return []
+    shared = [key for key in done[0].params if all(key in t.params for t in done)]
+    plots: list[tuple[Callable[..., Any], dict[str, Any]]] = [
         (draw.plot_optimization_history, {}),
         (importance.draw, {}),
         (draw.plot_parallel_coordinate, {"params": shared}),
     ]
     if len(shared) > 1:
-        wanted.append((draw.plot_contour, {"params": shared[:MOST]}))
+        plots.append((draw.plot_contour, {"params": shared[:MOST]}))
     if any(trial.intermediate_values for trial in study.trials):
-        wanted.append((draw.plot_intermediate_values, {}))
+        plots.append((draw.plot_intermediate_values, {}))
     figures = []
-    for make, how in wanted:
+    for plot, options in plots:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             try:
-                figure = make(study, **how)
-            except (RuntimeError, ValueError):  # too few suggestions for this one
+                figure = plot(study, **options)
+            except (RuntimeError, ValueError):  # There are too few trials for this plot.
                 continue
         clear = {"paper_bgcolor": "rgba(0,0,0,0)", "plot_bgcolor": "rgba(0,0,0,0)"}
         margin = {"l": 60, "r": 20, "t": 50, "b": 50}
@@ -97,7 +97,9 @@ def dashboard(place: files.Place, port: int) -> None:
 
     study = journal.study(place)
     if study is None:
-        raise files.StoreError(f"{files.shown(place)}: no search with a result")
+        raise files.StoreError(
+            f"{files.shown(place)}: no search with a result was found; run a sweep with --search"
+        )
     storage = optuna.storages.InMemoryStorage()
     optuna.copy_study(
         from_study_name=study.study_name, from_storage=study._storage, to_storage=storage

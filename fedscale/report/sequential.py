@@ -1,12 +1,11 @@
-"""How many seeds a point needs: intervals that hold although one looks after every seed.
+"""Sequential confidence intervals, for sweeps that add seeds until a comparison is decided.
 
-The usual 95 % interval is meant for a number of seeds that was fixed beforehand. Who looks after
-every seed and stops as soon as 0 is outside of it finds a difference where there is none in far
-more than 5 % of the cases. Here Student's interval is taken at a smaller level, such that all looks
-of all comparisons together are wrong in at most 5 % of the sweeps (Armitage, McPherson and Rowe,
-"Repeated significance tests on accumulating data", 1969; Jennison and Turnbull, "Repeated
-confidence intervals for group sequential clinical trials", 1984). `benchmarks/deciding.py` shows it
-by simulated sweeps.
+An ordinary 95 % interval assumes a fixed number of seeds. Checking it after every seed and stopping
+once it excludes 0 gives far more than 5 % false positives. This module uses Student's interval at a
+stricter level, so that the error rate over all checks and comparisons is at most 5 % (Armitage,
+McPherson and Rowe, "Repeated significance tests on accumulating data", 1969; Jennison and Turnbull,
+"Repeated confidence intervals for group sequential clinical trials", 1984).
+`benchmarks/deciding.py` verifies this by simulation.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ import json
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from fractions import Fraction
 from typing import Literal
 
 import numpy as np
@@ -25,12 +25,15 @@ from fedscale.records import files
 from fedscale.report.differences import comparisons
 
 ASKED = "_until.json"
-"""File of a sweep's folder that says how its seeds were chosen: its intervals follow from that."""
+"""File that marks a sweep as having adaptive seeds, so that reports use sequential intervals."""
+
+WORST_CLIENT = "worst client's score"
+"""Column of the per-run table from which the resolution of the score is inferred."""
 
 FIRST, LAST = 3, 30
-"""Seeds after which one looks for the first and for the last time."""
+"""Minimum and maximum number of seeds per configuration."""
 ERROR = 0.05
-"""Share of sweeps without any difference in which one may be found."""
+"""Family-wise false-positive rate of a sweep."""
 _LEVELS = {
     1e-4: 6.93e-6,
     2e-4: 1.42e-5,
@@ -42,18 +45,22 @@ _LEVELS = {
     2e-2: 2.22e-3,
     5e-2: 6.40e-3,
 }
-"""Error of all looks together → the level of each; from 4,000,000 series of normal numbers."""
+"""Overall error rate → significance level per check, from 4,000,000 simulated normal series."""
 
 Word = Literal["better", "worse", "equal", "known", "undecided", "open", "not completed", ""]
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """What the seeds so far say of a point's difference to another one.
+    """The outcome so far of comparing a configuration with its baseline.
 
-    `equal`: all seeds have one difference. `known`: to within the asked width, with 0 inside.
-    `undecided`: not even the last look is likely to tell. `open`: more seeds are needed. "": it is
-    the one that others are set beside.
+    Attributes:
+        word: "better" or "worse" if the interval excludes 0; "equal" if both are deterministic and
+            tie; "known" if the interval contains 0 and is as narrow as requested; "open" if more
+            seeds are needed; "" for the baseline. "undecided" means that sampling stopped at the
+            seed limit, or early because the observed difference was small relative to the noise. It
+            is not evidence of equality: more seeds may still find a difference.
+        half_width: Half-width of the difference's confidence interval.
     """
 
     word: Word
@@ -61,12 +68,12 @@ class Verdict:
 
 
 def half_width(deviation: float, seeds: int, count: int = 1) -> float:
-    """Return half of the interval of a mean difference, for any look from the third seed on.
+    """Return the half-width of the sequential confidence interval of a mean difference.
 
     Args:
-        deviation: standard deviation of the differences over seeds.
-        seeds: how many there are.
-        count: comparisons of the sweep; together they are wrong in 5 % of the sweeps.
+        deviation: Standard deviation of the paired differences.
+        seeds: Number of seeds. Below 3, the interval is infinite.
+        count: Number of comparisons that share the 5 % error rate.
     """
     if seeds < FIRST:
         return math.inf
@@ -76,19 +83,24 @@ def half_width(deviation: float, seeds: int, count: int = 1) -> float:
     return float(stdtrit(seeds - 1, 1 - level / 2)) * deviation / math.sqrt(seeds)
 
 
-def judge(differences: Sequence[float], within: float, count: int = 1) -> Verdict:
-    """Judge a point by its differences to another one at the same seeds.
+def judge(
+    differences: Sequence[float], within: float, count: int = 1, resolution: float = 0.0
+) -> Verdict:
+    """Compare a configuration with its baseline, given their paired differences.
 
     Args:
-        differences: one per seed.
-        within: half of an interval that is narrow enough; 0 = only the sign is asked for.
-        count: as of `half_width`.
+        differences: One difference per seed.
+        within: Target half-width, or 0 to continue until the sign is known.
+        count: Number of comparisons that share the 5 % error rate.
+        resolution: Lower bound on the standard deviation. Accuracy is a count, so differences can
+            tie by chance; pass the value of one test sample unless both sides are deterministic.
     """
     seeds = len(differences)
     if seeds < FIRST:
         return Verdict("open", math.inf)
     mean, deviation = float(np.mean(differences)), float(np.std(differences, ddof=1))
-    if deviation < 1e-12:  # methods that draw nothing: more seeds say the same
+    deviation = max(deviation, resolution)
+    if deviation < 1e-12:  # Deterministic methods: more seeds would repeat the result.
         word: Word = "equal" if abs(mean) < 1e-12 else "better" if mean > 0 else "worse"
         return Verdict(word, 0.0)
     width = half_width(deviation, seeds, count)
@@ -96,15 +108,15 @@ def judge(differences: Sequence[float], within: float, count: int = 1) -> Verdic
         return Verdict("better" if mean > 0 else "worse", width)
     if width <= within:
         return Verdict("known", width)
-    hopeless = abs(mean) + deviation / math.sqrt(seeds) < half_width(deviation, LAST, count)
-    if seeds >= LAST or (not within and hopeless):
+    futile = abs(mean) + deviation / math.sqrt(seeds) < half_width(deviation, LAST, count)
+    if seeds >= LAST or (not within and futile):
         return Verdict("undecided", width)
     return Verdict("open", width)
 
 
 @dataclass(frozen=True)
 class Standing:
-    """A setting's runs, those that they are set beside, and what the seeds so far say."""
+    """A configuration's runs, its baseline's runs (`others`) and the current verdict."""
 
     runs: pd.DataFrame
     others: pd.DataFrame
@@ -112,35 +124,54 @@ class Standing:
 
 
 def standings(runs: pd.DataFrame, keys: Sequence[str], within: float) -> list[Standing]:
-    """Judge every setting of a sweep.
+    """Compare every configuration of a sweep with its baseline.
 
     Args:
-        runs: one row per run: as of `comparisons`, with run_id, status and difference.
-        keys: configuration keys that make a setting.
-        within: half of an interval of the score that is narrow enough; 0 = until the sign shows.
+        runs: One row per run, as `tables.compared_runs` returns.
+        keys: The keys that distinguish configurations.
+        within: Target half-width, or 0 to continue until the sign is known.
     """
     pairs = comparisons(runs, keys)
     settings = [
-        [group for _, group in some.groupby(["name", *keys], dropna=False)] for some, _ in pairs
+        [group for _, group in subset.groupby(["name", *keys], dropna=False)] for subset, _ in pairs
     ]
-    # Which one is the best shows only while the seeds come: any two may be compared.
+    # Without a reference, the baseline depends on the results, so all pairs count.
     fixed = bool(runs["reference"].any())
-    count = sum(len(some) - 1 if fixed else len(some) * (len(some) - 1) // 2 for some in settings)
+    count = sum(
+        len(subset) - 1 if fixed else len(subset) * (len(subset) - 1) // 2 for subset in settings
+    )
     standings = list[Standing]()
-    for (_, others), some in zip(pairs, settings, strict=True):
-        for group in some:
+    for (_, others), subset in zip(pairs, settings, strict=True):
+        for group in subset:
             if others.empty or group.index.isin(others.index).all():
                 verdict = Verdict("", math.nan)
             elif group["status"].isin(["diverged", "failed"]).any():
                 verdict = Verdict("not completed", math.nan)
             else:
-                verdict = judge([*group["difference"].dropna()], within, count)
+                differences = [*group["difference"].dropna()]
+                verdict = judge(differences, within, count, _resolution(group, others))
             standings.append(Standing(group, others, verdict))
     return standings
 
 
+def _resolution(runs: pd.DataFrame, baseline: pd.DataFrame) -> float:
+    """Return the score of one test sample, or 0 if scores are continuous or ignore the seed.
+
+    Results do not store the number of test samples, N. One client's accuracy is a fraction k/N, so
+    the common denominator of the observed accuracies is N or, conservatively, a divisor of N.
+    """
+    if not any(side["score"].std() > 1e-12 for side in (runs, baseline)):
+        return 0.0
+    both = pd.concat([runs, baseline])
+    values = both.get(WORST_CLIENT, both["score"]).dropna()
+    if values.nunique() < 3:  # The worst client may be stuck at chance level.
+        values = both["score"].dropna()
+    fractions = (Fraction(value).limit_denominator(10**7) for value in values[np.isfinite(values)])
+    return 1 / math.lcm(*(fraction.denominator for fraction in fractions))
+
+
 def judged(runs: pd.DataFrame, keys: Sequence[str], within: float) -> pd.DataFrame:
-    """Return the verdict of each run's setting, by run: its word, and the interval's half width."""
+    """Return the verdict and interval half-width of each run's configuration."""
     verdicts = pd.DataFrame({"verdict": "", "half_width": math.nan}, index=runs.index)
     for standing in standings(runs, keys, within):
         verdict = standing.verdict
@@ -152,11 +183,11 @@ def judged(runs: pd.DataFrame, keys: Sequence[str], within: float) -> pd.DataFra
 
 
 def remember(folder: str, within: float) -> None:
-    """Note in a sweep's folder that its seeds were chosen by what the first ones said."""
+    """Record in a sweep's folder that its seeds are adaptive, with this target half-width."""
     files.write_bytes(folder, ASKED, json.dumps({"within": within}).encode())
 
 
 def remembered(folder: files.Place) -> float | None:
-    """Return `within` of a sweep whose seeds were chosen so; None = they were fixed beforehand."""
+    """Return a sweep's target half-width, or None if its seeds were fixed in advance."""
     content = files.read_bytes(folder, ASKED)
     return None if content is None else float(json.loads(content)["within"])

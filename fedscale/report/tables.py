@@ -1,7 +1,7 @@
-"""Tables over seeds from the records: pure functions from DataFrame to DataFrame.
+"""Summary tables over seeds, computed from the DataFrames that `fedscale.load` returns.
 
-They take what `fedscale.load` returns. A run without a label is one of the swept runs; a run with
-a label is a reference that the swept ones are set beside, and the label is its name.
+A run with a label is a reference: a baseline that the swept runs, which have no label, are compared
+with.
 """
 
 from __future__ import annotations
@@ -14,26 +14,27 @@ import numpy as np
 import pandas as pd
 from scipy.special import stdtrit
 
-from fedscale.config import RunConfig
+from fedscale.config import BASES, RunConfig
 from fedscale.records.files import StoreError
 from fedscale.records.schemas import SCHEMAS, STATUSES
 from fedscale.report import legends, scores
 from fedscale.report.differences import PLAIN_KEYS, compared, differences, unpaired
-from fedscale.report.sequential import judged
+from fedscale.report.sequential import WORST_CLIENT, judged
 from fedscale.tasks.measures import Measure
 
 
 class BadRecords(StoreError, ValueError):
-    """Records that were changed by hand, or a key that they do not have."""
+    """The results are inconsistent, or lack a requested column."""
 
 
 HASH = re.compile("[0-9a-f]{64}")
 COSTS = ("merge_seconds", "bytes_sent")
+_RESERVED = ("name", "reference", "measure", "score", "verdict", "half_width", "completed")
 
 
 def columns(tasks: Sequence[Measure]) -> list[str]:
-    """Return the columns of `sweep_table` after the name and the keys; tasks: their scores."""
-    measures = [f"{score.name}{own}" for own in ("", "_own") for score in tasks]
+    """Return the statistics columns of `sweep_table` for the given primary metrics."""
+    measures = [f"{score.name}{extra}" for extra in ("", "_own") for score in tasks]
     measures += ["consensus_error", "prompt_spread"]
     names = [name for measure in measures for name in (measure, f"{measure}_std")]
     names[2 * len(tasks) : 2 * len(tasks)] = ["difference", "difference_ci"]
@@ -41,24 +42,31 @@ def columns(tasks: Sequence[Measure]) -> list[str]:
 
 
 def noted(rounds: pd.DataFrame) -> list[str]:
-    """Return the columns of `rounds` that metrics, tasks and a user's parts have added."""
+    """Return the columns of `rounds` that metrics, tasks and custom components have added."""
     known = {*SCHEMAS["rounds"].names, *SCHEMAS["runs"].names, *RunConfig.model_fields}
-    of_scores = tuple(f"{score.name}_" for score in scores.of(rounds))
+    known -= BASES.keys()  # Slots have dotted columns, so a metric may share a slot's name.
+    primary = {name for score in scores.of(rounds) for name in scores.columns_of(score)}
     return [
         name
         for name in rounds.columns
-        if "." not in name and name not in known and not name.startswith(of_scores)
+        if "." not in name and name not in known and name not in primary
     ]
 
 
-def varying_keys(records: pd.DataFrame) -> list[str]:
-    """Return the keys that differ between runs of one label, method and case; not seed or layout.
+def summary_column(name: str, rounds: pd.DataFrame) -> str:
+    """Return an extra metric's column in `sweep_table`: its name, plus `_metric` on a clash."""
+    reserved = {*_RESERVED, *columns(scores.of(rounds)), *(f"{n}_std" for n in noted(rounds))}
+    return f"{name}_metric" if name in reserved else name
 
-    That some runs lack a key follows from the names of their parts; it counts only where nothing
-    else tells the runs apart. The hash of a part's code counts where its name has several.
+
+def varying_keys(records: pd.DataFrame) -> list[str]:
+    """Return the settings that differ among runs with the same label, method and case.
+
+    Seeds and worker layout are ignored. A setting that is merely absent from some runs counts only
+    if nothing else distinguishes those runs. A code hash counts if one component name has several.
 
     Args:
-        records: any table that `fedscale.load` returns.
+        records: Any table that `fedscale.load` returns.
     """
     runs = records.drop_duplicates("run_id")
     keys = [name for name in runs.columns if "." in name or name in PLAIN_KEYS]
@@ -66,24 +74,24 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
     counts = runs.groupby(within, dropna=False)[keys].nunique()
     codes = [name for name in keys if name.endswith(".code")]
     varying = [name for name in keys if (counts[name] > 1).any() and name not in codes]
-    varying += [name for name in codes if _changed(runs, name)]
+    varying += [name for name in codes if _code_varies(runs, name)]
 
-    def told_apart(names: Sequence[str]) -> int:
+    def count_distinct(names: Sequence[str]) -> int:
         return len(runs[[*within, "seed", *names]].drop_duplicates())
 
     for name in keys:
-        if told_apart(varying) == len(runs):
+        if count_distinct(varying) == len(runs):
             break
-        if told_apart([*varying, name]) > told_apart(varying):
+        if count_distinct([*varying, name]) > count_distinct(varying):
             varying.append(name)
     return [*(["case"] if _named_cases(records) else []), *varying]
 
 
-def _unlike(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
-    """Return further keys in which the methods differ although they belong to none of them.
+def _differing_conditions(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
+    """Return experimental conditions that differ between methods but are missing from `keys`.
 
-    These are rounds, precision, and the fewest that tell their data apart. Each method may have one
-    value of them: of two sweeps with one name, say.
+    These are the number of rounds, the precision and a minimal set of data settings. They can
+    differ when two sweeps share a folder.
     """
     swept = runs[runs["label"] == ""]
     where = [name for name in ("case",) if name in keys]
@@ -91,33 +99,36 @@ def _unlike(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     data = [name for name in data if not name.endswith((".code", ".eval_size"))]
     data.sort(key=lambda name: (name not in keys, swept[name].isna().any(), name != "data.name"))
 
-    def told_apart(names: Sequence[str]) -> int:
+    def count_distinct(names: Sequence[str]) -> int:
         return len(swept[[*where, *names]].drop_duplicates()) if [*where, *names] else 1
 
-    keys_apart: list[str] = []
+    data_keys: list[str] = []
     for name in data:
-        if told_apart([*keys_apart, name]) > told_apart(keys_apart):
-            keys_apart.append(name)
+        if count_distinct([*data_keys, name]) > count_distinct(data_keys):
+            data_keys.append(name)
     plain = [name for name in ("rounds", "precision") if name in runs.columns]
     return [
         name
-        for name in (*keys_apart, *(name for name in plain if told_apart([name]) > told_apart([])))
+        for name in (
+            *data_keys,
+            *(name for name in plain if count_distinct([name]) > count_distinct([])),
+        )
         if name not in keys
     ]
 
 
-def _changed(runs: pd.DataFrame, code: str) -> bool:
+def _code_varies(runs: pd.DataFrame, code: str) -> bool:
     slot = code.removesuffix(".code")
     part = f"{slot}.partition" if slot == "data" else f"{slot}.name"
     return bool((runs.groupby(part)[code].nunique() > 1).any())
 
 
 def at(records: pd.DataFrame, where: Mapping[str, Any]) -> pd.DataFrame:
-    """Return the records at values of keys; a run that lacks a key stands beside all its values.
+    """Select rows by setting. A run that lacks a setting matches every value of it.
 
     Args:
-        records: any table that `fedscale.load` returns.
-        where: key → value, or a tuple of values.
+        records: Any table that `fedscale.load` returns.
+        where: Key → value or tuple of values.
     """
     for key, value in where.items():
         values = value if isinstance(value, tuple) else (value,)
@@ -128,9 +139,9 @@ def at(records: pd.DataFrame, where: Mapping[str, Any]) -> pd.DataFrame:
 def settings(
     records: pd.DataFrame, keys: Sequence[str]
 ) -> Iterator[tuple[tuple[Any, ...], pd.DataFrame]]:
-    """Yield each combination of the keys' values that occurs, sorted, with its records as in `at`.
+    """Yield each combination of the keys' values, in sorted order, with its matching rows.
 
-    What only lacks keys of another combination is none of its own.
+    Runs that lack a key join the groups for all of its values instead of forming a separate group.
     """
     combinations = records[list(keys)].drop_duplicates().sort_values(list(keys))
     for values in combinations.itertuples(index=False, name=None):
@@ -145,19 +156,21 @@ def _named_cases(records: pd.DataFrame) -> bool:
 
 
 def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
-    """Return the last measured round of each completed run, one row per run, in run order.
+    """Return the last evaluated round of each completed run.
 
-    `merge_seconds` becomes the run's mean per round, `bytes_sent` its mean per active client and
-    round.
+    `merge_seconds` is replaced by the run's mean per round, and `bytes_sent` by its mean per active
+    client and round.
 
     Raises:
-        ValueError: a completed run none of whose rounds was measured.
+        ValueError: A completed run has no evaluated round.
     """
     done = rounds[rounds["status"] == "completed"]
-    measured = done[scores.measured(done).notna()]
-    if missing := set(done["run_id"]) - set(measured["run_id"]):
-        raise BadRecords(f"completed but never measured: {', '.join(sorted(missing))}")
-    last = measured.groupby("run_id", sort=False).tail(1)
+    evaluated = done[scores.measured(done).notna()]
+    if missing := set(done["run_id"]) - set(evaluated["run_id"]):
+        raise BadRecords(
+            f"completed but never evaluated: {', '.join(sorted(missing))}; rerun with --fresh"
+        )
+    last = evaluated.groupby("run_id", sort=False).tail(1)
     sent = done["bytes_sent"] / done["active_clients"].where(done["active_clients"] > 0)
     means = done.assign(bytes_sent=sent).groupby("run_id")[["merge_seconds", "bytes_sent"]].mean()
     return last.drop(columns=means.columns).join(means, on="run_id").reset_index(drop=True)
@@ -171,96 +184,97 @@ def sweep_table(
     order: Sequence[Any] = (),
     until: float | None = None,
 ) -> pd.DataFrame:
-    """Set the swept values beside each other: one row per value, then one per reference.
+    """Summarize a sweep over seeds: one row per configuration, then one per reference.
 
-    Runs that differ in a key that was not asked for (two sweeps in one folder) are not averaged:
-    that key becomes a column too.
+    Runs with different settings are never averaged. Any other key that varies becomes a column too.
 
     Args:
         rounds: `fedscale.load(folder)`.
-        key: the swept configuration key, or several (a grid); () = the keys that vary.
-        runs: `fedscale.load(folder, "runs")`; with it, runs that ended before their first record
-            are counted too.
-        order: values of the first key in the order of the rows; () = sorted.
-        until: `deciding.remembered(folder)`: the interval then holds although the seeds were chosen
-            by what the first ones said, and a column `verdict` says why there are no more.
+        key: The swept key or keys; by default, all that vary.
+        runs: `fedscale.load(folder, "runs")`, to also count runs that ended before storing a round.
+        order: Values of the first key in display order; sorted by default.
+        until: The target half-width, in points, of a sweep with adaptive seeds. It selects
+            sequential confidence intervals and adds a `verdict` column.
 
     Returns:
-        Columns: name (the method or the reference's label), reference (bool), the keys (null for
-        a method that lacks one, and for a reference that does not vary in it), runs (completed,
-        over seeds), accuracy (of other tasks their score by its name, as r2), difference (see
-        `differences`; `attrs["compared"]` says to what) and difference_ci (half its 95 % interval,
-        by Student's t, from 3 seeds on; null where all seeds have one difference); at the last
-        measured round accuracy_own (on each client's own labels or samples), consensus_error and
-        prompt_spread; of these and the score the standard deviations over seeds (n − 1 in the
-        denominator; null for one run); merge_seconds (per round, summed over workers), bytes_sent
-        (per client and round), the number of runs not completed: running, diverged, failed; and
-        what is `noted`, with standard deviations.
+        A table with `name` (method or reference label), `reference`, the keys (null where they do
+        not apply) and `runs` (completed seeds). The primary metric (such as `accuracy`), its local
+        version (`accuracy_own`), `consensus_error`, `prompt_spread` and any extra metrics have
+        their final mean and, in `*_std`, their sample standard deviation. `difference` is the
+        paired difference from the baseline named in `attrs["compared"]`. `difference_ci` is the
+        half-width of its 95 % t-interval, null with fewer than 3 seeds or identical differences.
+        `merge_seconds` is per round and summed over workers, `bytes_sent` is per client and round,
+        and one column per status counts the runs that did not complete.
 
     Raises:
-        ValueError: a key that the records do not have; a completed run without measurements.
+        ValueError: A key is unknown, or a completed run was never evaluated.
     """
     by_run, keys = compared_runs(rounds, key, runs)
-    beside, own = setting_keys(keys), noted(rounds)
+    config_keys, extra = setting_keys(keys), [summary_column(n, rounds) for n in noted(rounds)]
     tasks = scores.of(rounds if runs is None else runs)
     if until is not None:
-        by_run = by_run.join(judged(by_run, beside, until / 100))
-    place = {value: index for index, value in enumerate(order)}
+        by_run = by_run.join(judged(by_run, config_keys, until / 100))
+    position = {value: index for index, value in enumerate(order)}
 
     def rank(column: pd.Series) -> pd.Series:
-        first = bool(keys) and column.name == keys[0] and bool(place)
-        return column.map(lambda value: place.get(value, len(place))) if first else column
+        first = bool(keys) and column.name == keys[0] and bool(position)
+        return column.map(lambda value: position.get(value, len(position))) if first else column
 
     names = columns(tasks)
-    table = _statistics(by_run, keys, [*(n for n in names if f"{n}_std" in names), *own])
+    table = _statistics(by_run, keys, [*(n for n in names if f"{n}_std" in names), *extra])
     table = table.sort_values(["reference", "name", *keys], kind="stable", key=rank)
-    more = [column for name in own for column in (name, f"{name}_std")]
-    more += ["verdict"] * ("verdict" in table)
-    table = table[["name", "reference", *keys, *names, *more]].reset_index(drop=True)
-    table.attrs |= {"scores": [score.name for score in tasks], "noted": own}
-    table.attrs |= {"compared": compared(by_run, beside), "unpaired": unpaired(by_run, beside)}
+    extra_columns = [column for name in extra for column in (name, f"{name}_std")]
+    extra_columns += ["verdict"] * ("verdict" in table)
+    table = table[["name", "reference", *keys, *names, *extra_columns]].reset_index(drop=True)
+    table.attrs |= {"scores": [score.name for score in tasks], "noted": extra}
+    table.attrs |= {
+        "compared": compared(by_run, config_keys),
+        "unpaired": unpaired(by_run, config_keys),
+    }
+    table.attrs |= {"split": scores.split_name(rounds), "sample": scores.client_sample_note(rounds)}
     return table
 
 
 def compared_runs(
     rounds: pd.DataFrame, key: str | Sequence[str] = (), runs: pd.DataFrame | None = None
 ) -> tuple[pd.DataFrame, list[str]]:
-    """Return a row per run with what it measured last and its difference, and the keys that vary.
+    """Return each run's final metrics and paired difference, and the keys that vary.
 
-    Args:
-        rounds, key, runs: as of `sweep_table`.
+    The arguments are those of `sweep_table`.
     """
     by_run = (rounds if runs is None else runs).drop_duplicates("run_id")
     keys = list(dict.fromkeys([*_keys(by_run, key), *varying_keys(by_run)]))
-    keys += _unlike(by_run, keys)
-    by_run = _measured(by_run, final_rounds(rounds), keys, noted(rounds))
+    keys += _differing_conditions(by_run, keys)
+    extra = {name: summary_column(name, rounds) for name in noted(rounds)}
+    by_run = _final_metrics(by_run, final_rounds(rounds), keys, extra)
     by_run["difference"] = differences(by_run, setting_keys(keys))
     return by_run, keys
 
 
 def setting_keys(keys: Sequence[str]) -> list[str]:
-    """Return the keys that make a setting beside the method's name."""
+    """Return the keys without "method"."""
     return [name for name in keys if name != "method"]
 
 
-def _measured(
-    runs: pd.DataFrame, finals: pd.DataFrame, keys: Sequence[str], own: Sequence[str]
+def _final_metrics(
+    runs: pd.DataFrame, finals: pd.DataFrame, keys: Sequence[str], extra: Mapping[str, str]
 ) -> pd.DataFrame:
-    """Return a row per run: its name, whether it is a reference, the keys, what was measured."""
+    """Return one row per run with its display name, settings, status and final metrics."""
     recorded = {
         column: column.removesuffix("_mean")
         for score in scores.of(runs)
         for column in (score.mean, f"{score.name}_own_mean")
     }
-    values = finals.assign(score=scores.measured(finals)).set_index("run_id")
-    values = values.rename(columns=recorded).reindex(
-        columns=["score", *recorded.values(), "consensus_error", "prompt_spread", *own, *COSTS]
-    )
+    finals = finals.set_index("run_id")
+    values = finals.reindex(columns=[*recorded, "consensus_error", "prompt_spread", *extra, *COSTS])
+    values = values.rename(columns={**recorded, **extra})
+    values["score"] = scores.measured(finals)
+    values[WORST_CLIENT] = scores.measured(finals, "min")
     kept = dict.fromkeys(["run_id", "label", "method", "status", "seed", *keys])
     by_run = runs[list(kept)].join(values, on="run_id")
     by_run["measure"] = scores.by_run(runs)
     by_run["reference"] = by_run["label"] != ""
-    by_run["name"] = _names(by_run)
+    by_run["name"] = run_names(by_run)
     for name, group in by_run[by_run["reference"]].groupby("name"):
         for column in keys:
             if group[column].nunique(dropna=False) == 1:
@@ -271,19 +285,21 @@ def _measured(
 
 
 def _statistics(by_run: pd.DataFrame, keys: Sequence[str], measures: list[str]) -> pd.DataFrame:
-    """Return means, deviations and intervals over the runs of each setting."""
+    """Return means, standard deviations and confidence intervals for each configuration."""
     grouped = by_run.groupby(["reference", "name", *keys], dropna=False)
     table = grouped[[*measures, *COSTS, "difference"]].mean()
     spread = grouped[measures].std(ddof=1)
     count = grouped["difference"].count()
     error = grouped["difference"].std(ddof=1) / count**0.5
-    # Two seeds say nothing of a spread: their interval is 13 times its standard error. Nor do
-    # methods that draw nothing: all seeds are one measurement on the same images.
+    # No interval is given for two seeds (it would span 13 standard errors) or for identical
+    # differences (deterministic methods repeat a single measurement).
     known = (count > 2) & (error > 1e-12)
     table["difference_ci"] = error.where(known) * stdtrit(count.clip(lower=2) - 1, 0.975)
     if "verdict" in by_run:
         table["verdict"] = grouped["verdict"].first()
-        table["difference_ci"] = grouped["half_width"].first().where(known)
+        table["difference_ci"] = (
+            grouped["half_width"].first().where(lambda w: (w > 0) & (w < np.inf))
+        )
     for name in measures:
         table[f"{name}_std"] = spread[name]
     return (
@@ -294,36 +310,29 @@ def _statistics(by_run: pd.DataFrame, keys: Sequence[str], measures: list[str]) 
 
 
 def completed(rounds: pd.DataFrame) -> pd.DataFrame:
-    """Return the measured rounds of completed runs, to draw them.
-
-    Raises:
-        ValueError: there are none.
-    """
+    """Return the evaluated rounds of completed runs. Raise ValueError if there are none."""
     done = rounds[(rounds["status"] == "completed") & scores.measured(rounds).notna()]
     if done.empty:
-        raise ValueError("no completed run in the records: nothing to draw")
+        raise ValueError("no run has completed, so there is nothing to draw")
     return done
 
 
 def ended(rounds: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
-    """Return the rounds of runs that came to an end, good or bad.
+    """Return the rounds of completed, diverged and failed runs.
 
-    Runs that ended before their first record have a row without measurements: who leaves them out
-    flatters a method that diverges.
-
-    Args:
-        rounds, runs: both tables of a sweep, as `fedscale.load` returns them.
+    A run that ended before storing a round gets an empty row, because omitting it would favour
+    methods that diverge.
     """
-    without = runs[~runs["run_id"].isin(rounds["run_id"])]
-    every = pd.concat([rounds, without.reindex(columns=rounds.columns)], ignore_index=True)
-    return every[every["status"].isin(["completed", "diverged", "failed"])]
+    empty_runs = runs[~runs["run_id"].isin(rounds["run_id"])]
+    combined = pd.concat([rounds, empty_runs.reindex(columns=rounds.columns)], ignore_index=True)
+    return combined[combined["status"].isin(["completed", "diverged", "failed"])]
 
 
-def _names(runs: pd.DataFrame) -> pd.Series:
-    """Return a run's method, or its label as a reference; both where several methods have it."""
+def run_names(runs: pd.DataFrame) -> pd.Series:
+    """Name each run by its method or reference label, or by both if methods share a label."""
     several = runs.groupby("label")["method"].transform("nunique") > 1
     labels = runs["label"].where(~several, with_method(runs))
-    return labels.where(runs["reference"], runs["method"])
+    return labels.where(runs["label"] != "", runs["method"])
 
 
 def with_method(records: pd.DataFrame) -> pd.Series:
@@ -335,14 +344,14 @@ def _keys(records: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
     keys = [key] if isinstance(key, str) else list(key)
     for name in keys:
         if name not in records.columns:
-            near = [c for c in records.columns if c.split(".")[-1] == name.split(".")[-1]]
-            hint = f"; did you mean {near[0]}?" if near else ""
-            raise BadRecords(f"key={name!r}: no such column in the records{hint}")
+            similar = [c for c in records.columns if c.split(".")[-1] == name.split(".")[-1]]
+            hint = f"; did you mean {similar[0]}?" if similar else ""
+            raise BadRecords(f"key={name!r}: no such column in the results{hint}")
     return keys
 
 
 def text(value: Any) -> str:
-    """Write a key's value for people: short numbers, nothing for null."""
+    """Format a setting for display, shortening numbers and hashes. Null becomes ""."""
     if value is None or value != value:
         return ""
     shown = f"{value:.4g}" if isinstance(value, float | np.floating) else str(value)
@@ -351,11 +360,11 @@ def text(value: Any) -> str:
 
 
 def cell(value: Any) -> str:
-    """Write a key's value into a table; – for a run that does not have the key."""
+    """Format a setting for a table cell, with a dash for runs that lack it."""
     return text(value) or "–"
 
 
 def endings(runs: pd.DataFrame) -> str:
-    """Say how many runs have each status: 2 running, 6 completed."""
+    """Summarize run counts by status, as in "2 running, 6 completed"."""
     counts = runs["status"].value_counts()
     return ", ".join(f"{counts[name]} {name}" for name in STATUSES if name in counts)

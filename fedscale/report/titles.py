@@ -1,4 +1,4 @@
-"""What runs have in common, in a line: the title of tables and figures."""
+"""One-line titles that summarize the settings that a sweep's runs share."""
 
 from __future__ import annotations
 
@@ -11,58 +11,59 @@ from fedscale.config import BASES, ConfigError, preset
 from fedscale.report.tables import text
 
 OTHERS = 4
-"""Changed settings that a title names."""
+"""Maximum number of non-default settings listed in a title."""
 
 
 def changed(runs: pd.DataFrame) -> dict[str, Any]:
-    """Return the settings that are the same in all runs but not as their methods have them.
+    """Return the settings that all runs share and that differ from their methods' presets.
 
-    A method's are those of `fedscale.preset` at the scale of the run. Where a run has another part,
-    defaults of that slot's parts are no change. A setting that some runs of a method lack is no
-    common one.
+    Presets are resolved at each run's scale. If a run replaces a component, the defaults of that
+    slot's components do not count as changes. Settings that only some runs of a method have are
+    ignored.
     """
-    if "scale" not in runs.columns:  # recorded by an early version
+    if "scale" not in runs.columns:  # Early releases did not store the scale.
         return {}
-    aside = (".code", ".sha256", "data.eval_size")
-    keys = [name for name in runs.columns if "." in name and not name.endswith(aside)]
+    ignored = (".code", ".sha256", "data.eval_size")
+    keys = [name for name in runs.columns if "." in name and not name.endswith(ignored)]
     mixed = runs[keys].notna().groupby(runs["method"]).nunique().max() > 1
     values_of = {name: runs[name].dropna().unique() for name in keys if not mixed[name]}
     common = {name: values[0] for name, values in values_of.items() if len(values) == 1}
     parts = {slot: f"{slot}.{base.selector}" for slot, base in BASES.items()}
-    there = [name for name in parts.values() if name in runs.columns]
-    for method, scale, *names in runs[["method", "scale", *there]].drop_duplicates().to_numpy():
+    selectors = [name for name in parts.values() if name in runs.columns]
+    for method, scale, *names in runs[["method", "scale", *selectors]].drop_duplicates().to_numpy():
         try:
-            own = preset(method, scale).flat()
-        except ConfigError:  # of another version
+            defaults = preset(method, scale).flat()
+        except ConfigError:  # The method is unknown to this release.
             return {}
-        others = [key for key, name in zip(there, names, strict=True) if own.get(key) != name]
+        others = [
+            key for key, name in zip(selectors, names, strict=True) if defaults.get(key) != name
+        ]
         for key, value in [*common.items()]:
             slot, _, name = key.partition(".")
-            usual = (
-                parts.get(slot) in others and key not in there and value in _defaults(slot, name)
+            is_default = (
+                parts.get(slot) in others
+                and key not in selectors
+                and value in _defaults(slot, name)
             )
-            if own.get(key) == value or usual:
+            if defaults.get(key) == value or is_default:
                 del common[key]
     return common
 
 
 @cache
 def _defaults(slot: str, name: str) -> list[Any]:
-    """Return the defaults that a setting has in the package's parts for a slot."""
-    defaults, left = [], [BASES[slot]]
-    while left:
-        kind = left.pop()
-        left += kind.__subclasses__()
+    """Return a setting's default values across a slot's built-in components."""
+    defaults, pending = [], [BASES[slot]]
+    while pending:
+        kind = pending.pop()
+        pending += kind.__subclasses__()
         if kind.__module__.startswith("fedscale.") and name in kind.model_fields:
             defaults.append(kind.model_fields[name].default)
     return defaults
 
 
 def describe(records: pd.DataFrame) -> str:
-    """Say what the swept runs have in common: method · data · clients · rounds · seeds.
-
-    Settings that were changed follow, see `changed`.
-    """
+    """Return a title: method · data · clients · rounds · seeds · non-default settings."""
     swept = records[records["label"] == ""]
     swept = swept if len(swept) else records
 
@@ -73,10 +74,12 @@ def describe(records: pd.DataFrame) -> str:
 
     partition = values("data.partition")
     detail = {"dirichlet": "data.alpha", "labels_per_client": "data.labels_per_client"}
-    told = {"data.name", "data.partition", "data.clients", "rounds", detail.get(partition)}
+    mentioned = {"data.name", "data.partition", "data.clients", "rounds", detail.get(partition)}
     partition = f"{partition} {values(detail.get(partition, ''))}".strip()
     seeds = swept["seed"].nunique()
-    others = [f"{key}={text(value)}" for key, value in changed(swept).items() if key not in told]
+    others = [
+        f"{key}={text(value)}" for key, value in changed(swept).items() if key not in mentioned
+    ]
     if len(others) > OTHERS:
         others[OTHERS - 1 :] = [f"{len(others) - OTHERS + 1} more settings changed"]
     parts = [

@@ -1,4 +1,4 @@
-"""What the sweeps in a results folder are doing now, from their records alone."""
+"""`fedscale watch`: live status of the sweeps in a results folder."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from fedscale.records import files, lock
 from fedscale.records.keys import RUNS
 from fedscale.records.loading import load
 from fedscale.report import scores
+from fedscale.report.layout import add_row
 from fedscale.report.tables import cell, endings, varying_keys
 from fedscale.tasks import measures
 
 BARS = "▁▂▃▄▅▆▇█"
 SHOWN = 8
-"""Rows of each table."""
+"""Maximum number of rows in each status table."""
 
 
 def watch(results: files.Place, names: Sequence[str], every: float, once: bool) -> None:
@@ -43,30 +44,30 @@ def watch(results: files.Place, names: Sequence[str], every: float, once: bool) 
 
 
 def picture(results: files.Place, names: Sequence[str]) -> RenderableType:
-    """Return what is to be said of each sweep."""
+    """Return the status display of the named sweeps."""
     return Group(*(part for name in names for part in state(files.join(results, name), name)))
 
 
 def state(place: files.Place, name: str) -> list[RenderableType]:
-    """Return a sweep's counts, the runs that are alive, the best ones and those that failed."""
+    """Return a sweep's run counts and its running, best and failed runs, ready to print."""
     runs, rounds = load(place, "runs"), load(place, replaced=True)
-    alive = load(place, "runs", {"status": "running"}, replaced=True)
+    running = load(place, "runs", {"status": "running"}, replaced=True)
     plan = _plan(place)
-    asked = f" of {plan['runs']}" if plan else ""
-    goes_on = name == RUNS or lock.is_locked(place)  # nobody keeps others from single runs
+    planned = f" of {plan['runs']}" if plan else ""
+    active = name == RUNS or lock.is_locked(place)  # Standalone runs take no lock.
     counts, left = endings(runs), ""
-    if len(alive):
-        left = _left(plan, runs, rounds) if goes_on else "; no sweep writes here now"
-    if not goes_on:
+    if len(running):
+        left = _time_remaining(plan, runs, rounds) if active else "; the sweep is not running"
+    if not active:
         counts = counts.replace("running", "unfinished")
-    parts: list[RenderableType] = [Text(f"{name}: {len(runs)}{asked} runs: {counts}{left}")]
+    parts: list[RenderableType] = [Text(f"{name}: {len(runs)}{planned} runs: {counts}{left}")]
     keys = varying_keys(runs)[:3]
-    measured = rounds.assign(score=scores.measured(rounds)).dropna(subset="score")
-    curves = measured.groupby("run_id")["score"].agg(list)
+    evaluated = rounds.assign(score=scores.measured(rounds)).dropna(subset="score")
+    curves = evaluated.groupby("run_id")["score"].agg(list)
     last = rounds.groupby("run_id")["round"].max()
     score = runs["run_id"].map({run: curve[-1] for run, curve in curves.items()})
     done, tasks = runs.assign(score=score)[runs["status"] == "completed"], scores.of(runs)
-    tables = {"running" if goes_on else "unfinished": alive}
+    tables = {"running" if active else "unfinished": running}
     for task in tasks:
         of_task = done[scores.by_run(done) == task.name].nlargest(SHOWN, "score")
         tables["best" if len(tasks) == 1 else f"best {task.title}"] = of_task
@@ -78,7 +79,8 @@ def state(place: files.Place, name: str) -> list[RenderableType]:
         table = Table(*headings, title=title + more)
         for _, run in chosen.head(SHOWN).iterrows():
             curve = curves.get(run["run_id"], [])
-            table.add_row(
+            add_row(
+                table,
                 run["run_id"],
                 *(cell(run[key]) for key in keys),
                 f"{last.get(run['run_id'], 0)}/{run['steps']}",
@@ -92,16 +94,17 @@ def state(place: files.Place, name: str) -> list[RenderableType]:
 
 
 def bars(values: Sequence[float], width: int = 20) -> str:
-    """Draw a curve from 0 to 1 as a row of bars."""
+    """Draw values as a text sparkline, clipped to the range from 0 to 1."""
     if len(values) > width:
         values = [values[int(i)] for i in np.linspace(0, len(values) - 1, width)]
-    return "".join(BARS[min(len(BARS) - 1, int(value * len(BARS)))] for value in values)
+    return "".join(BARS[int(np.clip(value * len(BARS), 0, len(BARS) - 1))] for value in values)
 
 
 def _plan(place: files.Place) -> dict[str, Any]:
-    """Return what the sweep set out to do: `runs` in all, `rounds` that were left, `since`.
+    """Read the plan that a sweep saved when it started.
 
-    `begun` has the runs that went on, and their rounds until then.
+    It has the total number of `runs`, the `rounds` that remained, the start time `since`, and in
+    `begun` the rounds that each resumed run had already completed.
     """
     content = files.read_bytes(place, "_plan.json")
     try:
@@ -110,12 +113,12 @@ def _plan(place: files.Place) -> dict[str, Any]:
         return {}
 
 
-def _left(plan: dict[str, Any], runs: pd.DataFrame, rounds: pd.DataFrame) -> str:
-    """Say how long the rounds that are left take, at the speed of those since the start."""
-    begun = plan.get("begun", {})
-    mine = {*runs.loc[runs["start"] >= plan.get("since", "9"), "run_id"], *begun}
-    done = int(rounds["run_id"].isin(mine).sum()) - sum(begun.values())
+def _time_remaining(plan: dict[str, Any], runs: pd.DataFrame, rounds: pd.DataFrame) -> str:
+    """Estimate the remaining time from the rate of rounds since the sweep started."""
+    resumed = plan.get("begun", {})
+    current = {*runs.loc[runs["start"] >= plan.get("since", "9"), "run_id"], *resumed}
+    done = int(rounds["run_id"].isin(current).sum()) - sum(resumed.values())
     if done <= 0:
         return ""
-    passed = (pd.Timestamp.now("UTC") - pd.Timestamp(plan["since"])).total_seconds()
-    return f"; about {max(0, plan['rounds'] - done) * passed / done / 60:.0f} min left"
+    elapsed = (pd.Timestamp.now("UTC") - pd.Timestamp(plan["since"])).total_seconds()
+    return f"; about {max(0, plan['rounds'] - done) * elapsed / done / 60:.0f} min left"

@@ -1,1 +1,1 @@
-"""What a run learns: the loss of its training, and how predictions are measured."""
+"""Learning tasks, which define the training loss and the evaluation metrics."""

@@ -1,4 +1,4 @@
-"""The base of tasks: what networks put out, what they descend, how their outputs are measured."""
+"""Base class of tasks: model output size, training loss and evaluation metrics."""
 
 from __future__ import annotations
 
@@ -15,40 +15,54 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 NO_LABEL = -100
-"""Stands for no sample among whole numbers, as in torch."""
+"""Integer label that marks padding. It equals PyTorch's default `ignore_index`."""
 
 TAKEN = {"loss", "prompts", "samples", "domain", "client", "round"}
-"""Columns of the records beside the measures."""
+"""Result columns that a task cannot use as metric names."""
 
 
 class Task(Part):
-    """What a run learns.
+    """Base class for learning tasks. Subclasses implement `losses` and `scores`.
 
-    The outputs of a network have the shape (…, K) and the labels of the same samples (…): one
-    client's, or those of several side by side.
+    Model outputs have shape (…, K) and labels have shape (…). The leading dimensions cover the
+    samples of one client or of a batch of clients.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> class Margin(fs.Task):
+        ...     measures: str = "margin"
+        ...
+        ...     def scores(self, outputs, labels):
+        ...         return (outputs[..., 1] - outputs[..., 0]) * (2 * labels - 1)
+        ...
+        ...     def losses(self, outputs, labels):
+        ...         return (1 - self.scores(outputs, labels)).relu()
+        >>> Margin().main_measure.mean
+        'margin_mean'
     """
 
     slot: ClassVar[str] = "task"
     derived: ClassVar[tuple[str, ...]] = ("measures",)
     takes: ClassVar[Literal["classes", "numbers", "several"]] = "classes"
-    """What labels it learns: the class of each sample, a number, or several that are true or not,
-    (N, K) zeros and ones."""
+    """The label type: "classes" for classification, "numbers" for regression, or "several" for
+    multi-label targets given as (N, K) zeros and ones.
+    """
     greater_is_better: ClassVar[Mapping[str, bool] | None] = None
     """Whether a search maximizes each secondary metric, by name. The score is always maximized."""
 
     measures: Annotated[str, Field(pattern=r"^[a-z][a-z0-9_]*( [a-z][a-z0-9_]*)*$")] = "score"
-    """What records say of predictions, by the names of the columns: the score comes first."""
+    """Space-separated names of the recorded metrics. The first is the primary one, the score."""
 
     @property
     def main_measure(self) -> Measure:
-        """What records, searches and pruning follow."""
+        """The primary metric, which reports, searches and pruning use by default."""
         return score({"task.measures": self.measures})
 
     def check(self, run: RunSettings) -> None:
-        """Refuse labels of another kind, and names that are taken."""
-        if taken := sorted(TAKEN & {*self.measures.split()}):
+        """Reject reserved metric names, invalid directions and labels of the wrong type."""
+        if reserved := sorted(TAKEN & {*self.measures.split()}):
             raise ValueError(
-                f"{self.as_setting}: measures: {taken[0]!r} is another column; rename it"
+                f"{self.as_setting}: measures: {reserved[0]!r} is a reserved column name; rename it"
             )
         primary, *secondary = self.measures.split()
         declared = self.greater_is_better
@@ -61,67 +75,68 @@ class Task(Part):
         kind = run.data.labels_are
         if kind is None or kind == self.takes:
             return
-        what, allowed = kind, f"task.name={kind}"
-        if kind == "several":
-            what, allowed = "several for each sample", "a task of your own with takes='several'"
+        what, remedy = {
+            "classes": ("classes", "task.name=classification"),
+            "numbers": ("continuous values", "task.name=regression"),
+            "several": ("multi-label", "a custom task with takes='several'"),
+        }[kind]
         raise ValueError(
-            f"{self.as_setting}: the labels of data.name={run.data.name} are {what}; allowed: "
-            f"{allowed}"
+            f"{self.as_setting}: the labels of data.name={run.data.name} are {what}; use {remedy}"
         )
 
     def check_data(self, data: Any) -> None:
-        """Refuse a `Dataset` from which nothing can be learnt: raise a ValueError of one line."""
+        """Raise a one-line ValueError if the task cannot be learned from this `Dataset`."""
 
     def outputs(self, data: Any) -> int:
-        """Return K, the numbers that a network puts out for a sample; data: a `Dataset`."""
+        """Return K, the number of model outputs per sample, for a `Dataset`."""
         return data.num_classes
 
     def targets(self, split: Any, data: Any) -> np.ndarray:
-        """Return what networks learn to predict of each sample of a `Split` of data, (N, …)."""
+        """Return the (N, …) training targets for a `Split` of the dataset."""
         return split.labels if split.targets is None else split.targets
 
     def losses(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the loss of each sample, (…); training descends their mean."""
-        raise NotImplementedError(f"{type(self).__name__} has no losses")
+        """Return the per-sample losses, with shape (…). Training minimizes their mean."""
+        raise NotImplementedError(f"{type(self).__name__} must implement losses()")
 
     def padded(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the losses of N samples, 0 where labels stand for none: `NO_LABEL` or NaN."""
-        none = labels.isnan() if labels.is_floating_point() else labels == NO_LABEL
-        empty = none if none.ndim == 1 else none.flatten(1).all(1)
-        return self.losses(outputs, labels.masked_fill(none, 0)).masked_fill(empty, 0)
+        """Return per-sample losses, with 0 for padding, whose label is `NO_LABEL` or NaN."""
+        padding = labels.isnan() if labels.is_floating_point() else labels == NO_LABEL
+        empty = padding if padding.ndim == 1 else padding.flatten(1).all(1)
+        return self.losses(outputs, labels.masked_fill(padding, 0)).masked_fill(empty, 0)
 
     def total(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the sum of the losses."""
         return self.losses(outputs, labels).sum()
 
     def scores(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the score of each sample, (…): the larger the better. Their mean is the run's."""
-        raise NotImplementedError(f"{type(self).__name__} has no scores")
+        """Return per-sample scores, where higher is better. Their mean is the primary metric."""
+        raise NotImplementedError(f"{type(self).__name__} must implement scores()")
 
     def final_scores(self, scores: np.ndarray, labels: np.ndarray) -> np.ndarray:
-        """Return scores (U, B) beside what only the labels of the whole test set can tell."""
+        """Rescale (models, samples) scores using statistics of all test labels, as R² requires."""
         return scores
 
     def extra_measures(
         self, scores: np.ndarray, losses: np.ndarray, data: Any
     ) -> dict[str, np.ndarray]:
-        """Return the measures beside the score, by name, of C clients.
+        """Return the secondary metrics of C clients, by name.
 
         Args:
             scores, losses: (C,) means over the test samples.
-            data: what they learn.
+            data: The `Dataset`.
         """
         return {}
 
     def unit(self, data: Any) -> Any:
-        """Return what `in_unit` must know of a `Dataset`, fit for JSON; None = nothing."""
+        """Return the JSON-serializable target scaling that `in_unit` undoes, or None."""
         return None
 
     def in_unit(self, values: Any, unit: Any) -> Any:
-        """Return outputs or targets, an array or tensor, in the unit that the labels have."""
+        """Convert outputs or targets, as an array or tensor, to the labels' original scale."""
         return values
 
 
 def no_label(labels: Tensor) -> float:
-    """Return what stands among labels for no sample."""
+    """Return the padding label for this tensor's dtype: NaN or `NO_LABEL`."""
     return float("nan") if labels.is_floating_point() else NO_LABEL

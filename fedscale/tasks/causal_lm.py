@@ -1,4 +1,4 @@
-"""The next token of a text."""
+"""Causal language modelling: `task.name=causal_lm`."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 
 class Tokens(Task):
-    """The next token at each place of a piece of text: cross-entropy, share of right tokens.
+    """Next-token prediction with cross-entropy loss, evaluated by token accuracy and perplexity.
 
-    A piece of T tokens has T − 1 labels, and outputs (…, (T − 1)·V) for a vocabulary of V. What
-    lies behind the end of a short piece does not count.
+    A sequence of T tokens has T − 1 labels and (T − 1)·V outputs for a vocabulary of size V.
+    Padding at the end of a short sequence is ignored.
     """
 
     key: ClassVar[str] = "tokens"
@@ -26,45 +26,51 @@ class Tokens(Task):
     measures: Literal["right_tokens perplexity"] = "right_tokens perplexity"
 
     def check(self, run: RunSettings) -> None:
-        """Refuse networks that read no texts, and what belongs to a classifier."""
+        """Reject models that do not take text, and classification-only heads and metrics."""
         super().check(run)
         if not run.backbone.texts:
             raise ValueError(
-                f"{self.as_setting}: {run.backbone.as_setting} reads no texts; allowed: "
-                "backbone.name=lstm, or hf:OWNER/NAME of a causal model"
+                f"{self.as_setting}: {run.backbone.as_setting} does not take text as input; use "
+                "backbone.name=lstm, or hf:OWNER/NAME with a causal language model"
             )
         if run.head.from_statistics or run.head.normalise:
-            raise ValueError(f"{run.head.as_setting}: is for classes; allowed: head.name=trained")
+            raise ValueError(
+                f"{run.head.as_setting}: supports classification only; for next-token prediction "
+                "use head.name=trained without head.normalise"
+            )
         if run.metric is not None:
-            raise ValueError(f"{run.metric.as_setting}: is for classes, not for tokens")
+            raise ValueError(
+                f"{run.metric.as_setting}: next-token prediction does not support additional "
+                "metrics; remove metric.name"
+            )
 
     def outputs(self, data: Any) -> int:
-        """Return (T − 1)·V."""
+        """Return the number of logits per sequence: (T − 1) positions × vocabulary size."""
         return (data.train.images[0].shape[1] - 1) * data.vocabulary
 
     def targets(self, split: Any, data: Any) -> np.ndarray:
-        """Return the tokens behind the first, (N, T − 1)."""
+        """Return each sequence's next-token targets, with shape (N, T − 1)."""
         tokens = split.images[0] if split.rows is None else split.images[0][split.rows]
         return np.where(tokens[:, 1:] < 0, NO_LABEL, tokens[:, 1:])
 
     def losses(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the mean cross-entropy over the tokens of each piece."""
-        each = F.cross_entropy(
+        """Return the mean cross-entropy over the tokens of each sequence."""
+        per_token = F.cross_entropy(
             outputs.reshape(labels.numel(), -1),
             labels.flatten(),
             reduction="none",
             ignore_index=NO_LABEL,
         )
-        return each.view(labels.shape).sum(-1) / _many(labels)
+        return per_token.view(labels.shape).sum(-1) / _token_counts(labels)
 
     def padded(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the losses, which leave out by themselves what is no token."""
+        """Return the per-sequence losses, which already ignore padding."""
         return self.losses(outputs, labels)
 
     def scores(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the share of right tokens of each piece."""
-        best = outputs.reshape(*labels.shape, -1).argmax(-1)
-        return (best == labels).sum(-1) / _many(labels)
+        """Return the token accuracy of each sequence."""
+        predicted = outputs.reshape(*labels.shape, -1).argmax(-1)
+        return (predicted == labels).sum(-1) / _token_counts(labels)
 
     def extra_measures(
         self, scores: np.ndarray, losses: np.ndarray, data: Any
@@ -73,6 +79,6 @@ class Tokens(Task):
         return {"perplexity": np.exp(losses)}
 
 
-def _many(labels: Tensor) -> Tensor:
-    """Return the number of tokens of each piece, at least 1."""
+def _token_counts(labels: Tensor) -> Tensor:
+    """Count the non-padding tokens of each sequence, with a minimum of 1."""
     return (labels != NO_LABEL).sum(-1).clamp(min=1)

@@ -1,4 +1,4 @@
-"""One class for each sample."""
+"""Single-label classification: `task.name=classification`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,14 @@ if TYPE_CHECKING:
 
 
 class Classes(Task):
-    """One of K classes: cross-entropy, accuracy."""
+    """Classification with cross-entropy loss, evaluated by accuracy.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> import torch
+        >>> fs.Classes().scores(torch.eye(2), torch.tensor([0, 0])).tolist()
+        [True, False]
+    """
 
     key: ClassVar[str] = "classes"
 
@@ -21,7 +28,7 @@ class Classes(Task):
 
     @property
     def offers(self) -> Set[str]:
-        """Samples that belong to classes."""
+        """Declare class labels to components that need them."""
         return {"classes"}
 
     def losses(self, outputs: Tensor, labels: Tensor) -> Tensor:
@@ -29,21 +36,21 @@ class Classes(Task):
         return F.cross_entropy(outputs.movedim(-1, 1), labels, reduction="none")
 
     def padded(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the losses; the cross-entropy leaves out by itself what is no sample."""
-        if type(self).losses is not Classes.losses:  # a user's
+        """Return per-sample losses with 0 for padding, which cross-entropy already ignores."""
+        if type(self).losses is not Classes.losses:  # A subclass overrides the loss.
             return super().padded(outputs, labels)
         return self.losses(outputs, labels)
 
     def total(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the sum of the losses, rounded as torch rounds that of cross-entropies."""
+        """Return the summed loss, rounded exactly like PyTorch's `reduction="sum"`."""
         if type(self).losses is not Classes.losses:
             return super().total(outputs, labels)
         return F.cross_entropy(outputs.movedim(-1, 1), labels, reduction="sum")
 
     def scores(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return which samples are predicted right."""
+        """Return whether each sample is classified correctly."""
         return outputs.argmax(-1) == labels
 
 
 CLASSES = Classes()
-"""The task where nothing is said, and of methods that know no other."""
+"""The default task."""

@@ -1,4 +1,4 @@
-"""A number for each sample: regression."""
+"""Regression with one target per sample: `task.name=regression`."""
 
 from __future__ import annotations
 
@@ -13,11 +13,16 @@ if TYPE_CHECKING:
 
 
 class Numbers(Task):
-    """An amount, such as a price or an age: squared error, R².
+    """Regression with squared-error loss, evaluated by R² and RMSE.
 
-    Networks learn labels in standard deviations from the mean of the training labels. Records have
-    R² = 1 − Σ (prediction − label)² / Σ (label − mean of the test labels)², and the root of the
-    mean squared error in the labels' own unit, `rmse`.
+    Targets are standardized with the mean and standard deviation of the training labels. R² is 1 −
+    Σ (prediction − label)² / Σ (label − mean test label)². RMSE is in the labels' original unit.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> import torch
+        >>> fs.Numbers().losses(torch.tensor([[3.0]]), torch.tensor([1.0])).tolist()
+        [4.0]
     """
 
     key: ClassVar[str] = "numbers"
@@ -26,20 +31,20 @@ class Numbers(Task):
     measures: Literal["r2 rmse"] = "r2 rmse"
 
     def outputs(self, data: Any) -> int:
-        """Return 1."""
+        """Return 1: the model predicts one value per sample."""
         return 1
 
     def check_data(self, data: Any) -> None:
-        """Refuse labels that are all the same, so few samples are there."""
+        """Reject a training or test split whose labels are constant."""
         train, test = data.train.targets, data.test.targets
         if min(train.std(), test.std()) == 0:
             raise ValueError(
                 f"the labels of {len(train):,} training or {len(test):,} test samples are all the "
-                "same; take more (data.train_size, data.test_size, data.validation)"
+                "same; use more samples (data.train_size, data.test_size, data.validation)"
             )
 
     def targets(self, split: Any, data: Any) -> np.ndarray:
-        """Return the numbers, in standard deviations from the mean of the training ones."""
+        """Return the labels, standardized with the training set's statistics."""
         mean, deviation = self.unit(data)
         return ((split.targets - mean) / deviation).astype(np.float32)
 
@@ -48,11 +53,11 @@ class Numbers(Task):
         return (outputs[..., 0] - labels).square()
 
     def scores(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the negative squared error, of which `final_scores` makes R²."""
+        """Return the negative squared error, which `final_scores` converts to R²."""
         return -(outputs[..., 0] - labels).square()
 
     def final_scores(self, scores: np.ndarray, labels: np.ndarray) -> np.ndarray:
-        """Return what each sample adds to R²; its mean over all of them is R²."""
+        """Rescale negative squared errors so that their mean over the test set is R²."""
         return 1 + scores / labels.var(dtype=np.float64)
 
     def extra_measures(
@@ -67,6 +72,6 @@ class Numbers(Task):
         return float(data.train.targets.mean()), float(data.train.targets.std())
 
     def in_unit(self, values: Any, unit: Any) -> Any:
-        """Return predictions, or targets, as the data have them."""
+        """Undo the standardization of predictions or targets."""
         mean, deviation = unit
         return values * deviation + mean

@@ -1,111 +1,190 @@
-"""The report and the site in a real browser: wide and narrow, light and dark, a thousand runs.
+"""The HTML report and the documentation site in Chromium."""
 
-Playwright is installed for the time of the tests, and chromium where there is none.
-"""
-
-import os
 import shutil
 import subprocess
 import sys
 import threading
+from contextlib import contextmanager
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 
+import fedscale as fs
 from fedscale.cli import cli
-from fedscale.records import packs
 from fedscale.sweep.options import run_command
+from tests.report.test_html_report import write_journal
 from tests.support import records
 
 ROOT = Path(__file__).parents[2]
+LABEL = "<b>prox</b> & co"
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
-def page(tmp_path_factory):
-    root, rng = tmp_path_factory.mktemp("thousand"), np.random.default_rng(0)
-    for number in range(1000):
-        config = records.config(number % 5, epsilon=0.001 * (1 + number // 5))
-        records.write(root, "eps", config, accuracy=rng.uniform(0.4, 0.6))
-    packs.pack(root, "eps")
-    for seed in range(3):  # the mean of three times 0.7 is not 0.7
-        records.write(root, "equal", records.config(seed), accuracy=0.7)
-    records.write_sweep(root, "other")
+def browser():
+    playwright = pytest.importorskip("playwright.sync_api")
+    path = shutil.which("chromium") or shutil.which("google-chrome")
+    if path is None:
+        pytest.skip("needs Chromium on PATH")
+    local_only = ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--disable-quic"]
+    with playwright.sync_playwright() as started:
+        yield started.chromium.launch(executable_path=path, args=[*local_only, "--disable-gpu"])
+
+
+@contextmanager
+def open_tab(browser, address, width=1280, scheme="light"):
+    """Open a page, and check that it fits the viewport and logs no errors."""
+    errors = []
+    with browser.new_page(viewport={"width": width, "height": 900}, color_scheme=scheme) as tab:
+        tab.on("pageerror", lambda error: errors.append(str(error)))
+        tab.on("console", lambda log: errors.append(log.text) if log.type == "error" else None)
+        tab.goto(address)
+        assert tab.evaluate("document.documentElement.scrollWidth") <= width, address
+        yield tab
+    assert errors == [], address
+
+
+def build_report(root):
     assert run_command(cli, ["report", str(root), "--html"]) == 0
-    return root / "report.html"
+    return (root / "report.html").as_uri()
+
+
+def table_rows(tab, section):
+    headers = tab.locator(f"{section} th").all_text_contents()
+    cells = np.reshape(tab.locator(f"{section} td").all_text_contents(), (-1, len(headers)))
+    return pd.DataFrame(cells, columns=headers)
+
+
+def mean_std(values):
+    return f"{100 * values.mean():.1f} ± {100 * values.std():.1f}"
+
+
+def test_displayed_values_match_the_parquet_files_of_a_real_sweep(browser, tmp_path):
+    settings = {"backbone.name": "mlp", "data.clients": 4, "rounds": 2, "eval_every": 1}
+    settings |= {"data.train_size": 200, "data.test_size": 97, "regime.participation": 1}
+    fs.Sweep(
+        "fedavg",
+        name="s",
+        grid={"local.lr": [0.01, 0.1]},
+        references={LABEL: ("fedprox", {})},
+        overrides={**settings, "metric.name": "sklearn.metrics:roc_auc_score"},
+        seeds=2,
+    ).run(address="local", workers=0, results=str(tmp_path))
+    runs = pd.read_parquet(tmp_path / "s/runs")
+    rounds = pd.read_parquet(tmp_path / "s/rounds").merge(runs, on="run_id")
+    groups = [rows for _, rows in rounds.groupby(["label", "local.lr"])]
+    final = [mean_std(rows.query("round == 2")["accuracy_mean"]) for rows in groups]
+    with open_tab(browser, build_report(tmp_path)) as tab:
+        assert tab.locator("main > *").first.get_attribute("id") == "comparison"
+        table = table_rows(tab, "#comparison")
+        assert table["method"].tolist() == ["fedavg", "fedavg", LABEL]
+        assert table["accuracy %"].tolist() == final
+        charts = tab.locator("#charts svg")
+        points = charts.nth(0).locator("circle title").all_text_contents()
+        assert points == [f"fedavg: {text} (2 runs)" for text in final[:2]]
+        points = charts.nth(1).locator("circle title").all_text_contents()
+        assert [text.rpartition(": ")[2] for text in points] == [
+            mean_std(values)
+            for rows in groups
+            for _, values in rows.groupby("round")["accuracy_mean"]
+        ]
+        stored = rounds.query("round == 2").set_index("run_id")
+        for column, header, factor in [
+            ("accuracy_mean", "final test accuracy (%)", 100),
+            ("roc_auc_score", "final roc_auc_score", 1),
+        ]:
+            tab.get_by_label("metric").first.select_option(column)
+            table = table_rows(tab, "#runs")
+            assert len(table) == 6
+            values = table[header].astype(float) / factor
+            np.testing.assert_allclose(values, stored.loc[table["run"], column], atol=5e-4)
 
 
 @pytest.fixture(scope="module")
-def browser(tmp_path_factory):
-    with pytest.MonkeyPatch.context() as patch:
-        try:
-            import playwright  # noqa: F401
-        except ImportError:
-            folder = str(tmp_path_factory.mktemp("playwright"))
-            pip = [sys.executable, "-m", "pip", "install", "--quiet", "--target", folder]
-            subprocess.run([*pip, "playwright"], check=True)
-            patch.syspath_prepend(folder)
-            patch.setenv("PYTHONPATH", folder)
-        from playwright.sync_api import sync_playwright
-
-        own = shutil.which("chromium") or shutil.which("google-chrome")
-        if own is None:
-            subprocess.run([sys.executable, "-m", "playwright", "install", "chromium"], check=True)
-        with sync_playwright() as started:
-            args = ["--no-sandbox"] if os.geteuid() == 0 else []
-            yield started.chromium.launch(executable_path=own, args=args)
+def report(tmp_path_factory):
+    """A report with a large sweep, equal scores, a reference, a search and a failed sweep."""
+    root, rng = tmp_path_factory.mktemp("report"), np.random.default_rng(0)
+    for number in range(210):
+        config = records.config(number % 3, 2, epsilon=0.001 * (1 + number // 3))
+        records.write(root, "eps", config, accuracy=rng.uniform(0.4, 0.6), links=False)
+    for seed in range(3):  # The mean of three times 0.7 is not exactly 0.7.
+        records.write(root, "equal", records.config(seed, 2), accuracy=0.7)
+    records.write(root, "failed", records.config(), status="failed", upto=0)
+    records.write_sweep(root, "other", epsilons=(0.1, 1.0))
+    write_journal(root / "other")
+    return build_report(root)
 
 
-def opened(browser, address, width, scheme="light"):
-    """Return a tab and the list of its errors."""
-    tab, errors = browser.new_page(viewport={"width": width, "height": 900}), []
-    tab.emulate_media(color_scheme=scheme)
-    tab.on("pageerror", lambda error: errors.append(str(error)))
-    tab.on("console", lambda said: errors.append(said.text) if said.type == "error" else None)
-    tab.goto(address)
-    assert tab.evaluate("document.documentElement.scrollWidth") <= width, address
-    return tab, errors
+@pytest.mark.parametrize(("width", "scheme"), [(1280, "dark"), (390, "light")])
+def test_filters_change_the_charts(report, browser, width, scheme):
+    with open_tab(browser, report, width, scheme) as tab:
+        tab.get_by_text("show 10 more").click()
+        assert tab.locator("#runs tbody tr").count() == 210
+        before = tab.locator("#charts svg").nth(1).inner_html()
+        tab.get_by_label("filter merge.epsilon").select_option(index=2)
+        assert tab.locator("#charts svg").nth(1).inner_html() != before
+        assert tab.locator("#runs tbody tr").count() == 3
+        tab.get_by_label("compare with").select_option(label="other")
+        assert tab.locator("#charts section").count() == 2
+        tab.get_by_label("group by").select_option("method")
+        curves = tab.locator("#charts section").nth(1).locator("svg").nth(1)
+        assert curves.locator("polyline").count() == 2
 
 
-@pytest.fixture(scope="module")
-def site():
-    """The documentation on a server of its own: address and pages."""
-    subprocess.run(["make", "docs"], cwd=ROOT, check=True, capture_output=True)
-    root = ROOT / "build/site"
-    pages = [str(page.relative_to(root)) for page in sorted(root.rglob("*.html"))]
+TRY_EVERY_OPTION = """() => {
+  const fields = () => document.querySelectorAll("#controls select"), pages = [];
+  for (let i = 0; i < fields().length; i++) {
+    for (const value of [...[...fields()[i].options].map((o) => o.value), fields()[i].value]) {
+      fields()[i].value = value;
+      fields()[i].dispatchEvent(new Event("change"));
+      const sections = document.querySelectorAll("#comparison, #charts, #runs");
+      pages.push([...sections].map((section) => section.innerHTML).join());
+    }
+  }
+  return pages;
+}"""
+
+
+def test_every_control_works(report, browser):
+    with open_tab(browser, report) as tab:
+        for name in ("failed", "equal", "other"):
+            tab.locator("#sweeps select").first.select_option(label=name)
+            pages = tab.evaluate(TRY_EVERY_OPTION)
+            assert len(pages) >= 10
+            for page in pages:
+                assert "NaN" not in page and "undefined" not in page
+                assert name == "failed" or page.count("<svg") >= 3
+        for index in (0, 4):
+            tab.locator("#runs input").nth(index).click()
+        tab.locator("#runs th button").first.click()
+        assert table_rows(tab, "#runs")["run"].is_monotonic_increasing
+        assert table_rows(tab, "#chosen")["setting"].tolist() == ["seed", "merge.epsilon"]
+        assert tab.locator(".js-plotly-plot:visible").count() == 5
+
+
+@pytest.fixture
+def site(tmp_path):
+    """Build and serve the documentation, and yield the URL of each page."""
+    pytest.importorskip("mkdocs")
+    build = [sys.executable, "-m", "mkdocs", "build", "--strict", "-d", str(tmp_path)]
+    subprocess.run(build, cwd=ROOT, check=True)
+    pages = [page.relative_to(tmp_path) for page in sorted(tmp_path.rglob("*.html"))]
     quiet = type("Quiet", (SimpleHTTPRequestHandler,), {"log_message": lambda *_: None})
-    with ThreadingHTTPServer(("127.0.0.1", 0), partial(quiet, directory=root)) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(quiet, directory=tmp_path)) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        yield f"http://127.0.0.1:{server.server_port}", pages
+        yield [f"http://127.0.0.1:{server.server_port}/{page}" for page in pages]
         server.shutdown()
 
 
-def test_every_page_of_the_site_opens(browser, site):
-    address, pages = site
-    assert len(pages) > 15
-    for page in pages:
-        for width in (1280, 390):
-            tab, errors = opened(browser, f"{address}/{page}", width)
-            assert errors == [], page
-            assert tab.locator("h1").count() and all(
-                tab.evaluate("[...document.images].map((image) => image.naturalWidth > 0)")
-            ), page
-            tab.close()
-
-
-@pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (1280, "dark"), (390, "light")])
-def test_a_filter_changes_the_curves(page, browser, width, scheme):
-    tab, errors = opened(browser, page.as_uri(), width, scheme)
-    before = tab.locator("#charts svg").nth(1).inner_html()
-    tab.get_by_label("only merge.epsilon").select_option(index=2)
-    assert tab.locator("#charts svg").nth(1).inner_html() != before
-    assert tab.locator("#runs tbody tr").count() == 5
-    tab.get_by_label("beside").select_option(label="other")
-    assert tab.locator("#charts section").count() == 2
-    tab.get_by_label("group by").select_option("method")
-    assert tab.locator("#charts section").nth(1).locator("svg").nth(1).locator("polyline").count()
-    assert errors == []
-    tab.close()
+def test_every_documentation_page_opens(browser, site):
+    assert len(site) > 15
+    for address in site:
+        with open_tab(browser, address, 390) as tab:
+            assert tab.locator("h1").count(), address
+            assert tab.evaluate("[...document.images].every((i) => i.naturalWidth > 0)"), address
+            tab.set_viewport_size({"width": 1280, "height": 900})
+            assert tab.evaluate("document.documentElement.scrollWidth") <= 1280, address

@@ -1,0 +1,45 @@
+"""Data loading and the command line that the analyses share."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Sequence
+
+import pandas as pd
+
+import fedscale as fs
+from fedscale.records import store
+from fedscale.report import reports, scores, tables
+
+
+def load_completed(folder: str, table: str = "rounds") -> tuple[pd.DataFrame, list[str]]:
+    """Return a table's rows for completed runs, and the columns that identify a configuration.
+
+    The rows get three more columns: `name` (method or reference label), `metric` (the name of the
+    task's primary metric) and, in `rounds`, `score` (its mean over clients).
+    """
+    rounds = fs.load(folder, where={"status": "completed"})
+    _, keys = tables.compared_runs(rounds)
+    rows = rounds if table == "rounds" else fs.load(folder, table, {"status": "completed"})
+    rows = rows.assign(name=tables.run_names(rows), metric=scores.by_run(rows))
+    if table == "rounds":
+        rows["score"] = scores.measured(rows)
+    return rows, ["metric", "name", *keys]
+
+
+def main(analyse: Callable[[str], pd.DataFrame], arguments: Sequence[str] | None = None) -> None:
+    """Print an analysis of the sweep, or of every sweep, in the folder on the command line."""
+    parser = argparse.ArgumentParser(description=analyse.__doc__)
+    parser.add_argument("folder", nargs="?", default="results", help="results or sweep folder")
+    root = parser.parse_args(arguments).folder
+    try:
+        single = store.is_sweep(root)
+        for folder in [root] if single else [store.join(root, n) for n in reports.recorded(root)]:
+            runs, rounds = fs.load(folder, "runs"), fs.load(folder, where={"status": "completed"})
+            print(f"{store.shown(folder)}: {tables.endings(runs)}; {scores.split_name(runs)} set")
+            table = analyse(folder) if len(rounds) else pd.DataFrame()
+            text = table.to_string(index=False, na_rep="–", float_format="{:.4g}".format)
+            print(text if len(table) else "No completed runs to compare.")
+            print(scores.client_sample_note(rounds))
+    except store.StoreError as error:
+        parser.exit(2, f"error: {error}\n")
