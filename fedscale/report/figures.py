@@ -86,7 +86,7 @@ def sweep_curve(
         curve.draw(axes, panel)
         axes.set_ylabel(panel.label)
         axes.set_xlabel(axis_label(key))
-        scale(axes, list(curve.place.items()))
+        scale(axes, list(curve.position.items()))
         if panel.is_score:
             continue
         if is_wide(panel.factor * table[panel.column]):

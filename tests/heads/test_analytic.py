@@ -26,54 +26,54 @@ def one_hot(y, k):
 
 
 @pytest.mark.parametrize("lam", [1e-6, 1e-3, 1.0, 10.0, 1e6])
-def test_ridge_is_scikit_learns(lam):
+def test_ridge_matches_sklearn(lam):
     h, y = problem()
     W = analytic.ridge_solve(*sufficient_statistics(h, y, 4), lam)
-    right = Ridge(alpha=lam, fit_intercept=False, solver="svd").fit(h.numpy(), one_hot(y, 4))
-    np.testing.assert_allclose(W.numpy(), right.coef_.T, atol=1e-8, rtol=0)
+    expected = Ridge(alpha=lam, fit_intercept=False, solver="svd").fit(h.numpy(), one_hot(y, 4))
+    np.testing.assert_allclose(W.numpy(), expected.coef_.T, atol=1e-8, rtol=0)
 
 
 @pytest.mark.parametrize("lam", [1e-6, 1.0, 10.0])
-def test_ridge_is_scikit_learns_on_images(lam):
+def test_ridge_matches_sklearn_on_images(lam):
     h, labels, _ = pooled_images()
     y = torch.from_numpy(labels)
     W = analytic.ridge_solve(*sufficient_statistics(h, y, 40), lam)
-    right = Ridge(alpha=lam, fit_intercept=False, solver="svd").fit(
+    expected = Ridge(alpha=lam, fit_intercept=False, solver="svd").fit(
         h.double().numpy(), one_hot(y, 40)
     )
-    np.testing.assert_allclose(W.numpy(), right.coef_.T, atol=1e-8, rtol=0)
+    np.testing.assert_allclose(W.numpy(), expected.coef_.T, atol=1e-8, rtol=0)
 
 
 @pytest.mark.parametrize("lam", [1e-3, 1.0])
-def test_ridge_is_scikit_learns_with_fewer_samples_than_features(lam):
+def test_ridge_matches_sklearn_with_fewer_samples_than_features(lam):
     h, y = problem(n=9, d=20)
     W = analytic.ridge_solve(*sufficient_statistics(h, y, 4), lam)
-    right = Ridge(alpha=lam, fit_intercept=False, solver="svd").fit(h.numpy(), one_hot(y, 4))
-    np.testing.assert_allclose(W.numpy(), right.coef_.T, atol=1e-8, rtol=0)
+    expected = Ridge(alpha=lam, fit_intercept=False, solver="svd").fit(h.numpy(), one_hot(y, 4))
+    np.testing.assert_allclose(W.numpy(), expected.coef_.T, atol=1e-8, rtol=0)
 
 
 def test_no_ridge_is_least_squares():
     h, y = problem()
     W = analytic.ridge_solve(*sufficient_statistics(h, y, 4), 0.0)
-    right = np.linalg.lstsq(h.numpy(), one_hot(y, 4), rcond=None)[0]
-    np.testing.assert_allclose(W.numpy(), right, atol=1e-10)
+    expected = np.linalg.lstsq(h.numpy(), one_hot(y, 4), rcond=None)[0]
+    np.testing.assert_allclose(W.numpy(), expected, atol=1e-10)
 
 
 @pytest.mark.parametrize("scales", [1.0, np.geomspace(1, 1e6, 20)])
 def test_a_vanishing_ridge_is_the_smallest_least_squares_head(caplog, scales):
-    """Where λ drowns in rounding, the eigen-solve takes its limit and the condition is logged."""
+    """If λ is below the rounding error, the solver returns the limit λ → 0 and logs a warning."""
     h, y = problem(n=9, d=20)
     h = h * torch.as_tensor(scales)
     R, C = sufficient_statistics(h, y, 4)
     with caplog.at_level(logging.WARNING):
         W = analytic.ridge_solve(R, C, 1e-40)
     assert "solved in 9 of 20 directions" in caplog.text
-    right = np.linalg.lstsq(h.numpy(), one_hot(y, 4), rcond=1e-12)[0]
-    np.testing.assert_allclose(W.numpy(), right, atol=1e-8 * np.abs(right).max())
+    expected = np.linalg.lstsq(h.numpy(), one_hot(y, 4), rcond=1e-12)[0]
+    np.testing.assert_allclose(W.numpy(), expected, atol=1e-8 * np.abs(expected).max())
 
 
-def test_a_system_that_cholesky_gives_up_is_solved_where_it_can_be(caplog):
-    """H has a column that is another one up to 1e-9, which R cannot hold: R is indefinite."""
+def test_eigendecomposition_is_used_when_cholesky_fails(caplog):
+    """Two features differ by only 1e-9, so the Gram matrix is numerically indefinite."""
     h, y = problem()
     h[:, 5] = h[:, 0] + 1e-9 * h[:, 5]
     R, C = sufficient_statistics(h, y, 4)
@@ -84,8 +84,8 @@ def test_a_system_that_cholesky_gives_up_is_solved_where_it_can_be(caplog):
     assert not caplog.text
     W = analytic.ridge_solve(R, C, 1e-30)
     assert "condition" in caplog.text and "5 of 6" in caplog.text
-    right = np.linalg.lstsq(h.numpy(), one_hot(y, 4), rcond=1e-6)[0]
-    np.testing.assert_allclose(W.numpy(), right, atol=1e-7)
+    expected = np.linalg.lstsq(h.numpy(), one_hot(y, 4), rcond=1e-6)[0]
+    np.testing.assert_allclose(W.numpy(), expected, atol=1e-7)
 
 
 @settings(deadline=None, max_examples=40)
@@ -117,11 +117,11 @@ def test_more_clients_than_samples_give_the_joint_head(n, d, k, clients, seed):
     owner = np.random.default_rng(seed).integers(0, clients, n)
     R, C = sufficient_statistics(h, y, k)
     parts = [sufficient_statistics(h[owner == c], y[owner == c], k) for c in range(clients)]
-    found = analytic.ridge_solve(sum(r for r, _ in parts), sum(c for _, c in parts), 0.0)
-    torch.testing.assert_close(found, analytic.ridge_solve(R, C, 0.0), rtol=0, atol=1e-8)
+    result = analytic.ridge_solve(sum(r for r, _ in parts), sum(c for _, c in parts), 0.0)
+    torch.testing.assert_close(result, analytic.ridge_solve(R, C, 0.0), rtol=0, atol=1e-8)
 
 
-def test_afls_own_law_gives_the_same_head():
+def test_afl_aggregation_law_gives_the_same_head():
     """W = [I − R_u C_v + R_u C_v (C_u + C_v)⁻¹ C_v] W_u + [u ↔ v], R = C⁻¹, client by client."""
     rg, clients = 0.3, [problem(50, seed=1), problem(30, seed=2), problem(40, seed=3)]
     sums = [[s.numpy() for s in sufficient_statistics(h, y, 4)] for h, y in clients]
@@ -144,18 +144,18 @@ def test_gossip_gives_every_client_the_servers_head():
     y = torch.from_numpy(labels)
     keys = {"partition": "dirichlet", "clients": 12, "alpha": 0.1, "seed": 0}
     rows = shares(keys)
-    found = each_clients(h, y, rows)
-    right = analytic.ridge_solve(*sufficient_statistics(h, y, 40), 0.1)
+    result = each_clients(h, y, rows)
+    expected = analytic.ridge_solve(*sufficient_statistics(h, y, 40), 0.1)
     weights = mixing.metropolis(nx.cycle_graph(12))
     errors = []
     for rounds in (100, 400):
         mixed = torch.from_numpy(np.linalg.matrix_power(weights, rounds))
-        gram = unpack_symmetric(12 * (mixed @ found.gram))
-        sums = 12 * torch.einsum("uv,vdk->udk", mixed, found.sums)
+        gram = unpack_symmetric(12 * (mixed @ result.gram))
+        sums = 12 * torch.einsum("uv,vdk->udk", mixed, result.sums)
         heads = torch.stack(
             [analytic.ridge_solve(r, c, 0.1) for r, c in zip(gram, sums, strict=True)]
         )
-        errors.append(float((heads - right).abs().max()))
+        errors.append(float((heads - expected).abs().max()))
     assert errors[1] < 1e-8 < errors[0] < 0.1
 
 
@@ -181,13 +181,13 @@ def test_units_of_single_features_do_not_matter():
 
 
 @pytest.mark.parametrize("n", [1, 4])
-def test_a_singular_system_says_rank_lambda_and_what_to_do(n):
+def test_a_singular_system_error_names_the_remedy(n):
     h, y = problem(n=n)
     R, C = sufficient_statistics(h, y, 4)
     with pytest.raises(analytic.SingularSystem) as caught:
         analytic.ridge_solve(R, C, 0.0)
     text = str(caught.value)
-    assert "allowed: head.lam > 0" in text
+    assert "use head.lam > 0" in text
     assert analytic.ridge_solve(R, C, 1e-3).isfinite().all()
 
 
@@ -208,16 +208,16 @@ EYE, ONES = torch.eye(3), torch.ones(3, 2)
 @pytest.mark.parametrize(
     ("R", "C", "lam", "message"),
     [
-        (EYE * math.nan, ONES, 1.0, "allowed are finite"),
-        (EYE, ONES * math.inf, 1.0, "allowed are finite"),
-        (EYE.double() * 1.7e308, ONES, 1.7e308, "allowed are finite"),
-        (EYE + torch.tensor([0.0, 0.0, 1.0]), ONES, 1.0, "allowed are symmetric"),
+        (EYE * math.nan, ONES, 1.0, "NaN or infinite"),
+        (EYE, ONES * math.inf, 1.0, "NaN or infinite"),
+        (EYE.double() * 1.7e308, ONES, 1.7e308, "NaN or infinite"),
+        (EYE + torch.tensor([0.0, 0.0, 1.0]), ONES, 1.0, "must be a symmetric"),
         (-EYE, ONES, 0.5, "negative diagonal"),
         (1 - EYE, ONES, 0.5, "negative eigenvalue"),
         (EYE.double() * 1e-300, ONES.double() * 1e100, 0.0, "overflows float64"),
     ],
 )
-def test_bad_systems_are_one_line(R, C, lam, message):
+def test_bad_systems_raise_one_line_errors(R, C, lam, message):
     with pytest.raises(ValueError, match=message) as caught:
         analytic.ridge_solve(R, C, lam)
     assert "\n" not in str(caught.value)

@@ -26,32 +26,32 @@ def problem(k=3, n=200, d=4, seed=0):
 
 
 def scores(h, head):
-    """Scores without what all classes share."""
-    found = h.double() @ head[0] + head[1]
-    return found - found.mean(dim=1, keepdim=True)
+    """Return logits centred over classes."""
+    result = h.double() @ head[0] + head[1]
+    return result - result.mean(dim=1, keepdim=True)
 
 
 def reference(x, y, k, gamma):
     """The discriminants written out: −½ (x − μ_c)' S⁻¹ (x − μ_c) + log π_c."""
     S = np.cov(x.T) + gamma * np.eye(x.shape[1])
-    found = np.empty((len(x), k))
+    result = np.empty((len(x), k))
     for c in range(k):
         gap = x - x[y == c].mean(0)
-        found[:, c] = -0.5 * np.einsum("nd,de,ne->n", gap, np.linalg.inv(S), gap)
-        found[:, c] += np.log((y == c).mean())
-    return found - found.mean(1, keepdims=True)
+        result[:, c] = -0.5 * np.einsum("nd,de,ne->n", gap, np.linalg.inv(S), gap)
+        result[:, c] += np.log((y == c).mean())
+    return result - result.mean(1, keepdims=True)
 
 
 @pytest.mark.parametrize("gamma", [0.0, 0.1, 5.0])
 def test_scores_are_the_gaussian_classifiers(gamma):
     h, y = problem()
     head = fedcgs.head(*statistics(h, y, 3), gamma)
-    right = reference(h.numpy(), y.numpy(), 3, gamma)
-    np.testing.assert_allclose(scores(h, head), right, atol=1e-9)
+    expected = reference(h.numpy(), y.numpy(), 3, gamma)
+    np.testing.assert_allclose(scores(h, head), expected, atol=1e-9)
 
 
 @pytest.mark.parametrize("k", [3, 7])
-def test_the_head_is_scikit_learns_lda_where_the_covariances_are_one(k):
+def test_the_head_matches_sklearn_lda_for_equal_covariances(k):
     """Any number of classes, unequal priors: B made so that S is LDA's covariance within classes,
     Σ (x − μ_c)(x − μ_c)'/N. On real statistics S is the covariance around the common mean."""
     h, y = problem(k, d=5)
@@ -64,7 +64,7 @@ def test_the_head_is_scikit_learns_lda_where_the_covariances_are_one(k):
     np.testing.assert_allclose(b.numpy(), lda.intercept_, atol=1e-9)
 
 
-def test_two_equally_large_classes_are_scikit_learns_lda():
+def test_two_equally_large_classes_match_sklearn_lda():
     """S and LDA's within-class covariance differ by a rank-one term along μ1 − μ0, which scales
     the difference of the two classes' scores but moves neither its zero nor its direction."""
     rng = np.random.default_rng(1)
@@ -85,16 +85,16 @@ def test_any_partition_gives_the_pooled_head(keys):
     h, labels, _ = pooled_images()
     y = torch.from_numpy(labels)
     rows = shares(keys)
-    found = each_clients(h, y, rows)
-    gram = unpack_symmetric(found.gram.sum(0))
-    W, b = fedcgs.head(found.sums.sum(0), found.counts.sum(0), gram, 1e-3)
-    right = fedcgs.head(*statistics(h, y, 40), 1e-3)
-    torch.testing.assert_close(W, right[0], rtol=0, atol=1e-8)
-    torch.testing.assert_close(b, right[1], rtol=0, atol=1e-8)
+    result = each_clients(h, y, rows)
+    gram = unpack_symmetric(result.gram.sum(0))
+    W, b = fedcgs.head(result.sums.sum(0), result.counts.sum(0), gram, 1e-3)
+    expected = fedcgs.head(*statistics(h, y, 40), 1e-3)
+    torch.testing.assert_close(W, expected[0], rtol=0, atol=1e-8)
+    torch.testing.assert_close(b, expected[1], rtol=0, atol=1e-8)
 
 
 def test_fractions_of_the_sums_give_the_same_head():
-    """Means over clients, or a client's view by gossip: only N − 1 notices the scale."""
+    """Scaling the statistics, as averaging does, affects only the N − 1 correction."""
     h, y = problem()
     whole = fedcgs.head(*statistics(h, y, 3), 0.0)
     part = fedcgs.head(*(0.4 * value for value in statistics(h, y, 3)), 0.0)
@@ -105,18 +105,18 @@ def test_fractions_of_the_sums_give_the_same_head():
 @pytest.mark.parametrize("shift", [10.0, 1e3, 1e5])
 def test_the_origin_of_features_does_not_matter(shift):
     h, y = problem()
-    right = scores(h, fedcgs.head(*statistics(h, y, 3), 0.0))
+    expected = scores(h, fedcgs.head(*statistics(h, y, 3), 0.0))
     moved = scores(h + shift, fedcgs.head(*statistics(h + shift, y, 3), 0.0))
-    torch.testing.assert_close(moved, right, rtol=0, atol=1e-13 * (1 + shift) ** 2)
+    torch.testing.assert_close(moved, expected, rtol=0, atol=1e-13 * (1 + shift) ** 2)
 
 
 @pytest.mark.parametrize("power", [-30, 0, 30])
 def test_scales_of_features_do_not_matter(power):
     h, y = problem()
     h = (h * 10.0**power).float()
-    right = scores(*problem()[:1], fedcgs.head(*statistics(*problem(), 3), 0.0))
-    found = scores(h, fedcgs.head(*statistics(h, y, 3), 0.0))
-    torch.testing.assert_close(found, right, rtol=0, atol=1e-4)
+    expected = scores(*problem()[:1], fedcgs.head(*statistics(*problem(), 3), 0.0))
+    result = scores(h, fedcgs.head(*statistics(h, y, 3), 0.0))
+    torch.testing.assert_close(result, expected, rtol=0, atol=1e-4)
     W, b = fedcgs.head(*statistics(h, y, 3), 1e-3)
     assert W.isfinite().all() and b.isfinite().all()
 
@@ -124,16 +124,16 @@ def test_scales_of_features_do_not_matter(power):
 @pytest.mark.parametrize("n", [20, 2000])
 @pytest.mark.parametrize("value", [0.1, 7.7, 1e3, 1e30, 1e-30])
 def test_a_constant_feature_is_no_information(n, value, caplog):
-    """Its variance is rounding: γ = 0 is refused, a γ that drowns in it changes no score."""
+    """A constant feature makes γ = 0 singular, and changes no logit for a tiny γ > 0."""
     h, y = problem(n=n)
     one = scores(h, fedcgs.head(*statistics(h, y, 3), 0.0))
     h = torch.column_stack((torch.full((n,), value, dtype=torch.float64), h))
     with pytest.raises(SingularSystem, match="rank 4 of 5"):
         fedcgs.head(*statistics(h, y, 3), 0.0)
     with caplog.at_level(logging.WARNING):
-        found = scores(h, fedcgs.head(*statistics(h, y, 3), 1e-280))
+        result = scores(h, fedcgs.head(*statistics(h, y, 3), 1e-280))
     assert "4 of 5 directions" in caplog.text
-    torch.testing.assert_close(found, one, rtol=0, atol=1e-8)
+    torch.testing.assert_close(result, one, rtol=0, atol=1e-8)
 
 
 @pytest.mark.parametrize("shift", [0.0, 300.0])
@@ -141,15 +141,15 @@ def test_a_class_without_samples_is_never_predicted(shift):
     h, y = problem()
     h = h + shift
     W, b = fedcgs.head(*statistics(h, 2 * y, 6), 0.0)
-    right = fedcgs.head(*statistics(h, y, 3), 0.0)
-    torch.testing.assert_close(W[:, ::2], right[0])
-    torch.testing.assert_close(b[::2], right[1])
-    assert float(right[1].max()) < -690 or not shift, "the bias alone would not do"
+    expected = fedcgs.head(*statistics(h, y, 3), 0.0)
+    torch.testing.assert_close(W[:, ::2], expected[0])
+    torch.testing.assert_close(b[::2], expected[1])
+    assert float(expected[1].max()) < -690 or not shift, "the bias alone would not do"
     far = torch.randn(500, 4, dtype=torch.float64) * 1e6
-    found = far @ W + b
-    assert found.isfinite().all()
-    assert set(found.argmax(1).tolist()) <= {0, 2, 4}
-    assert (found[:, 1::2].amax(1) < found.amax(1) - 600).all()
+    result = far @ W + b
+    assert result.isfinite().all()
+    assert set(result.argmax(1).tolist()) <= {0, 2, 4}
+    assert (result[:, 1::2].amax(1) < result.amax(1) - 600).all()
 
 
 def test_a_class_of_one_sample_has_its_prior():
@@ -162,12 +162,12 @@ def test_a_class_of_one_sample_has_its_prior():
     )
 
 
-def test_a_singular_covariance_says_rank_gamma_and_what_to_do():
+def test_a_singular_covariance_error_names_the_remedy():
     h, y = problem(n=4)
     with pytest.raises(SingularSystem) as caught:
         fedcgs.head(*statistics(h, y, 3), 0.0)
     text = str(caught.value)
-    assert "allowed: head.lam > 0" in text
+    assert "use head.lam > 0" in text
 
 
 @pytest.mark.parametrize("d", [1, 3])
@@ -184,15 +184,15 @@ C, N, B = statistics(*problem(), 3)
 @pytest.mark.parametrize(
     ("sums", "counts", "gram", "gamma", "message"),
     [
-        (C, N / 200, B, 0.0, "sum 1; allowed is more than 1 sample"),
-        (C, N * 0, B, 0.0, "sum 0; allowed is more than 1 sample"),
-        (C * math.nan, N, B, 0.0, "allowed are finite"),
-        (C, N, B * math.inf, 0.0, "allowed are finite"),
+        (C, N / 200, B, 0.0, "more than 1 training sample, got 1"),
+        (C, N * 0, B, 0.0, "more than 1 training sample, got 0"),
+        (C * math.nan, N, B, 0.0, "NaN or infinite"),
+        (C, N, B * math.inf, 0.0, "NaN or infinite"),
         (C * 100, N, B, 0.0, "negative eigenvalue"),
         (C, N, -B, 0.0, "negative diagonal"),
     ],
 )
-def test_bad_statistics_are_one_line(sums, counts, gram, gamma, message):
+def test_bad_statistics_raise_one_line_errors(sums, counts, gram, gamma, message):
     with pytest.raises(ValueError, match=message) as caught:
         fedcgs.head(sums, counts, gram, gamma)
     assert "\n" not in str(caught.value)

@@ -17,21 +17,23 @@ def client(seed=0, n=120, d=4, k=3):
     return torch.from_numpy(x), torch.from_numpy(y)
 
 
-def test_mixtures_are_scikit_learns():
+def test_mixtures_match_sklearn():
     h, y = client()
-    found = mixtures.fit(h, y, 3, seed=7, client=2)
-    assert found.shape == (3, 10, 9) and found.dtype == np.float64
+    result = mixtures.fit(h, y, 3, seed=7, client=2)
+    assert result.shape == (3, 10, 9) and result.dtype == np.float64
     starts = seeds.stream(7, "mixtures", 0, 2).integers(2**31, size=3)
     for label in range(3):
-        own = h[y == label].double().numpy()
-        right = GaussianMixture(10, covariance_type="diag", random_state=int(starts[label]))
+        original = h[y == label].double().numpy()
+        expected = GaussianMixture(10, covariance_type="diag", random_state=int(starts[label]))
         with threadpool_limits(1):
-            right.fit(own)
-        np.testing.assert_allclose(found[label, :, 0], len(own) * right.weights_, rtol=1e-15)
-        np.testing.assert_array_equal(found[label, :, 1:5], right.means_)
-        np.testing.assert_array_equal(found[label, :, 5:], right.covariances_)
+            expected.fit(original)
+        np.testing.assert_allclose(
+            result[label, :, 0], len(original) * expected.weights_, rtol=1e-15
+        )
+        np.testing.assert_array_equal(result[label, :, 1:5], expected.means_)
+        np.testing.assert_array_equal(result[label, :, 5:], expected.covariances_)
     np.testing.assert_array_equal(
-        mixtures.fit(h.numpy(), y.numpy(), 3, seed=7, client=2), found, "arrays are taken too"
+        mixtures.fit(h.numpy(), y.numpy(), 3, seed=7, client=2), result, "arrays are taken too"
     )
 
 
@@ -60,10 +62,10 @@ def test_classes_of_up_to_ten_samples_are_dropped(n, sent):
     h, _ = client(n=50)
     y = torch.full((50,), 7)
     y[:n] = 2
-    found = mixtures.fit(h, y, 9, seed=0, client=0)
-    assert found.any(axis=(1, 2)).tolist() == [c == 7 or (c == 2 and sent) for c in range(9)]
-    assert np.isfinite(found).all()
-    assert mixtures.message_bytes(found) == (1 + sent) * (10 * 9 + 1) * 8
+    result = mixtures.fit(h, y, 9, seed=0, client=0)
+    assert result.any(axis=(1, 2)).tolist() == [c == 7 or (c == 2 and sent) for c in range(9)]
+    assert np.isfinite(result).all()
+    assert mixtures.message_bytes(result) == (1 + sent) * (10 * 9 + 1) * 8
 
 
 def test_samples_have_the_clients_counts_and_moments():
@@ -73,10 +75,10 @@ def test_samples_have_the_clients_counts_and_moments():
     assert features.dtype == torch.float32
     assert torch.bincount(labels).tolist() == (2 * torch.bincount(y)).tolist()
     for c in range(3):
-        drawn, own = features[labels == c], h[y == c]
-        torch.testing.assert_close(drawn.mean(0), own.mean(0), rtol=0, atol=0.1)
+        drawn, original = features[labels == c], h[y == c]
+        torch.testing.assert_close(drawn.mean(0), original.mean(0), rtol=0, atol=0.1)
         # The full covariance: components are drawn by their weights, not one after the other.
-        torch.testing.assert_close(drawn.T.cov(), own.T.cov(), rtol=0, atol=0.15)
+        torch.testing.assert_close(drawn.T.cov(), original.T.cov(), rtol=0, atol=0.15)
 
 
 def test_samples_follow_the_weights_of_components():
@@ -102,7 +104,7 @@ def test_a_clients_samples_depend_on_its_message_alone():
     assert not torch.equal(mixtures.sample(sent, seed=1)[0], features)
 
 
-def test_the_head_is_torchs_sgd():
+def test_the_head_matches_torch_sgd():
     h, y = client(n=300)
     weight, bias = mixtures.train_head(h, y, 3, seed=0)
     layer = torch.nn.Linear(4, 3)
@@ -138,7 +140,7 @@ def test_scales_are_finite_or_refused(power):
         assert np.isfinite(sent).all()
         weight, bias = mixtures.learn(sent[None], seed=0)
     except ValueError as error:
-        assert power == 30 and "allowed: head.normalise=True" in str(error)
+        assert power == 30 and "use head.normalise=True" in str(error)
         assert "\n" not in str(error)
     else:
         assert power < 30 and weight.isfinite().all() and bias.isfinite().all()
@@ -150,7 +152,7 @@ def test_equal_samples_are_fitted_or_refused(value):
     try:
         drawn, _ = mixtures.sample(mixtures.fit(h, y, 1, seed=0, client=0)[None], seed=0)
     except ValueError as error:
-        assert value == 1e5 and "allowed: head.normalise=True" in str(error)
+        assert value == 1e5 and "use head.normalise=True" in str(error)
     else:
         torch.testing.assert_close(drawn, h, rtol=0.01, atol=0.01)
 
@@ -161,12 +163,12 @@ H, Y = client(n=12)
 @pytest.mark.parametrize(
     ("h", "y", "k", "message"),
     [
-        (H * math.nan, Y, 3, "allowed are finite values"),
-        (H * math.inf, Y, 3, "allowed are finite values"),
+        (H * math.nan, Y, 3, "must be finite"),
+        (H * math.inf, Y, 3, "must be finite"),
         (H.double() * 1e100, Y, 3, "within float32"),
     ],
 )
-def test_bad_samples_are_one_line(h, y, k, message):
+def test_bad_samples_raise_one_line_errors(h, y, k, message):
     with pytest.raises(ValueError, match=message) as caught:
         mixtures.fit(h, y, k, seed=0, client=0)
     assert "\n" not in str(caught.value)
@@ -178,10 +180,10 @@ SENT = np.ones((2, 3, 10, 9))
 @pytest.mark.parametrize(
     ("sent", "message"),
     [
-        (SENT * [1, *[1e39] * 4, *[1] * 4], "beyond float32"),
+        (SENT * [1, *[1e39] * 4, *[1] * 4], "overflow float32"),
     ],
 )
-def test_bad_messages_are_one_line(sent, message):
+def test_bad_messages_raise_one_line_errors(sent, message):
     with pytest.raises(ValueError, match=message) as caught:
         mixtures.learn(sent, seed=0)
     assert "\n" not in str(caught.value)

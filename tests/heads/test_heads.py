@@ -1,4 +1,4 @@
-"""Heads from statistics: exact with a server, geometric by gossip, and how many bytes they take."""
+"""Closed-form heads: exactness with a server, convergence under gossip, and message sizes."""
 
 import numpy as np
 import pytest
@@ -17,21 +17,21 @@ from tests.engine.test_methods import config, finish, run
 GRAM = "sent.stats.gram"
 
 
-def test_the_servers_head_is_the_ridge_on_all_features():
+def test_server_head_matches_pooled_ridge():
     c = config("afl", **{"head.lam": 1e-3})
-    found = finish(run(c))
-    worker = found.pool.workers[0]
-    payload = blocks.tensors(blocks.trained(found.payload()), "cpu")
+    result = finish(run(c))
+    worker = result.pool.workers[0]
+    payload = blocks.tensors(blocks.trained(result.payload()), "cpu")
     rows = np.concatenate(worker.data.rows)
     parts = worker.learner.features(payload, worker.data.inputs[torch.from_numpy(rows)], 0)
     h = torch.cat([part for _, part in parts]).double().numpy()
     y = np.eye(40)[worker.data.labels[torch.from_numpy(rows)].numpy()]
-    right = Ridge(alpha=1e-3, fit_intercept=False, solver="svd").fit(h, y).coef_
-    weight = deployed(worker, found.payload())["head.weight"][0]
-    np.testing.assert_allclose(weight, right, rtol=1e-3, atol=1e-4)
+    expected = Ridge(alpha=1e-3, fit_intercept=False, solver="svd").fit(h, y).coef_
+    weight = deployed(worker, result.payload())["head.weight"][0]
+    np.testing.assert_allclose(weight, expected, rtol=1e-3, atol=1e-4)
 
 
-def test_gossiped_heads_come_near_geometrically_at_the_graphs_rate():
+def test_gossip_head_error_decays_at_the_mixing_rate():
     """The error per round falls by λ₂(W), fitted over its straight part, within 10 %."""
     c = config(
         "fedopal_gossip",
@@ -45,8 +45,8 @@ def test_gossiped_heads_come_near_geometrically_at_the_graphs_rate():
             "data.test_size": 10,
         },
     )
-    found = finish(run(c))
-    rounds = found.tables["rounds"]
+    result = finish(run(c))
+    rounds = result.tables["rounds"]
     error = np.array([row["head_error"] for row in rounds])
     rho = rounds[0]["rho"]
     straight = (error < 1e-2) & (error > 1e-6)
@@ -57,33 +57,33 @@ def test_gossiped_heads_come_near_geometrically_at_the_graphs_rate():
     assert mixing.mixing_factor(np.full((3, 3), 1 / 3)) == pytest.approx(0, abs=1e-12)
 
 
-def test_bytes_are_half_a_matrix_the_sums_and_the_prompts():
+def test_message_size():
     c = config("fedopal")
-    found = finish(run(c))
-    row = found.tables["rounds"][-1]
+    result = finish(run(c))
+    row = result.tables["rounds"][-1]
     d, K, n = 192, 40, c.prompts.count
     one = 8 * (d * (d + 1) // 2 + d * K) + 4 * n * d
     assert row["bytes_sent"] == c.data.clients * one
     assert row["bytes_prompts"] == c.data.clients * 4 * n * d
 
 
-def test_a_second_pass_measures_the_mismatch():
+def test_restat_recomputes_statistics():
     first = finish(run(config("fedopal")))
     second = finish(run(config("fedopal", **{"regime.restat": True})))
     assert [row["phase"] for row in second.tables["rounds"]] == ["server", "restat"]
-    a, b = (found.payload()[GRAM] for found in (first, second))
+    a, b = (result.payload()[GRAM] for result in (first, second))
     assert not np.allclose(a, b)
     again = second.tables["rounds"][0]["accuracy_mean"]
     assert again == first.tables["rounds"][0]["accuracy_mean"]
 
 
-def test_a_singular_system_ends_the_run_with_what_to_do():
+def test_singular_system_fails_the_run_with_a_remedy():
     c = config("fedcgs", **{"head.lam": 0.0, "data.train_size": 40})
     with pytest.raises(ClientFailed, match=r"head\.lam=0: .*rank \d+ of 192.*head\.lam > 0"):
         finish(run(c))
 
 
-def test_normalised_features_give_another_head():
+def test_normalisation_changes_the_statistics():
     plain, scaled = (
         finish(run(config("afl", **{"head.normalise": on}))).payload()[GRAM] for on in (False, True)
     )
@@ -107,13 +107,13 @@ TIMM = {
 
 
 @pytest.mark.parametrize("method", ["afl", "fedcgs", "fedpft"])
-def test_a_network_of_timm_gets_a_head_in_closed_form(method):
+def test_closed_form_head_on_a_timm_model(method):
     partition = {"data.partition": "iid"} if method == "fedpft" else {}
-    found = fs.run(fs.preset(method, **TIMM, **partition))
-    assert set(found.payload) > {"head.weight", "head.bias"} and found.config.local is None
+    result = fs.run(fs.preset(method, **TIMM, **partition))
+    assert set(result.payload) > {"head.weight", "head.bias"} and result.config.local is None
     # 200 images are few for mixtures per client and class.
-    assert found.rounds["accuracy_mean"].iloc[-1] > (0 if method == "fedpft" else 0.2)
-    model = fs.load_model(found).network
+    assert result.rounds["accuracy_mean"].iloc[-1] > (0 if method == "fedpft" else 0.2)
+    model = fs.load_model(result).network
     if method != "afl":
         return
     train = catalogue.load("fashion", 200, 50).train
@@ -126,8 +126,8 @@ def test_a_network_of_timm_gets_a_head_in_closed_form(method):
     for row, label in zip(h, train.labels, strict=True):
         gram += np.outer(row, row)
         sums[:, label] += row
-    right = np.linalg.solve(gram + 1e-6 * np.eye(len(gram)), sums)
-    np.testing.assert_allclose(h @ model.fc.weight.detach().numpy().T, h @ right, atol=1e-3)
+    expected = np.linalg.solve(gram + 1e-6 * np.eye(len(gram)), sums)
+    np.testing.assert_allclose(h @ model.fc.weight.detach().numpy().T, h @ expected, atol=1e-3)
 
 
 def test_heads_in_closed_form_need_a_linear_last_layer():

@@ -1,4 +1,4 @@
-"""Numbers of one's own beside the accuracy: recorded, refused, followed by a search."""
+"""Additional metrics: recording, validation and use as a search objective."""
 
 import json
 
@@ -18,11 +18,11 @@ pytestmark = pytest.mark.usefixtures("small_transformers")
 
 
 def spread(labels, predicted, logits):
-    """How far a client's logits lie apart."""
+    """Return the standard deviation of a client's logits."""
     return logits.std() + 0 * len(labels)
 
 
-def test_f1_is_that_of_scikit_learn():
+def test_f1_matches_sklearn():
     rng = np.random.default_rng(0)
     for classes in (2, 5, 40):
         labels, logits = rng.integers(0, classes, 30), rng.normal(size=(30, classes))
@@ -32,7 +32,7 @@ def test_f1_is_that_of_scikit_learn():
 
 
 @pytest.mark.parametrize("keys", [{"merge.head": "local"}, {"data.eval_size": 30}])
-def test_a_function_is_recorded_of_every_client(keys, tmp_path):
+def test_function_is_recorded_per_client(keys, tmp_path):
     c = config(metric=balanced_accuracy_score, **keys)
     run = fs.run(c, results=str(tmp_path))
     last = run.clients[run.clients["round"] == 3]
@@ -43,8 +43,8 @@ def test_a_function_is_recorded_of_every_client(keys, tmp_path):
         for rows, images in test.groups(np.arange(len(test))):
             logits[rows] = model(images).numpy()
         expected = balanced_accuracy_score(test.labels, logits.argmax(1))
-        found = last.set_index("client")["balanced_accuracy_score"][client]
-        assert found == pytest.approx(expected)
+        result = last.set_index("client")["balanced_accuracy_score"][client]
+        assert result == pytest.approx(expected)
     mean = last["balanced_accuracy_score"].mean()
     assert run.summary["balanced_accuracy_score"] == pytest.approx(mean)
     for table in ("rounds", "clients"):
@@ -56,13 +56,13 @@ def test_a_function_is_recorded_of_every_client(keys, tmp_path):
 
 
 @pytest.mark.parametrize("method", ["fedavg", "promptfl", "afl"])
-def test_every_kind_of_model_gives_its_logits(method):
+def test_every_model_type_provides_logits(method):
     keys = {"rounds": 1, "eval_every": 1, "data.train_size": 200, "data.test_size": 40}
     run = fs.run(fs.preset(method, "offline", {**keys, "data.clients": 5}, [], metric=spread))
     assert (run.clients["spread"] > 0).all()
 
 
-def test_without_a_metric_runs_are_called_as_ever():
+def test_metric_enters_the_run_id_only_if_set():
     assert "metric" not in json.loads(config().json_text())
     named = config(**{"metric.name": "f1"})
     assert (
@@ -70,13 +70,13 @@ def test_without_a_metric_runs_are_called_as_ever():
     )
 
 
-def test_runs_with_and_without_it_lie_in_one_folder(tmp_path):
+def test_runs_with_and_without_a_metric_share_a_folder(tmp_path):
     fs.run(config(), results=str(tmp_path))
     fs.run(config(**{"metric.name": "f1"}), results=str(tmp_path))
     packs.pack(str(tmp_path), "runs")
     for table in ("rounds", "clients"):
-        found = fs.load(tmp_path / "runs", table, {"round": 3})
-        assert found["f1"].notna().any() and found["f1"].isna().any()
+        result = fs.load(tmp_path / "runs", table, {"round": 3})
+        assert result["f1"].notna().any() and result["f1"].isna().any()
 
 
 BAD = """
@@ -90,21 +90,21 @@ def loss(labels, predicted):
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "message"),
     [
         ("bad.py:breaks", "bad.py:3: ZeroDivisionError"),
         ("bad.py:text", "text is str, not a number"),
         ("bad.py:loss", "that is no column of the records yet"),
         ("bad.py:none", "it has breaks, text, loss"),
-        ("accuracy", "allowed: f1, or a class of your own as FILE.py:Metric"),
+        ("accuracy", "f1, or a custom class as FILE.py:Metric"),
     ],
 )
-def test_a_bad_one_is_refused_in_one_line(name, said, tmp_path, monkeypatch, capsys):
+def test_invalid_metric_gives_one_error(name, message, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "bad.py").write_text(BAD)
     assert run_command(cli, ["run", "dfrost", f"metric.name={name}", *words()]) == BAD_INPUT
-    found = capsys.readouterr().err
-    assert said in found and found.count("\n") == 1
+    result = capsys.readouterr().err
+    assert message in result and result.count("\n") == 1
 
 
 def late(labels, predicted):
@@ -114,18 +114,17 @@ def late(labels, predicted):
 SMALL = {"rounds": 3, "eval_every": 2, "data.train_size": 60, "data.test_size": 40}
 
 
-def test_a_round_may_have_none(tmp_path):
-    """As where a part of the test set has no sample of a class."""
+def test_nan_metric_is_stored_as_null(tmp_path):
+    """A metric can be undefined on a subsample of the test set."""
     overrides = {**SMALL, "data.eval_size": 30, "metric": late}
     sweep = fs.Sweep("fedavg", name="late", metric="late", overrides=overrides, seeds=1)
     sweep.run(address="local", workers=0, results=str(tmp_path))
-    found = fs.load(tmp_path / "late")
-    assert found["status"].eq("completed").all()
-    assert found.groupby("round")["late"].count().tolist() == [0, 0, 1]
+    result = fs.load(tmp_path / "late")
+    assert result["status"].eq("completed").all()
+    assert result.groupby("round")["late"].count().tolist() == [0, 0, 1]
 
 
-def test_a_search_follows_it(tmp_path, capsys):
-    """And tries as many points as were asked for, and the reference."""
+def test_search_optimizes_the_metric(tmp_path, capsys):
     sweep = fs.Sweep(
         "fedavg",
         name="by_f1",
@@ -137,10 +136,10 @@ def test_a_search_follows_it(tmp_path, capsys):
         seeds=1,
     )
     sweep.run(address="local", workers=0, results=str(tmp_path))
-    said, found = capsys.readouterr().out, sweep.runs
-    tried = found[found["label"] == ""]["local.lr"]
+    message, result = capsys.readouterr().out, sweep.runs
+    tried = result[result["label"] == ""]["local.lr"]
     assert len(tried) == tried.nunique() == 3 and tried.between(0.01, 1).all()
-    assert len(found) == 4 and (found["status"] == "completed").all()
+    assert len(result) == 4 and (result["status"] == "completed").all()
     last = sweep.rounds[(sweep.rounds["round"] == 3) & (sweep.rounds["label"] == "")]
     best = last.loc[last["f1"].idxmax()]
-    assert f"best of the search: local.lr={best['local.lr']:.4g} (f1 {best['f1']:.4f})" in said
+    assert f"best of the search: local.lr={best['local.lr']:.4g} (f1 {best['f1']:.4f})" in message

@@ -1,4 +1,4 @@
-"""Records and states in an S3: written, read, gone on from in another process, and refused."""
+"""Results, checkpoints and leases on a local S3 mock."""
 
 import json
 import os
@@ -47,7 +47,7 @@ def free_port():
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    """(port, environment) of an S3 with one bucket, for one user with one key."""
+    """Start an S3 mock with one bucket and one user; yield its port and credentials."""
     import boto3
 
     port = free_port()
@@ -95,7 +95,7 @@ def server(tmp_path_factory):
 
 @pytest.fixture
 def root(server, monkeypatch, request):
-    """A place in the bucket, with the key in the environment."""
+    """Return a URI in the mock's bucket, with credentials set in the environment."""
     for name, value in server[1].items():
         monkeypatch.setenv(name, value)
     return place(server[0], path=f"some results/{request.node.name}")
@@ -104,18 +104,16 @@ def root(server, monkeypatch, request):
 def names(root):
     system, folder = files.locate(root)
     selector = files.fs.FileSelector(folder, recursive=True, allow_not_found=True)
-    found = system.get_file_info(selector)
-    return sorted(info.path.removeprefix(f"{folder}/") for info in found if info.is_file)
+    result = system.get_file_info(selector)
+    return sorted(info.path.removeprefix(f"{folder}/") for info in result if info.is_file)
 
 
-def test_records_are_those_of_a_folder(root, tmp_path):
+def test_results_match_a_local_folder(root, tmp_path):
     for where in (root, tmp_path):
         assert reading.completed(where, "eps") == frozenset()
         records.write_sweep(where, epsilons=(0.01, 0.1), seeds=(0, 1))
     sweep = files.join(root, "eps")
     for table in schemas.SCHEMAS:
-        if not (tmp_path / "eps" / table).exists():
-            continue
         here, there = (reading.load(place, table) for place in (tmp_path / "eps", sweep))
         pd.testing.assert_frame_equal(there, here)
     inside = [str(p.relative_to(tmp_path)) for p in tmp_path.rglob("*") if p.is_file()]
@@ -135,7 +133,7 @@ def test_records_are_those_of_a_folder(root, tmp_path):
     assert not any(gone in name for name in names(root))
 
 
-def test_a_range_is_replaced_and_a_run_without_record_is_refused(root):
+def test_rounds_are_replaced_and_unregistered_runs_rejected(root):
     name = records.write(root, "s", records.config(), upto=4)
     rows = [records.round_row(r, loss=9.0) for r in range(1, 5)]
     store.write_rows(root, "s", name, "rounds", rows)
@@ -146,13 +144,13 @@ def test_a_range_is_replaced_and_a_run_without_record_is_refused(root):
         store.write_rows(root, "s", name, "rounds", [records.round_row(5)])
 
 
-def test_a_state_comes_back_and_a_damaged_one_is_none(root):
+def test_checkpoint_round_trips_and_damage_is_detected(root):
     state = {"prompts": np.arange(3_000_000, dtype=np.float32)}  # more than one part of an upload
     assert checkpoint.read(files.join(root, "s"), "run") is None
     checkpoint.write(root, "s", "run", checkpoint.Saved(3, state, {}))
     checkpoint.write(root, "s", "run", checkpoint.Saved(4, state, {}))
-    found = checkpoint.read(files.join(root, "s"), "run")
-    assert found is not None and found.round == 4 and same(found.payload, state)
+    result = checkpoint.read(files.join(root, "s"), "run")
+    assert result is not None and result.round == 4 and same(result.payload, state)
     files.write_bytes(root, "s/_state/run.safetensors", b"damaged")
     assert checkpoint.read(files.join(root, "s"), "run") is None
     checkpoint.remove(root, "s", "run")
@@ -161,11 +159,11 @@ def test_a_state_comes_back_and_a_damaged_one_is_none(root):
 
 
 @pytest.mark.slow
-def test_a_killed_run_goes_on_from_its_state_in_another_process(root):
-    """A process is killed between two commits; a new one ends with the undisturbed numbers."""
+def test_killed_run_resumes_in_another_process(root):
+    """A process is killed between two commits; resuming matches an uninterrupted run."""
     code = f"""
 import os, signal, sys
-sys.path.insert(0, {os.path.dirname(__file__)!r})
+sys.path.insert(0, {str(Path(__file__).parents[2])!r})
 from tests.support.tiny_run import config, orchestrator
 run = orchestrator(config(rounds=4, eval_every=2), {root!r})
 run.advance()
@@ -175,72 +173,71 @@ run.advance()
     killed = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert killed.returncode == -signal.SIGKILL, killed.stderr
     c = config(rounds=4, eval_every=2)
-    whole = finish(orchestrator(c))
+    uninterrupted = finish(orchestrator(c))
     second = orchestrator(c, root, resume=True)
     assert second.committed == 2
-    assert same(finish(second).payload(), whole.payload())
+    assert same(finish(second).payload(), uninterrupted.payload())
     assert reading.completed(root, "tiny") == {c.run_id}
     for name in ("rounds", "clients"):
-        plain = untimed(pd.DataFrame(whole.tables[name]))
+        plain = untimed(pd.DataFrame(uninterrupted.tables[name]))
         plain = plain.where(plain.notna(), np.nan)
         stored = reading.load(files.join(root, "tiny"), name)[list(plain.columns)]
         pd.testing.assert_frame_equal(stored, plain, check_dtype=False)
 
 
-def gone() -> None:
-    raise AssertionError("the mark is mine")
+def lease_lost() -> None:
+    raise AssertionError("the lease was lost unexpectedly")
 
 
-def test_a_place_has_one_writer_until_its_mark_is_void(root, monkeypatch):
+def test_lease_excludes_other_writers_until_it_expires(root, monkeypatch):
     monkeypatch.setattr(lock, "RENEW_S", 0.3)
     monkeypatch.setattr(lock, "DEAD_S", 3.0)
     sweep = files.join(root, "s")
-    with lock.claimed(sweep, gone), lock.claimed(files.join(root, "other"), gone):
+    with lock.claimed(sweep, lease_lost), lock.claimed(files.join(root, "other"), lease_lost):
         time.sleep(4)
         assert lock.is_locked(sweep)
         with (
             pytest.raises(lock.Claimed, match="another sweep is writing to s3://bucket/") as caught,
-            lock.claimed(sweep, gone),
+            lock.claimed(sweep, lease_lost),
         ):
             pass
         assert "\n" not in str(caught.value)
     assert names(root) == [] and not lock.is_locked(sweep)
     files.write_bytes(root, "s/_writer-dead", b"")
-    with pytest.raises(lock.Claimed), lock.claimed(sweep, gone):
+    with pytest.raises(lock.Claimed), lock.claimed(sweep, lease_lost):
         pass
     time.sleep(4)
-    with lock.claimed(sweep, gone):
+    with lock.claimed(sweep, lease_lost):
         assert len(names(root)) == 1 and names(root) != ["s/_writer-dead"]
     assert names(root) == []
 
 
-def test_a_writer_whose_mark_another_took_gives_way(root, monkeypatch):
-    """It was cut off for so long that its mark was void, and does not come back beside another."""
+def test_writer_stops_after_losing_its_lease(root, monkeypatch):
     monkeypatch.setattr(lock, "RENEW_S", 0.3)
-    sweep, told = files.join(root, "s"), threading.Event()
+    sweep, stopped = files.join(root, "s"), threading.Event()
     system, folder = files.locate(sweep)
-    with lock.claimed(sweep, told.set):
-        mine = names(root)[0]
+    with lock.claimed(sweep, stopped.set):
+        lease = names(root)[0]
         files.write_bytes(root, "s/_writer-other", b"")
-        system.delete_file(f"{folder}/{mine.removeprefix('s/')}")
-        assert told.wait(5)
+        system.delete_file(f"{folder}/{lease.removeprefix('s/')}")
+        assert stopped.wait(5)
         time.sleep(1)
         assert names(root) == ["s/_writer-other"]
 
 
-def test_of_two_living_writers_one_gives_way(root, monkeypatch):
+def test_writer_stops_when_a_competing_lease_persists(root, monkeypatch):
     monkeypatch.setattr(lock, "RENEW_S", 0.3)
-    sweep, told = files.join(root, "s"), threading.Event()
-    with lock.claimed(sweep, told.set):
+    sweep, stopped = files.join(root, "s"), threading.Event()
+    with lock.claimed(sweep, stopped.set):
         files.write_bytes(root, "s/_writer-other", b"")
-        assert told.wait(5)
+        assert stopped.wait(5)
     assert names(root) == ["s/_writer-other"]
 
 
 @pytest.mark.slow
-def test_a_second_sweep_of_the_same_name_is_refused_and_takes_nothing_away(root, server):
+def test_concurrent_sweep_is_rejected_without_changes(root, server):
     records.write(root, "dfrost_eps", records.config(), status="running", upto=2)
-    with lock.claimed(files.join(root, "dfrost_eps"), gone):
+    with lock.claimed(files.join(root, "dfrost_eps"), lease_lost):
         before = names(root)
         assert_refused(root, server[1], "another sweep is writing to", start="error: ")
         assert names(root) == before
@@ -256,16 +253,16 @@ def sweep(results, environment, timeout=280):
         capture_output=True,
         text=True,
         timeout=timeout,
-        env=clean | environment,
+        env=clean | {"AWS_EC2_METADATA_DISABLED": "true"} | environment,
     )
 
 
 @pytest.mark.slow
-def test_a_sweep_ends_with_table_and_figure_beside_its_records(root, server, monkeypatch):
+def test_sweep_writes_its_report_to_the_bucket(root, server, monkeypatch):
     port, environment = server
     key, secret = environment["AWS_ACCESS_KEY_ID"], environment["AWS_SECRET_ACCESS_KEY"]
     results = place(port, path="swept results", user=f"{key}:{quote(secret, safe='')}@")
-    done = sweep(results, {"AWS_EC2_METADATA_DISABLED": "true"})
+    done = sweep(results, {})
     assert done.returncode == 0 and done.stderr == "", done.stderr
     assert "run 4/4" in done.stdout and "accuracy %" in done.stdout
     printed = re.findall(r"^(?:records|wrote): +(s3://.*?) *(?:\(|$)", done.stdout, re.MULTILINE)
@@ -277,7 +274,7 @@ def test_a_sweep_ends_with_table_and_figure_beside_its_records(root, server, mon
         assert system.get_file_info(files.locate(where)[1]).size > 100
     runs = reading.load(printed[0], "runs")
     assert len(runs) == 4 and (runs["status"] == "completed").all()
-    again = sweep(results, {"AWS_EC2_METADATA_DISABLED": "true"})
+    again = sweep(results, {})
     assert again.returncode == 0 and "4 of 4 runs are complete in s3://" in again.stdout
 
 
@@ -289,14 +286,14 @@ def assert_refused(results, environment, says, start="error: results=s3://"):
     return done.stderr
 
 
-def test_no_such_bucket_is_one_line(server):
+def test_missing_bucket_is_reported(server):
     assert_refused(
         place(server[0], bucket="none"), server[1], "NO_SUCH_BUCKET.* in bucket 'none'|none"
     )
 
 
 @pytest.mark.parametrize("change", ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"])
-def test_wrong_keys_are_one_line(server, change):
+def test_wrong_credentials_are_reported(server, change):
     wrong = {**server[1], change: "x" * 20}
     assert_refused(place(server[0]), wrong, "INVALID_ACCESS_KEY_ID|SIGNATURE|ACCESS_DENIED")
 
@@ -306,31 +303,31 @@ def test_a_key_in_the_uri_is_not_printed(server):
     assert "HIDDEN" not in shown
 
 
-def test_a_server_that_is_away_is_said_in_one_line(monkeypatch):
+def test_unreachable_server_is_reported(monkeypatch):
     monkeypatch.setattr(files, "ATTEMPTS", 1)
     with pytest.raises(
         StoreError, match=r"^s3://bucket/.*: cannot be written to: .*connect"
-    ) as found:
+    ) as result:
         files.check_writable(place(free_port(), user="HIDDENKEY:HIDDENSECRET@"))
-    assert "\n" not in str(found.value) and "HIDDEN" not in str(found.value)
+    assert "\n" not in str(result.value) and "HIDDEN" not in str(result.value)
 
 
 @pytest.mark.slow
-def test_a_sweep_whose_server_is_away_ends_before_it_starts():
+def test_sweep_fails_early_if_the_server_is_unreachable():
     assert_refused(
         place(free_port()), {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}, "connect"
     )
 
 
 @pytest.mark.slow
-def test_a_server_that_is_silent_is_given_up():
+def test_unresponsive_server_times_out():
     with silent_port() as port:
         keys = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
         assert_refused(place(port), keys, "Timeout")
 
 
-def test_a_state_that_cannot_be_read_now_is_not_taken_for_none(root, monkeypatch):
-    """Else a run whose store is away for a moment would throw its records away and start over."""
+def test_unreachable_checkpoint_is_not_treated_as_missing(root, monkeypatch):
+    """Otherwise a brief outage would make a run discard its results and restart."""
     monkeypatch.setattr(files, "ATTEMPTS", 1)
     with pytest.raises(StoreError, match=r"_state/run\.safetensors: .*connect"):
         checkpoint.read(files.join(place(free_port()), "s"), "run")

@@ -1,4 +1,4 @@
-"""Stores that fill up, vanish, turn read-only or have others at work in them: nothing is lost."""
+"""No results are lost when storage fills up, disappears, turns read-only or is shared."""
 
 import errno
 import glob
@@ -23,21 +23,20 @@ from tests.support.tiny_run import config, finish, orchestrator, same, untimed, 
 pytestmark = pytest.mark.usefixtures("small_transformers")
 
 ROOT = Path(__file__).parents[2]
-HERE = os.path.dirname(__file__)
 
 
 @pytest.fixture
 def disk(tmp_path):
-    """A disk of its own, of 2 MB."""
+    """Mount a 2 MB temporary filesystem."""
     place = tmp_path / "disk"
     place.mkdir()
-    asked = ["mount", "-t", "tmpfs", "-o", "size=2000k", "tmpfs", str(place)]
+    command = ["mount", "-t", "tmpfs", "-o", "size=2000k", "tmpfs", str(place)]
     try:
-        mounted = os.geteuid() == 0 and subprocess.run(asked, capture_output=True).returncode == 0
+        mounted = os.geteuid() == 0 and subprocess.run(command, capture_output=True).returncode == 0
     except FileNotFoundError:
         mounted = False
     if not mounted:
-        pytest.skip("no disk of its own: only the superuser may mount one")
+        pytest.skip("needs permission to mount a tmpfs")
     yield place
     subprocess.run(["umount", "-l", str(place)], check=True)
 
@@ -46,22 +45,22 @@ def remount(disk, how):
     subprocess.run(["mount", "-o", f"remount,{how}", str(disk)], check=True)
 
 
-def partial(folder):
+def temporary_files(folder):
     return [p for p in folder.rglob("*") if p.name.startswith(".")]
 
 
 @pytest.fixture(scope="module")
-def whole():
-    """An undisturbed run of three commits."""
+def baseline():
+    """An uninterrupted run with three checkpoints."""
     return finish(orchestrator(config(rounds=3, eval_every=1)))
 
 
-def assert_whole_after_resume(root, whole):
-    again = finish(orchestrator(whole.config, str(root), resume=True))
-    assert same(again.payload(), whole.payload())
-    assert reading.completed(root, "tiny") == {whole.config.run_id}
+def assert_resume_matches(root, baseline):
+    again = finish(orchestrator(baseline.config, str(root), resume=True))
+    assert same(again.payload(), baseline.payload())
+    assert reading.completed(root, "tiny") == {baseline.config.run_id}
     for name in ("rounds", "clients"):
-        plain = untimed(pd.DataFrame(whole.tables[name]))
+        plain = untimed(pd.DataFrame(baseline.tables[name]))
         plain = plain.where(plain.notna(), np.nan)
         stored = reading.load(root / "tiny", name)[list(plain.columns)]
         pd.testing.assert_frame_equal(stored, plain, check_dtype=False)
@@ -70,23 +69,23 @@ def assert_whole_after_resume(root, whole):
 # Disks
 
 
-def test_a_full_disk_keeps_what_was_written_and_the_run_goes_on(disk, whole):
-    run = orchestrator(whole.config, str(disk))
+def test_run_resumes_after_a_full_disk(disk, baseline):
+    run = orchestrator(baseline.config, str(disk))
     run.advance()
     committed = reading.load(disk / "tiny").drop(columns="status")
     free = shutil.disk_usage(disk).free
     (disk / "others").write_bytes(bytes(max(0, free - 8192)))
     with pytest.raises(StoreError, match="No space left on device") as caught:
         finish(run)
-    assert "\n" not in str(caught.value) and partial(disk) == []
+    assert "\n" not in str(caught.value) and temporary_files(disk) == []
     kept = reading.load(disk / "tiny").drop(columns="status")
     pd.testing.assert_frame_equal(kept[: len(committed)], committed)
     (disk / "others").unlink()
-    assert_whole_after_resume(disk, whole)
+    assert_resume_matches(disk, baseline)
 
 
 @pytest.mark.slow
-def test_a_sweep_on_a_full_disk_says_so_and_goes_on_when_there_is_room(disk):
+def test_sweep_reports_a_full_disk_and_resumes(disk):
     script = str(ROOT / "sweeps" / "dfrost_eps.py")
     flags = ["--results", str(disk), "--address", "local", "--seeds", "0"]
     command = [sys.executable, script, *flags, *words(eval_every=1)]
@@ -109,36 +108,41 @@ def test_a_sweep_on_a_full_disk_says_so_and_goes_on_when_there_is_room(disk):
     assert rounds.groupby("run_id")["round"].apply(list).map(lambda seen: seen == [1, 2, 3]).all()
 
 
-@pytest.mark.parametrize(
-    "fails", [n if n == 6 else pytest.param(n, marks=pytest.mark.slow) for n in range(13)]
-)
-def test_whichever_write_fails_nothing_is_lost(tmp_path, monkeypatch, whole, fails):
-    """The n-th file and all after it meet a full disk."""
+def run_until_disk_is_full(run_config, root, capacity):
+    """Run with room for `capacity` file writes, and return the number of writes."""
     count = 0
 
-    def sync(handle, known=os.fsync):
+    def sync(handle):
         nonlocal count
-        if os.path.isfile(f"/proc/self/fd/{handle}"):
+        if os.path.isfile(handle):
             count += 1
-            if count > fails:
+            if count > capacity:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        known(handle)
 
-    with monkeypatch.context() as patched:
-        patched.setattr(os, "fsync", sync)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "fsync", sync)
+        finish(orchestrator(run_config, str(root)))
+    return count
+
+
+def test_run_resumes_after_any_failed_write(tmp_path, baseline):
+    writes = run_until_disk_is_full(baseline.config, tmp_path / "unlimited", float("inf"))
+    assert writes >= 9  # Rounds, clients and a checkpoint for each of three rounds.
+    for capacity in range(writes):
+        root = tmp_path / str(capacity)
         with pytest.raises(StoreError, match="No space left on device"):
-            finish(orchestrator(whole.config, str(tmp_path)))
-    assert partial(tmp_path) == []
-    if list(tmp_path.rglob("run.parquet")):
-        assert list(reading.load(tmp_path / "tiny", "runs")["run_id"]) == [whole.config.run_id]
-        rounds = list(reading.load(tmp_path / "tiny")["round"])
-        assert rounds == list(range(1, len(rounds) + 1))
-    assert_whole_after_resume(tmp_path, whole)
+            run_until_disk_is_full(baseline.config, root, capacity)
+        assert temporary_files(root) == []
+        if list(root.rglob("run.parquet")):
+            assert list(reading.load(root / "tiny", "runs")["run_id"]) == [baseline.config.run_id]
+            rounds = list(reading.load(root / "tiny")["round"])
+            assert rounds == list(range(1, len(rounds) + 1))
+        assert_resume_matches(root, baseline)
 
 
 @pytest.mark.slow
-def test_a_disk_that_turns_read_only_is_one_line_and_the_run_goes_on_later(disk, whole):
-    run = orchestrator(whole.config, str(disk))
+def test_run_resumes_after_a_read_only_disk(disk, baseline):
+    run = orchestrator(baseline.config, str(disk))
     run.advance()
     remount(disk, "ro")
     with pytest.raises(StoreError, match="Read-only file system") as caught:
@@ -146,20 +150,20 @@ def test_a_disk_that_turns_read_only_is_one_line_and_the_run_goes_on_later(disk,
     assert "\n" not in str(caught.value)
     assert list(reading.load(disk / "tiny")["round"]) == [1]
     remount(disk, "rw")
-    assert_whole_after_resume(disk, whole)
+    assert_resume_matches(disk, baseline)
 
 
-def test_a_folder_removed_in_the_middle_is_said_and_the_run_starts_over(tmp_path, whole):
-    run = orchestrator(whole.config, str(tmp_path / "r"))
+def test_run_restarts_after_its_folder_is_deleted(tmp_path, baseline):
+    run = orchestrator(baseline.config, str(tmp_path / "r"))
     run.advance()
     shutil.rmtree(tmp_path / "r")
     with pytest.raises(StoreError, match="was the results folder removed"):
         finish(run)
     assert reading.load(tmp_path / "r" / "tiny", "runs")["status"].tolist() == ["failed"]
-    assert_whole_after_resume(tmp_path / "r", whole)
+    assert_resume_matches(tmp_path / "r", baseline)
 
 
-# Others at work
+# Concurrent writers
 
 WRITER = """
 import sys, time
@@ -187,19 +191,19 @@ print(turn)
 
 
 def writer(root, first, seconds):
-    command = [sys.executable, "-c", WRITER, HERE, str(root), str(first), str(seconds)]
+    command = [sys.executable, "-c", WRITER, str(ROOT), str(root), str(first), str(seconds)]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
 
-def test_a_reader_beside_two_writers_never_fails_nor_sees_half_a_file(tmp_path):
+def test_reads_are_consistent_during_concurrent_writes(tmp_path):
     stays = records.write(tmp_path, "s", records.config(seed=1), status="completed")
     writers = [writer(tmp_path, first, 2) for first in (10, 20)]
-    looks = 0
+    reads = 0
     while any(process.poll() is None for process in writers):
         # glob.glob, for Path.glob fails when a folder that it has listed is gone
         if len(glob.glob(f"{tmp_path}/s/_live/*/run.parquet")) < 3:
             continue
-        looks += 1
+        reads += 1
         assert stays in set(reading.load(tmp_path / "s", "runs")["run_id"])
         for table in ("rounds", "clients"):
             frame = reading.load(tmp_path / "s", table)
@@ -208,10 +212,10 @@ def test_a_reader_beside_two_writers_never_fails_nor_sees_half_a_file(tmp_path):
         reading.completed(tmp_path, "s")
     turns = [int(process.communicate()[0]) for process in writers]
     assert all(process.returncode == 0 for process in writers)
-    assert looks and min(turns) >= 4, (looks, turns)
+    assert reads and min(turns) >= 4, (reads, turns)
     columns = pq.read_schema(tmp_path / "s" / "all-columns.parquet").names
     assert {"merge.extra10", "merge.extra20"} <= set(columns)
-    assert partial(tmp_path) == []
+    assert temporary_files(tmp_path) == []
 
 
 def sweep(script, results):
@@ -228,17 +232,17 @@ def sweep(script, results):
 
 
 @pytest.mark.slow
-def test_of_two_sweeps_at_once_the_same_is_refused_and_another_is_not(tmp_path):
+def test_only_sweeps_with_different_names_run_concurrently(tmp_path):
     first = sweep("dfrost_eps.py", tmp_path)
     limit = time.monotonic() + 120
     while not list(tmp_path.glob("dfrost_eps/_live/*/rounds-*")) and time.monotonic() < limit:
         time.sleep(0.05)
     before = {path.name for path in tmp_path.glob("dfrost_eps/_live/*")}
     other, again = sweep("dfrost_lambda.py", tmp_path), sweep("dfrost_eps.py", tmp_path)
-    said = again.communicate(timeout=120)[1]
+    error = again.communicate(timeout=120)[1]
     assert first.poll() is None
-    assert again.returncode == 2 and said.count("\n") == 1, said
-    assert "another sweep is writing to" in said
+    assert again.returncode == 2 and error.count("\n") == 1, error
+    assert "another sweep is writing to" in error
     assert before <= {path.name for path in tmp_path.glob("dfrost_eps/_live/*")}
     for process in (first, other):
         assert process.communicate(timeout=280)[1] == ""

@@ -1,4 +1,4 @@
-"""Whole files: atomic, durable, clear about what went wrong."""
+"""File writes are atomic and durable, and failures give one-line errors."""
 
 import errno
 import os
@@ -47,8 +47,8 @@ def test_an_object_store_gets_no_temporary_names():
     files.write_bytes(MEMORY, "a/x", b"22")
     with system.open_input_file(f"{folder}/a/x") as source:
         assert source.read() == b"22"
-    found = system.get_file_info(files.fs.FileSelector(folder, recursive=True))
-    assert [info.base_name for info in found if info.is_file] == ["x"]
+    entries = system.get_file_info(files.fs.FileSelector(folder, recursive=True))
+    assert [info.base_name for info in entries if info.is_file] == ["x"]
 
 
 def test_a_number_sign_is_part_of_a_uris_path():
@@ -117,7 +117,7 @@ def test_a_failed_write_leaves_the_old_file_and_nothing_else(tmp_path, monkeypat
     assert everything(tmp_path) == ["x"]
 
 
-def test_a_real_size_limit_is_one_line(tmp_path):
+def test_file_size_limit_is_reported(tmp_path):
     code = f"""
 from fedscale.records import files
 try:
@@ -157,7 +157,7 @@ def test_check_writable_in_an_object_store_leaves_no_file():
 
 
 @pytest.mark.parametrize("place", ["file/results", "file", "nowhere://x", "s3:///x", "gs:/x://"])
-def test_places_that_cannot_be_written_are_one_line(tmp_path, monkeypatch, place):
+def test_unwritable_locations_are_reported(tmp_path, monkeypatch, place):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "file").write_text("")
     with pytest.raises(StoreError) as caught:
@@ -166,21 +166,25 @@ def test_places_that_cannot_be_written_are_one_line(tmp_path, monkeypatch, place
     assert everything(tmp_path) == ["file"]
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="the superuser may write everywhere")
 def test_a_folder_without_permission(tmp_path):
+    user = os.geteuid()
     tmp_path.chmod(0o500)
-    with pytest.raises(StoreError, match="Permission denied"):
-        files.check_writable(tmp_path / "results")
-    tmp_path.chmod(0o700)
+    os.seteuid(user or 65534)  # The superuser ignores permissions.
+    try:
+        with pytest.raises(StoreError, match="Permission denied"):
+            files.check_writable(tmp_path / "results")
+    finally:
+        os.seteuid(user)
+        tmp_path.chmod(0o700)
 
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.ENOTSUP])
-def test_a_disk_that_cannot_bring_folders_to_rest_can_be_written_to(tmp_path, monkeypatch, number):
-    """As folders that VirtualBox shares with its guests."""
+def test_filesystem_without_directory_fsync_is_writable(tmp_path, monkeypatch, number):
+    """VirtualBox shared folders, for example, do not support fsync on directories."""
     real = os.fsync
 
     def fsync(handle):
-        if os.path.isdir(f"/proc/self/fd/{handle}"):
+        if os.path.isdir(handle):
             raise OSError(number, os.strerror(number))
         real(handle)
 
@@ -189,7 +193,7 @@ def test_a_disk_that_cannot_bring_folders_to_rest_can_be_written_to(tmp_path, mo
     assert everything(tmp_path) == ["new", "new/x"]
 
 
-def test_a_failing_disk_is_said(tmp_path, monkeypatch):
+def test_io_errors_are_reported(tmp_path, monkeypatch):
     def fsync(handle):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 

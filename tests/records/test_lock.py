@@ -13,8 +13,8 @@ from fedscale.records import lock
 
 WAITING = """
 import sys
-from fedscale.records import claim
-with claim.claimed(sys.argv[1], lambda: None):
+from fedscale.records import lock
+with lock.claimed(sys.argv[1], lambda: None):
     print("has it", flush=True)
     sys.stdin.read()
 """
@@ -22,7 +22,7 @@ with claim.claimed(sys.argv[1], lambda: None):
 
 @pytest.fixture(params=["locks", "none"])
 def disk(request, monkeypatch):
-    """A disk with locks, and one without, as some network disks are mounted."""
+    """Simulate filesystems with and without file locks."""
 
     def flock(handle, kind):
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
@@ -32,7 +32,7 @@ def disk(request, monkeypatch):
     return request.param
 
 
-def test_the_second_writer_is_told_who_the_first_is(tmp_path, disk):
+def test_second_writer_gets_an_error_naming_the_first(tmp_path, disk):
     folder = tmp_path / "s"
     assert not lock.is_locked(folder)
     with lock.claimed(folder, lambda: None):
@@ -41,13 +41,13 @@ def test_the_second_writer_is_told_who_the_first_is(tmp_path, disk):
             pass
     assert f", process {os.getpid()} on {os.uname().nodename}" in str(error.value)
     assert "\n" not in str(error.value)
-    assert ("remove " in str(error.value)) == (disk == "locks")  # marks are void by themselves
+    assert ("remove " in str(error.value)) == (disk == "locks")  # Leases expire automatically.
     assert not lock.is_locked(folder)
     with lock.claimed(folder, lambda: None):
         pass
 
 
-def test_a_killed_writer_keeps_nobody_out(tmp_path):
+def test_lock_is_released_when_its_holder_is_killed(tmp_path):
     command = [sys.executable, "-c", WAITING, str(tmp_path)]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -61,18 +61,18 @@ def test_a_killed_writer_keeps_nobody_out(tmp_path):
         pass
 
 
-def test_a_mark_on_a_disk_is_renewed_and_a_dead_one_void(tmp_path, monkeypatch):
+def test_lease_is_renewed_and_expired_leases_are_removed(tmp_path, monkeypatch):
     monkeypatch.setattr(fcntl, "flock", lambda *_: (_ for _ in ()).throw(OSError(errno.ENOLCK, "")))
     monkeypatch.setattr(lock, "RENEW_S", 0.05)
     dead = tmp_path / "_writer-dead"
     dead.touch()
     os.utime(dead, (1, 1))
-    gone = threading.Event()
-    with lock.claimed(tmp_path, gone.set):
-        (mine,) = tmp_path.glob("_writer-*")
-        os.utime(mine, (1, 1))
-        while mine.stat().st_mtime < 2:
+    lost = threading.Event()
+    with lock.claimed(tmp_path, lost.set):
+        (lease,) = tmp_path.glob("_writer-*")
+        os.utime(lease, (1, 1))
+        while lease.stat().st_mtime < 2:
             pass
-        assert not gone.is_set()
-        mine.unlink()  # by another, who took it for dead
-        assert gone.wait(20)
+        assert not lost.is_set()
+        lease.unlink()  # Another process considered the lease expired.
+        assert lost.wait(20)

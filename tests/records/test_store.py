@@ -1,4 +1,4 @@
-"""Records: what is written is what is read, by this package and by any other Parquet reader."""
+"""Stored results round-trip through fedscale and through plain Parquet readers."""
 
 import contextlib
 import json
@@ -10,6 +10,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import permutations
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -48,8 +49,8 @@ def results(live):
     return live
 
 
-def as_before(root):
-    """Give a sweep the folders of earlier versions: a file per run and table."""
+def to_legacy_layout(root):
+    """Convert a sweep to the first release's layout, with one folder per run and table."""
     for path in list((root / "eps" / "_live").rglob("*.parquet")):
         table = path.name.removesuffix(".parquet").split("-")[0].replace("run", "runs")
         place = root / "eps" / table / f"run_id={path.parent.name}"
@@ -80,7 +81,7 @@ def test_pandas_alone_reads_every_table(results):
     assert sorted(joined["merge.epsilon"].unique()) == [0.001, 0.01, 0.1, 1.0]
 
 
-def test_a_file_alone_has_its_run_id(live):
+def test_each_file_stores_its_run_id(live):
     for path in (live / "eps" / "_live").rglob("*.parquet"):
         assert set(pd.read_parquet(path)["run_id"]) == {path.parent.name}
 
@@ -146,7 +147,7 @@ def test_columns_added_at_the_same_time_are_all_kept(tmp_path):
         assert {*names} <= {*pq.read_schema(tmp_path / path).names}
 
 
-def test_columns_stay_when_the_store_does_not_answer(tmp_path, monkeypatch):
+def test_columns_survive_a_failed_read(tmp_path, monkeypatch):
     def pack(config):
         store.write_run(tmp_path, "s", records.run_record(config))
         packs.pack(tmp_path, "s")
@@ -176,7 +177,7 @@ def test_files_are_zstd_and_have_fixed_names(results):
 # Round trip
 
 
-def test_values_come_back(tmp_path):
+def test_values_round_trip(tmp_path):
     config = records.config(3, epsilon=0.25)
     name = records.write(tmp_path, "s", config, accuracy=0.6, error=0.3)
     rounds = reading.load(tmp_path / "s")
@@ -207,7 +208,7 @@ def test_nan_is_null_and_infinity_is_kept(tmp_path):
     assert table["loss"].to_pylist() == [float("inf")]
 
 
-def test_the_order_is_that_of_the_configuration(results):
+def test_rows_are_sorted_by_configuration(results):
     rounds = reading.load(results / "eps")
     runs = rounds.drop_duplicates("run_id")
     swept = runs[runs["label"] == ""]
@@ -222,8 +223,8 @@ def test_the_order_is_that_of_the_configuration(results):
 
 def test_where_takes_columns_of_the_table_and_of_the_run(results):
     where = {"merge.epsilon": [0.1, 1.0], "round": 6, "seed": 0}
-    found = reading.load(results / "eps", where=where)
-    assert list(found["merge.epsilon"]) == [0.1, 1.0] and list(found["round"]) == [6, 6]
+    result = reading.load(results / "eps", where=where)
+    assert list(result["merge.epsilon"]) == [0.1, 1.0] and list(result["round"]) == [6, 6]
     everything = reading.load(results / "eps")
     pd.testing.assert_frame_equal(
         reading.load(results / "eps", where={"seed": np.array([1, 2])}),
@@ -242,17 +243,17 @@ def test_where_does_not_open_the_files_of_other_runs(live):
 
 
 @pytest.mark.parametrize("table", TABLES)
-def test_living_runs_packed_ones_and_those_of_earlier_versions_read_alike(live, table):
-    found = reading.load(live / "eps", table)
-    old = as_before(shutil.copytree(live, live.with_name("old")))
-    pd.testing.assert_frame_equal(reading.load(old / "eps", table), found)
-    assert len(pd.read_parquet(old / "eps" / table)) == len(found)
-    some = sorted(found["run_id"].unique())[::2]
+def test_unpacked_packed_and_legacy_runs_read_identically(live, table):
+    result = reading.load(live / "eps", table)
+    old = to_legacy_layout(shutil.copytree(live, live.with_name("old")))
+    pd.testing.assert_frame_equal(reading.load(old / "eps", table), result)
+    assert len(pd.read_parquet(old / "eps" / table)) == len(result)
+    some = sorted(result["run_id"].unique())[::2]
     assert packs.pack(live, "eps", some) == len(some) == 8
-    pd.testing.assert_frame_equal(reading.load(live / "eps", table), found)
+    pd.testing.assert_frame_equal(reading.load(live / "eps", table), result)
     assert set(pd.read_parquet(live / "eps" / table)["run_id"]) == {*some}
     assert packs.pack(live, "eps") == 7
-    pd.testing.assert_frame_equal(reading.load(live / "eps", table), found)
+    pd.testing.assert_frame_equal(reading.load(live / "eps", table), result)
     assert len(reading.completed(live, "eps")) == len(reading.completed(old, "eps")) == 15
 
 
@@ -279,7 +280,7 @@ def test_a_replay_overwrites(tmp_path):
     assert reading.load(tmp_path / "s")["accuracy_mean"].max() == pytest.approx(0.6)
 
 
-def test_no_round_is_there_twice(tmp_path):
+def test_rounds_are_never_duplicated(tmp_path):
     config = records.config()
     name = records.write(tmp_path, "s", config, upto=0)
 
@@ -319,13 +320,13 @@ def test_a_reader_between_a_write_and_its_clean_up(tmp_path):
     assert len(list(folder.glob("rounds-*"))) == 3
     assert list(reading.load(tmp_path / "s")["loss"]) == [9.0] * 4
     os.rename(folder / "rounds-00003-00004.parquet", folder / "rounds-00003-00005.parquet")
-    with pytest.raises(StoreError, match=r"rounds-00003-00005.parquet: has rounds 3..4 that .*too"):
+    with pytest.raises(StoreError, match=r"rounds-00003-00005.parquet: rounds 3..4 are also in"):
         reading.load(tmp_path / "s")
 
 
-@pytest.mark.parametrize("change", [lambda root: root, as_before])
+@pytest.mark.parametrize("change", [lambda root: root, to_legacy_layout])
 @pytest.mark.parametrize("packed", [0, 7, 15])
-def test_runs_that_start_anew_leave_alone(live, packed, change):
+def test_restarting_runs_deletes_only_their_rows(live, packed, change):
     names = sorted(reading.load(live / "eps", "runs")["run_id"])
     packs.pack(live, "eps", names[:packed])
     change(live)
@@ -339,8 +340,7 @@ def test_runs_that_start_anew_leave_alone(live, packed, change):
     assert reading.completed(live, "eps") == packs.tidy(live, "eps") == set()
 
 
-def test_a_run_that_goes_on_gets_its_files_back(results):
-    """It is written by its own process again, and packed again."""
+def test_resumed_run_is_unpacked(results):
     before = {table: reading.load(results / "eps", table) for table in TABLES}
     name = before["runs"]["run_id"][0]
     packs.take_out(results, "eps", reopen=[name])
@@ -350,37 +350,35 @@ def test_a_run_that_goes_on_gets_its_files_back(results):
     store.write_rows(results, "eps", name, "rounds", [records.round_row(7)])
     assert len(reading.load(results / "eps")) == len(before["rounds"]) + 1
     packs.pack(results, "eps")
-    found = reading.load(results / "eps")
+    result = reading.load(results / "eps")
     pd.testing.assert_frame_equal(
-        found[found["round"] < 7].reset_index(drop=True), before["rounds"]
+        result[result["round"] < 7].reset_index(drop=True), before["rounds"]
     )
     for table in ("runs", "clients", "clusters"):
         pd.testing.assert_frame_equal(reading.load(results / "eps", table), before[table])
 
 
 class Killed(BaseException):
-    """A process that ends without tidying up."""
+    """Simulates a process that is killed without cleaning up."""
 
 
 @pytest.mark.parametrize("early", [0, 1])
-def test_a_process_killed_at_any_write_of_a_pack_loses_and_doubles_nothing(
-    tmp_path, early, monkeypatch
-):
-    """Every write and removal is the last one, in turn; then the next sweep packs again."""
+def test_packing_is_crash_safe(tmp_path, early, monkeypatch):
+    """Kill packing at each write or deletion in turn, then pack again."""
     live = tmp_path / "live"
     records.write_sweep(live, epsilons=(0.1,), seeds=(0, 1))
     names = sorted(reading.load(live / "eps", "runs")["run_id"])
     packs.pack(live, "eps", names[:early])
     before = {table: reading.load(live / "eps", table) for table in TABLES}
 
-    def look(root, whole):
-        for table, right in before.items():
-            pd.testing.assert_frame_equal(reading.load(root / "eps", table), right)
+    def check(root, whole):
+        for table, expected in before.items():
+            pd.testing.assert_frame_equal(reading.load(root / "eps", table), expected)
             if (root / "eps" / table).exists():
                 alone = pd.read_parquet(root / "eps" / table)
                 keys = [k for k in ("run_id", "round", "client", "S") if k in alone]
                 assert not alone.duplicated(keys).any()
-                assert len(alone) == len(right) or not whole
+                assert len(alone) == len(expected) or not whole
         assert len(reading.completed(root, "eps")) == 4
 
     for number in range(1, 100):
@@ -404,18 +402,16 @@ def test_a_process_killed_at_any_write_of_a_pack_loses_and_doubles_nothing(
                 break
             except Killed:
                 pass
-        look(root, False)
+        check(root, False)
         packs.pack(root, "eps")
-        look(root, True)
+        check(root, True)
         assert not list((root / "eps" / "_live").iterdir())
     assert number > 4 - early + 4
 
 
 @pytest.mark.parametrize("goes", ["anew", "reopen"])
-def test_a_process_killed_at_any_write_of_taking_out_leaves_nothing_twice(
-    tmp_path, goes, monkeypatch
-):
-    """Of two packs the first one changes; the next sweep tidies up, runs and packs again."""
+def test_unpacking_is_crash_safe(tmp_path, goes, monkeypatch):
+    """Kill the rewrite of a pack at each write in turn, then clean up and pack again."""
     live = tmp_path / "live"
     records.write_sweep(live, epsilons=(0.1,), seeds=(0, 1))
     name, *others = sorted(reading.load(live / "eps", "runs")["run_id"])
@@ -441,25 +437,27 @@ def test_a_process_killed_at_any_write_of_taking_out_leaves_nothing_twice(
         packs.tidy(root, "eps")
         if goes == "anew":
             packs.take_out(root, "eps", anew=[name])
-            shutil.copytree(own_files(live, tmp_path / "own", name), root / "eps" / "_live" / name)
+            shutil.copytree(
+                unpacked_files(live, tmp_path / "own", name), root / "eps" / "_live" / name
+            )
         packs.pack(root, "eps")
-        for table, right in before.items():
-            pd.testing.assert_frame_equal(reading.load(root / "eps", table), right)
-            assert len(pd.read_parquet(root / "eps" / table)) == len(right)
+        for table, expected in before.items():
+            pd.testing.assert_frame_equal(reading.load(root / "eps", table), expected)
+            assert len(pd.read_parquet(root / "eps" / table)) == len(expected)
         if left[0] > 0:
             break
     assert number > 4
 
 
-def own_files(root, copy, name):
-    """The folder of a packed run as it was while it lived."""
+def unpacked_files(root, copy, name):
+    """Return a folder with the per-run files of a packed run."""
     if not copy.exists():
         shutil.copytree(root, copy)
         packs.take_out(copy, "eps", reopen=[name])
     return copy / "eps" / "_live" / name
 
 
-def test_completed_is_decided_by_status_and_counted(tmp_path):
+def test_completed_requires_status_and_all_rows(tmp_path):
     whole = records.write(tmp_path, "s", records.config(0))
     records.write(tmp_path, "s", records.config(1), status="failed")
     records.write(tmp_path, "s", records.config(2), status="running")
@@ -476,7 +474,7 @@ def test_completed_is_decided_by_status_and_counted(tmp_path):
     assert reading.completed(tmp_path / "nowhere", "s") == set()
 
 
-# What a reader must not choke on, and what it must name
+# Ignored and damaged files
 
 
 def test_folders_of_runs_without_a_record_mean_nothing_is_completed(tmp_path):
@@ -486,7 +484,7 @@ def test_folders_of_runs_without_a_record_mean_nothing_is_completed(tmp_path):
     assert reading.completed(tmp_path, "s") == frozenset()
 
 
-def test_names_that_are_not_committed_are_never_read(results):
+def test_temporary_files_are_ignored(results):
     before = reading.load(results / "eps")
     folder = results / "eps" / "rounds"
     whole = (folder / "pack-00001.parquet").read_bytes()
@@ -526,8 +524,8 @@ def test_a_damaged_file_is_named_in_one_line(live, table, how):
             path.write_bytes(damage(path.read_bytes(), how))
 
 
-def test_files_of_others_are_named(live):
-    results = as_before(live)
+def test_foreign_files_are_reported(live):
+    results = to_legacy_layout(live)
     path = next((results / "eps" / "rounds").rglob("*.parquet"))
     other = path.with_name("rounds-00007-00007.parquet")
     pq.write_table(pa.table({"x": [1]}), other)
@@ -551,7 +549,7 @@ def test_files_of_others_are_named(live):
         reading.load(results / "eps")
 
 
-def test_places_that_are_no_sweep(results, monkeypatch):
+def test_invalid_folder_table_or_column_raises(results, monkeypatch):
     monkeypatch.chdir(results)
     with pytest.raises(StoreError, match=r"^\.: not the folder of a sweep .*sweeps in it: eps$"):
         reading.load(".")
@@ -559,13 +557,15 @@ def test_places_that_are_no_sweep(results, monkeypatch):
         with pytest.raises(StoreError) as caught:
             reading.load(place)
         assert one_line(caught) and place.split("/")[0] in str(caught.value)
-    with pytest.raises(ValueError, match="table='x': allowed values: runs, rounds, clients"):
+    with pytest.raises(
+        ValueError, match="table='x': unknown table; choose from runs, rounds, clients"
+    ):
         reading.load("eps", "x")
     with pytest.raises(ValueError, match="unknown column 'epsilon'"):
         reading.load("eps", where={"epsilon": 1})
 
 
-def test_a_repetition_that_fails_leaves_the_complete_run(tmp_path):
+def test_failed_rerun_keeps_the_completed_run(tmp_path):
     def pack(**how):
         packs.pack(tmp_path, "s", [records.write(tmp_path, "s", records.config(), **how)], True)
         (row,) = reading.load(tmp_path / "s", "runs").to_dict("records")
@@ -577,7 +577,7 @@ def test_a_repetition_that_fails_leaves_the_complete_run(tmp_path):
     assert not list((tmp_path / "s" / "_live").iterdir())
 
 
-def test_what_killed_processes_left_half_written_is_removed(tmp_path):
+def test_temporary_files_are_cleaned_up(tmp_path):
     records.write(tmp_path, "s", records.config())
     packs.pack(tmp_path, "s")
     left = [tmp_path / "s" / name for name in (".a.1.tmp", "rounds/.b.2.tmp", "_state/.c.3.tmp")]
@@ -588,7 +588,7 @@ def test_what_killed_processes_left_half_written_is_removed(tmp_path):
     assert not any(path.exists() for path in left) and len(reading.load(tmp_path / "s")) == 6
 
 
-def test_a_folder_that_another_process_removes_is_made_again(tmp_path, monkeypatch):
+def test_concurrently_deleted_folder_is_recreated(tmp_path, monkeypatch):
     made = []
 
     def make(folder, known=files._make_folder):
@@ -602,7 +602,7 @@ def test_a_folder_that_another_process_removes_is_made_again(tmp_path, monkeypat
     assert (tmp_path / "new" / "file").read_bytes() == b"whole"
 
 
-def test_a_sweep_without_runs_is_none_and_that_of_single_runs_is_one(tmp_path):
+def test_sweep_listing_skips_empty_sweeps(tmp_path):
     """`--fresh` takes the records away before the first run starts."""
     for sweep in ("kept", "emptied", "runs"):
         run_id = records.write(tmp_path, sweep, records.config())
@@ -630,12 +630,12 @@ def test_a_folder_removed_under_a_run_is_noticed(tmp_path):
 def bad_rows():
     good = records.round_row(1)
     yield {k: v for k, v in good.items() if k != "rho"}, "rounds: a row has no field rho"
-    yield {**good, "mine": "1"}, r"rounds.mine='1': need double"
-    yield {**good, "active_clients": 1.5}, r"rounds.active_clients=1.5: need int32"
-    yield {**good, "active_clients": True}, r"rounds.active_clients=True: need int32"
+    yield {**good, "mine": "1"}, r"rounds.mine='1': expected double"
+    yield {**good, "active_clients": 1.5}, r"rounds.active_clients=1.5: expected int32"
+    yield {**good, "active_clients": True}, r"rounds.active_clients=True: expected int32"
     yield {**good, "active_clients": 2**40}, "rounds: .*1099511627776"
-    yield {**good, "loss": "1"}, r"rounds.loss='1': need double"
-    yield {**good, "phase": None}, r"rounds.phase=None: need string"
+    yield {**good, "loss": "1"}, r"rounds.loss='1': expected double"
+    yield {**good, "phase": None}, r"rounds.phase=None: expected string"
 
 
 @pytest.mark.parametrize(("row", "message"), list(bad_rows()))
@@ -651,13 +651,13 @@ def test_a_bad_row_names_its_field(tmp_path, row, message):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"status": "done"}, "runs.status='done': allowed values: running, completed"),
-        ({"run_id": "0123"}, "run_id='0123': need a letter"),
-        ({"run_id": "a/b"}, "run_id='a/b': need a letter"),
-        ({"config": "{"}, "runs.config='{': need a JSON object"),
-        ({"config": '{"a": {"b": null}}'}, "runs.config: a.b=None: need a bool"),
-        ({"config": '{"a": [1]}'}, r"runs.config: a=\[1\]: need a bool"),
-        ({"config": '{"loss": 1}'}, "runs.config: loss=1: the name is a column"),
+        ({"status": "done"}, "runs.status='done': expected one of running, completed"),
+        ({"run_id": "0123"}, "run_id='0123': a run ID must start with a letter"),
+        ({"run_id": "a/b"}, "run_id='a/b': a run ID must start with a letter"),
+        ({"config": "{"}, "runs.config='{': expected a JSON object"),
+        ({"config": '{"a": {"b": null}}'}, "runs.config: a.b=None: expected a bool"),
+        ({"config": '{"a": [1]}'}, r"runs.config: a=\[1\]: expected a bool"),
+        ({"config": '{"loss": 1}'}, "runs.config: loss=1: the name is a result column"),
         ({"merge.epsilon": 1.0}, "unknown field merge.epsilon"),
     ],
 )
@@ -667,18 +667,18 @@ def test_a_bad_run_names_its_field(tmp_path, change, message):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_doubled_rows_and_missing_rounds(tmp_path):
+def test_duplicate_rows_and_missing_rounds(tmp_path):
     config = records.config()
     store.write_run(tmp_path, "s", records.run_record(config, "running"))
     twice = [records.client_row(1, 0), records.client_row(1, 0)]
-    with pytest.raises(ValueError, match="clients: two rows have one round and client"):
+    with pytest.raises(ValueError, match="clients: two rows have the same round and client"):
         store.write_rows(tmp_path, "s", records.run_id(config), "clients", twice)
-    with pytest.raises(ValueError, match=r"clients\.noted='good': need double"):
+    with pytest.raises(ValueError, match=r"clients\.noted='good': expected double"):
         row = {**records.client_row(1, 0), "noted": "good"}
         store.write_rows(tmp_path, "s", records.run_id(config), "clients", [row])
     apart = [records.round_row(1), records.round_row(3)]
     with pytest.raises(
-        ValueError, match=r"rounds: need one row for each round 1\.\.3, got \[1, 3\]"
+        ValueError, match=r"rounds: expected one row for each round 1\.\.3, got \[1, 3\]"
     ):
         store.write_rows(tmp_path, "s", records.run_id(config), "rounds", apart)
 
@@ -688,38 +688,40 @@ def test_doubled_rows_and_missing_rounds(tmp_path):
 
 @pytest.mark.parametrize("methods", [*permutations(["dfrost", "ssdfl", "afl"])])
 def test_other_readers_see_the_settings_of_all_runs(tmp_path, methods):
-    """A run has the settings of its own parts; the first file of a folder decides its columns."""
+    """Runs have different settings, but Parquet readers take the schema from the first file."""
     runs = {method: preset(method, precision="float32") for method in methods}
     for method, run in runs.items():
         records.write(tmp_path, "s", json.loads(run.json_text()), upto=2)
         packs.pack(tmp_path, "s", alone=method == "afl")
-    own = {method: {*run.flat()} for method, run in runs.items()}
-    assert "merge.epsilon" in own["dfrost"] - own["ssdfl"] and "local.lr" not in own["afl"]
-    for found in (pd.read_parquet(tmp_path / "s" / "runs"), reading.load(tmp_path / "s", "runs")):
-        found = found.set_index("method")
-        assert set.union(*own.values()) <= {"method", *found.columns}
+    keys_of = {method: {*run.flat()} for method, run in runs.items()}
+    assert (
+        "merge.epsilon" in keys_of["dfrost"] - keys_of["ssdfl"] and "local.lr" not in keys_of["afl"]
+    )
+    for result in (pd.read_parquet(tmp_path / "s" / "runs"), reading.load(tmp_path / "s", "runs")):
+        result = result.set_index("method")
+        assert set.union(*keys_of.values()) <= {"method", *result.columns}
         for method, run in runs.items():
-            row = found.loc[method].dropna().to_dict()
-            assert {key: row.get(key, method) for key in own[method]} == run.flat()
-            assert not (set.union(*own.values()) - own[method]) & row.keys()
-    assert set.union(*own.values()) <= {*pd.read_parquet(tmp_path / "s").columns}
+            row = result.loc[method].dropna().to_dict()
+            assert {key: row.get(key, method) for key in keys_of[method]} == run.flat()
+            assert not (set.union(*keys_of.values()) - keys_of[method]) & row.keys()
+    assert set.union(*keys_of.values()) <= {*pd.read_parquet(tmp_path / "s").columns}
 
 
 @pytest.mark.parametrize("first", [{}, {"mine": 0.5}])
-def test_other_readers_see_the_columns_that_parts_record(tmp_path, first):
+def test_other_readers_see_custom_columns(tmp_path, first):
     for seed, more in enumerate((first, {"mine": 1.5}, {"other": 2.5}, {})):
         config = records.config(seed)
         store.write_run(tmp_path, "s", records.run_record(config))
         rows = [records.round_row(1), records.round_row(2, **more)]
         store.write_rows(tmp_path, "s", records.run_id(config), "rounds", rows)
         packs.pack(tmp_path, "s", alone=True)
-    for found in (
+    for result in (
         pd.read_parquet(tmp_path / "s" / "rounds"),
         pd.read_parquet(tmp_path / "s"),
         reading.load(tmp_path / "s"),
     ):
-        assert sorted(found["mine"].dropna()) == [*first.values(), 1.5]
-        assert found["other"].dropna().tolist() == [2.5] and found["rho"].notna().sum() == 8
+        assert sorted(result["mine"].dropna()) == [*first.values(), 1.5]
+        assert result["other"].dropna().tolist() == [2.5] and result["rho"].notna().sum() == 8
 
 
 @pytest.mark.parametrize(
@@ -739,9 +741,9 @@ def test_a_setting_of_two_types_is_a_number_or_text(tmp_path, values, read, orde
         packs.pack(tmp_path, "s", alone=alone)
     records.write(tmp_path, "s", records.config(2))
     packs.pack(tmp_path, "s")
-    for found in (pd.read_parquet(tmp_path / "s" / "runs"), reading.load(tmp_path / "s", "runs")):
-        found = found.set_index("seed")["merge.extra"]
-        assert found[[0, 1]].tolist() == read and pd.isna(found[2])
+    for result in (pd.read_parquet(tmp_path / "s" / "runs"), reading.load(tmp_path / "s", "runs")):
+        result = result.set_index("seed")["merge.extra"]
+        assert result[[0, 1]].tolist() == read and pd.isna(result[2])
 
 
 def test_records_of_an_earlier_version_have_the_new_keys(tmp_path, capsys):
@@ -756,8 +758,8 @@ def test_records_of_an_earlier_version_have_the_new_keys(tmp_path, capsys):
     assert {*RENAMED.values()} <= {*runs.columns} and not {*RENAMED} & {*runs.columns}
     assert len(reading.load(tmp_path / "s", where={"regime.participation": 1})) == 12
     assert run_command(cli, ["report", str(tmp_path)]) == 0
-    said = capsys.readouterr().out
-    assert "dfrost" in said and "davg_adam_pt" in said and "50" in said
+    output = capsys.readouterr().out
+    assert "dfrost" in output and "davg_adam_pt" in output and "50" in output
 
 
 # Kills and imports
@@ -766,7 +768,7 @@ def test_records_of_an_earlier_version_have_the_new_keys(tmp_path, capsys):
 def test_a_killed_writer_leaves_whole_files_only(tmp_path):
     code = f"""
 import sys
-sys.path.insert(0, {os.path.dirname(__file__)!r})
+sys.path.insert(0, {str(Path(__file__).parents[2])!r})
 from tests.support import records
 from fedscale.records import reading, schemas, store
 config = records.config(rounds=2000)

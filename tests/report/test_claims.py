@@ -1,4 +1,4 @@
-"""Claims beside measurements, cycles to a threshold, and the figures of costs."""
+"""Comparisons with published claims, cycles to a threshold, and cost figures."""
 
 import numpy as np
 import pandas as pd
@@ -8,7 +8,7 @@ from fedscale.report import claims, costs, cycles, progress, tables
 
 
 def rounds(methods, cases=("",), seeds=2, count=4, **columns):
-    """Records as `fedscale.load` gives them: accuracy rises with the round and the method."""
+    """Build a `rounds` table in which accuracy increases with round, method and seed."""
     rows = []
     for number, method in enumerate(methods):
         for place, case in enumerate(cases):
@@ -39,24 +39,24 @@ def rounds(methods, cases=("",), seeds=2, count=4, **columns):
     return pd.DataFrame(rows)
 
 
-def test_every_claim_is_known_and_every_query_names_one():
+def test_claims_and_queries_are_consistent():
     table = claims.load()
     assert len(table) == 63 and set(claims.QUERIES) <= set(table["id"])
     assert {*table["verdict"]} <= {"", *claims.VERDICTS}
-    # Whoever judges a claim says where.
+    # Every verdict names the setting in which it was reached.
     assert (table["verdict"] == "").equals(table["setting_tested"] == "")
 
 
-def test_measured_stands_beside_claimed():
+def test_measured_and_published_values_are_listed():
     records = rounds(("dfrost", "davg_adam_pt", "dpsgd_pt", "dfedsam_pt"), ("extreme",))
-    found = claims.compare(records, "dfrost_baselines").set_index("id")
-    assert list(found.index) == ["F3"]
-    row = found.loc["F3"]
+    result = claims.compare(records, "dfrost_baselines").set_index("id")
+    assert list(result.index) == ["F3"]
+    row = result.loc["F3"]
     assert row["claimed"] == "70.46" and row["against_claimed"] == "51.89"
     assert row["measured"] == pytest.approx(40.5)
-    # davg_adam_pt is no baseline of the paper; dfedsam_pt is the best of those that are.
+    # dfedsam_pt is the best of the paper's baselines, which exclude davg_adam_pt.
     assert row["against"] == "dfedsam_pt" and row["against_measured"] == pytest.approx(55.5)
-    text = claims.render(found.reset_index(), "offline")
+    text = claims.render(result.reset_index(), "offline")
     assert len(text.rows) == 1
     assert claims.compare(records, "dfrost_eps").empty
 
@@ -74,7 +74,7 @@ def test_only_seeds_that_both_methods_have_are_compared():
     assert row["against_measured"] - row["measured"] == pytest.approx(5)
 
 
-def test_lines_keep_runs_of_other_settings_apart():
+def test_different_settings_get_separate_lines():
     more = rounds(("pfpt_dec", "dfrost")).assign(**{"local.lr": 0.1, "graph.name": "ring"})
     other = more.assign(**{"local.lr": 0.2})
     other["run_id"] += "-other"
@@ -100,8 +100,10 @@ def test_cycles_to_a_threshold_count_the_seeds_that_reach_it():
     first = cycles.cycles_to(records[records["method"] == "ssdfl"], 0.305)
     assert first.tolist() == [4, 3]
     table = cycles.threshold_table(records, ["regime.tau_a"])
-    own = table[(table["method"] == "ssdfl") & (table["threshold"] == table["threshold"].max())]
-    assert own["reached"].item() == 0 and np.isnan(own["cycles"].item())
+    selected = table[
+        (table["method"] == "ssdfl") & (table["threshold"] == table["threshold"].max())
+    ]
+    assert selected["reached"].item() == 0 and np.isnan(selected["cycles"].item())
     other = table[(table["method"] == "sdfl") & (table["threshold"] == table["threshold"].min())]
     assert other["reached"].item() == 2
 
@@ -113,53 +115,53 @@ def test_seeds_that_diverge_count_as_not_having_reached_it():
     records.loc[bad, "status"] = "diverged"
     runs = records.drop_duplicates("run_id")[["run_id", "method", "status", "seed", "regime.tau_a"]]
     early = records["method"].eq("ssdfl") & records["seed"].eq(2)  # before its first record
-    every = tables.ended(records[~early], runs)
-    table = cycles.threshold_table(every, ["regime.tau_a"]).set_index("method")
+    finished = tables.ended(records[~early], runs)
+    table = cycles.threshold_table(finished, ["regime.tau_a"]).set_index("method")
     assert set(table.loc["ssdfl", "reached"]) == {1} and set(table.loc["ssdfl", "runs"]) == {3}
     assert set(table.loc["sdfl", "reached"]) == set(table.loc["sdfl", "runs"]) == {3}
-    found = progress.progress_table(every).set_index("method")
-    assert found["runs"].to_dict() == {"ssdfl": 3, "sdfl": 3}
-    assert found["reached"].to_dict() == {"ssdfl": 1, "sdfl": 3}
+    result = progress.progress_table(finished).set_index("method")
+    assert result["runs"].to_dict() == {"ssdfl": 3, "sdfl": 3}
+    assert result["reached"].to_dict() == {"ssdfl": 1, "sdfl": 3}
 
 
 def test_bytes_between_two_measurements_are_interpolated():
-    records = rounds(("dear", "cheap"), seeds=1, count=4)
+    records = rounds(("costly", "cheap"), seeds=1, count=4)
     records["accuracy_mean"] = 0.1 * records["round"]
-    records.loc[records["method"] == "dear", "bytes_sent"] = 3e6
+    records.loc[records["method"] == "costly", "bytes_sent"] = 3e6
     records.loc[records["method"] == "cheap", "bytes_sent"] = 1.5e6
-    found = progress.progress_table(records).set_index("method")["accuracy_then"]
-    assert found.to_dict() == pytest.approx({"dear": 0.2, "cheap": 0.4})
-    records.loc[(records["method"] == "dear") & (records["round"] == 2), "accuracy_mean"] = None
-    records.loc[records["method"] == "dear", "accuracy_mean"] *= 2  # 0.2, -, 0.6, 0.8
-    found = progress.progress_table(records).set_index("method")["accuracy_then"]
-    assert found["dear"] == pytest.approx(0.4)
+    result = progress.progress_table(records).set_index("method")["accuracy_then"]
+    assert result.to_dict() == pytest.approx({"costly": 0.2, "cheap": 0.4})
+    records.loc[(records["method"] == "costly") & (records["round"] == 2), "accuracy_mean"] = None
+    records.loc[records["method"] == "costly", "accuracy_mean"] *= 2  # 0.2, -, 0.6, 0.8
+    result = progress.progress_table(records).set_index("method")["accuracy_then"]
+    assert result["costly"] == pytest.approx(0.4)
 
 
 def test_scales_are_not_averaged():
     both = rounds(("fedopal", "fedcgs"), ("alpha 0.01", "CIFAR-100, alpha 0.01"))
     both.loc[both["case"].str.startswith("CIFAR"), "scale"] = "paper"
-    found = claims.compare(both, "fedopal_alpha")
-    assert len(found) == 2 and found["setting"].str.contains("scale=").all()
+    result = claims.compare(both, "fedopal_alpha")
+    assert len(result) == 2 and result["setting"].str.contains("scale=").all()
 
 
 def test_methods_are_compared_at_equal_accuracy_and_at_equal_bytes():
-    records = rounds(("dear", "cheap"), count=4)
-    records.loc[records["method"] == "dear", "bytes_sent"] = 2e6
+    records = rounds(("costly", "cheap"), count=4)
+    records.loc[records["method"] == "costly", "bytes_sent"] = 2e6
     records.loc[records["method"] == "cheap", "bytes_sent"] = 1e6
-    dear, cheap = progress.progress_table(records).to_dict("records")
-    # dear ends at 0.40 and 0.41: both are to reach 0.95 of 0.405.
-    assert dear["accuracy"] == cheap["accuracy"] == pytest.approx(0.38475)
-    assert (dear["rounds"], dear["sent"], dear["reached"]) == (4, 8, 2)
+    costly, cheap = progress.progress_table(records).to_dict("records")
+    # costly ends at 0.40 and 0.41: both are to reach 0.95 of 0.405.
+    assert costly["accuracy"] == cheap["accuracy"] == pytest.approx(0.38475)
+    assert (costly["rounds"], costly["sent"], costly["reached"]) == (4, 8, 2)
     assert (cheap["rounds"], cheap["sent"], cheap["reached"]) == (4, 4, 2)
-    assert dear["budget"] == cheap["budget"] == 4
-    assert dear["accuracy_then"] == pytest.approx(0.205)
+    assert costly["budget"] == cheap["budget"] == 4
+    assert costly["accuracy_then"] == pytest.approx(0.205)
     assert cheap["accuracy_then"] == pytest.approx(0.455)
     figure = progress.progress_curve(records)
     x = [list(line.get_xdata()) for axes in figure.axes for line in axes.lines]
     assert x == [[1, 2, 3, 4], [1, 2, 3, 4], [2, 4, 6, 8], [1, 2, 3, 4]]
 
 
-def test_a_baseline_without_a_setting_stands_beside_all_its_values():
+def test_baseline_without_a_setting_matches_all_its_values():
     swept = [
         rounds(("ssdfl",), **{"regime.tau_a": 1, "regime.accept": rule}) for rule in ("cycle", "x")
     ]
@@ -189,13 +191,13 @@ def test_figures_show_every_method():
 @pytest.mark.parametrize(
     "draw", [costs.cost_bars, costs.prompts_curve, costs.head_error_curve, progress.progress_curve]
 )
-def test_nothing_to_draw_is_said(draw):
+def test_missing_data_raises(draw):
     records = rounds(("dfrost",)).assign(status="failed", prompts_mean=np.nan, head_error=np.nan)
     with pytest.raises(ValueError, match="nothing to draw"):
         draw(records)
 
 
-def test_the_rate_of_a_fall_is_that_of_its_later_rounds():
+def test_decay_rate_is_fitted_on_later_rounds():
     rounds = np.arange(1, 13)
     error = pd.Series(0.8**rounds + 5 * 0.3**rounds, index=rounds)
     assert costs.fall_rate(error) == pytest.approx(0.8, rel=0.01)

@@ -22,7 +22,7 @@ def rounds(tmp_path):
     return fs.load(tmp_path / "s")
 
 
-def test_the_lead_has_one_sign_whoever_is_better(rounds):
+def test_sign_is_relative_to_the_named_method(rounds):
     table = leads.leads(sweep_table(rounds, "local.steps"), "local.steps", "dfrost")
     assert table["local.steps"].tolist() == [*LEADS]
     np.testing.assert_allclose(table["lead"], [np.mean(each) for each in LEADS.values()], atol=1e-9)
@@ -31,12 +31,12 @@ def test_the_lead_has_one_sign_whoever_is_better(rounds):
     np.testing.assert_allclose(table["half_width"], widths, rtol=1e-3)
 
 
-def test_the_figure_shows_the_lead_in_points_and_both_methods(rounds):
+def test_figure_shows_difference_and_both_methods(rounds):
     figure = leads.lead_curve(rounds, "local.steps", method="dfrost")
     left, right = figure.axes
     drawn = left.containers[0].lines[0]
     assert list(drawn.get_xdata()) == [*LEADS] and left.get_xscale() == "log"
     assert [round(float(value), 6) for value in drawn.get_ydata()] == [0, 3, -5]
     assert right.get_legend_handles_labels()[1] == ["dfrost", "davg_adam_pt"]
-    with pytest.raises(ValueError, match="over one other method"):
+    with pytest.raises(ValueError, match="exactly one other method"):
         leads.lead_curve(rounds[rounds["method"] == "dfrost"], "local.steps", method="dfrost")

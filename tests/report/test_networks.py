@@ -1,4 +1,4 @@
-"""Pictures of clustered networks and of scores, from the records alone."""
+"""Figures of SSD-FL's clusters and clustering scores."""
 
 import numpy as np
 import pytest
@@ -26,18 +26,18 @@ def place(tmp_path_factory):
     return f"{root}/tiny"
 
 
-def marks(figure):
-    """What the left panel shows: numbers of devices and of colours."""
+def count_markers(figure):
+    """Count the devices and colours in the left panel."""
     nodes = [c for c in figure.axes[0].collections if isinstance(c, PathCollection)]
     devices = sum(len(c.get_offsets()) for c in nodes)
     colours = {tuple(row) for c in nodes for row in np.round(c.get_facecolor(), 6)}
     return devices, len(colours)
 
 
-def test_the_picture_shows_every_device_and_a_colour_per_cluster(place):
+def test_figure_shows_every_device_coloured_by_cluster(place):
     figure = networks.network_picture(place)
     chosen = store.load(place, "clusters").query("chosen and method == 'ssdfl'").iloc[0]
-    devices, colours = marks(figure)
+    devices, colours = count_markers(figure)
     assert devices == 10 and colours == len(chosen["clusters"])
     assert f"{len(chosen['clusters'])} clusters" in figure.get_suptitle()
     right = figure.axes[1]
@@ -45,7 +45,7 @@ def test_the_picture_shows_every_device_and_a_colour_per_cluster(place):
     assert right.lines[2].get_xdata().tolist() == [chosen["S"]]
 
 
-def test_markers_are_the_devices_optimizers(place):
+def test_markers_show_optimizers(place):
     figure = networks.network_picture(place)
     runs = store.load(place, "runs")
     c = config("ssdfl", rounds=0, case="mild", **{"graph.connect": "resample", "local.lr": 0.01})
@@ -56,9 +56,9 @@ def test_markers_are_the_devices_optimizers(place):
     assert len(runs) == 5
 
 
-def test_a_baseline_can_be_drawn_and_a_wrong_name_is_told(place):
+def test_run_can_be_selected_by_id(place):
     name = store.load(place, "runs").query("method == 'cstc'")["run_id"].iloc[0]
-    assert marks(networks.network_picture(place, name))[0] == 10
+    assert count_markers(networks.network_picture(place, name))[0] == 10
     with pytest.raises(ValueError, match="run_id='other': no clusters in"):
         networks.network_picture(place, "other")
 
@@ -67,11 +67,11 @@ def test_scores_over_the_number_of_clusters(place):
     clusters = store.load(place, "clusters")
     table = networks.score_table(clusters, ["regime.clustering", "regime.tau_a"])
     assert len(table) == 4 and (table["runs"] == 1).all()
-    own = clusters.query("`regime.clustering` == 'paper' and `regime.tau_a` == 3")
+    rows = clusters.query("`regime.clustering` == 'paper' and `regime.tau_a` == 3")
     row = table.query("`regime.clustering` == 'paper' and `regime.tau_a` == 3").iloc[0]
-    finite = own[np.isfinite(own["score"].astype(float))]
+    finite = rows[np.isfinite(rows["score"].astype(float))]
     assert row["lowest"] == finite.loc[finite["score"].astype(float).idxmin(), "S"]
-    assert row["chosen"] == own.loc[own["chosen"], "S"].iloc[0]
+    assert row["chosen"] == rows.loc[rows["chosen"], "S"].iloc[0]
     figure = networks.score_curve(clusters)
     assert [panel.get_title() for panel in figure.axes] == [
         "bound (28), mean over clusters",

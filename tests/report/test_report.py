@@ -1,4 +1,4 @@
-"""Tables and figures against numpy by hand, from records written by the store."""
+"""Summary tables and figures, checked against NumPy and SciPy on synthetic results."""
 
 import itertools
 import json
@@ -62,7 +62,7 @@ def legend(figure):
 
 
 def line(axes, label):
-    """The (x, y) of the errorbar or line with a label that starts so."""
+    """Return the (x, y) data of the line whose label has the given prefix."""
     for container in axes.containers:
         if container.get_label().startswith(label):
             return [np.asarray(values, float) for values in container.lines[0].get_data()]
@@ -75,7 +75,7 @@ def line(axes, label):
 # Tables
 
 
-def test_statistics_over_seeds_are_numpy_s(written, rounds):
+def test_seed_statistics_match_numpy(written, rounds):
     _, truth = written
     table = tables.sweep_table(rounds, "merge.epsilon")
     assert list(table["merge.epsilon"][:4]) == list(EPSILONS)
@@ -94,13 +94,13 @@ def test_statistics_over_seeds_are_numpy_s(written, rounds):
         assert row["running"] == row["diverged"] == row["failed"] == 0
 
 
-def test_differences_are_those_of_the_same_seeds(written, rounds):
+def test_differences_are_paired_by_seed(written, rounds):
     _, truth = written
     table = tables.sweep_table(rounds, "merge.epsilon")
     for row, epsilon in zip(table.to_dict("records"), EPSILONS, strict=False):
-        apart = [truth[epsilon, s][0] - truth[records.LABEL, s][0] for s in (0, 1, 2)]
-        low, high = stats.ttest_1samp(apart, 0).confidence_interval(0.95)
-        assert row["difference"] == pytest.approx(np.mean(apart))
+        differences = [truth[epsilon, s][0] - truth[records.LABEL, s][0] for s in (0, 1, 2)]
+        low, high = stats.ttest_1samp(differences, 0).confidence_interval(0.95)
+        assert row["difference"] == pytest.approx(np.mean(differences))
         assert row["difference_ci"] == pytest.approx((high - low) / 2)
     assert np.isnan(table["difference"][4]) and "difference" in shown(table)
     alone = tables.sweep_table(rounds[rounds["label"] == ""])
@@ -109,8 +109,8 @@ def test_differences_are_those_of_the_same_seeds(written, rounds):
     ]
 
 
-def write_numbers(root, method, seed, r2):
-    """A run that learnt numbers: R², of which a mean is no percentage, and RMSE."""
+def write_regression(root, method, seed, r2):
+    """Write a regression run with R² and RMSE."""
     config = {
         **records.config(seed, 2, method),
         "task": {"name": "numbers", "measures": "r2 rmse"},
@@ -123,10 +123,10 @@ def write_numbers(root, method, seed, r2):
     store.write_rows(root, "s", records.run_id(config), "clients", clients)
 
 
-def test_other_tasks_have_their_own_score(tmp_path):
+def test_regression_reports_r2(tmp_path):
     for seed in range(3):
-        write_numbers(tmp_path, "fedavg", seed, 0.9 + 0.01 * seed)
-        write_numbers(tmp_path, "scaffold", seed, -0.5)
+        write_regression(tmp_path, "fedavg", seed, 0.9 + 0.01 * seed)
+        write_regression(tmp_path, "scaffold", seed, -0.5)
     rounds = load(tmp_path / "s")
     table = tables.sweep_table(rounds)
     assert "accuracy" not in table and table["r2"].tolist() == pytest.approx([0.91, -0.5])
@@ -137,10 +137,10 @@ def test_other_tasks_have_their_own_score(tmp_path):
     assert figure.axes[0].get_ylabel() == "R² on the test set"
     assert "R²" in watched(tmp_path) and "0.920" in watched(tmp_path)
     html_report.write(tmp_path, ["s"])
-    made = json.loads(
+    data = json.loads(
         (tmp_path / "report.html").read_text().partition('id="data">')[2].partition("<")[0]
     )
-    assert made["shares"] == [] and made["measures"][0] == "r2_mean" and "rmse" in made["measures"]
+    assert data["shares"] == [] and data["measures"][0] == "r2_mean" and "rmse" in data["measures"]
 
 
 def watched(root):
@@ -149,9 +149,9 @@ def watched(root):
     return console.export_text()
 
 
-def test_runs_of_two_tasks_are_said_not_compared(tmp_path):
+def test_different_tasks_are_not_compared(tmp_path):
     for seed in range(3):
-        write_numbers(tmp_path, "fedavg", seed, 0.9)
+        write_regression(tmp_path, "fedavg", seed, 0.9)
         records.write(tmp_path, "s", records.config(seed, 2), accuracy=0.3)
         records.write(tmp_path, "s", records.config(seed, 2, "dpsgd_pt"), accuracy=0.2)
     table = tables.sweep_table(load(tmp_path / "s")).set_index("name")
@@ -159,7 +159,7 @@ def test_runs_of_two_tasks_are_said_not_compared(tmp_path):
     assert table["r2"].dropna().index.tolist() == ["fedavg"] and np.isnan(
         table["accuracy"]["fedavg"]
     )
-    assert "several tasks, whose scores are not compared" in " ".join(
+    assert "Scores of different tasks are not compared" in " ".join(
         shown(table.reset_index()).split()
     )
     assert "best R²" in watched(tmp_path) and "best accuracy" in watched(tmp_path)
@@ -167,24 +167,24 @@ def test_runs_of_two_tasks_are_said_not_compared(tmp_path):
     assert sorted(labels) == ["R² on the test set", "accuracy on the test set (%)"]
 
 
-def test_methods_that_share_no_seed_are_told(tmp_path):
+def test_caption_names_methods_without_shared_seeds(tmp_path):
     for seed in range(3):
         records.write(tmp_path, "s", records.config(seed), accuracy=0.5)
         records.write(tmp_path, "s", records.config(seed + 5, method="afl"), accuracy=0.4)
     table = tables.sweep_table(load(tmp_path / "s"))
     assert table["difference"].isna().all()
-    said = " ".join(shown(table).split())
-    assert "no difference for afl: shares no seed with what it is set beside" in said
+    output = " ".join(shown(table).split())
+    assert "No difference is given for afl: no seed matches" in output
 
 
-def test_methods_that_draw_nothing_have_no_interval_and_no_star(rounds):
+def test_deterministic_methods_have_no_interval(rounds):
     same = rounds.assign(accuracy_mean=np.where(rounds["label"] == "", 0.501, 0.5))
     table = tables.sweep_table(same, "merge.epsilon")
     assert table["difference"].head(4).tolist() == pytest.approx([0.001] * 4)
     assert table["difference_ci"].isna().all() and "*0.1" not in shown(table)
 
 
-def test_methods_without_a_reference_are_set_beside_the_best_of_their_setting(tmp_path):
+def test_default_baseline_is_the_best_method(tmp_path):
     means = {("fedopal", "ring"): 0.6, ("afl", "ring"): 0.5, ("local", "ring"): 0.58}
     means |= {("fedopal", "grid"): 0.3, ("afl", "grid"): 0.4}
     noise = np.array([[0.0, 0.01, -0.02], [0.01, 0.02, 0.0], [0.06, -0.05, 0.02]])
@@ -193,24 +193,24 @@ def test_methods_without_a_reference_are_set_beside_the_best_of_their_setting(tm
             config = records.config(seed, method=method, graph=graph)
             records.write(tmp_path, "m", config, accuracy=mean + more)
     table = tables.sweep_table(reading.load(tmp_path / "m"), "graph.name")
-    found = table.set_index(["name", "graph.name"])[["difference", "difference_ci"]]
+    result = table.set_index(["name", "graph.name"])[["difference", "difference_ci"]]
     for (method, graph), other in {
         ("afl", "ring"): (noise[1] - noise[0], -0.1),
         ("local", "ring"): (noise[2] - noise[0], -0.02),
         ("fedopal", "grid"): (noise[0] - noise[1], -0.1),
     }.items():
         low, high = stats.ttest_1samp(other[0] + other[1], 0).confidence_interval(0.95)
-        assert found.loc[method, graph].tolist() == pytest.approx(
+        assert result.loc[method, graph].tolist() == pytest.approx(
             [(low + high) / 2, (high - low) / 2]
         )
-    assert found.loc["fedopal", "ring"].isna().all() and found.loc["afl", "grid"].isna().all()
+    assert result.loc["fedopal", "ring"].isna().all() and result.loc["afl", "grid"].isna().all()
     text = shown(table)
-    assert "to the best method at the same graph.name, over" in " ".join(text.split())
-    assert "*-8.7 ±" in text and " -0.7 ±" in text  # more than noise, and less
+    assert "to the best method at the same graph.name, paired" in " ".join(text.split())
+    assert "*-8.7 ±" in text and " -0.7 ±" in text  # One is significant, the other is not.
 
 
 def mixed(folder, *sweeps):
-    """Write runs of several questions into one folder; return its table."""
+    """Write several sweeps into one folder and return its summary table."""
     rng = np.random.default_rng(0)
     for method, seeds, change in sweeps:
         for seed in seeds:
@@ -232,21 +232,21 @@ def mixed(folder, *sweeps):
         ({"data.sha256": "a" * 64}, {"data.sha256": "b" * 64}, "data.sha256"),
         ({"rounds": 6}, {"rounds": 12}, "rounds"),
         ({"precision": "float32"}, {"precision": "bfloat16"}, "precision"),
-        ({"data.eval_size": 0}, {"data.eval_size": 100}, None),  # the last round is scored on all
+        ({"data.eval_size": 0}, {"data.eval_size": 100}, None),  # The last round uses all samples.
     ],
 )
-def test_methods_on_other_data_are_not_compared_and_what_differs_is_a_column(
-    one, other, column, tmp_path
-):
+def test_differing_conditions_become_columns(one, other, column, tmp_path):
     table = mixed(tmp_path, ("fedavg", range(3), one), ("fedprox", range(3), other))
     added = [name for name in table.columns[2:] if name not in tables.columns(scores.of(table))]
     assert added == [column] * bool(column)
     is_data = bool(column) and column.startswith("data.")
     assert table["difference"].isna().all() == is_data
-    assert ("same test images" in shown(table)) == (not is_data)
+    caption = layout.render(table).caption
+    assert ("same test set" in caption) == (not is_data)
+    assert ("validation" in caption) == (column == "data.validation")
 
 
-def test_intervals_of_a_mixed_table_are_scipy_s(tmp_path):
+def test_intervals_match_scipy(tmp_path):
     easy, hard = {"data.alpha": 1.0}, {"data.alpha": 0.1}
     table = mixed(
         tmp_path,
@@ -269,18 +269,17 @@ def test_intervals_of_a_mixed_table_are_scipy_s(tmp_path):
         assert ours["difference_ci"] == pytest.approx((high - low) / 2)
 
 
-def test_a_part_of_ones_own_is_set_beside_baselines(tmp_path):
-    """As two sweeps with one name: two methods by the mean, one of them by another merge."""
+def test_custom_component_is_compared_with_baselines(tmp_path):
     for method, merge, mean in (("a", "mean", 0.5), ("b", "mean", 0.6), ("a", "own", 0.4)):
         for seed in (0, 1):
             config = records.config(seed, method=method, name=merge)
             records.write(tmp_path, "s", config, accuracy=mean + 0.01 * seed)
     table = tables.sweep_table(reading.load(tmp_path / "s"))
     assert table["difference"].tolist()[:2] == pytest.approx([-0.1, -0.2])
-    assert "to the best row, over" in " ".join(shown(table).split())
+    assert "to the best row, paired" in " ".join(shown(table).split())
 
 
-def test_lines_over_rounds_have_colour_and_style_of_what_tells_them_apart(tmp_path):
+def test_line_colour_and_style_follow_settings(tmp_path):
     for method in ("a", "b", "c"):
         for graph in ("ring", "grid"):
             records.write(tmp_path, "s", records.config(method=method, graph=graph))
@@ -290,8 +289,8 @@ def test_lines_over_rounds_have_colour_and_style_of_what_tells_them_apart(tmp_pa
     assert styles == [styles[0], styles[1]] * 3 and styles[0] != styles[1]
 
 
-def test_methods_with_settings_of_their_own_are_compared_on_the_same_graph(tmp_path):
-    """ε belongs to one of them; ring and grid are where both are."""
+def test_methods_are_compared_on_the_same_topology(tmp_path):
+    """Only one method has ε; both run on the ring and the grid."""
     for graph, mean in (("ring", 0.3), ("grid", 0.6)):
         for method, epsilon, more in (("a", 0.1, 0.0), ("a", 0.2, 0.1), ("b", None, 0.05)):
             config = records.config(method=method, graph=graph)
@@ -302,11 +301,11 @@ def test_methods_with_settings_of_their_own_are_compared_on_the_same_graph(tmp_p
     assert "to the best row at the same graph.name" in " ".join(shown(table).split())
 
 
-def test_a_label_that_two_methods_had_names_them(tmp_path):
+def test_shared_label_includes_the_method(tmp_path):
     for method, mean in (("davg", 0.5), ("dpsgd", 0.7)):
         for seed in (0, 1):
-            own = records.config(seed, method=method)
-            records.write(tmp_path, "s", own, label="baseline", accuracy=mean)
+            custom = records.config(seed, method=method)
+            records.write(tmp_path, "s", custom, label="baseline", accuracy=mean)
             records.write(tmp_path, "s", records.config(seed), accuracy=0.6)
     rounds = reading.load(tmp_path / "s")
     table = tables.sweep_table(rounds, "merge.epsilon")
@@ -317,8 +316,7 @@ def test_a_label_that_two_methods_had_names_them(tmp_path):
     assert len(drawn.axes[0].lines) == 3
 
 
-def test_the_settings_of_one_method_are_set_beside_the_best_of_them(tmp_path):
-    """Two merges, of which one has no λ."""
+def test_single_method_is_compared_with_its_best_configuration(tmp_path):
     noise = np.array([[0.0, 0.01, -0.02], [0.01, 0.02, 0.0], [0.06, -0.05, 0.02]])
     for row, (lam, mean) in zip(noise, {0.01: 0.5, 1.0: 0.6, None: 0.3}.items(), strict=True):
         for seed, more in enumerate(row):
@@ -327,10 +325,10 @@ def test_the_settings_of_one_method_are_set_beside_the_best_of_them(tmp_path):
                 config["merge"] = {"name": "mean"}
             records.write(tmp_path, "l", config, accuracy=mean + more)
     table = tables.sweep_table(reading.load(tmp_path / "l"))
-    found = table.set_index(table["merge.lam"].fillna(-1))["difference"]
-    assert found[0.01] == pytest.approx(-0.1 + np.mean(noise[0] - noise[1]))
-    assert found[-1] == pytest.approx(-0.3 + np.mean(noise[2] - noise[1]))
-    assert np.isnan(found[1.0]) and "to the best row, over" in shown(table)
+    result = table.set_index(table["merge.lam"].fillna(-1))["difference"]
+    assert result[0.01] == pytest.approx(-0.1 + np.mean(noise[0] - noise[1]))
+    assert result[-1] == pytest.approx(-0.3 + np.mean(noise[2] - noise[1]))
+    assert np.isnan(result[1.0]) and table.attrs["compared"] == "the best row"
 
 
 def test_runs_not_completed_are_counted_not_averaged(tmp_path):
@@ -354,7 +352,7 @@ def test_runs_not_completed_are_counted_not_averaged(tmp_path):
     assert "1 diverged (dfrost, merge.epsilon=9)" in note
 
 
-def test_the_last_measured_round_counts(tmp_path):
+def test_last_evaluated_round_is_final(tmp_path):
     config = records.config(rounds=3)
     store.write_run(tmp_path, "s", records.run_record(config))
     rows = [
@@ -368,18 +366,18 @@ def test_the_last_measured_round_counts(tmp_path):
     assert list(final["bytes_sent"]) == [1000]
 
 
-def test_completed_without_a_measurement_is_an_error(tmp_path):
+def test_completed_run_without_evaluation_raises(tmp_path):
     config = records.config(rounds=1)
     store.write_run(tmp_path, "s", records.run_record(config))
     row = [records.round_row(1)]
     store.write_rows(tmp_path, "s", records.run_id(config), "rounds", row)
-    with pytest.raises(ValueError, match="completed but never measured: dfrost-s0-"):
+    with pytest.raises(ValueError, match="completed but never evaluated: dfrost-s0-"):
         tables.sweep_table(reading.load(tmp_path / "s"))
 
 
 @pytest.fixture(scope="module")
 def grid(tmp_path_factory):
-    """λ × graph, two seeds, accuracy = a number that tells the cell."""
+    """A λ × topology grid with two seeds, where the accuracy identifies the cell."""
     root = tmp_path_factory.mktemp("grid")
     for g, graph in enumerate(("ring", "complete")):
         for i, lam in enumerate((0.0, 0.01, 1.0)):
@@ -409,7 +407,7 @@ def test_two_keys_are_never_averaged_into_one(grid):
 
 @pytest.fixture(scope="module")
 def lacking(tmp_path_factory):
-    """λ swept for dfrost by two merges; a mean has no λ, a server no graph."""
+    """A sweep over λ in which some runs have no λ and others have no topology."""
     root = tmp_path_factory.mktemp("lacking")
 
     def write(accuracy, label="", graph="ring", **config):
@@ -429,7 +427,7 @@ def lacking(tmp_path_factory):
     return root
 
 
-def test_a_setting_that_runs_lack_is_a_dash_and_no_key(lacking):
+def test_missing_setting_is_shown_as_a_dash(lacking):
     rounds = reading.load(lacking / "l")
     assert tables.varying_keys(rounds) == ["merge.name", "merge.lam"]
     table = tables.sweep_table(rounds, "merge.lam")
@@ -448,7 +446,7 @@ def test_a_setting_that_runs_lack_is_a_dash_and_no_key(lacking):
     ]
 
 
-def test_a_method_without_the_swept_setting_is_a_level(lacking):
+def test_method_without_the_swept_key_is_a_horizontal_line(lacking):
     rounds = reading.load(lacking / "l")
     axes = figures.sweep_curve(rounds, "merge.lam").axes[0]
     np.testing.assert_allclose(line(axes, "dfrost, merge.name=ot")[1], [10.5, 30.5])
@@ -462,7 +460,7 @@ def test_a_method_without_the_swept_setting_is_a_level(lacking):
     assert line(over_rounds, "server")[1] == pytest.approx([70.5])
 
 
-def test_a_setting_that_no_run_has_yet_is_left_out(lacking, tmp_path, capsys):
+def test_key_absent_from_all_runs_is_omitted(lacking, tmp_path, capsys):
     for config in reading.load(lacking / "l", "runs", {"label": "server"})["config"]:
         records.write(tmp_path, "dfrost_lambda", json.loads(config), label="server")
     assert run_command(cli, ["report", str(tmp_path)]) == 0
@@ -471,11 +469,11 @@ def test_a_setting_that_no_run_has_yet_is_left_out(lacking, tmp_path, capsys):
 
 
 def test_only_the_newest_code_counts(tmp_path):
-    """Trimmed was changed after a sweep, which was then begun again."""
+    """A custom component was edited after a sweep, and the sweep was partly rerun."""
 
     def write(trim, seed, code, day, accuracy, workers=0):
-        own = {"name": "trimmed.py:Trimmed", "code": code, "trim": trim}
-        config = {**records.config(seed, rounds=2), "merge": own, "workers": workers}
+        custom = {"name": "trimmed.py:Trimmed", "code": code, "trim": trim}
+        config = {**records.config(seed, rounds=2), "merge": custom, "workers": workers}
         records.write(tmp_path, "s", config, accuracy=accuracy)
         start = f"2026-01-0{day}T00:00:00+00:00"
         store.write_run(tmp_path, "s", records.run_record(config, start=start))
@@ -488,7 +486,7 @@ def test_only_the_newest_code_counts(tmp_path):
     write(0.2, 0, "aaa", 2, 0.7)
     for path in report.report(str(tmp_path), "s")[:1]:
         table = pd.read_csv(path)
-    # What was not made again yet is there, and is told apart.
+    # Runs that have not been rerun yet are listed with their code hash.
     assert list(table.columns[2:5]) == ["merge.trim", "merge.code", "runs"]
     assert table["merge.trim"].tolist() == [0.1, 0.2, 0.3]
     assert table["merge.code"].tolist() == ["aaa", "aaa", "bbb"]
@@ -498,16 +496,16 @@ def test_only_the_newest_code_counts(tmp_path):
     assert tables.varying_keys(load(tmp_path / "s")) == ["merge.trim"]
     assert len(load(tmp_path / "s", "runs", {"merge.trim": 0.1})) == 2
     assert len(load(tmp_path / "s", "runs", {"merge.trim": 0.1}, replaced=True)) == 4
-    # Who loads everything sees both generations, never their mean.
+    # With superseded runs included, the two code versions are still not averaged.
     assert len(tables.sweep_table(reading.load(tmp_path / "s"))) == 6
 
 
-def test_the_code_that_a_sweep_uses_now_counts_even_if_it_is_older(tmp_path):
-    """A part was changed and changed back: its first runs are reused."""
+def test_current_code_takes_priority_over_newer_runs(tmp_path):
+    """Reverting a component's code makes its original runs current again."""
     texts = []
     for day, code, accuracy in ((1, "aaa", 0.1), (2, "bbb", 0.2)):
-        own = {"name": "trimmed.py:Trimmed", "code": code}
-        config = {**records.config(rounds=2), "merge": own}
+        custom = {"name": "trimmed.py:Trimmed", "code": code}
+        config = {**records.config(rounds=2), "merge": custom}
         records.write(tmp_path, "s", config, accuracy=accuracy)
         start = f"2026-01-0{day}T00:00:00+00:00"
         store.write_run(tmp_path, "s", records.run_record(config, start=start))
@@ -518,8 +516,7 @@ def test_the_code_that_a_sweep_uses_now_counts_even_if_it_is_older(tmp_path):
     assert set(load(tmp_path / "s", replaced=True)["merge.code"]) == {"aaa", "bbb"}
 
 
-def test_a_run_that_is_made_again_counts_once_it_is_complete(tmp_path):
-    """Measured more often, and stopped: the finished one is still what tables show."""
+def test_rerun_supersedes_only_when_completed(tmp_path):
     often = {**records.config(), "eval_every": 1}
     records.write(tmp_path, "s", {**often, "eval_every": 6}, accuracy=0.6)
     later = {"start": "2026-01-02T00:00:00+00:00"}
@@ -535,7 +532,7 @@ def test_a_run_that_is_made_again_counts_once_it_is_complete(tmp_path):
 
 @pytest.fixture(scope="module")
 def lengths(tmp_path_factory):
-    """The sweep that answers claims F1 to F3, with 6 rounds and again with 12."""
+    """The sweep for claims F1 to F3, with both 6 and 12 rounds."""
     place = tmp_path_factory.mktemp("lengths")
     for rounds, accuracy in ((6, 0.3), (12, 0.5)):
         for method, less, label in (
@@ -552,7 +549,7 @@ def lengths(tmp_path_factory):
 def test_runs_of_different_lengths_are_not_averaged(lengths):
     table = tables.sweep_table(lengths)
     assert table["rounds"].tolist() == [6, 12] * 3 and (table["runs"] == 3).all()
-    # Each is beside the reference of its own length.
+    # Each run is compared with the reference of the same length.
     np.testing.assert_allclose(table["difference"], [0.2, 0.2, 0.1, 0.1, np.nan, np.nan])
     claimed = claims.compare(lengths, "dfrost_baselines")
     assert claimed["setting"].str.endswith(("rounds=6", "rounds=12")).tolist() == [True, True]
@@ -562,8 +559,7 @@ def test_runs_of_different_lengths_are_not_averaged(lengths):
     assert len(costs.cost_bars(lengths).axes[0].get_xticks()) == 6
 
 
-def test_methods_with_parts_of_their_own_are_compared_with_the_best_row(tmp_path):
-    """Two sweeps under one name: baselines, and one with another merge."""
+def test_methods_with_different_components_are_compared_with_the_best_row(tmp_path):
     for method, merge, accuracy in (("fedavg", "mean", 0.5), ("scaffold", "trimmed", 0.7)):
         for seed in (0, 1, 2):
             config = records.config(seed, method=method, name=merge)
@@ -578,39 +574,41 @@ def test_tables_name_unknown_keys(rounds):
         tables.sweep_table(rounds, "epsilon")
 
 
-def test_describe_says_what_the_runs_share(rounds, grid):
+def test_title_lists_shared_settings(rounds, grid):
     assert titles.describe(rounds) == "dfrost · offline (extreme) · 4 clients · 6 rounds · 3 seeds"
     dirichlet = rounds.assign(**{"data.partition": "dirichlet", "data.alpha": 0.1, "seed": 0})
     assert "offline (dirichlet 0.1)" in titles.describe(dirichlet)
     assert titles.describe(dirichlet).endswith("1 seed")
 
 
-def test_describe_names_the_settings_that_are_not_the_methods_own():
+def test_title_lists_non_default_settings():
     def runs(*configs):
         return pd.DataFrame([{"label": "", "status": "completed", **c.flat()} for c in configs])
 
-    told = "scenes (extreme) · 8 clients · 24 rounds · 1 seed"
-    assert titles.describe(runs(preset("dfrost"))) == f"dfrost · {told}"
+    expected = "scenes (extreme) · 8 clients · 24 rounds · 1 seed"
+    assert titles.describe(runs(preset("dfrost"))) == f"dfrost · {expected}"
     slow = {"local.lr": 0.001, "graph.name": "ring"}
     both = runs(*(preset(name, **slow) for name in ("dfrost", "dpsgd_pt")))
-    assert titles.describe(both) == f"dfrost, dpsgd_pt · {told} · local.lr=0.001 · graph.name=ring"
+    assert (
+        titles.describe(both) == f"dfrost, dpsgd_pt · {expected} · local.lr=0.001 · graph.name=ring"
+    )
     mixed = runs(preset("dfrost", **slow), preset("dpsgd_pt"))
-    assert titles.describe(mixed) == f"dfrost, dpsgd_pt · {told}"
+    assert titles.describe(mixed) == f"dfrost, dpsgd_pt · {expected}"
     one = runs(preset("dfrost", **{"merge.lam": 0.1}), preset("davg_adam_pt"))
-    assert titles.describe(one) == f"dfrost, davg_adam_pt · {told} · merge.lam=0.1"
-    # Another part's own defaults are no change, nor is what only some runs of a method have.
+    assert titles.describe(one) == f"dfrost, davg_adam_pt · {expected} · merge.lam=0.1"
+    # Neither a replaced component's defaults nor settings of only some runs are changes.
     parts = [preset("dfrost", **{"graph.name": name}) for name in ("ring", "erdos_renyi")]
-    assert titles.describe(runs(*parts)) == f"dfrost · {told}"
-    own = runs(preset("dfrost")).assign(**{"merge.name": "gone.py:Mine", "merge.trim": 2})
-    assert titles.describe(own).endswith(f"{told} · merge.name=gone.py:Mine · merge.trim=2")
+    assert titles.describe(runs(*parts)) == f"dfrost · {expected}"
+    custom = runs(preset("dfrost")).assign(**{"merge.name": "gone.py:Mine", "merge.trim": 2})
+    assert titles.describe(custom).endswith(f"{expected} · merge.name=gone.py:Mine · merge.trim=2")
     head = runs(preset("fedopal", **{"head.name": "fedcgs"}))
     assert titles.describe(head).endswith(" · head.name=fedcgs")
-    cell = runs(preset("dfrost", **{"local.lr": 0.5}))  # with a part that a notebook defined
+    cell = runs(preset("dfrost", **{"local.lr": 0.5}))  # A component defined in a notebook.
     cell = cell.assign(**{"merge.name": "Trimmed", "merge.code": "1f"})
     assert titles.describe(cell).endswith(" · local.lr=0.5 · merge.name=Trimmed")
     many = {"merge.lam": 0.1, "merge.steps": 9, "prompts.count": 2, "local.steps": 1, **slow}
-    said = titles.describe(runs(preset("dfrost", **many))).split(" · ")
-    assert len(said) == 9 and said[-1] == "3 more settings changed"
+    output = titles.describe(runs(preset("dfrost", **many))).split(" · ")
+    assert len(output) == 9 and output[-1] == "3 more settings changed"
 
 
 def test_render_has_percent_bytes_and_the_best_row(written, rounds):
@@ -639,7 +637,7 @@ def test_numbers_have_three_digits(value, text):
 # Figures
 
 
-def test_the_curve_s_data_are_the_table_s(written, rounds):
+def test_curve_matches_the_table(written, rounds):
     table = tables.sweep_table(rounds)
     swept, reference = table[~table["reference"]], table[table["reference"]].iloc[0]
     figure = figures.epsilon_curve(rounds)
@@ -690,7 +688,7 @@ def test_another_key_gives_another_line(grid):
     assert line(axes, f"{records.LABEL}, graph.name=ring")[1][0] == pytest.approx(50)
 
 
-def test_names_on_the_horizontal_axis(grid):
+def test_categorical_x_axis(grid):
     axes = figures.sweep_curve(grid, "graph.name").axes[0]
     assert [label.get_text() for label in axes.get_xticklabels()] == ["complete", "ring"]
     x, y = line(axes, "dfrost, merge.lam=0.01")
@@ -699,7 +697,7 @@ def test_names_on_the_horizontal_axis(grid):
     np.testing.assert_allclose(line(axes, records.LABEL)[1], [60, 50])
 
 
-def test_methods_alone_stand_on_their_names(tmp_path):
+def test_methods_are_plotted_at_their_ticks(tmp_path):
     for method in ("dfrost", "davg_adam_pt"):
         records.write(tmp_path, "m", records.config(method=method))
     axes = figures.sweep_curve(reading.load(tmp_path / "m"), "method").axes[0]
@@ -718,7 +716,7 @@ def test_methods_alone_stand_on_their_names(tmp_path):
         (["alpha 0.01", "alpha 0.1", "alpha 1", "IID"], False),
     ],
 )
-def test_names_do_not_run_into_each_other(names, slanted):
+def test_tick_labels_do_not_overlap(names, slanted):
     figure, panels = canvas.canvas("title")
     panels[0].set_xlim(-0.5, len(names) - 0.5)
     scale(panels[0], [(name, float(place)) for place, name in enumerate(names)])
@@ -740,34 +738,34 @@ def test_rounds_curve_is_the_mean_over_seeds(written, rounds):
         np.testing.assert_allclose(y, final * np.array([1, 2, 3]) / 3)
 
 
-def test_a_search_has_a_dot_per_setting_and_the_best_rows(tmp_path, capsys):
-    """Not a line, a colour and a legend's entry for each of hundreds."""
+def test_large_search_uses_a_scatter_plot_and_best_rows(tmp_path, capsys):
     rng = np.random.default_rng(0)
     points = 10 ** rng.uniform(-3, 0, (70, 2))
     for number, (epsilon, lam) in enumerate(points):
         config = records.config(0, epsilon=epsilon, lam=lam)
         records.write(tmp_path, "s", config, accuracy=0.2 + 0.01 * number)
     rounds = reading.load(tmp_path / "s")
-    found = figures.sweep_curve(rounds, "merge.epsilon")
-    assert [axes.get_xlabel().split("(")[-1] for axes in found.axes] == [
+    result = figures.sweep_curve(rounds, "merge.epsilon")
+    assert [axes.get_xlabel().split("(")[-1] for axes in result.axes] == [
         "merge.epsilon)",
         "merge.lam)",
     ]
-    assert legend(found) == ["dfrost (70 settings)"]
-    for axes, values in zip(found.axes, points.T, strict=True):
+    assert legend(result) == ["dfrost (70 configurations)"]
+    for axes, values in zip(result.axes, points.T, strict=True):
         x, y = line(axes, "dfrost")
         assert dict(zip(x, y, strict=True)) == pytest.approx(
             {value: 20 + number for number, value in enumerate(values)}
         )
     assert len(figures.rounds_curve(rounds).axes[0].lines) == figures.MOST_LINES // 2
     report.report(str(tmp_path), "s")
-    said = capsys.readouterr().out
-    assert said.count("│ dfrost") == report.ROWS and "the best 60 of 70 rows" in said
+    output = capsys.readouterr().out
+    assert output.count("│ dfrost") == report.ROWS and "the best 60 of 70 rows" in output
     assert len(pd.read_csv(tmp_path / "figures" / "s.csv")) == 70
     records.write(tmp_path, "s", records.config(method="dpsgd_pt"), label="mean", accuracy=0.1)
     report.report(str(tmp_path), "s")
-    said = capsys.readouterr().out
-    assert said.count("│ dfrost") == report.ROWS and "│ mean" in said and "to mean, over" in said
+    output = capsys.readouterr().out
+    assert output.count("│ dfrost") == report.ROWS and "│ mean" in output
+    assert "to mean, paired" in " ".join(output.split())
 
 
 def test_one_run_and_only_references_can_be_drawn(rounds):
@@ -776,7 +774,7 @@ def test_one_run_and_only_references_can_be_drawn(rounds):
     assert legend(figures.rounds_curve(one, ())) == ["dfrost (1 run)"]
     references = rounds[rounds["label"] != ""]
     assert legend(figures.epsilon_curve(references)) == [f"{records.LABEL} (3 runs)"]
-    with pytest.raises(ValueError, match="no completed run in the records"):
+    with pytest.raises(ValueError, match="no run has completed"):
         figures.epsilon_curve(rounds.assign(status="running"))
 
 
@@ -817,7 +815,7 @@ def test_figures_for_a_paper(tmp_path, rounds, form, inches):
 def test_tables_for_latex(rounds):
     table = tables.sweep_table(rounds, "merge.epsilon")
     text = layout.latex(layout.render(table, "50 % of_all", report.PAGE))
-    assert r"\caption{50 \% of\_all. mean $\pm$ standard deviation" in text
+    assert r"\caption{50 \% of\_all. Mean $\pm$ standard deviation" in text
     body = text.partition(r"\toprule")[2].partition(r"\bottomrule")[0]
     rows = [
         line.strip().removesuffix(r" \\").split(" & ") for line in body.splitlines() if "&" in line
@@ -838,7 +836,7 @@ def test_figures_are_saved_to_uris(rounds):
 # Report
 
 
-def test_report_writes_what_it_says(tmp_path, capsys):
+def test_report_returns_the_written_paths(tmp_path, capsys):
     records.write_sweep(tmp_path, seeds=(0, 1))
     written = report.compare_report("merge.epsilon")(str(tmp_path), "eps")
     names = ["eps.csv", "eps.tex", "eps.png", "eps.svg", "eps_rounds.png", "eps_rounds.svg"]
@@ -857,7 +855,7 @@ def test_report_finds_sweeps_and_keys(tmp_path, capsys):
     records.write(tmp_path, "two", records.config(), status="running", upto=2)
     assert run_command(cli, ["report", str(tmp_path)]) == 0
     out = capsys.readouterr().out
-    assert "merge.lam" in out and "no run is completed yet: no figure" in out
+    assert "merge.lam" in out and "no run has completed yet" in out
     assert (tmp_path / "figures" / "one.png").exists()
     assert not (tmp_path / "figures" / "two.png").exists()
 
@@ -870,7 +868,7 @@ def test_report_errors_are_one_line(tmp_path, monkeypatch, capsys, arguments):
     assert error.startswith("error: ") and error.count("\n") == 1
 
 
-def test_a_notebook_shows_a_figure_that_pyplot_did_not_make(rounds, monkeypatch):
+def test_notebook_displays_figures_without_pyplot(rounds, monkeypatch):
     """Stand-in for IPython: a shell with a formatter that knows no matplotlib figures yet."""
 
     class Formatter:
@@ -896,7 +894,7 @@ def test_a_notebook_shows_a_figure_that_pyplot_did_not_make(rounds, monkeypatch)
     assert formatter.type_printers[Figure](figure).startswith(b"\x89PNG")
 
 
-def test_three_lines_without_a_display(written):
+def test_plotting_needs_no_display_torch_or_ray(written):
     code = f"""
 import fedscale
 from fedscale.report.figures import epsilon_curve
@@ -911,7 +909,7 @@ print(type(figure).__name__, [m for m in ("torch", "ray", "matplotlib.pyplot") i
 # Names and colours for a paper
 
 
-def test_parts_of_files_are_called_by_their_last_word_unless_two_would_be_the_same(tmp_path):
+def test_custom_components_get_unambiguous_short_names(tmp_path):
     for name in ("a/clipped.py:Clipped", "net.py:make", "other.py:make", "timm:resnet18", "ot"):
         records.write(tmp_path, "mine", records.config(rounds=2, name=name))
     with legends.used(tmp_path / "mine", reading.load(tmp_path / "mine", "runs")):
@@ -922,11 +920,11 @@ def test_parts_of_files_are_called_by_their_last_word_unless_two_would_be_the_sa
     assert legends.name("a/clipped.py:Clipped") == "a/clipped.py:Clipped"
 
 
-def test_names_and_colours_stand_everywhere_as_they_were_given(tmp_path, capsys):
+def test_display_names_and_colours_apply_everywhere(tmp_path, capsys):
     ours = "Ours_1 <b>$x$ & 5%[i]"
     records.write_sweep(tmp_path, epsilons=(0.1, 1.0))
-    asked = ["report", str(tmp_path), "--label", "dfrost", ours, "--color", "dfrost", "tab:red"]
-    assert run_command(cli, [*asked, "--label", "merge.epsilon", "ε"]) == 0
+    command = ["report", str(tmp_path), "--label", "dfrost", ours, "--color", "dfrost", "tab:red"]
+    assert run_command(cli, [*command, "--label", "merge.epsilon", "ε"]) == 0
     assert ours in capsys.readouterr().out
     latex = (tmp_path / "figures" / "eps.tex").read_text()
     assert r"Ours\_1 $<$b$>$\$x\$ \& 5\%[i]" in latex and "merge.epsilon" not in latex

@@ -1,4 +1,4 @@
-"""Seeds that are chosen by what the first ones said, and intervals that hold all the same."""
+"""Adaptive seeds and sequential confidence intervals."""
 
 import numpy as np
 import pytest
@@ -10,19 +10,19 @@ from fedscale.report import layout, sequential, tables
 from tests.support import records
 
 
-def test_looking_after_every_seed_finds_a_difference_in_5_percent_where_there_is_none():
+def test_false_positive_rate_is_5_percent():
     series = np.random.default_rng(0).standard_normal((4000, sequential.LAST))
-    wrong, usual = np.zeros((2, len(series)), bool)
+    wrong, uncorrected = np.zeros((2, len(series)), bool)
     for n in range(sequential.FIRST, sequential.LAST + 1):
         seen = series[:, :n]
         sizes = abs(seen.mean(1)) / seen.std(1, ddof=1)
         wrong |= sizes > sequential.half_width(1, n)
-        usual |= sizes > stats.t.isf(0.025, n - 1) / n**0.5
+        uncorrected |= sizes > stats.t.isf(0.025, n - 1) / n**0.5
     assert 0.04 < wrong.mean() < 0.06
-    assert usual.mean() > 0.2  # of Student's own interval
+    assert uncorrected.mean() > 0.2  # The uncorrected t-interval.
 
 
-def test_more_comparisons_widen_the_interval_and_more_seeds_narrow_it():
+def test_interval_widens_with_comparisons_and_narrows_with_seeds():
     widths = [sequential.half_width(1, 10, count) for count in (1, 2, 10, 500, 10_000)]
     assert widths == sorted(widths) and widths[0] < widths[3] == widths[4]
     widths = [sequential.half_width(1, seeds) for seeds in range(1, 31)]
@@ -47,7 +47,30 @@ def test_verdicts(differences, within, word):
     assert sequential.judge(differences, within).word == word
 
 
-def test_the_table_of_such_a_sweep_says_why_a_point_has_no_more_seeds(tmp_path):
+@pytest.mark.parametrize(
+    ("correct", "lead", "decided"),
+    [((61, 70, 66), 1, False), ((61, 70, 66), 20, True), ((61, 61, 61), 1, True)],
+)
+def test_chance_ties_are_not_significant(tmp_path, correct, lead, decided):
+    """One more correct sample in each of three seeds decides only between deterministic methods."""
+    for seed, count in enumerate(correct):
+        records.write(tmp_path, "s", records.config(seed, 2), accuracy=(count + lead) / 100)
+        records.write(tmp_path, "s", records.config(seed, 2, "b"), label="b", accuracy=count / 100)
+    row = tables.sweep_table(load(tmp_path / "s"), until=0).iloc[0]
+    assert row["verdict"] == ("better" if decided else "open")
+    if len({*correct}) > 1:
+        assert row["difference_ci"] == pytest.approx(sequential.half_width(0.01, 3))
+
+
+def test_configuration_with_a_diverged_seed_is_not_the_baseline(tmp_path):
+    for seed, status in enumerate(("completed", "diverged")):
+        records.write(tmp_path, "s", records.config(seed, 2, "fragile"), status, accuracy=0.9)
+        records.write(tmp_path, "s", records.config(seed, 2, "stable"), accuracy=0.5)
+    table = tables.sweep_table(load(tmp_path / "s"), until=0)
+    assert table["verdict"].tolist() == ["not completed", ""]
+
+
+def test_table_shows_verdicts(tmp_path):
     rng = np.random.default_rng(0)
     for epsilon, mean in ((0.01, 0.68), (0.1, 0.675), (0.5, 0.5)):
         for seed in range(4):
@@ -56,43 +79,43 @@ def test_the_table_of_such_a_sweep_says_why_a_point_has_no_more_seeds(tmp_path):
     folder = str(tmp_path / "s")
     assert sequential.remembered(folder) is None
     rounds = load(folder)
-    usual = tables.sweep_table(rounds)
+    uncorrected = tables.sweep_table(rounds)
     sequential.remember(folder, 1.0)
     table = tables.sweep_table(rounds, until=sequential.remembered(folder))
     assert table["verdict"].tolist() == ["", "open", "worse"]
-    np.testing.assert_allclose(table["difference"], usual["difference"])
-    assert (table["difference_ci"] > 2 * usual["difference_ci"])[1:].all()
+    np.testing.assert_allclose(table["difference"], uncorrected["difference"])
+    assert (table["difference_ci"] > 2 * uncorrected["difference_ci"])[1:].all()
     shown = layout.render(table)
-    assert "verdict" in [column.header for column in shown.columns]
-    assert "although the seeds were chosen" in shown.caption
+    assert "verdict" in [str(column.header) for column in shown.columns]
+    assert "corrected for adaptive stopping" in shown.caption
 
 
-def test_a_sweep_goes_on_until_every_point_is_decided(tmp_path):
+def test_sweep_adds_seeds_until_decided(tmp_path):
     small = {"data.clients": 2, "data.train_size": 200, "data.test_size": 100}
     small |= {"regime.participation": 1, "data.partition": "iid", "rounds": 2}
 
-    def made():
+    def run_sweep():
         grid = {"local.lr": [1e-9, 0.05]}
         sweep = fs.Sweep("fedavg", grid=grid, until="decided", name="s", overrides=small)
         sweep.run(address="local", workers=0, results=str(tmp_path))
         return sweep
 
-    first = made()
+    first = run_sweep()
     table = first.table()
     assert table["verdict"].tolist() == ["worse", ""]
     seeds = table["runs"].tolist()
     assert sequential.FIRST <= seeds[0] == seeds[1] < sequential.LAST
-    again = made()
+    again = run_sweep()
     assert again.table()["runs"].tolist() == seeds
-    assert again.runs["start"].max() == first.runs["start"].max()  # nothing was made anew
+    assert again.runs["start"].max() == first.runs["start"].max()  # Nothing was rerun.
 
 
 @pytest.mark.parametrize("until", ["soon", 0, -1, float("nan"), 1000])
-def test_until_is_a_number_of_points_or_decided(until):
-    with pytest.raises(fs.ConfigError, match=r"until=.*allowed: decided, or a number of points"):
+def test_invalid_until_is_rejected(until):
+    with pytest.raises(fs.ConfigError, match=r"until=.*decided"):
         fs.Sweep("fedavg", until=until).run(dry_run=True)
 
 
-def test_a_search_has_no_use_for_more_seeds():
-    with pytest.raises(fs.ConfigError, match="until: asks for more seeds of a grid"):
+def test_until_is_rejected_for_a_search():
+    with pytest.raises(fs.ConfigError, match=r"until.*grid"):
         fs.Sweep("fedavg", grid={"local.lr": [0.1]}, search=2, until=1).run(dry_run=True)

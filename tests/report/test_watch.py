@@ -1,4 +1,4 @@
-"""`fedscale watch`: what the records say of a sweep that is under way."""
+"""`fedscale watch`: the status of a running sweep."""
 
 import json
 from datetime import datetime, timedelta, timezone
@@ -10,26 +10,26 @@ from fedscale.sweep.options import run_command
 from tests.support import records
 
 
-def test_it_tells_what_runs_what_is_best_and_what_failed(tmp_path, capsys):
+def test_status_lists_running_best_and_failed_runs(tmp_path, capsys):
     records.write_sweep(tmp_path, epsilons=(0.1, 1.0), seeds=(0, 1))
     records.write(tmp_path, "eps", records.config(7), status="running", upto=4, accuracy=0.9)
     failed = records.write(tmp_path, "eps", records.config(8), status="failed", upto=0)
     with lock.claimed(tmp_path / "eps", lambda: None):
         assert run_command(cli, ["watch", str(tmp_path)]) == 0
-    said = capsys.readouterr().out
-    assert "eps: 8 runs: 1 running, 6 completed, 1 failed" in said
-    assert "4/6" in said and f"{failed}: failed: " in said and "min left" not in said
+    output = capsys.readouterr().out
+    assert "eps: 8 runs: 1 running, 6 completed, 1 failed" in output
+    assert "4/6" in output and f"{failed}: failed: " in output and "min left" not in output
     assert run_command(cli, ["watch", str(tmp_path)]) == 0
-    said = capsys.readouterr().out
-    assert "1 unfinished, 6 completed, 1 failed; no sweep writes here now" in said
+    output = capsys.readouterr().out
+    assert "1 unfinished, 6 completed, 1 failed; the sweep is not running" in output
     plan = f'{{"runs": 20, "rounds": 90, "since": "{provenance.now()}"}}'
     files.write_bytes(tmp_path / "eps", "_plan.json", plan.encode())
     assert run_command(cli, ["watch", str(tmp_path), "--sweep", "eps", "--once"]) == 0
     assert "eps: 8 of 20 runs" in capsys.readouterr().out
 
 
-def test_the_time_left_counts_what_resumed_runs_had_before(tmp_path, capsys):
-    """Two runs of 100 rounds, 10 minutes ago: one went on from 80, the other began."""
+def test_time_estimate_excludes_rounds_before_resume(tmp_path, capsys):
+    """Two runs of 100 rounds started 10 minutes ago, one of them by resuming from round 80."""
     now = datetime.now(timezone.utc)
     since = (now - timedelta(minutes=10)).isoformat(timespec="seconds")
     begun = {}
@@ -46,10 +46,11 @@ def test_the_time_left_counts_what_resumed_runs_had_before(tmp_path, capsys):
     assert "about 22 min left" in capsys.readouterr().out  # 82 rounds, 38 took 10 minutes
 
 
-def test_a_place_without_sweeps_is_one_line(tmp_path, capsys):
+def test_folder_without_sweeps_gives_one_error(tmp_path, capsys):
     assert run_command(cli, ["watch", str(tmp_path)]) == 2
     assert capsys.readouterr().err.count("\n") == 1
 
 
-def test_a_curve_is_a_row_of_bars():
+def test_sparkline():
     assert bars([0, 0.5, 1]) == "▁▅█" and len(bars([0.1] * 100)) == 20
+    assert bars([-3.0, -0.2, 7.0]) == "▁▁█"

@@ -1,4 +1,4 @@
-"""Synthetic records of runs, written through the store."""
+"""Synthetic run results for tests, written through the real store."""
 
 import hashlib
 import json
@@ -110,9 +110,9 @@ def write(
     error=1.0,
     links=True,
 ):
-    """Write a run of which every second round is measured; return its run_id.
+    """Write a run that is evaluated every second round, and return its ID.
 
-    Accuracy and consensus error are those of the last round, and linear in the round before.
+    Accuracy and consensus error grow linearly to the given final values.
     """
     record = run_record(config, status, label)
     store.write_run(root, sweep, record)

@@ -1,4 +1,4 @@
-"""Numbers as labels: how they are read, learnt and scored."""
+"""Regression: parsing, training on and evaluating continuous labels."""
 
 import numpy as np
 import pytest
@@ -19,8 +19,8 @@ def samples(count=300):
 
 
 @pytest.fixture
-def own(tmp_path, monkeypatch):
-    """A function that writes a table with these labels; returns its path."""
+def write_csv(tmp_path, monkeypatch):
+    """Return a function that writes a CSV file with the given labels and returns its path."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
 
     def write(labels, name="table.csv", mark=","):
@@ -42,8 +42,8 @@ def preset(data, method="fedavg", **keys):
 
 
 @pytest.mark.parametrize("method", ["fedavg", "scaffold", "dpsgd"])
-def test_fractions_among_the_labels_make_a_regression(own, method):
-    run = preset(own([f"{v:.2f}" for v in samples()[1]]), method, **{"graph.degree": 2})
+def test_fractional_labels_select_regression(write_csv, method):
+    run = preset(write_csv([f"{v:.2f}" for v in samples()[1]]), method, **{"graph.degree": 2})
     assert run.task == Numbers() and "predicted as numbers" in "".join(run.data.facts.notes)
     assert from_json(run.json_text()) == run
     done = fs.run(run)
@@ -52,23 +52,25 @@ def test_fractions_among_the_labels_make_a_regression(own, method):
     assert last["rmse"] == pytest.approx(done.clients["rmse"].tail(4).mean())
     test = run.data.load().test
     truth = test.targets
-    found = fs.load_model(done)(test.images[0][test.rows]).numpy()
-    error = np.square(found - truth)
+    result = fs.load_model(done)(test.images[0][test.rows]).numpy()
+    error = np.square(result - truth)
     assert np.sqrt(error.mean()) == pytest.approx(done.clients["rmse"].iloc[-4], rel=1e-3)
     assert 1 - error.mean() / truth.var() == pytest.approx(done.clients["r2"].iloc[-4], rel=1e-3)
 
 
-def test_whole_numbers_are_amounts_where_the_task_says_so(own):
-    place = own([f"{v:.0f}" for v in samples()[1]])
-    assert preset(place).task.key == "classes"
-    run = preset(place, **{"task.name": "numbers"})
+def test_integer_labels_can_be_regression_targets(write_csv):
+    path = write_csv([f"{v:.0f}" for v in samples()[1]])
+    assert preset(path).task.key == "classes"
+    run = preset(path, **{"task.name": "numbers"})
     assert run.data.load().num_classes == 10 and len(run.data.load().test) > 50
-    assert run.run_id != preset(place).run_id and preset(place).data.amounts is False
-    assert run.replace({"task.name": "classes"}).run_id == preset(place).run_id
+    assert preset(path, **{"task.name": "regression"}).run_id == run.run_id
+    assert preset(path, **{"task.name": "classification"}).run_id == preset(path).run_id
+    assert run.run_id != preset(path).run_id and preset(path).data.amounts is False
+    assert run.replace({"task.name": "classes"}).run_id == preset(path).run_id
     assert fs.run(run).rounds["r2_mean"].iloc[-1] > 0.8
 
 
-def test_arrays_with_negative_whole_numbers(own):
+def test_negative_integer_targets(write_csv):
     x, y = samples()
     data = x, (y - 40).round().astype(int)
     keys = {key: value for key, value in KEYS.items() if key != "data.name"}
@@ -78,8 +80,7 @@ def test_arrays_with_negative_whole_numbers(own):
         fs.preset("fedavg", "offline", keys, data=data)
 
 
-def test_arrays_with_other_labels_are_other_data():
-    """Though the same samples lie in the same ranges."""
+def test_rescaled_targets_change_the_run_id():
     x, y = samples()
     keys = {key: value for key, value in KEYS.items() if key != "data.name"}
     for labels in (y, y.round().astype(int)):
@@ -91,47 +92,49 @@ def test_arrays_with_other_labels_are_other_data():
         assert runs[0].run_id != runs[1].run_id and means[1] == pytest.approx(2 * means[0])
 
 
-def test_labels_as_people_write_them(own):
+def test_formatted_and_missing_labels(write_csv):
     labels = [f"{v:.2f}" for v in samples()[1]]
-    assert preset(own([*labels[:-1], '"1,234.50"'])).data.load().train.targets.max() == 1234.5
+    assert preset(write_csv([*labels[:-1], '"1,234.50"'])).data.load().train.targets.max() == 1234.5
     with pytest.raises(ConfigError, match="1 of 300 labels are missing"):
-        preset(own([*labels[:-1], "n/a"], "gap.csv"))
+        preset(write_csv([*labels[:-1], "n/a"], "gap.csv"))
     with pytest.raises(ConfigError, match="'cheap' in row 300 is no number, as others are"):
-        preset(own([*labels[:-1], "cheap"], "word.csv"))
-    whole = preset(own([f'"{1000 + v:,.0f}"' for v in samples()[1]], "thousands.csv"))
+        preset(write_csv([*labels[:-1], "cheap"], "word.csv"))
+    whole = preset(write_csv([f'"{1000 + v:,.0f}"' for v in samples()[1]], "thousands.csv"))
     assert whole.task.key == "classes" and "1040" in whole.data.facts.classes
 
 
-def test_decimal_commas(own):
+def test_decimal_commas(write_csv):
     labels = [f"{v:.2f}" for v in samples()[1]]
-    found = [
-        preset(own([v.replace(".", p) for v in labels], f"{n}.csv", mark)).data.load().train.targets
+    result = [
+        preset(write_csv([v.replace(".", p) for v in labels], f"{n}.csv", mark))
+        .data.load()
+        .train.targets
         for n, (mark, p) in enumerate([(",", "."), (";", ",")])
     ]
-    assert found[0] == pytest.approx(found[1])
+    assert result[0] == pytest.approx(result[1])
 
 
-def test_a_feature_that_is_the_label_is_named():
+def test_label_leakage_is_reported():
     x, y = samples()
     run = fs.preset("fedavg", "offline", {"backbone.name": "mlp"}, data=(np.c_[x, 2 * y], y))
     assert "number 5 of samples alone tells the label" in "".join(run.data.facts.notes)
 
 
-def test_refusals(own):
-    whole = own(["7.5"] * 300)
+def test_invalid_configurations_are_rejected(write_csv):
+    whole = write_csv(["7.5"] * 300)
     with pytest.raises(ConfigError, match=r"all labels are 7.5: there is nothing to predict"):
         preset(whole)
     with pytest.raises(ConfigError, match=r"task.name=numbers: the labels .* are classes"):
         fs.preset("fedavg", "offline", {"task.name": "numbers"})
-    place = own([f"{v:.2f}" for v in samples()[1]], "other.csv")
+    path = write_csv([f"{v:.2f}" for v in samples()[1]], "other.csv")
     with pytest.raises(ConfigError, match=r"task.name=classes: the labels .* have fractions"):
-        preset(place, **{"task.name": "classes"})
+        preset(path, **{"task.name": "classes"})
     for key, value in (("head.name", "ridge"), ("metric.name", "f1"), ("merge.name", "ntk")):
         with pytest.raises(ConfigError, match=f"{key}={value}: needs .*task.name=classes"):
-            preset(place, **{key: value})
+            preset(path, **{key: value})
 
 
-def test_no_sample_has_no_loss():
+def test_padding_has_no_loss():
     labels = torch.tensor([1.0, float("nan")])
     outputs = torch.tensor([[3.0], [5.0]], requires_grad=True)
     losses = Numbers().padded(outputs, labels)
@@ -139,7 +142,7 @@ def test_no_sample_has_no_loss():
     assert losses.tolist() == [4, 0] and outputs.grad.tolist() == [[4], [0]]
 
 
-def test_measures_are_found_from_settings():
+def test_metrics_are_derived_from_settings():
     assert [each.name for each in measures.of({"task.measures": "r2 rmse"})] == ["r2", "rmse"]
     assert measures.score({}).mean == "accuracy_mean" and measures.score({}).factor == 100
     assert measures.score({"task.measures": "top_5"}).label == "top 5"
@@ -152,14 +155,14 @@ class Huber(fs.Numbers):
 
     def losses(self, outputs, labels):
         assert labels.isfinite().all()  # also where batches are padded
-        apart = outputs[..., 0] - labels
-        return torch.nn.functional.huber_loss(apart, 0 * apart, reduction="none", delta=self.delta)
+        error = outputs[..., 0] - labels
+        return torch.nn.functional.huber_loss(error, 0 * error, reduction="none", delta=self.delta)
 
 
-def test_a_loss_of_ones_own(own):
-    place = own([f"{v:.2f}" for v in samples()[1]])
+def test_custom_loss(write_csv):
+    path = write_csv([f"{v:.2f}" for v in samples()[1]])
     keys = {key: value for key, value in KEYS.items() if key != "data.name"}
-    keys |= {"data.name": place, "local.batch_size": 7, "data.partition": "dirichlet"}
+    keys |= {"data.name": path, "local.batch_size": 7, "data.partition": "dirichlet"}
     small, large = (
         fs.run(fs.preset("fedavg", "offline", keys, task=Huber(delta=delta)))
         for delta in (0.1, 1e6)
@@ -168,4 +171,4 @@ def test_a_loss_of_ones_own(own):
     assert small.config.run_id != plain.config.run_id
     assert small.rounds["r2_mean"].iloc[-1] > 0
     first = large.rounds["loss"].iloc[0] / plain.rounds["loss"].iloc[0]
-    assert 0.4 < first < 0.8  # of large errors Huber's is ½ e², which is descended more slowly
+    assert 0.4 < first < 0.8  # With a large delta, the Huber loss is half the squared error.
