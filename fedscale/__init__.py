@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from fedscale.payload import Payload
     from fedscale.records.loading import load
     from fedscale.regimes.base import Regime
+    from fedscale.server_optimizers.base import ServerOptimizer
     from fedscale.sweep import Axis, Sweep
     from fedscale.tasks.base import Task
     from fedscale.tasks.classification import Classes
@@ -62,6 +63,7 @@ _MODULE_OF = {
     "Local": "local.base",
     "Optimizer": "local.optimizers",
     "Merge": "merge.base",
+    "ServerOptimizer": "server_optimizers.base",
     "Graph": "graphs.base",
     "Regime": "regimes.base",
     "Head": "heads.base",
@@ -89,6 +91,7 @@ __all__ = [
     "Regime",
     "Run",
     "RunConfig",
+    "ServerOptimizer",
     "Step",
     "Sweep",
     "Task",

@@ -1,12 +1,13 @@
-"""Every method as a value: what its paper decides, by slots. `preset` puts it on a scale.
+"""The built-in methods and the scales they run at. `preset` combines the two.
 
-A part names only the settings that the method fixes; the scale of its family says the rest.
+A method sets only what defines the algorithm. Its family's scale supplies the dataset, the model
+and the remaining hyperparameters.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -23,6 +24,7 @@ from fedscale.local.fedprox import FedProx
 from fedscale.local.optimizers import SAM, SGD, Adam, Mixed
 from fedscale.local.scaffold import Scaffold
 from fedscale.merge.distilled import Coboosting, Dense
+from fedscale.merge.fedbn import FedBN
 from fedscale.merge.mean import Mean
 from fedscale.merge.ntk import NTK
 from fedscale.merge.ot import OT
@@ -34,11 +36,12 @@ from fedscale.regimes.gossip import Gossip
 from fedscale.regimes.server import Server
 from fedscale.regimes.ssdfl.cycles import CSTC, PDFL, SDFL, SSDFL, STC
 from fedscale.regimes.tthf import TTHF
+from fedscale.server_optimizers.fedopt import ServerAdagrad, ServerAdam, ServerSGD, ServerYogi
 
 
 @dataclass(frozen=True)
 class Method:
-    """One method: the family whose scales it runs at, and what it decides itself."""
+    """A named algorithm: its components and settings, and the family whose scales it uses."""
 
     family: str
     parts: Mapping[str, Any]
@@ -63,7 +66,7 @@ gossip = _method("prompts", {"regime": Gossip(), "head": Trained()})
 carried = {"optimizer": Adam(carry=True)}
 by_adam = partial(gossip, optimizer=Adam(), offline=carried, pretrained=carried)
 by_sgd = partial(gossip, merge=Mean())
-# Before the published transformer heads need a tenth of the rates, prompts a hundredth or less.
+# On the pretrained model, heads need about 1/10 of the learning rate and prompts 1/100 or less.
 by_momentum = partial(
     by_sgd,
     optimizer=SGD(momentum=0.99),
@@ -94,9 +97,9 @@ served = partial(
 )
 untrained = partial(once, prompts=Prompts(count=0), regime=Server(average="uniform"))
 FEW = {"head.lam": 1e3}
-"""Of ridge heads where there are only 1,000 images for 384 features."""
+"""Stronger ridge regularization, for 384 features with only 1,000 training images."""
 SLOW, SLOWER = {"local.prompt_lr": 0.001}, {"local.prompt_lr": 0.0003}
-"""Clients whose prompts stay close have statistics that fit the averaged ones."""
+"""Low learning rates keep prompts similar, so clients' statistics fit the averaged prompts."""
 
 distilled = _method("distilled", {"rounds": 1, "optimizer": SGD(momentum=0.9), "regime": Server()})
 
@@ -108,15 +111,16 @@ QUICK: dict[str, Any] = {
 }
 
 ALIKE = {"local": Train(prompt_lr=1e-4)}
-"""PFPT merges prompts that are alike; others become up to four times as many in every round."""
+"""PFPT merges only similar prompts. At higher learning rates their number can quadruple per round.
+"""
 
 
 def _distilled(kind: type[Dense | Coboosting]) -> Method:
     return distilled(merge=kind(epochs=200), offline={"merge": kind(**QUICK)})
 
 
-METHODS: dict[str, Method] = {
-    # D-FROST and its baselines: prompts alone (pt), or a pool of prompts (pp)
+_DEFINITIONS = {
+    # D-FROST and its baselines: prompt tuning (pt) or a prompt pool (pp)
     "dfrost": by_adam(merge=OT()),
     "davg_adam_pt": by_adam(merge=Mean()),
     "dfedavgm_pt": by_momentum(),
@@ -171,15 +175,21 @@ METHODS: dict[str, Method] = {
     "fedpft": untrained(head=FedPFT()),
     "fedavg_oneshot": once(),
     "local": once(regime=Server(average="none")),
-    # Prompts alone travel, to a server and back, in several rounds
+    # Multi-round prompt tuning with a server
     "fedprompt": served(merge=Mean(head="local"), offline={"local": Train(epochs=1)}),
     "promptfl": served(prompts=Text(count=16)),
     "fedotp": served(prompts=Aligned(count=16)),
+    # One-shot distillation
     "dense": _distilled(Dense),
     "coboosting": _distilled(Coboosting),
-    # Whole networks over many rounds: a server that samples clients, or gossip
+    # Multi-round training of full models, with client sampling on a server or with gossip
     "fedavg": networks(regime=Server()),
     "fedprox": networks(regime=Server(), local=FedProx(mu=0.01)),
+    "fedavgm": networks(regime=Server(), server=ServerSGD(momentum=0.9)),
+    "fedadam": networks(regime=Server(), server=ServerAdam()),
+    "fedyogi": networks(regime=Server(), server=ServerYogi()),
+    "fedadagrad": networks(regime=Server(), server=ServerAdagrad()),
+    "fedbn": networks(regime=Server(), merge=FedBN(), backbone=MLP()),
     "scaffold": sampling(local=Scaffold()),
     "feddyn": sampling(local=FedDyn(alpha=0.1)),
     "ditto": sampling(local=Ditto(lam=0.1)),
@@ -193,14 +203,99 @@ METHODS: dict[str, Method] = {
     ),
     "ntkdfl": mixing(backbone=MLP(), merge=NTK()),
 }
-"""Every method of the three papers and what they compare with, and what is common elsewhere."""
+
+_SUMMARIES_BY_PAPER = {
+    "D-FROST, arXiv:2609.01802": {
+        "dfrost": "Decentralized prompt tuning with optimal-transport aggregation",
+        "davg_adam_pt": "Decentralized prompt tuning with Adam and plain averaging",
+        "dfedavgm_pt": "Decentralized prompt tuning with momentum SGD and averaging",
+        "dfedsam_pt": "Decentralized prompt tuning with sharpness-aware minimization",
+        "dpsgd_pt": "Decentralized prompt tuning with one SGD epoch per round",
+        "dfrost_pp": "dfrost with a prompt pool",
+        "davg_adam_pp": "davg_adam_pt with a prompt pool",
+        "dfedavgm_pp": "dfedavgm_pt with a prompt pool",
+        "dfedsam_pp": "dfedsam_pt with a prompt pool",
+        "dpsgd_pp": "dpsgd_pt with a prompt pool",
+    },
+    "Weng et al. 2024, arXiv:2502.19752": {
+        "pfpt": "Probabilistic prompt aggregation on a server",
+        "pfpt_dec": "Probabilistic prompt aggregation among graph neighbours",
+    },
+    "SSD-FL, arXiv:2606.06687": {
+        "ssdfl": "Serverless training within clusters, then mixing across them",
+        "sdfl": "Decentralized training with all clients in one cluster",
+        "pdfl": "Isolated local training with periodic mixing",
+        "stc": "One cluster with randomly available links",
+        "cstc": "Random clusters with randomly available links",
+    },
+    "Lin et al. 2021, arXiv:2103.10481": {
+        "tthf": "Gossip within clusters, with periodic server aggregation"
+    },
+    "FedOPAL, arXiv:2607.08368": {
+        "fedopal": "One-shot proximal prompt tuning with a closed-form classifier",
+        "fedopal_restat": "Variant of fedopal that recomputes statistics after averaging",
+        "fedopal_gossip": "Variant of fedopal that uses gossip instead of a server",
+    },
+    "He et al. 2025, arXiv:2405.16240": {"afl": "One-shot ridge regression on frozen features"},
+    "Guan et al. 2025, arXiv:2503.06962": {
+        "fedcgs": "One-shot Gaussian classifier from feature statistics"
+    },
+    "Beitollahi et al. 2024, arXiv:2402.01862": {
+        "fedpft": "One-shot classifier trained on samples from clients' Gaussian mixtures"
+    },
+    "": {"local": "Local training only, without communication"},
+    "Zhao et al. 2022, arXiv:2208.12268": {"fedprompt": "Averaged prompts with personalized heads"},
+    "Guo et al. 2022, arXiv:2208.11625": {"promptfl": "Averaged prompts for a text encoder"},
+    "Li et al. 2024, arXiv:2403.00041": {
+        "fedotp": "Global and personalized text prompts, aligned by optimal transport"
+    },
+    "Zhang et al. 2022, arXiv:2112.12371": {"dense": "One-shot data-free distillation"},
+    "Dai et al. 2024, arXiv:2402.15070": {
+        "coboosting": "One-shot distillation with hard samples and learned ensemble weights"
+    },
+    "McMahan et al. 2017, arXiv:1602.05629": {
+        "fedavg": "Local SGD with weighted averaging on a server",
+        "fedavg_oneshot": "One round of averaging prompts and heads",
+    },
+    "Li et al. 2020, arXiv:1812.06127": {"fedprox": "FedAvg with a proximal term"},
+    "Hsu et al. 2019": {"fedavgm": "FedAvg with server momentum"},
+    "Reddi et al. 2021, arXiv:2003.00295": {
+        "fedadam": "FedAvg with Adam on the server",
+        "fedyogi": "FedAvg with Yogi on the server",
+        "fedadagrad": "FedAvg with Adagrad on the server",
+    },
+    "Li et al. 2021, arXiv:2102.07623": {"fedbn": "FedAvg with personalized BatchNorm layers"},
+    "Karimireddy et al. 2020, arXiv:1910.06378": {
+        "scaffold": "Control variates against client drift"
+    },
+    "Acar et al. 2021, arXiv:2111.04263": {"feddyn": "Dynamic regularization against client drift"},
+    "Li et al. 2021, arXiv:2012.04221": {"ditto": "Personalized models tied to a global model"},
+    "Lian et al. 2017, arXiv:1705.09056": {"dpsgd": "Decentralized SGD with gossip averaging"},
+    "Sun et al. 2021, arXiv:2104.11375": {"dfedavgm": "Decentralized FedAvg with momentum"},
+    "Nedić et al. 2017, arXiv:1607.03218": {"tracking": "Decentralized gradient tracking"},
+    "Tang et al. 2018, arXiv:1803.07068": {"d2": "Decentralized SGD corrected for non-IID data"},
+    "Thompson et al. 2025, arXiv:2410.01922": {
+        "ntkdfl": "Decentralized neural tangent kernel updates"
+    },
+}
+
+
+def _with_description(name: str, method: Method) -> Method:
+    for paper, summaries in _SUMMARIES_BY_PAPER.items():
+        if name in summaries:
+            return replace(method, summary=summaries[name], paper=paper)
+    return method
+
+
+METHODS = {name: _with_description(name, method) for name, method in _DEFINITIONS.items()}
+"""All built-in methods, by name."""
 
 PUBLISHED: dict[str, Any] = {
     "backbone.name": "hf:facebook/dinov2-small",
     "backbone.image_size": 56,
     "data": Dirichlet(name="cifar10", clients=8, train_size=1000, test_size=300, eval_size=60),
 }
-"""A transformer that others published, and photographs."""
+"""The model and data of the `pretrained` scale: DINOv2 on a CIFAR-10 subset."""
 
 SCALES: dict[str, dict[str, dict[str, Any]]] = {
     "prompts": {
@@ -264,7 +359,7 @@ SCALES: dict[str, dict[str, dict[str, Any]]] = {
         },
     },
     "distilled": {
-        # As the authors of Co-Boosting run both.
+        # The Co-Boosting paper's setup for both methods.
         "paper": {
             "data": Dirichlet(name="cifar10", clients=10),
             "backbone": CNN(),
@@ -299,8 +394,8 @@ SCALES: dict[str, dict[str, dict[str, Any]]] = {
         },
     },
 }
-"""Family → scale → parts, and keys as they are typed.
+"""Components and settings for each method family and scale.
 
-`paper`: the papers' data and networks. `offline`: two CPU cores, and nothing to download.
-`pretrained`: two CPU cores.
+`paper` uses the papers' datasets and models. `offline` runs on two CPU cores without downloads.
+`pretrained` runs on two CPU cores with a downloaded model and dataset.
 """

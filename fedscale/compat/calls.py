@@ -15,6 +15,7 @@ import numpy as np
 from fedscale.compat import clusters, settings
 from fedscale.compat.decorators import called_by_package, warn_once
 from fedscale.part import ConfigError
+from fedscale.records.keys import SPELLINGS
 
 if TYPE_CHECKING:
     from fedscale.config import RunConfig
@@ -56,7 +57,9 @@ def preset(
         with_parts = not changes.keys().isdisjoint(settings.EVERY)  # a9610d0 had no components
         return _build_leniently(make, changes, spare, with_parts or called_by_package())
     except ConfigError as error:
-        before = {key: settings.replaced(key) for key in overrides or ()}
+        before = {
+            key: settings.replaced(key) for key in overrides or () if key not in settings.REUSED
+        }
         notes = [f"{key} is now {new_key}" for key, new_key in before.items() if key != new_key]
         if method in settings.ANOTHER and any(key.startswith("prompts.") for key in changes):
             notes.append(f"{method} is {settings.ANOTHER[method]}")
@@ -76,9 +79,25 @@ def replace(
     return original(run, changes, spare)
 
 
+def _means_server_optimizer(changes: Settings, run: RunConfig) -> bool:
+    """Return whether `server.name` and `server.lr` have their current meaning in these overrides.
+
+    In release a9610d0 they configured distillation, which only one-shot methods use.
+    """
+    from fedscale.methods import METHODS
+
+    name = changes.get("server.name", changes.get("server", "none"))
+    if name != "none" or run.server is not None:
+        return name not in settings.DISTILLATION
+    distils = changes.get("merge.name", run.merge.key) in settings.DISTILLATION
+    return not distils and getattr(METHODS.get(run.method), "parts", {}).get("rounds") != 1
+
+
 def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
     """Translate overrides to current keys, given the configuration they will be applied to."""
-    translated = settings.today(changes)
+    current = settings.REUSED if _means_server_optimizer(changes, run) else ()
+    translated = settings.today({key: changes[key] for key in changes if key not in current})
+    translated |= {key: changes[key] for key in current if key in changes}
     if run.prompts is None and "prompts.init" in translated:
         translated["backbone.init"] = translated.pop("prompts.init")
     if (
@@ -355,13 +374,19 @@ def load(original: Any, *args: Any, **kwargs: Any) -> Any:
     from fedscale.compat.frames import Records
 
     where = kwargs.get("where") or (args[2] if len(args) > 2 else None) or {}
-    legacy_filters = {key: where[key] for key in clusters.GONE if key in where}
-    if legacy_filters or not where.keys().isdisjoint({*settings.RENAMED, *settings.CHOSEN}):
-        where = settings.today(
-            {key: value for key, value in where.items() if key not in legacy_filters}
-        )
+    # These columns may exist only under another name, so they are filtered after loading.
+    deferred = {key: where[key] for key in (*clusters.GONE, *settings.REUSED) if key in where}
+    if deferred or not where.keys().isdisjoint({*settings.RENAMED, *settings.CHOSEN, *SPELLINGS}):
+        where = settings.today({key: value for key, value in where.items() if key not in deferred})
+        for key in where.keys() & SPELLINGS:
+            where[key] = [SPELLINGS[key].get(name, name) for name in _as_list(where[key])]
         args, kwargs = args[:2], {**kwargs, "where": where}
     table = Records(original(*args, **kwargs))
-    for key, value in legacy_filters.items():
-        table = table[table[key].isin(value if isinstance(value, list | tuple) else [value])]
-    return table.reset_index(drop=True) if legacy_filters else table
+    for key, value in deferred.items():
+        column, wanted = table[key], _as_list(value)
+        table = table[column.isin(wanted) | (column.isna() & ("none" in wanted))]
+    return table.reset_index(drop=True) if deferred else table
+
+
+def _as_list(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, list | tuple | set) else [value]

@@ -51,7 +51,9 @@ def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
     rows, packed = original(*args)
     names = rows.column_names
     first = pa.scalar(False)
-    if "config" in names and not {*names}.isdisjoint(settings.RENAMED):
+    reused = {key: rows[key] for key in settings.REUSED if key in names}
+    has_old_columns = not (settings.RENAMED.keys() - settings.REUSED).isdisjoint(names)
+    if "config" in names and has_old_columns:
         first = pa.array([settings.is_first(settings.tree(t.as_py())) for t in rows["config"]])
         for before, now in settings.METHODS.items():
             matching = pc.and_(first, pc.equal(rows["method"], before))
@@ -59,6 +61,8 @@ def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
                 warn_once(f"the method stored as {before} in these results is now called {now}")
                 rows = _set_column(rows, "method", pc.if_else(matching, now, rows["method"]))
     for before in (name for name in (*settings.RENAMED, *settings.CHOSEN) if name in names):
+        if before in reused and not has_old_columns:
+            continue
         values, now = rows[before], settings.replaced(before)
         chosen, counts = before in settings.CHOSEN, first
         if chosen:  # the old key takes precedence unless it has its neutral value
@@ -68,6 +72,11 @@ def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
             known = rows[now].cast(values.type, safe=False)
             values = pc.coalesce(*((values, known) if chosen else (known, values)))
         rows = _set_column(rows.drop_columns(before), now, values)
+    if "config" in names and has_old_columns:  # restore the settings of server optimizers
+        has_server = pa.array(["server" in settings.tree(text.as_py()) for text in rows["config"]])
+        is_current = pc.and_not(has_server, first)
+        for key, values in reused.items() if pc.any(is_current).as_py() else ():
+            rows = rows.append_column(key, pc.if_else(is_current, values, None))
     return clusters.columns(rows), packed
 
 

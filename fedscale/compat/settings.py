@@ -26,6 +26,10 @@ RENAMED = {
 CHOSEN = {"server.name": ("merge.name", "none"), "local.devices": ("optimizer.name", "same")}
 """Old key → the current key that it overrides, and the neutral value that overrides nothing."""
 
+REUSED = ("server.name", "server.lr")
+"""Old keys of server-side distillation that now also configure the server optimizer."""
+DISTILLATION = ("dense", "coboosting")
+
 METHODS = {"fedavg": "fedavg_oneshot"}
 """Method name in release a9610d0 → its current name, where the old name was reused."""
 
@@ -79,7 +83,8 @@ def tree(text: str) -> dict[str, Any]:
 def is_first(tree: Mapping[str, Any]) -> bool:
     """Return whether a nested configuration uses the keys of release a9610d0."""
     settings = dict(leaves({key: v for key, v in tree.items() if isinstance(v, Mapping)}))
-    return not settings.keys().isdisjoint(RENAMED | CHOSEN)
+    old_keys = (RENAMED | CHOSEN).keys() - REUSED
+    return not old_keys.isdisjoint(settings) or settings.get("server.name") in DISTILLATION
 
 
 def today(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -101,5 +106,5 @@ def before(key: str, values: Any) -> Any:
     if key == "local.devices":
         return values.eq("mixed").map({True: "mixed", False: "same"})
     if key == "server.name":
-        return values.where(values.isin(["dense", "coboosting"]), "none")
+        return values.where(values.isin(DISTILLATION), "none")
     return values.replace("mixed", "sgd") if key == "local.optimizer" else values

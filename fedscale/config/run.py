@@ -39,11 +39,14 @@ from fedscale.config.slots import (
     check_columns,
     fill,
     given,
+    is_switched_off,
     named,
     task_of,
+    with_defaults,
 )
 from fedscale.data.base import Data
 from fedscale.graphs.base import Graph
+from fedscale.graphs.rounds import uses_custom_weights
 from fedscale.heads.base import Head
 from fedscale.heads.metric import Metric
 from fedscale.identity.portable import Carried
@@ -52,8 +55,9 @@ from fedscale.local.optimizers import Optimizer
 from fedscale.merge.base import Merge
 from fedscale.models.base import Backbone, Prompts
 from fedscale.part import Part
-from fedscale.records.keys import ALWAYS_OMITTED, IN_ONE_PIECE, LATER, LAYOUT_KEYS
+from fedscale.records.keys import ALWAYS_OMITTED, IN_ONE_PIECE, LATER, LAYOUT_KEYS, OPTIONAL_SLOTS
 from fedscale.regimes.base import Regime
+from fedscale.server_optimizers.base import ServerOptimizer
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
 
@@ -103,6 +107,7 @@ class RunConfig(Carried):
     local: SkipValidation[Local]
     optimizer: SkipValidation[Optimizer]
     merge: SkipValidation[Merge]
+    server: SkipValidation[ServerOptimizer | None] = None
     graph: SkipValidation[Graph]
     regime: SkipValidation[Regime]
     head: SkipValidation[Head]
@@ -134,11 +139,11 @@ class RunConfig(Carried):
         for key in ("clients_per_worker", "gpus_per_worker"):
             if isinstance(values.get(key), int | float) and not isinstance(values[key], bool):
                 values[key] = repr(values[key])
-        parts = {slot: fill(slot, values.get(slot, DEFAULTS[slot])) for slot in BASES}
+        parts = {slot: fill(slot, value) for slot, value in with_defaults(values).items()}
         parts["task"], parts["data"] = agreed(parts["task"], parts["data"])  # type: ignore[arg-type]
         parts["prompts"] = parts["prompts"].suited(parts["backbone"])  # type: ignore[attr-defined]
         unused = {slot for part in parts.values() for slot in asked(part.unused_slots, parts)}
-        return values | {slot: None if slot in unused else part for slot, part in parts.items()}
+        return values | {slot: None if slot in unused else parts.get(slot) for slot in BASES}
 
     @model_validator(mode="after")
     def _check(self) -> RunConfig:
@@ -276,6 +281,8 @@ class RunConfig(Carried):
             settings[f"{slot}.{part.selector}"] = type(part).__name__
         if settings.get("graph.name") in IN_ONE_PIECE and "graph" not in self._identities:
             settings["graph.connect"] = "allow"
+        if "graph" in self._identities and uses_custom_weights(self):
+            settings["graph.mixing"] = "as drawn"  # older releases replaced these weights
         weights = ["backbone.weights"] if settings.get("backbone.sha256") else []
         data = "data.name" if settings["data.sha256"] else "data.sha256"
         later = [
@@ -354,7 +361,8 @@ def build(
     Raises:
         ConfigError: names the key, its value and the remedy.
     """
-    parts = {slot: values.get(slot, DEFAULTS[slot]) for slot in BASES}
+    values, typed = _switch_optional_slots(values, typed, spare)
+    parts = with_defaults(values)
     run_settings = {key: value for key, value in values.items() if key not in BASES}
     if task := task_of(typed):  # the task determines how labels are parsed
         parts["data"] = parts["data"].reading(task.takes == "numbers")
@@ -371,14 +379,11 @@ def build(
         else:
             run_settings[key] = value
     for slot, settings in by_slot.items():
-        if not settings:  # the whole component was replaced
-            continue
-        if spare is not None:
-            kind = find(BASES[slot], settings.get(BASES[slot].selector, type(parts[slot])))
-            known = {BASES[slot].selector, *kind.model_fields}
-            spare += [f"{slot}.{name}" for name in settings if name not in known]
-            settings = {name: value for name, value in settings.items() if name in known}
-        parts[slot] = changed(parts[slot], BASES[slot], settings)
+        if settings:
+            parts[slot] = _override(parts[slot], settings, spare)
+    for slot in OPTIONAL_SLOTS if spare is not None else ():
+        if slot in by_slot and not _is_supported(slot, parts):
+            del parts[slot]  # its overrides are reported as spare below
     run = _validate(run_settings, parts, task)
     for slot, settings in by_slot.items():
         if getattr(run, slot) is not None:
@@ -399,6 +404,58 @@ def build(
         spare += ignored
         return build(values, {key: typed[key] for key in typed if key not in ignored}, [])
     return run
+
+
+def _override(component: Part, settings: Mapping[str, Any], spare: list[str] | None) -> Part:
+    """Apply one slot's overrides. Unknown settings are added to `spare`, if it is given."""
+    base = BASES[component.slot]
+    if spare is not None:
+        known = {
+            base.selector,
+            *find(base, settings.get(base.selector, type(component))).model_fields,
+        }
+        spare += [f"{base.slot}.{name}" for name in settings if name not in known]
+        settings = {name: value for name, value in settings.items() if name in known}
+    return changed(component, base, settings)
+
+
+def _switch_optional_slots(
+    values: Mapping[str, Any], overrides: Mapping[str, Any], spare: list[str] | None
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Empty the optional slots that are set to "none", and fill those that get other overrides."""
+    values, overrides = {**values}, {**overrides}
+    for slot in OPTIONAL_SLOTS:
+        selector = f"{slot}.{BASES[slot].selector}"
+        keys = [key for key in overrides if key.partition(".")[0] == slot]
+        choice = overrides.get(selector, overrides.get(slot, ""))
+        if is_switched_off(slot, choice):
+            values[slot] = None
+        elif values.get(slot) is not None or not keys:
+            continue
+        else:
+            # A sweep's setting for another component, such as server.tau, must not fill the slot.
+            known = {
+                slot,
+                selector,
+                *(f"{slot}.{name}" for name in type(DEFAULTS[slot]).model_fields),
+            }
+            if spare is None or not known.isdisjoint(keys):
+                values[slot] = DEFAULTS[slot]
+                continue
+        ignored = [key for key in keys if key not in (slot, selector)]
+        if spare is not None:
+            spare += ignored
+        elif ignored:
+            raise ConfigError(
+                f"{ignored[0]}={overrides[ignored[0]]}: has no effect with {selector}=none; remove one"
+            )
+        overrides = {key: value for key, value in overrides.items() if key not in keys}
+    return values, overrides
+
+
+def _is_supported(slot: str, parts: Mapping[str, Part]) -> bool:
+    """Return whether the other components offer what every component of a slot needs."""
+    return {*BASES[slot].needs} <= {offer for part in parts.values() for offer in part.offers}
 
 
 def _validate(

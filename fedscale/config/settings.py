@@ -19,6 +19,7 @@ from pydantic import ValidationError
 from fedscale import methods
 from fedscale.compat.members import is_ours
 from fedscale.config import loading
+from fedscale.data.component import Data
 from fedscale.models.factories import denial, is_open
 from fedscale.part import CORRECTED, ConfigError, Part, base_of, owner_of
 from fedscale.records.keys import SPELLINGS
@@ -180,7 +181,7 @@ def changed(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Part:
     Raises:
         ConfigError: the class or a setting is unknown, or a value is invalid.
     """
-    settings = dict(typed)
+    settings = {**old.implied_settings(typed), **typed} if isinstance(old, Data) else dict(typed)
     kind = find(base, settings.pop(base.selector)) if base.selector in settings else type(old)
     for name, value in settings.items():
         if denial(kind, name):  # ambiguous if a built-in setting has the same name

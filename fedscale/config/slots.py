@@ -31,8 +31,11 @@ from fedscale.models import resolve  # noqa: F401  (registers timm:, hf: and cus
 from fedscale.models.base import Backbone, Prompts, VitB32
 from fedscale.models.full import lstm  # noqa: F401  (importing registers the component)
 from fedscale.part import Part
+from fedscale.records.keys import OPTIONAL_SLOTS
 from fedscale.regimes.base import Regime
 from fedscale.regimes.gossip import Gossip
+from fedscale.server_optimizers.base import ServerOptimizer
+from fedscale.server_optimizers.fedopt import ServerSGD
 from fedscale.tasks import causal_lm  # noqa: F401  (importing registers the component)
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
@@ -46,12 +49,16 @@ DEFAULTS: dict[str, Part] = {
     "local": Train(),
     "optimizer": Adam(),
     "merge": OT(),
+    "server": ServerSGD(),
     "graph": Regular(),
     "regime": Gossip(),
     "head": Trained(),
     "metric": Metric(),
 }
-"""The default component of each slot. Together they form D-FROST at paper scale."""
+"""The default component of each slot. Together they form D-FROST at paper scale.
+
+An optional slot gets its default only when one of its settings is given.
+"""
 
 BASES: dict[str, type[Part]] = {
     each.slot: each
@@ -63,6 +70,7 @@ BASES: dict[str, type[Part]] = {
         Local,
         Optimizer,
         Merge,
+        ServerOptimizer,
         Graph,
         Regime,
         Head,
@@ -70,6 +78,20 @@ BASES: dict[str, type[Part]] = {
     )
 }
 """The base class of each slot's components."""
+
+
+def is_switched_off(slot: str, value: Any) -> bool:
+    """Return whether a value leaves an optional slot empty: None, or the name "none"."""
+    if slot not in OPTIONAL_SLOTS:
+        return False
+    name = value.get(BASES[slot].selector, "") if isinstance(value, Mapping) else value
+    return name is None or (isinstance(name, str) and name == "none")
+
+
+def with_defaults(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the value of every slot except the empty optional ones, filling in defaults."""
+    slots = (slot for slot in BASES if not is_switched_off(slot, values.get(slot)))
+    return {slot: values.get(slot, DEFAULTS[slot]) for slot in slots}
 
 
 def fill(slot: str, value: Any) -> Part:

@@ -31,6 +31,7 @@ declared them. Do not add to this table."""
 
 LATER: dict[str, Any] = {
     **ALWAYS_OMITTED,
+    "backbone.batch_norm": False,
     "data.eval_clients": 0,
     "data.synthetic_alpha": 1.0,
     "data.synthetic_beta": 1.0,
@@ -45,6 +46,7 @@ same name that a custom component declares is never omitted.
 """
 
 ONLY_FOR: dict[str, tuple[str, ...]] = {
+    "backbone.batch_norm": ("mlp",),
     "regime.clients_per_round": ("server", "gossip"),
 }
 """For keys of `LATER` that only some components of a slot have: the names of those components."""
