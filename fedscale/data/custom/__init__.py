@@ -1,1 +1,1 @@
-"""Data that users bring: read by `readers`, checked and cached by `brought`."""
+"""Custom datasets: read from files or Python objects, validated and cached. See `loading`."""

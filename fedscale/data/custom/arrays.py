@@ -1,4 +1,4 @@
-"""Arrays by name, of a .npz file or a mapping in Python."""
+"""Read named arrays from a .npz file or a Python mapping."""
 
 from __future__ import annotations
 
@@ -10,45 +10,45 @@ import numpy as np
 from fedscale.data.custom.table import CLIENTS, LABELS, SAMPLES, TOKENS, BadData, Table, few, key_of
 
 ARRAYS = {"samples": SAMPLES, "labels": LABELS, "clients": CLIENTS}
-"""What arrays are called: x and y, or x_train, train_x, x_test, test_x."""
+"""Recognized array names by role. A name may include its split: x_train, train_x, x_test."""
 
 
 def tables(
     by_name: Mapping[str, Any], label: str = "", read: Callable[[Any], np.ndarray] = np.asarray
 ) -> tuple[Table, Table | None]:
-    """Return training and test table.
+    """Return the training split and the test split (None if there is none).
 
     Args:
-        by_name: name → array.
-        label: name of that of labels, if it was given.
-        read: makes arrays of what is named.
+        by_name: the arrays, keyed by name.
+        label: name of the label array; empty to use the recognized names.
+        read: converts each value to a NumPy array.
 
     Raises:
-        BadData: samples or labels are missing; says which names are allowed.
+        BadDataError: the samples or the labels are missing.
     """
     arrays = {key_of(name): array for name, array in by_name.items()}
     known = {**ARRAYS, "labels": (key_of(label),)} if label else ARRAYS
 
-    def named(what: str, half: str) -> tuple[str, Any]:
-        forms = ("{}_train", "train_{}", "{}") if half == "train" else ("{}_test", "test_{}")
-        names = (form.format(name) for form in forms for name in known[what])
+    def find(role: str, split: str) -> tuple[str, Any]:
+        forms = ("{}_train", "train_{}", "{}") if split == "train" else ("{}_test", "test_{}")
+        names = (form.format(name) for form in forms for name in known[role])
         return next(((name, arrays[name]) for name in names if name in arrays), ("", None))
 
-    halves: list[Table | None] = []
-    for half in ("train", "test"):
-        (called, samples), (of_labels, labels) = named("samples", half), named("labels", half)
-        if samples is None and labels is None and half == "test":
-            halves.append(None)
+    splits: list[Table | None] = []
+    for split in ("train", "test"):
+        (sample_name, samples), (label_name, labels) = find("samples", split), find("labels", split)
+        if samples is None and labels is None and split == "test":
+            splits.append(None)
             continue
-        for what, array in (("samples", samples), ("labels", labels)):
+        for role, array in (("samples", samples), ("labels", labels)):
             if array is None:
                 raise BadData(
-                    f"has no {half} {what}, only {few([*arrays], 12) or 'nothing'}; allowed names: "
-                    f"{', '.join(known[what])} (with _test: for testing)"
+                    f"no array of {split} {role} was found among {few([*arrays], 12) or 'nothing'}"
+                    f"; name it one of {', '.join(known[role])} (append _test for the test set)"
                 )
-        tokens = any(name in called for name in TOKENS)
-        clients = named("clients", half)[1]
+        tokens = any(name in sample_name for name in TOKENS)
+        clients = find("clients", split)[1]
         owners = None if clients is None else read(clients)
-        halves.append(Table(read(samples), read(labels), owners, label=of_labels, tokens=tokens))
-    assert halves[0] is not None
-    return halves[0], halves[1]
+        splits.append(Table(read(samples), read(labels), owners, label=label_name, tokens=tokens))
+    assert splits[0] is not None
+    return splits[0], splits[1]

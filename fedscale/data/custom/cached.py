@@ -1,4 +1,4 @@
-"""The cache of users' data: decoded once, found by what is in them, mapped by all processes."""
+"""Content-addressed disk cache of decoded custom datasets, memory-mapped by all workers."""
 
 from __future__ import annotations
 
@@ -21,52 +21,55 @@ from fedscale.data.custom.conversion import make
 from fedscale.data.custom.decoding import Decoder
 from fedscale.data.custom.mapped import mapped
 from fedscale.data.custom.metadata import Facts, ReadOptions, UserData
-from fedscale.data.custom.table import BadData, Pictures, Table
+from fedscale.data.custom.table import BadData, Info, Table
 from fedscale.data.custom.texts import Texts
-from fedscale.data.custom.values import of_side
+from fedscale.data.custom.values import TEXT_NOT_IMAGES, of_side
 
 log = logging.getLogger(__name__)
 
-FORMAT = "8"
-"""Of the cache; counted up where what is read of the same files changes."""
+FORMAT = "9"
+"""Cache version. Increment it whenever the same files would be read differently."""
 MANY = 5_000
-"""Pictures whose decoding takes so long that it is said."""
+"""Number of images above which decoding is announced in the log."""
 LARGE = 256 * 256
-"""Pixels of a picture above which every pass of a network takes long."""
+"""Pixels per image above which the user is advised to set `data.image_size`."""
 
 
 def root() -> Path:
-    """Return where it lies."""
+    """Return the cache folder for custom datasets."""
     return sources.cache() / "own"
 
 
 def folder_of(sha: str, options: ReadOptions) -> Path:
-    """Return the folder of some data, read as the options say."""
-    named = "\n".join([options.label, *filter(None, [options.text])])
-    more = hashing.of_text(named)[:8] if named else ""
+    """Return the cache entry for a dataset hash and its read options."""
+    columns = "\n".join([options.label, *filter(None, [options.text])])
+    suffix = hashing.of_text(columns)[:8] if columns else ""
     kind = "amounts" * options.amounts
-    return root() / "-".join(filter(None, [FORMAT, sha[:32], more, str(options.side or ""), kind]))
+    return root() / "-".join(
+        filter(None, [FORMAT, sha[:32], suffix, str(options.side or ""), kind])
+    )
 
 
 def kept(
     sha: str, name: str, options: ReadOptions, read: Callable[[], tuple[Table, Table | None]]
 ) -> Facts:
-    """Return the facts of data that are in the cache, or put them there first."""
+    """Return a dataset's metadata, calling `read` to fill the cache entry if it is missing."""
     from filelock import FileLock
 
     folder = folder_of(sha, options)
     if (folder / "facts.json").is_file():
-        return _named(folder, options)
+        return _link_by_hash(folder, options)
     train, test = read()
     if options.label and not train.label:
-        raise BadData(f"data.label={options.label}: is for tables; these data have no columns")
+        raise BadData(
+            f"data.label={options.label}: this dataset has no columns; remove the setting"
+        )
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with FileLock(folder.parent / f".{folder.name}.lock"):
-            if not folder.is_dir():  # else another process has just made it
-                for left_over in folder.parent.glob(
-                    f".{folder.name}.*.part"
-                ):  # of a killed process
+            if not folder.is_dir():  # another process may have written it in the meantime
+                # Remove partial entries left by killed processes.
+                for left_over in folder.parent.glob(f".{folder.name}.*.part"):
                     shutil.rmtree(left_over)
                 with tempfile.TemporaryDirectory(".part", f".{folder.name}.", root()) as scratch:
                     complete = Path(scratch) / "complete"
@@ -75,81 +78,78 @@ def kept(
                     os.rename(complete, folder)
     except OSError as error:
         raise BadData(
-            f"cannot be decoded into {folder.parent} ({error.strerror or error}); XDG_CACHE_HOME "
-            "names another place"
+            f"cannot write the cache in {folder.parent} ({error.strerror or error}); set "
+            "XDG_CACHE_HOME to a writable folder"
         ) from None
-    return _named(folder, options)
+    return _link_by_hash(folder, options)
 
 
-def _named(folder: Path, options: ReadOptions) -> Facts:
-    """Return the facts in a folder, which is found by their hash too.
+def _link_by_hash(folder: Path, options: ReadOptions) -> Facts:
+    """Return a cache entry's metadata, and make the entry reachable by its dataset hash.
 
-    Files that the first versions read otherwise have another: their runs are others now.
+    The dataset hash differs from the hash of the files if an earlier release misread them.
     """
     facts = facts_in(folder)
-    other = folder_of(facts.sha256, options)
-    if not other.exists():
+    link = folder_of(facts.sha256, options)
+    if not link.exists():
         with suppress(FileExistsError):
-            other.symlink_to(folder.name)
+            link.symlink_to(folder.name)
     return facts
 
 
 def _write(
     folder: Path, sha: str, name: str, options: ReadOptions, train: Table, test: Table | None
 ) -> None:
-    def keep(items: np.ndarray | Pictures | Texts) -> np.ndarray | Texts:
-        if isinstance(items, Pictures):
-            return _decoded(folder / "items.npy", name, items, options.side, notes)
+    def store(items: np.ndarray | Decoder | Texts) -> np.ndarray | Texts:
+        if isinstance(items, Decoder):
+            return _decode_to_file(folder / "items.npy", name, items)
         if isinstance(items, Texts):
             if options.side:
-                raise BadData(f"data.image_size={options.side}: is for pictures; these are texts")
+                raise BadData(TEXT_NOT_IMAGES.format(options.side))
             np.save(folder / "items.npy", items.content)
             rows["ends"] = items.ends
             return items
         np.save(folder / "items.npy", of_side(items, options.side) if options.side else items)
         return mapped(folder / "items.npy")
 
-    notes: list[str] = []
     rows: dict[str, Any] = {}
-    data, anew = make(train, test, keep, options.text, options.amounts)
-    sha = hashing.of_text(f"{sha} read anew") if anew else sha
+    data, corrected = make(train, test, store, options.text, options.amounts, options.side)
+    # A corrected reading gets a new hash, so that runs on the misread data are not reused.
+    sha = hashing.of_text(f"{sha} read anew") if corrected else sha
+    sha = hashing.of_text(f"{sha} revision {data.revision}") if data.revision else sha
     rows |= {"labels": data.labels, "testing": data.testing}
     if data.clients is not None:
         rows["clients"] = data.clients
     if data.targets is not None:
         rows["targets"] = data.targets
     np.savez(folder / "rows.npz", **rows)
-    facts = replace(data.facts, sha256=sha, notes=(*notes, *data.facts.notes))
+    facts = replace(data.facts, sha256=sha)
     (folder / "facts.json").write_text(json.dumps(asdict(facts)), "utf-8")
 
 
-def _decoded(file: Path, name: str, pictures: Pictures, side: int, notes: list[str]) -> np.ndarray:
-    """Decode pictures into a file, block by block; say what that changes and takes."""
-    decoder = Decoder(pictures, side)
+def _decode_to_file(file: Path, name: str, decoder: Decoder) -> np.ndarray:
+    """Decode images into a .npy file block by block, and return the memory-mapped array."""
+    count = len(decoder.pictures)
     width, height = decoder.size
-    shape = (len(pictures), height, width, 3)
+    shape = (count, height, width, 3)
     size = int(np.prod(shape))
     free = shutil.disk_usage(file.parent).free
     if size > free:
         raise BadData(
-            f"takes {size / 1e9:.1f} GB decoded, {free / 1e9:.1f} GB are free in {root()}; "
-            "data.image_size=64 makes them small, XDG_CACHE_HOME names another place"
+            f"the decoded images need {size / 1e9:.1f} GB but {root()} has {free / 1e9:.1f} GB "
+            "free; shrink them with data.image_size=64, or set XDG_CACHE_HOME to another disk"
         )
-    if len(pictures) > MANY:
+    if count > MANY:
         log.warning(
-            "data.name=%s: %s pictures are decoded once, %.1f GB below %s",
-            name, f"{len(pictures):,}", size / 1e9, root(),
+            "data.name=%s: decoding %s images once into the cache (%.1f GB in %s)",
+            name, f"{count:,}", size / 1e9, root(),
         )  # fmt: skip
-    if decoder.resized:
-        notes.append(
-            f"{decoder.resized:,} of {len(pictures):,} pictures are resized to {width}x{height}, "
-            "the most frequent size"
+    if width * height > LARGE and not decoder.side:
+        advice = (
+            f"images of {width}x{height} take {width * height * 3 / 1e6:.1f} MB each; training "
+            f"would be about {width * height // 64**2:,} times faster with data.image_size=64"
         )
-    if width * height > LARGE and not side:
-        notes.append(
-            f"pictures of {width}x{height} take {width * height * 3 / 1e6:.1f} MB each, and a "
-            f"network {width * height // 64**2:,} times as long as at data.image_size=64"
-        )
+        decoder.notes.append(Info(advice))
     with file.open("wb") as stream:
         header = {"descr": "|u1", "fortran_order": False, "shape": shape}
         np.lib.format.write_array_header_2_0(stream, header)
@@ -159,12 +159,12 @@ def _decoded(file: Path, name: str, pictures: Pictures, side: int, notes: list[s
 
 
 def facts_in(folder: Path) -> Facts:
-    """Read what is known of the data in a folder."""
+    """Read the metadata of a cache entry."""
     return Facts.of(json.loads((folder / "facts.json").read_text("utf-8")))
 
 
 def read(folder: Path) -> UserData:
-    """Return the data in a folder."""
+    """Open a cache entry, memory-mapping its samples."""
     with np.load(folder / "rows.npz", allow_pickle=False) as file:
         rows = dict(file)
     items = mapped(folder / "items.npy")

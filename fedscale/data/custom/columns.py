@@ -1,20 +1,21 @@
-"""Tables with named columns, of whatever file or library, as `Table`s."""
+"""Find the sample, label, client and split columns of an Arrow table."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedscale.data.custom.frame import Frame
+from fedscale.data.custom.frame import Frame, is_prose
+from fedscale.data.custom.labels import match_classes
+from fedscale.data.custom.parsing import FileFormat
 from fedscale.data.custom.table import (
     CLIENTS,
     LABELS,
     SAMPLES,
     TESTS,
-    TEXT_COLUMNS,
     TOKENS,
     TRAINS,
     BadData,
@@ -31,110 +32,137 @@ if TYPE_CHECKING:
 
 
 def table(columns: pa.Table, label: str = "") -> Table:
-    """Read the columns of samples, labels and clients; their names are those of `own.table`.
+    """Convert an Arrow table to one dataset split.
 
-    Samples are files' bytes, lists of numbers, or all other columns.
+    The samples are one column of encoded images or numeric lists, or else all remaining columns.
 
     Args:
-        columns: the columns.
-        label: name of that of labels, if it was given.
+        columns: the table.
+        label: name of the label column; empty to use the recognized names.
 
     Raises:
-        BadData: a column is missing, or of another type.
+        BadDataError: a required column is missing or has an unsupported type.
     """
-    index = _index(columns)
+    index = _index_columns(columns)
     names = [name for name in columns.column_names if name not in index]
-    of_labels, client, lacks = labels_or_text(columns.select(names), label)
-    rest = [name for name in names if name not in (of_labels, client)]
+    label_name, client, lacks = labels_or_text(columns.select(names), label)
+    rest = [name for name in names if name not in (label_name, client)]
     items: np.ndarray | Pictures | Frame
-    sample, note = _sample(columns, rest), ""
+    sample, note = _sample_column(columns, rest), ""
     if sample:
-        items, note = _items(columns[sample], sample)
-        if spare := [name for name in rest if name != sample]:
-            note = "; ".join(filter(None, [note, f"left out: {few(spare, 8)}, beside {sample}"]))
+        items, note = read_samples(columns[sample], sample)
+        if unused := [name for name in rest if name != sample]:
+            ignored = f"only column {sample} is used as input; ignored: {few(unused, 8)}"
+            note = "; ".join(filter(None, [note, ignored]))
     elif rest:
         items = Frame(columns.select(rest))
     else:
-        raise BadData(f"has no column beside that of labels, {of_labels}")
-    owners = None if client is None else _values(columns[client])
+        raise BadData(f"the table has only the label column {label_name}; add feature columns")
+    clients = None if client is None else _values(columns[client])
     tokens = key_of(sample) in TOKENS or "tokens" in note
-    values = _values(columns[of_labels]) if of_labels else np.zeros(len(columns), np.int64)
-    return Table(items, values, owners, note, of_labels, sample, tokens=tokens, lacks=lacks)
+    values = _values(columns[label_name]) if label_name else np.zeros(len(columns), np.int64)
+    split = Table(items, values, clients, note, label_name, sample, tokens=tokens, lacks=lacks)
+    return replace(split, revision=FileFormat.of(columns).revision)
 
 
-def _sample(columns: pa.Table, names: Sequence[str]) -> str:
-    """Return which column has the samples; "" = all have numbers of them.
+def align_class_columns(
+    tables: Sequence[pa.Table], names: Sequence[Mapping[str, Sequence[str]]]
+) -> tuple[list[pa.Table], dict[str, tuple[str, ...]], list[str]]:
+    """Renumber integer-coded columns so that a code has the same meaning in every table.
+
+    Args:
+        tables: the splits or shards of one dataset.
+        names: for each table, the class names of its Hugging Face `ClassLabel` columns.
+
+    Returns:
+        The renumbered tables, the shared class names of each column, and notes for the user.
+    """
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    aligned, notes = [*tables], []
+    shared: dict[str, tuple[str, ...]] = {}
+    for position, rows in enumerate(tables):
+        for name, classes in names[position].items():
+            if name not in rows.column_names or not pa.types.is_integer(rows[name].type):
+                continue
+            shared[name], codes, note = match_classes(shared.get(name, ()), classes)
+            notes += [f"column {name}: {note}"] if note else []
+            if codes is not None:
+                old = rows[name].cast(pa.int64())
+                new = pc.take(codes, pc.index_in(old, pa.array(range(len(codes)))))
+                aligned[position] = aligned[position].set_column(
+                    rows.column_names.index(name), name, pc.coalesce(new, old)
+                )
+    return aligned, shared, notes
+
+
+def _sample_column(columns: pa.Table, names: Sequence[str]) -> str:
+    """Return the column that holds whole samples, or "" if every column is a scalar feature.
 
     Raises:
-        BadData: several may have.
+        BadDataError: several columns could hold the samples.
     """
-    sample = _named(names, SAMPLES)
-    if sample is not None and not _is_plain(columns[sample].type):
+    sample = find_column(names, SAMPLES)
+    if sample is not None and not _is_scalar(columns[sample].type):
         return sample
-    rich = [name for name in names if not _is_plain(columns[name].type)]
-    if len(rich) > 1:
-        raise BadData(f"has samples in {few(rich)}; call one of these columns image, x or tokens")
-    return rich[0] if rich else ""
+    nested = [name for name in names if not _is_scalar(columns[name].type)]
+    if len(nested) > 1:
+        raise BadData(
+            f"several columns could hold the samples ({few(nested)}); rename one to image, x or "
+            "tokens"
+        )
+    return nested[0] if nested else ""
 
 
 def features(columns: pa.Table) -> Frame:
-    """Return the samples of a table without labels."""
-    return Frame(columns.drop_columns(_index(columns)))
+    """Return the feature columns of an unlabelled table, without its pandas index."""
+    return Frame(columns.drop_columns(_index_columns(columns)))
 
 
 def labels_or_text(columns: pa.Table, label: str = "") -> tuple[str, str | None, str]:
-    """Return the columns of labels and clients; "" and the reason where texts have no labels.
+    """Return the label column, the client column and an error message if labels are missing.
+
+    A table of texts may be unlabelled; its label column is then "".
 
     Raises:
-        BadData: there are neither labels nor texts.
+        BadDataError: the table has neither labels nor texts.
     """
     try:
         return *named_columns(columns.column_names, label), ""
     except BadData as error:
-        if label or not any(_is_running(name, columns[name]) for name in columns.column_names):
+        if label or not any(is_prose(name, columns[name]) for name in columns.column_names):
             raise
-        return "", _named(columns.column_names, CLIENTS), str(error)
-
-
-def _is_running(name: str, column: pa.ChunkedArray) -> bool:
-    """Whether a column has texts: by its name, or as most cells are several words."""
-    import pyarrow.compute as pc
-    import pyarrow.types as kinds
-
-    if not (kinds.is_string(column.type) or kinds.is_large_string(column.type)):
-        return False
-    some = column[:200].drop_null()
-    many = pc.mean(pc.count_substring_regex(some, r"[^\W\d]{2,}")).as_py() or 0
-    return many > 3 or key_of(name) in TEXT_COLUMNS
+        return "", find_column(columns.column_names, CLIENTS), str(error)
 
 
 def named_columns(names: Sequence[str], label: str = "") -> tuple[str, str | None]:
-    """Return which columns have the labels and the clients; None = the data came without clients.
+    """Return the names of the label column and the client column (None if there is none).
 
     Raises:
-        BadData: none has such a name; says which there are.
+        BadDataError: there is no label column.
     """
-    of_labels = _named(names, (key_of(label),) if label else LABELS)
-    if of_labels is None:
-        columns = f"its columns are {few([plain(name) for name in names], 30)}"
+    label_name = find_column(names, (key_of(label),) if label else LABELS)
+    if label_name is None:
+        columns = f"the columns are {few([plain(name) for name in names], 30)}"
         if label:
-            raise BadData(f"has no column data.label={label}; {columns}")
+            raise BadData(f"no column matches data.label={label}; {columns}")
         raise BadData(
-            f"has no column of labels by its usual names ({', '.join(LABELS)}); {columns}; say "
+            f"no label column was found (looked for {', '.join(LABELS)}); {columns}; set "
             "data.label=NAME for a file, or rename the column"
         )
-    return of_labels, _named([name for name in names if name != of_labels], CLIENTS)
+    return label_name, find_column([name for name in names if name != label_name], CLIENTS)
 
 
 def halves(columns: pa.Table, label: str = "") -> tuple[Table, Table | None]:
-    """Read a table whose column `split`, if it has one, says what is for training and testing.
+    """Divide a table into training and test splits by its `split` column, if it has one.
 
-    Of several names for testing the first counts.
+    If several evaluation splits occur, the first in `TESTS` is used.
 
     Raises:
-        BadData: the column names no training samples.
+        BadDataError: no row belongs to the training split.
     """
-    name = _named(columns.column_names, ("split",))
+    name = find_column(columns.column_names, ("split",))
     if name is None or _is_number(columns[name].type) or (label and key_of(label) == "split"):
         return table(columns, label), None
     split = np.array([str(value).strip().lower() for value in columns[name].to_pylist()])
@@ -142,25 +170,24 @@ def halves(columns: pa.Table, label: str = "") -> tuple[Table, Table | None]:
     rows = [next((split == n for n in names if n in split), None) for names in (TRAINS, TESTS)]
     if rows[0] is None:
         raise BadData(
-            f"column {name}: has {', '.join(sorted({*split})[:6])}; allowed: {', '.join(TRAINS)}, "
-            f"and {', '.join(TESTS)}"
+            f"column {name} marks no training rows (it has {', '.join(sorted({*split})[:6])}); use "
+            f"{' or '.join(TRAINS)} for training and one of {', '.join(TESTS)} for testing"
         )
-    left = ~rows[0] if rows[1] is None else ~(rows[0] | rows[1])
+    unused = ~rows[0] if rows[1] is None else ~(rows[0] | rows[1])
     train, test = (
         None if chosen is None else table(columns.filter(chosen), label) for chosen in rows
     )
     assert train is not None
-    if left.any():
-        kinds = ", ".join(sorted({*split[left]})[:3])
-        note = f"{int(left.sum()):,} rows are left out ({name}={kinds})"
-        train = replace(train, note="; ".join(filter(None, [train.note, note])))
+    if unused.any():
+        kinds = ", ".join(sorted({*split[unused]})[:3])
+        train = train.with_notes(f"{int(unused.sum()):,} rows are ignored ({name}={kinds})")
     return train, test
 
 
-def _index(frame: pa.Table) -> list[str]:
-    """Return the columns that pandas made of a table's index: the order of its rows may tell all.
+def _index_columns(frame: pa.Table) -> list[str]:
+    """Return the columns that store a pandas index, since row order can leak the label.
 
-    An index that is called as samples, labels or clients are is one of these.
+    An index named like a sample, label or client column counts as a regular column.
     """
     index = (frame.schema.pandas_metadata or {}).get("index_columns", [])
     known = {*SAMPLES, *LABELS, *CLIENTS}
@@ -168,7 +195,7 @@ def _index(frame: pa.Table) -> list[str]:
         name
         for name in frame.column_names
         if (name in index and key_of(name) not in known)
-        or name.startswith(("__index_level_", "Unnamed: "))  # the latter by way of a CSV file
+        or name.startswith(("__index_level_", "Unnamed: "))  # "Unnamed" comes from read_csv
     ]
 
 
@@ -178,8 +205,8 @@ def _is_number(kind: pa.DataType) -> bool:
     return bool(kinds.is_integer(kind) or kinds.is_floating(kind) or kinds.is_boolean(kind))
 
 
-def _is_plain(kind: pa.DataType) -> bool:
-    """Whether a column holds one value per row, no list and no picture."""
+def _is_scalar(kind: pa.DataType) -> bool:
+    """Return whether a column type holds scalars rather than lists or encoded images."""
     import pyarrow as pa
     import pyarrow.types as kinds
 
@@ -191,33 +218,43 @@ def _is_plain(kind: pa.DataType) -> bool:
     )
 
 
-def _named(names: Iterable[str], known: Iterable[str]) -> str | None:
-    same = {key_of(name): name for name in reversed([*names])}
-    return next((same[name] for name in known if name in same), None)
+def find_column(names: Iterable[str], known: Iterable[str]) -> str | None:
+    """Return the column that matches the earliest of the `known` names, ignoring case."""
+    by_key = {key_of(name): name for name in reversed([*names])}
+    return next((by_key[name] for name in known if name in by_key), None)
 
 
 def _values(column: pa.ChunkedArray) -> np.ndarray:
-    """Return labels or clients: whole numbers as such, all else as objects."""
+    """Convert a label or client column to an integer array, or else to an object array."""
+    import pyarrow.compute as pc
     import pyarrow.types as kinds
 
     if kinds.is_integer(column.type) and not column.null_count:
         return column.to_numpy()
+    if kinds.is_dictionary(column.type):
+        column = column.cast(column.type.value_type)
+    if kinds.is_string(column.type) or kinds.is_large_string(column.type):
+        distinct = pc.unique(column)  # one Python string per distinct value, not per row
+        return np.array(distinct.to_pylist(), object)[pc.index_in(column, distinct).to_numpy()]
     values = column.to_pylist()
     return np.array(values, dtype=object)
 
 
-def _items(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray | Pictures, str]:
+def read_samples(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray | Pictures, str]:
+    """Return a column of encoded images or numeric lists as samples, with a note for the user."""
     import pyarrow.types as kinds
 
     kind = column.type
-    if kinds.is_struct(kind) and kind.get_field_index("bytes") >= 0:  # of the `datasets` library
-        return _encoded(column, name, "bytes", kind.get_field_index("path") >= 0), ""
+    if kinds.is_struct(kind) and kind.get_field_index("bytes") >= 0:  # datasets.Image
+        return _encoded_images(column, name, "bytes", kind.get_field_index("path") >= 0), ""
     if kinds.is_binary(kind) or kinds.is_large_binary(kind):
-        return _encoded(column, name), ""
-    return _lists(column, name)
+        return _encoded_images(column, name), ""
+    return _stack_lists(column, name)
 
 
-def _encoded(column: pa.ChunkedArray, name: str, part: str = "", path: bool = False) -> Pictures:
+def _encoded_images(
+    column: pa.ChunkedArray, name: str, part: str = "", path: bool = False
+) -> Pictures:
     def get(number: int) -> Any:
         value = column[number]
         if part:
@@ -228,8 +265,8 @@ def _encoded(column: pa.ChunkedArray, name: str, part: str = "", path: bool = Fa
     return Pictures(len(column), get, lambda number: f"{name} of row {number}")
 
 
-def _lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
-    """Return lists of numbers, or lists of such lists, as an array, and a remark."""
+def _stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
+    """Convert a column of (nested) numeric lists to an array, with a note if it was padded."""
     import pyarrow as pa
     import pyarrow.compute as pc
     import pyarrow.types as kinds
@@ -243,24 +280,21 @@ def _lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
         or kinds.is_fixed_size_list(values.type)
     ):
         if values.null_count:
-            raise BadData(f"column {name}: {values.null_count:,} samples are missing")
+            raise BadData(f"column {name}: {values.null_count:,} samples are missing; remove them")
         lengths = pc.unique(pc.list_value_length(values)).to_pylist()
         if len(lengths) > 1:
             if len(shape) > 1 or not kinds.is_integer(values.type.value_type):
                 raise BadData(
-                    f"column {name}: lists have {min(lengths)} to {max(lengths)} numbers; allowed: "
-                    "as many in each row, unless they are tokens (whole numbers)"
+                    f"column {name}: the lists have {min(lengths)} to {max(lengths)} numbers; make "
+                    "them equally long (only lists of integer tokens are padded)"
                 )
-            numbers, note = (
-                _padded(values, max(lengths)),
-                remark_of_padding(min(lengths), max(lengths)),
-            )
-            return numbers, note
+            return _padded(values, max(lengths)), remark_of_padding(min(lengths), max(lengths))
         values = values.flatten()
         shape.append(lengths[0] if lengths else 0)
     if len(shape) < 2 or not _is_number(values.type):
         raise BadData(
-            f"column {name} is {column.type}; allowed: bytes of PNG or JPEG, or lists of numbers"
+            f"column {name} has the unsupported type {column.type}; use PNG or JPEG bytes, or "
+            "lists of numbers"
         )
     return values.to_numpy(zero_copy_only=False).reshape(shape), note
 

@@ -1,7 +1,8 @@
-"""UserData data made of tables: samples as one array, labels and clients as numbers."""
+"""Convert raw splits to model-ready arrays of samples, class indices and client indices."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
@@ -9,163 +10,239 @@ from typing import Any
 import numpy as np
 
 from fedscale.data.custom import labels
+from fedscale.data.custom.decoding import Decoder
 from fedscale.data.custom.frame import Frame, reasons
 from fedscale.data.custom.metadata import Facts, UserData
-from fedscale.data.custom.table import BadData, Pictures, Table, few
+from fedscale.data.custom.parsing import FileFormat
+from fedscale.data.custom.table import BadData, Info, Pictures, Table, few
 from fedscale.data.custom.texts import TEXT, Texts
-from fedscale.data.custom.validation import doubts
-from fedscale.data.custom.values import PAD, Samples, read_array
+from fedscale.data.custom.validation import doubts, subsample
+from fedscale.data.custom.values import PAD, Concatenation, Samples, read_array
 from fedscale.data.scaling import Spread
 
-Keep = Callable[[np.ndarray | Pictures | Texts], np.ndarray | Texts]
+Keep = Callable[[Any], Any]
+"""Stores an array, `Texts` or the output of a `Decoder`, and returns the stored samples."""
 
 SHOWN = 40
-"""Columns whose names are told."""
+"""Maximum number of column names listed in a dataset's summary."""
+MAX_COPIED_BYTES = 1 << 28
+"""Size above which a float32 feature matrix is referenced instead of copied."""
+_MAX_SCALE_ROWS = 2_000_000
+"""Maximum number of training rows from which `data.scale=auto` is decided."""
 
 
 def samples_of(train: Table, test: Table | None, training: np.ndarray, text: str = "") -> Samples:
-    """Return the samples of both tables.
+    """Return the samples of both splits, training samples first.
 
     Args:
-        train, test: as a reader made them.
-        training: (N,) bool, whether clients train on each.
-        text: name of the column of texts, if it was given.
+        train, test: the raw splits.
+        training: (N,) mask of the training samples.
+        text: name of the text column; empty to detect it.
 
     Raises:
-        BadData: the halves differ in kind or size; a value is missing.
+        BadDataError: the splits differ in sample type or shape, or a value is missing.
     """
-    kinds = {type(half.items) for half in (train, test) if half is not None}
+    kinds = {type(split.items) for split in (train, test) if split is not None}
     if len(kinds) > 1 and kinds & {Pictures, Frame, Texts}:
-        raise BadData("has samples of another kind in its test set")
+        raise BadData("the training and test samples have different types; use one format for both")
     if text and not isinstance(train.items, Frame):
-        raise BadData(f"data.text={text}: is for tables that have a column of texts")
+        raise BadData(f"data.text={text}: this dataset has no text column; remove the setting")
     if isinstance(train.items, Texts):
         test_items: Any = test.items if test else ()
         return _texts([*train.items, *test_items])
     if isinstance(train.items, Pictures):
-        return Samples(_row(train.items, test.items) if test else train.items)
+        return Samples(_join_images(train.items, test.items) if test else train.items)
     if isinstance(train.items, Frame):
         frame = train.items.joined(test.items) if test else train.items
+        source = {"inputs": frame.columns.column_names, "file": vars(FileFormat.of(frame.columns))}
         if name := frame.text(text):
-            return _texts(frame.columns[name].to_pylist(), name, frame.columns.column_names)
+            texts = _texts(frame.columns[name].to_pylist(), name, frame.columns.column_names)
+            return replace(texts, preprocessing={**source, "text": name})
         features = frame.features(training)
         many = f"{len(features.used)} columns are" if len(features.used) > 1 else "one column is"
         numbers = read_array(features.items)
         about = f"{many} used: {few(features.used, SHOWN)}"
-        left = f"left out: {reasons(features.left)}" if features.left else ""
+        left = f"ignored: {reasons(features.left)}" if features.left else ""
         return Samples(
             numbers.items,
             features.notes + numbers.notes,
             (about, left),
             features.names,
             bool(features.left),
+            preprocessing={**source, "columns": [vars(each) for each in features.encoders]},
         )
-    return _joined(train, test) if test else read_array(train.items, train.tokens)
+    return _join_arrays(train, test) if test else read_array(train.items, train.tokens)
 
 
 def _texts(texts: list[str | None], column: str = "", columns: Sequence[str] = ()) -> Samples:
-    """Return texts, and say what is left out beside them and which are empty."""
+    """Pack text samples, with notes on ignored columns and empty texts."""
     notes = []
     if unused := [name for name in columns if name != column]:
-        notes.append(f"left out: {few(unused, 8)}, beside {column}")
+        notes.append(f"only column {column} is used as input; ignored: {few(unused, 8)}")
     if empty := [row + 1 for row, text in enumerate(texts) if not (text or "").strip()]:
-        notes.append(f"{len(empty):,} of {len(texts):,} texts are empty, the first is {empty[0]:,}")
+        notes.append(f"{len(empty):,} of {len(texts):,} texts are empty (first: row {empty[0]:,})")
     about = (f"texts: {column}",) if column else ()
     return Samples(Texts.of(texts), tuple(notes), about)
 
 
-def _row(train: Pictures, test: Any) -> Pictures:
+def _join_images(train: Pictures, test: Any) -> Pictures:
     count = len(train)
 
-    def either(number: int) -> tuple[Pictures, int]:
+    def locate(number: int) -> tuple[Pictures, int]:
         return (train, number) if number < count else (test, number - count)
 
     def get(number: int) -> Any:
-        part, place = either(number)
-        return part.get(place)
+        part, index = locate(number)
+        return part.get(index)
 
     def name(number: int) -> str:
-        part, place = either(number)
-        return part.name(place)
+        part, index = locate(number)
+        return part.name(index)
 
     return Pictures(count + len(test), get, name)
 
 
-def _joined(train: Table, test: Table) -> Samples:
-    """Join arrays; those of one kind and scale are read as one, as if they had never been split."""
-    halves = [np.asarray(train.items), np.asarray(test.items)]
-    if train.tokens and all(half.ndim == 2 for half in halves):
-        longest = max(half.shape[1] for half in halves)
-        halves = [
-            np.pad(half, ((0, 0), (0, longest - half.shape[1])), constant_values=PAD)
-            for half in halves
+def _join_arrays(train: Table, test: Table) -> Samples:
+    """Concatenate the splits. Arrays of similar type and range are interpreted together."""
+    splits = [np.asarray(train.items), np.asarray(test.items)]
+    if train.tokens and all(split.ndim == 2 for split in splits):
+        longest = max(split.shape[1] for split in splits)
+        splits = [
+            np.pad(split, ((0, 0), (0, longest - split.shape[1])), constant_values=PAD)
+            for split in splits
         ]
-    one = halves[0].dtype == halves[1].dtype and halves[0].shape[1:] == halves[1].shape[1:]
-    if one and all(half.size and half.dtype.kind in "uif" for half in halves):
-        most = sorted(float(np.nanmax(np.abs(half))) for half in halves)
-        if most[1] <= 4 * most[0]:
-            return read_array(np.concatenate(halves), train.tokens)
-    read = [read_array(half, train.tokens) for half in halves]
-    items = [half.items for half in read]
+    compatible = splits[0].dtype == splits[1].dtype and splits[0].shape[1:] == splits[1].shape[1:]
+    matrices = compatible and splits[0].dtype == np.float32 and splits[0].ndim == 2
+    if matrices and splits[0].nbytes > MAX_COPIED_BYTES:
+        first, second = map(read_array, splits)
+        return replace(first, items=Concatenation(first.items, second.items))
+    if compatible and all(split.size and split.dtype.kind in "uif" for split in splits):
+        magnitudes = sorted(max(float(split.max()), -float(split.min())) for split in splits)
+        if magnitudes[1] <= 4 * magnitudes[0]:
+            return read_array(np.concatenate(splits), train.tokens)
+    read = [read_array(split, train.tokens) for split in splits]
+    items = [split.items for split in read]
     if items[0].shape[1:] != items[1].shape[1:] or items[0].dtype != items[1].dtype:
-        text = [f"{half.dtype} {half.shape[1:]}" for half in items]
-        raise BadData(f"has training samples of {text[0]} but test samples of {text[1]}")
-    joined, anew = np.concatenate(items), any(half.anew for half in read)
+        text = [f"{split.dtype} {split.shape[1:]}" for split in items]
+        raise BadData(
+            f"training samples are {text[0]} but test samples are {text[1]}; give both the same "
+            "type and shape"
+        )
+    joined, anew = np.concatenate(items), any(split.anew for split in read)
     return replace(read[0], items=joined, anew=anew)
 
 
+def _encode_labels(train: Table, test: Table | None, regression: bool) -> labels.Classes:
+    """Encode the labels of both splits, matching their classes by name."""
+    if train.lacks or (test and test.lacks):
+        return labels.none(train.labels, None if test is None else test.labels)
+    if test is None:
+        return labels.numbered(train.labels, None, train.classes, regression)
+    if not train.classes:
+        return labels.numbered(train.labels, test.labels, (), regression)
+    names, codes, note = labels.match_classes(train.classes, test.classes)
+    test_labels = labels.renumber(test.labels, codes, len(names))
+    classes = labels.numbered(train.labels, test_labels, names, regression)
+    return replace(classes, notes=(note, *classes.notes))
+
+
+def _test_mask(train: Table, test: Table | None, strata: np.ndarray) -> np.ndarray:
+    """Return the (N,) mask of test samples, holding some out if there is no test split."""
+    if test is not None:
+        return np.repeat([False, True], [len(train.labels), len(test.labels)])
+    if train.indices is None:
+        return labels.held_out(strata)
+    # All copies of a repeated sample must end up in the same split.
+    _, first, inverse = np.unique(train.indices, return_index=True, return_inverse=True)
+    return labels.held_out(strata[first])[inverse]
+
+
+def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
+    """Number the clients that have training samples from 0; all other samples get −1."""
+    present = np.bincount(owners[~testing[: len(owners)]], minlength=owners.max() + 1) > 0
+    clients = np.full(len(testing), -1)
+    clients[: len(owners)] = np.where(present, np.cumsum(present) - 1, -1)[owners]
+    return clients
+
+
+def _store(samples: Samples, store: Keep, side: int) -> Samples:
+    """Store the samples, decoding them first if they are image files."""
+    if not isinstance(samples.items, Pictures):
+        return replace(samples, items=store(samples.items))
+    decoder = Decoder(samples.items, side)
+    items = store(decoder)
+    settings = {"shift": decoder.shift, "shrink": bool(side)}
+    return Samples(items, tuple(decoder.notes), preprocessing=settings, revision=decoder.revision)
+
+
 def make(
-    train: Table, test: Table | None, keep: Keep, text: str = "", amounts: bool = False
+    train: Table,
+    test: Table | None,
+    keep: Keep,
+    text: str = "",
+    amounts: bool = False,
+    side: int = 0,
 ) -> tuple[UserData, bool]:
-    """Check tables and join them; say whether the first versions read them otherwise.
+    """Validate and join raw splits. Return the dataset and its `RawSplit.anew` flag.
 
     Args:
-        train, test: as a reader made them.
-        keep: makes one array of all samples, as it is to stay.
-        text: name of the column of texts, if it was given.
-        amounts: whether whole numbers as labels are amounts.
+        train, test: the raw splits.
+        keep: stores the samples, in memory or in the cache.
+        text: name of the text column; empty to detect it.
+        amounts: whether integer labels are regression targets.
+        side: side length to which image files are resized; 0 keeps their size.
     """
-    names = train.classes if test is None or test.classes in ((), train.classes) else ()
-    halves = train.labels, None if test is None else test.labels
-    lacks = train.lacks or (test.lacks if test else "")
-    classes = labels.none(*halves) if lacks else labels.numbered(*halves, names, amounts)
-    count = len(classes.numbers)
-    own = labels.owners(train.clients, None if test is None else test.clients)
-    alike = own if lacks and own is not None else classes.numbers
-    testing = np.arange(count) >= len(train.labels) if test else labels.held_out(alike)
-    clients = None
-    if own is not None:
-        present = np.unique(own[~testing[: len(own)]])
-        numbers = np.full(own.max() + 1, -1)
-        numbers[present] = np.arange(len(present))
-        clients = np.full(count, -1)
-        clients[: len(own)] = numbers[own]
+    splits = [train] if test is None else [train, test]
+    unlabelled = train.lacks or splits[-1].lacks
+    classes = _encode_labels(train, test, amounts)
+    owners = labels.owners(train.clients, None if test is None else test.clients)
+    strata = owners if unlabelled and owners is not None else classes.numbers
+    testing = _test_mask(train, test, strata)
+    clients = None if owners is None else _training_clients(owners, testing)
     samples = samples_of(train, test, ~testing, text)
-    if lacks and not isinstance(samples.items, Texts):
-        raise BadData(lacks)
-    items = keep(samples.items)
-    reader_notes = [half.note for half in (train, test) if half is not None and half.note]
+    if unlabelled and not isinstance(samples.items, Texts):
+        raise BadData(unlabelled)
+    samples = _store(samples, keep, side)
+    facts = _metadata(splits, samples, classes, testing)
+    facts = replace(facts, clients=0 if clients is None else int(clients.max()) + 1)
+    revision = max(samples.revision, classes.revision, *(split.revision for split in splits))
+    data = UserData(
+        facts, samples.items, classes.numbers, clients, testing, classes.targets, revision
+    )
+    return data, samples.anew or classes.anew or train.anew
+
+
+def _metadata(
+    splits: Sequence[Table], samples: Samples, classes: labels.Classes, testing: np.ndarray
+) -> Facts:
+    """Describe a converted dataset, except for its hash and its number of clients."""
+    train, items = splits[0], samples.items
     values = classes.numbers
     if classes.targets is not None and classes.labels_are == "numbers":
         values = classes.targets
-    doubtful = doubts(items, values, testing, samples.names)
+    messages = [*(split.note for split in splits), *samples.notes, *classes.notes]
+    messages += [labels.similar_clients(train.clients)]
+    messages += doubts(items, values, testing, samples.names)
+    notes = dict.fromkeys(filter(None, messages))
     columns = samples.about[:1] or (train.sample and f"samples: {train.sample}",)
     about = (*columns, train.label and f"label: {train.label}", *samples.about[1:])
-    facts = Facts(
+    training = items.train if isinstance(items, Concatenation) else items
+    rows = subsample(~testing, _MAX_SCALE_ROWS)
+    preprocessing = {"sample": train.sample, **train.preprocessing, **samples.preprocessing}
+    return Facts(
         sha256="",
         classes=classes.names,
         train=int((~testing).sum()),
         test=int(testing.sum()),
-        clients=0 if own is None else len(present),
+        clients=0,
         shape=items.shape[1:],
         dtype=TEXT if isinstance(items, Texts) else str(items.dtype),
-        notes=(*reader_notes, *samples.notes, *classes.notes, *doubtful),
+        notes=tuple(map(str, notes)),
         about="; ".join(filter(None, about)),
         black_white=samples.black_white,
-        in_scale=isinstance(items, Texts)
-        or items.dtype != np.float32
-        or (values is classes.numbers and Spread.of(items, np.flatnonzero(~testing)).in_scale),
+        in_scale=items.dtype != np.float32
+        or (values is classes.numbers and Spread.of(training, rows).in_scale),
         labels_are=classes.labels_are,
+        warnings=tuple(note for note in notes if not isinstance(note, Info)),
+        preprocessing=json.dumps(preprocessing),
     )
-    anew = samples.anew or classes.anew or train.anew
-    return UserData(facts, items, classes.numbers, clients, testing, classes.targets), anew

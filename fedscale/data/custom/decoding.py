@@ -1,7 +1,9 @@
-"""Pictures in the formats of files, decoded: upright, of one size, all with as many bits."""
+"""Decode image files to upright 8-bit RGB arrays of one common size."""
 
 from __future__ import annotations
 
+import re
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,35 +16,41 @@ from fedscale.data.custom.table import BadData, Pictures, few
 from fedscale.machine import cpu_count
 
 BLOCK = 256
-"""Pictures that are decoded before they are written."""
+"""Number of images decoded at a time."""
+_COLOUR16 = re.compile(r"(RGB[AX]?|LA);16([BLN])")
+"""Pillow's raw modes for 16-bit multi-channel pixels: the channels, then the byte order."""
 
 
 def picture(
     source: Any, size: tuple[int, int] | None = None, shift: int = 8, shrink: bool = False
 ) -> np.ndarray:
-    """Decode one picture: uint8 (H, W, 3), upright; what is transparent becomes white.
+    """Decode one image to uint8 (H, W, 3), applying EXIF rotation and a white background.
 
     Args:
-        source: a path, a file's bytes, or a PIL image.
-        size: (W, H) that it must have; others are cut to its proportions and resized (bicubic).
-        shift: bits that values of 16 bits lose.
-        shrink: whether JPEG may be decoded at a part of its size, which is faster.
+        source: a path, the bytes of a file, or a PIL image.
+        size: target (W, H); other sizes are centre-cropped and resized (bicubic).
+        shift: number of low bits dropped from 16-bit values.
+        shrink: whether a JPEG may be decoded at reduced resolution, which is faster.
 
     Raises:
-        ValueError: values of 32 bits, whose black and white are not known.
+        ValueError: the image has 32-bit values, whose range is unknown.
     """
     from PIL import Image, ImageOps
 
     image = source if isinstance(source, Image.Image) else Image.open(_file(source))
     with image:
-        long = _is_long(image)
-        if image.mode in ("I", "F") and not long:
+        if image.mode in ("I", "F") and not _is_grey16(image):
             raise ValueError(f"mode {image.mode}")
         if shrink and size:
             image.draft(None, (2 * max(size), 2 * max(size)))
-        image = ImageOps.exif_transpose(image)
-        if long:  # PIL cuts these off at 255
-            image = Image.fromarray((np.asarray(image) >> shift).astype(np.uint8))
+        values = _values16(image)
+        if values is None:
+            image = ImageOps.exif_transpose(image)
+        else:
+            reduced = np.minimum(values >> shift, 255).astype(np.uint8)
+            if values.shape[2:] == (4,):  # alpha always spans the full 16 bits
+                reduced[..., 3] = values[..., 3] >> 8
+            image = Image.fromarray(reduced)
         if image.has_transparency_data:
             image = image.convert("RGBA")
             image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
@@ -56,64 +64,132 @@ def _file(source: str | bytes) -> Any:
     return BytesIO(source) if isinstance(source, bytes) else source
 
 
-def _is_long(image: Any) -> bool:
+def _is_grey16(image: Any) -> bool:
     return bool(image.mode.startswith("I;16") or (image.mode == "I" and image.format == "PNG"))
 
 
+def _colour16(image: Any) -> re.Match[str] | None:
+    """Match the raw mode of a 16-bit colour file whose pixels have not been loaded yet."""
+    tiles = getattr(image, "tile", None)
+    if not tiles or image.format not in ("PNG", "TIFF"):
+        return None
+    arguments = tiles[0][3]
+    return _COLOUR16.fullmatch(arguments if isinstance(arguments, str) else arguments[0])
+
+
+def lossless_source(image: Any) -> Any:
+    """Return the file's bytes for a 16-bit colour PIL image, and any other value unchanged."""
+    if not hasattr(image, "getbands") or not _colour16(image):
+        return image
+    image.fp.seek(0)
+    return image.fp.read()
+
+
+def _values16(image: Any) -> np.ndarray | None:
+    """Return the upright pixels of a 16-bit image at full depth, or None for other images.
+
+    Pillow keeps only the high byte of 16-bit colour values. Decoding the file a second time with
+    the opposite byte order yields the low byte.
+    """
+    from PIL import ImageOps
+
+    if _is_grey16(image):
+        return np.asarray(ImageOps.exif_transpose(image))
+    if not (mode := _colour16(image)):
+        return None
+    content = lossless_source(image)
+    if mode[1] == "LA":  # the four bytes of a pixel fit into 8-bit RGBA
+        return _decode_as(content, "RGBA").view(">u2")[..., [0, 0, 0, 1]]
+    big_endian = mode[2] == "B" or (mode[2] == "N" and sys.byteorder == "big")
+    low = _decode_as(content, f"{mode[1]};16{'L' if big_endian else 'B'}")
+    return _decode_as(content, mode[0]).astype(np.uint16) << 8 | low
+
+
+def _decode_as(content: bytes, raw_mode: str) -> np.ndarray:
+    """Decode an image file, unpacking its pixels with the given Pillow raw mode."""
+    from PIL import Image, ImageOps
+
+    image: Any
+    with Image.open(BytesIO(content)) as image:
+        for index, tile in enumerate(image.tile):
+            arguments = raw_mode if isinstance(tile[3], str) else (raw_mode, *tile[3][1:])
+            # Tiles are named tuples in recent versions of Pillow, and plain tuples in older ones.
+            image.tile[index] = getattr(tile, "_make", tuple)((*tile[:3], arguments))
+        return np.asarray(ImageOps.exif_transpose(image))
+
+
 def largest(image: Any) -> int:
-    """Return the largest value of a PIL image that has 16 bits; 0 for others."""
-    return int(np.asarray(image).max()) if _is_long(image) else 0
+    """Return the brightest value of a 16-bit PIL image, or 0 for any other image."""
+    values = _values16(image)
+    return 0 if values is None else int(np.atleast_3d(values)[..., :3].max())
 
 
 def shift_of(most: int) -> int:
-    """Return the bits that all pictures lose; most: the largest value that one has.
+    """Return how many low bits to drop so that the brightest value, `most`, fits into 8 bits.
 
-    Scanners fill 12 of 16 bits, say.
+    Scanners often use only 10 or 12 of the 16 bits.
     """
     return max(0, most.bit_length() - 8)
 
 
 def looked_at(source: str | bytes) -> tuple[tuple[int, int], int]:
-    """Return the (W, H) of a picture as it is seen, and its largest value if that has 16 bits."""
+    """Return an image file's upright (W, H) and its brightest 16-bit value (0 for 8 bits)."""
+    return _inspect(source)[:2]
+
+
+def _inspect(source: str | bytes) -> tuple[tuple[int, int], int, bool]:
+    """Return the upright size, the brightest 16-bit value and whether it is 16-bit colour."""
     from PIL import ExifTags, Image
 
     with Image.open(_file(source)) as image:
         width, height = image.size
-        turned = image.getexif().get(ExifTags.Base.Orientation, 1) in (5, 6, 7, 8)
-        return (height, width) if turned else (width, height), largest(image)
+        colour16 = bool(_colour16(image))
+        brightest = largest(image)  # before getexif, which may load the pixels
+        rotated = image.getexif().get(ExifTags.Base.Orientation, 1) in (5, 6, 7, 8)
+        return (height, width) if rotated else (width, height), brightest, colour16
 
 
 class Decoder:
-    """Decodes pictures in the order of their numbers, on all processors."""
+    """Decodes a sequence of images in order, using all CPU cores."""
 
     def __init__(self, pictures: Pictures, side: int = 0) -> None:
-        """Read sizes and values of 16 bits; the most frequent one becomes that of all.
+        """Scan the images to find their most common size and their bit depth.
 
         Args:
-            pictures: what is decoded.
-            side: of the squares that they become instead; 0 = none.
+            pictures: the encoded images.
+            side: resize to squares of this side length; 0 uses the most common size.
 
         Raises:
-            BadData: some are no pictures.
+            BadDataError: some files are not images.
         """
         self.pictures = pictures
         self.threads = cpu_count()
         sizes: Counter[tuple[int, int]] = Counter()
-        most_light = 0
-        for block in self._blocks(looked_at):
-            sizes.update(size for size, _ in block)
-            most_light = max(most_light, *(value for _, value in block))
-        self.shift = shift_of(most_light)
+        brightest = {False: 0, True: 0}  # of greyscale and of colour images
+        for block in self._blocks(_inspect):
+            for size, value, colour16 in block:
+                sizes[size] += 1
+                brightest[colour16] = max(brightest[colour16], value)
+        shifts = {shift_of(value) for value in brightest.values() if value}
+        self.shift = max(shifts, default=8)
+        # Revision 0 always dropped 8 bits from colour images; see `RawSplit.revision`.
+        self.revision = int(brightest[True] > 0 and shifts != {8})
         self.size, most = min(sizes.items(), key=lambda item: (-item[1], item[0]))
         self.resized, self.side = len(pictures) - most, side
         if side:
             self.size, self.resized = (side, side), 0
+        self.notes: list[str] = []
+        if self.resized:
+            self.notes.append(
+                f"{self.resized:,} of {len(pictures):,} images are resized to "
+                f"{self.size[0]}x{self.size[1]}, the most common size"
+            )
 
     def __iter__(self) -> Iterator[np.ndarray]:
-        """Yield uint8 (n, H, W, 3) until all are through.
+        """Yield blocks of decoded images as uint8 (n, H, W, 3).
 
         Raises:
-            BadData: some are cut short.
+            BadDataError: some files are truncated.
         """
         shrink = bool(self.side)
         for block in self._blocks(lambda encoded: picture(encoded, self.size, self.shift, shrink)):
@@ -139,6 +215,6 @@ class Decoder:
                     yield pictures
         if broken:
             raise BadData(
-                f"{len(broken):,} of {len(self.pictures):,} files are no whole pictures: "
-                f"{few(sorted(broken))}; replace or remove them (read are 8 and 16 bits per value)"
+                f"{len(broken):,} of {len(self.pictures):,} files are not readable 8-bit or 16-bit "
+                f"images: {few(sorted(broken))}; replace or remove them"
             )

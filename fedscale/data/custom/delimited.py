@@ -1,4 +1,4 @@
-"""CSV and TSV files as pandas, spreadsheets and people save them, as Arrow tables."""
+"""Read CSV and TSV files into Arrow tables, detecting encoding, delimiter and header."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ import gzip
 import lzma
 import os
 import re
+import zlib
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from io import StringIO
 from typing import TYPE_CHECKING, Any
 
@@ -22,18 +24,18 @@ if TYPE_CHECKING:
 
 ENDINGS = (".csv", ".tsv", ".tab")
 TEXTS = (".txt", ".data")
-"""Endings of files that may be tables of the same kind, or have spaces between their columns."""
+"""Extensions of files that may be delimited tables, possibly separated by spaces."""
 PACKED: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
-"""Endings of compressed files → what opens them."""
+"""The function that opens each supported compression format, by file extension."""
 LOOKED_AT = 1 << 18
-"""Characters from which the form of a file is taken."""
+"""Number of leading characters used to detect a file's layout."""
 _TOTAL = re.compile(
     r"(grand )?(total|sum|mean|average|avg|count|std|min|max|summe|gesamt|mittelwert)\b", re.I
 )
-_MARK = re.compile(r'(?m)(^|\t)"(?:[^"]|"")*"[^"\t\n]')
-"""A quote at the start of a cell that ends with none."""
+_STRAY_QUOTE = re.compile(r'(?m)(^|\t)"(?:[^"]|"")*"[^"\t\n]')
+"""Matches a cell that starts with a quotation mark but does not end with one."""
 _NUMBER = re.compile(r"[-+]?[\d.,'’ \u00a0\u202f]*\d[.,]?([eE][-+]?\d+)?\s*%?")
-_MARKS = {
+_BYTE_ORDER_MARKS = {
     b"\xef\xbb\xbf": "utf-8-sig",
     b"\xff\xfe": "utf-16",
     b"\xfe\xff": "utf-16",
@@ -41,62 +43,105 @@ _MARKS = {
 
 
 def ending(path: str) -> str:
-    """Return the ending of a file in small letters, without that of its compression."""
+    """Return a file's lower-case extension, ignoring a compression suffix such as .gz."""
     stem, end = os.path.splitext(path.lower())
     return os.path.splitext(stem)[1] if end in PACKED else end
 
 
 def read(place: str, label: str = "") -> tuple[pa.Table, list[str]]:
-    """Read a file; return its columns and what people should know of how they were read.
+    """Read a delimited file and infer its column types. Return the table and notes for the user.
 
     Args:
-        place: of the file.
-        label: name of the column of labels, if it was given.
+        place: path of the file.
+        label: name of the label column; empty to use the recognized names.
 
     Raises:
-        BadData: it has no columns, none of labels, or a value that cannot be meant so.
+        BadDataError: the file is empty, has no label column, or contains an ambiguous value.
     """
     import pyarrow as pa
 
     table, notes, separator = cells(place, label)
-    kept: tuple[str | None, ...] = labels_or_text(table, label)[:2]
-    columns = dict(zip(table.column_names, table.columns, strict=True))
-    if kept[0] and parsing.has_amounts(columns[kept[0]]):
-        kept = kept[1:]
-    mark, remark = parsing.decimal(
-        {name: column for name, column in columns.items() if name not in kept}, separator == ";"
-    )
-    typed = {
-        name: parsing.names(column) if name in kept else parsing.typed(name, column, mark)
-        for name, column in columns.items()
-    }
-    return pa.table(typed), [*notes, *filter(None, [remark])]
+    label_name, client_name, _ = labels_or_text(table, label)
+    file_format = parsing.FileFormat.of(table)
+    typed = {}
+    if client_name:
+        typed[client_name], revision = parsing.parse_clients(table[client_name])
+        file_format.revision = max(file_format.revision, revision)
+    if label_name and parsing.has_amounts(table[label_name]):
+        notes += parsing.colliding_labels(table[label_name])
+    elif label_name:
+        typed[label_name] = parsing.names(table[label_name])
+    values = {name: table[name] for name in table.column_names if name not in typed}
+    file_format.decimal, note = parsing.decimal(values, separator == ";")
+    for name, column in values.items():
+        typed[name] = parsing.typed(name, column, file_format.decimal)
+        if pa.types.is_timestamp(typed[name].type):
+            file_format.dates[name] = parsing.date_format(column)
+    table = pa.table({name: typed[name] for name in table.column_names})
+    return file_format.attach(table), [*notes, *filter(None, [note])]
 
 
-def cells(place: str, label: str = "") -> tuple[pa.Table, list[str], str]:
-    """Return a file's rows as text, remarks, and what separates its columns; see `read`."""
-    text, notes = _text(place)
-    known = {key_of(label)} if label else {*LABELS}
-    separator, names, body, left = _form(text, known)
-    if left:
-        notes.append(f"{left} lines above the names of the columns are left out")
-    table, more = _rows(_columns(body, separator, names), known)
-    return table, [*notes, *more], separator
+@contextmanager
+def _long_fields() -> Iterator[None]:
+    """Temporarily lift the `csv` module's limit of 128 kB per field."""
+    previous = csv.field_size_limit(2**31 - 1)
+    try:
+        yield
+    finally:
+        csv.field_size_limit(previous)
+
+
+@_long_fields()
+def cells(
+    place: str, label: str = "", features: Sequence[str] = ()
+) -> tuple[pa.Table, list[str], str]:
+    """Read a delimited file as strings. Return the table, notes for the user and the delimiter.
+
+    Args:
+        place: path of the file.
+        label: name of the label column, or its position if the file has no header.
+        features: for a file without labels, the column names that identify its header.
+    """
+    text, notes = _table_text(place)
+    labels = set() if features else {key_of(label)} if label else {*LABELS}
+    known = labels | {key_of(name) for name in features if name and not name.isdecimal()}
+    separator, names, body, skipped = _detect_layout(text, known)
+    revision = 0
+    if label.isdecimal() and 0 < int(label) <= len(names) and not _is_numbering(names):
+        # The label is a position, so a cell with that value does not make its row the header.
+        by_name = names
+        separator, names, body, skipped = _detect_layout(text, set())
+        revision = int(names != by_name)
+    if skipped:
+        notes.append(f"{skipped} lines above the header are ignored")
+    table, repeats = _read_columns(body, separator, names)
+    if repeats:
+        notes.append(f"{repeats:,} repeated header rows are ignored")
+    table, row_notes = _drop_non_data_rows(table, labels)
+    numbered = len(names) if names[0] == "1" and _is_numbering(names) else 0
+    file_format = parsing.FileFormat(separator, numbered, max(revision, int(repeats > 0)))
+    return file_format.attach(table), [*notes, *row_notes], separator
+
+
+def _is_numbering(names: Sequence[str]) -> bool:
+    """Return whether the column names count up from 0 or from 1."""
+    named = [*filter(None, names)]
+    return any(named == [str(first + n) for n in range(len(named))] for first in (0, 1))
 
 
 def text_of(place: str) -> tuple[str, list[str]]:
-    """Return a file's text with plain line ends, and a remark where its encoding is not known.
+    """Return a file's text with Unix line endings, and a note if its encoding was guessed.
 
     Raises:
-        BadData: it cannot be read, or is no text.
+        BadDataError: the file cannot be read or decoded.
     """
-    opened = PACKED.get(os.path.splitext(place.lower())[1], open)
+    opener = PACKED.get(os.path.splitext(place.lower())[1], open)
     try:
-        with opened(place, "rb") as stream:
+        with opener(place, "rb") as stream:
             content: bytes = stream.read()
-    except (OSError, EOFError, lzma.LZMAError) as error:
-        raise BadData(f"cannot be read ({error})") from None
-    kind = next((kind for mark, kind in _MARKS.items() if content.startswith(mark)), "")
+    except (OSError, EOFError, lzma.LZMAError, zlib.error) as error:
+        raise BadData(f"the file cannot be read ({error})") from None
+    kind = next((kind for mark, kind in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), "")
     if not kind and content[1:400:2].count(0) > 100:
         kind = "utf-16-le"
     notes = []
@@ -104,14 +149,14 @@ def text_of(place: str) -> tuple[str, list[str]]:
         text = content.decode(kind or "utf-8")
     except UnicodeDecodeError:
         if kind:
-            raise BadData("is cut short, or no text") from None
+            raise BadData(f"the file is not valid {kind} text; save it again as UTF-8") from None
         text = content.decode("cp1252", "replace")
-        notes = ["is not in UTF-8 and is read as Windows-1252: look at the names"]
+        notes = ["the file is not UTF-8 and is read as Windows-1252; check accented characters"]
     return text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", ""), notes
 
 
-def _text(place: str) -> tuple[str, list[str]]:
-    """Return the text of a table, and remarks; columns between spaces get commas."""
+def _table_text(place: str) -> tuple[str, list[str]]:
+    """Return a table's text and notes, converting space-separated columns to commas."""
     text, notes = text_of(place)
     if ending(place) in TEXTS and not re.search("[,;\t|]", text[:LOOKED_AT]):
         text = re.sub(r"(?m)^ +| +$", "", text)
@@ -119,33 +164,39 @@ def _text(place: str) -> tuple[str, list[str]]:
     return text, notes
 
 
-def _form(text: str, known: set[str]) -> tuple[str, list[str], str, int]:
-    """Return what separates columns, their names, the text below, and the lines left out above.
+def _detect_layout(text: str, known: set[str]) -> tuple[str, list[str], str, int]:
+    """Return the delimiter, the column names, the text of the rows and the number of title lines.
 
     Args:
-        text: of the file.
-        known: what the column of labels may be called.
+        text: the content of the file.
+        known: column names that identify the header row.
     """
-    start = text[:LOOKED_AT]
-    start = start if len(start) == len(text) else start[: start.rfind("\n") + 1]
-    declared = re.match(r'"?sep=(.)"?\n', start)  # for Excel
-    separator = declared[1] if declared else _separator(start)
+    start = text
+    if len(text) > LOOKED_AT:
+        start = text[: text.rfind("\n", 0, LOOKED_AT) + 1] or text
+    declared = re.match(r'"?sep=(.)"?\n', start)  # Excel's delimiter hint
+    separator = declared[1] if declared else _detect_separator(start)
     rows, ends = [], []
     reader = csv.reader(StringIO(start), delimiter=separator, skipinitialspace=True)
     for row in reader:
-        rows.append([cell.strip() for cell in row])
+        rows.append([cell.strip().removeprefix("\ufeff") for cell in row])
         ends.append(reader.line_num)
     filled = [sum(map(bool, row)) for row in rows]
     usual = Counter(filter(None, filled)).most_common(1)
     if not usual:
-        raise BadData("is empty")
+        raise BadData("the file is empty")
     wide = [n for n, count in enumerate(filled) if count >= max(2, 0.6 * usual[0][0])]
-    if not wide and key_of(rows[0][0]) in TEXT_COLUMNS:  # texts alone
+    first = next(row for row in rows if any(row))
+    if not wide and key_of(first[0]) in {*TEXT_COLUMNS, *known}:  # a single named column
         wide = [n for n, count in enumerate(filled) if count]
     if not wide:
-        raise BadData(f"has one column only ({few(rows[0])}); allowed: commas, tabs or semicolons")
+        raise BadData(
+            f"the file has only one column ({few(first)[:60]!r}); separate columns with commas, "
+            "tabs or semicolons"
+        )
     top = next(
-        (n for n in wide[:20] if _heads(rows[n], [rows[m] for m in wide if m > n], known)), wide[0]
+        (n for n in wide[:20] if _is_header(rows[n], [rows[m] for m in wide if m > n], known)),
+        wide[0],
     )
     names, below = rows[top], [rows[n] for n in wide if n > top]
     usual = Counter(map(len, below or [names])).most_common(1)
@@ -156,19 +207,19 @@ def _form(text: str, known: set[str]) -> tuple[str, list[str], str, int]:
     else:
         end = ends[top]
     if below and all(len(row) > len(names) and row[-1] for row in below):
-        names = [*[""] * (width - len(names)), *names]  # as R names its rows
+        names = [*[""] * (width - len(names)), *names]  # R writes no header for its row names
     names += [""] * (width - len(names))
     body = (text + "\n").split("\n", end)[end]
-    left = sum(map(bool, filled[:top])) - bool(declared)
-    return separator, names, body, left
+    skipped = sum(map(bool, filled[:top])) - bool(declared)
+    return separator, names, body, skipped
 
 
-def _separator(start: str) -> str:
-    """Return what separates the columns of most lines."""
+def _detect_separator(start: str) -> str:
+    """Return the delimiter that splits the most rows into the same number of columns."""
     best, most = ",", 0.0
     for each in "\t;|,":
         widths = Counter(len(row) for row in csv.reader(StringIO(start), delimiter=each) if row)
-        rows = widths.total()  # fewer than lines where texts in quotes have several
+        rows = widths.total()  # a quoted cell may span several lines
         widths.pop(1, None)
         if widths and widths.most_common(1)[0][1] / rows > most:
             best, most = each, widths.most_common(1)[0][1] / rows
@@ -176,55 +227,66 @@ def _separator(start: str) -> str:
 
 
 def _is_data(names: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
-    """Whether what should be names are values; pandas numbers columns that have no names."""
+    """Return whether the first row is data. Pandas' default names 0, 1, … count as a header."""
     numbers = [name for name in names if re.fullmatch(r"[-+]?\d*[.,]?\d+([eE][-+]?\d+)?", name)]
     if numbers and numbers == [str(n) for n in range(len(names))][: len(numbers)]:
         return False
-    again = [name for place, name in enumerate(names) if name and _is_value(name, place, below)]
-    if 2 * len(again) > sum(map(bool, names)):
+    if any(key_of(name) in {*known, *TEXT_COLUMNS} for name in names if name not in numbers):
+        below = [row for row in below if row != names]  # the header may be repeated
+    recurring = [name for place, name in enumerate(names) if name and _is_value(name, place, below)]
+    if 2 * len(recurring) > sum(map(bool, names)):
         return True
-    if not numbers or _heads(names, below, known):
+    if not numbers or _is_header(names, below, known):
         return False
-    return bool({*again} - {*numbers}) or len(numbers) > len(names) / 2
+    return bool({*recurring} - {*numbers}) or len(numbers) > len(names) / 2
 
 
 def _is_value(name: str, place: int, below: Sequence[Sequence[str]]) -> bool:
-    """Whether a column has a value that is written like its name."""
+    """Return whether a candidate column name also occurs as a value in that column."""
     return any(row[place : place + 1] == [name] for row in below)
 
 
-def _heads(names: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
-    """Whether a row names the column of labels; `y` may also be an answer, yes."""
+def _is_header(names: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
+    """Return whether a row contains a known column name that is not a value, like y for yes."""
+    if not any(map(_NUMBER.fullmatch, names)):
+        below = [row for row in below if row != names]  # the header may be repeated
     return any(
         key_of(name) in known and not _is_value(name, place, below)
         for place, name in enumerate(names)
     )
 
 
-def _columns(body: str, separator: str, names: Sequence[str]) -> pa.Table:
-    """Return the rows as columns of text without spaces around it; empty ones are left out."""
+def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.Table, int]:
+    """Return the rows as trimmed string columns, and the number of repeated headers removed."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
     if not body.strip(f" \n{separator}"):
-        raise BadData("has names of columns, but no rows")
-    places = [str(number) for number in range(len(names))]
-    table = _parsed(body, separator, places)
+        raise BadData("the file has a header but no rows")
+    positions = [str(number) for number in range(len(names))]
+    table = _parse(body, separator, positions)
     if separator == "\t" and '"' in body:
         swallowed = (pc.any(pc.match_substring(c, "\t")).as_py() for c in table.columns)
-        if _MARK.search(body) or any(swallowed):  # they are marks in a text, and enclose no cell
-            table = _parsed(body, separator, places, quotes=False)
+        if _STRAY_QUOTE.search(body) or any(swallowed):  # the quotation marks are part of the text
+            table = _parse(body, separator, positions, quotes=False)
     columns = [pc.utf8_trim_whitespace(column) for column in table.columns]
+    repeats = 0
+    if len(names) > 1 and not _is_numbering(names):
+        header = pc.equal(pc.utf8_trim(columns[0], '\ufeff"'), names[0])
+        for name, column in zip(names[1:], columns[1:], strict=True):
+            header = pc.and_(header, pc.equal(column, name))
+        if repeats := pc.sum(header).as_py() or 0:
+            columns = [column.filter(pc.invert(header)) for column in columns]
     kept: dict[str, pa.ChunkedArray] = {}
     for name, column in zip(names, columns, strict=True):
         if name or pc.any(pc.not_equal(column, "")).as_py():
             while name in kept:
                 name = f"{name}.1"
             kept[name] = column
-    return pa.table(kept)
+    return pa.table(kept), repeats
 
 
-def _parsed(body: str, separator: str, places: Sequence[str], quotes: bool = True) -> pa.Table:
+def _parse(body: str, separator: str, positions: Sequence[str], quotes: bool = True) -> pa.Table:
     import pyarrow as pa
     import pyarrow.csv as pcsv
 
@@ -234,36 +296,36 @@ def _parsed(body: str, separator: str, places: Sequence[str], quotes: bool = Tru
             raise pa.ArrowInvalid("spaces before quotes")
         return pcsv.read_csv(
             pa.BufferReader(body.encode()),
-            pcsv.ReadOptions(column_names=places, block_size=1 << 24),
+            pcsv.ReadOptions(column_names=positions, block_size=1 << 24),
             pcsv.ParseOptions(
                 delimiter=separator, quote_char='"' if quotes else False, newlines_in_values=quotes
             ),
-            pcsv.ConvertOptions(column_types=dict.fromkeys(places, pa.string())),
+            pcsv.ConvertOptions(column_types=dict.fromkeys(positions, pa.string())),
         )
     except pa.ArrowInvalid:
-        return _uneven(body, separator, places)
+        return _parse_ragged(body, separator, positions)
 
 
-def _uneven(body: str, separator: str, places: Sequence[str]) -> pa.Table:
-    """Read rows some of which have more or fewer cells than others."""
+def _parse_ragged(body: str, separator: str, positions: Sequence[str]) -> pa.Table:
+    """Parse rows of unequal length, padding short rows with empty cells."""
     import pyarrow as pa
 
     rows: list[list[str]] = []
     try:
         for row in csv.reader(StringIO(body), delimiter=separator, skipinitialspace=True):
-            if any(cell.strip() for cell in row[len(places) :]):
+            if any(cell.strip() for cell in row[len(positions) :]):
                 raise BadData(
-                    f"row {len(rows) + 1} has {len(row)} values for {len(places)} columns: "
-                    f"{separator.join(row)[:60]}"
+                    f"row {len(rows) + 1} has {len(row)} values for {len(positions)} columns "
+                    f"({separator.join(row)[:60]!r}); quote values that contain the delimiter"
                 )
-            rows.append((row + [""] * len(places))[: len(places)])
+            rows.append((row + [""] * len(positions))[: len(positions)])
     except csv.Error as error:
-        raise BadData(f"cannot be read at row {len(rows) + 1} ({error})") from None
-    return pa.table(dict(zip(places, map(pa.array, zip(*rows, strict=True)), strict=True)))
+        raise BadData(f"row {len(rows) + 1} cannot be parsed ({error})") from None
+    return pa.table(dict(zip(positions, map(pa.array, zip(*rows, strict=True)), strict=True)))
 
 
-def _rows(table: pa.Table, known: set[str]) -> tuple[pa.Table, list[str]]:
-    """Leave out empty rows, units below the names, and totals or remarks below the data."""
+def _drop_non_data_rows(table: pa.Table, known: set[str]) -> tuple[pa.Table, list[str]]:
+    """Drop empty rows, a row of units below the header, and trailing totals or footnotes."""
     import pyarrow.compute as pc
 
     empty = pc.equal(table[0], "")
@@ -276,39 +338,43 @@ def _rows(table: pa.Table, known: set[str]) -> tuple[pa.Table, list[str]]:
     if len(table) > 2:
         first = [column[0].as_py() for column in table.columns]
         bare = label is not None and not first[label] and not any(map(_has_digits, first))
-        if bare or _differs(table, 0):
-            notes.append(f"the row below the names is left out ({_told(table, 0)})")
+        if bare or _is_annotation(table, 0):
+            notes.append(
+                f"the row below the header is not data and is ignored ({_preview(table, 0)})"
+            )
             table = table.slice(1)
     end = len(table)
     while end > max(2, len(table) - 20):
         cells = [column[end - 1].as_py() for column in table.columns]
-        total = any(_TOTAL.match(cell) for cell in cells) and _differs(table, end - 1)
+        total = any(_TOTAL.match(cell) for cell in cells) and _is_annotation(table, end - 1)
         if not total and (label is None or cells[label]):
             break
         end -= 1
     if end < len(table) and len(table) - end < 20:
         notes.append(
-            f"the last {len(table) - end} rows are left out, which have no label "
-            f"({_told(table, end)})"
+            f"the last {len(table) - end} rows are totals or have no label, and are ignored "
+            f"({_preview(table, end)})"
         )
         table = table.slice(0, end)
     return table, notes
 
 
-def _told(table: pa.Table, row: int) -> str:
-    return few([cell for column in table.columns if (cell := column[row].as_py())])
+def _preview(table: pa.Table, row: int) -> str:
+    return few([cell[:40] for column in table.columns if (cell := column[row].as_py())])
 
 
-def _differs(table: pa.Table, row: int) -> bool:
-    """Whether a row has words, and no numbers, where the rows beside it have numbers."""
-    beside = table.slice(row + 1, 50) if row == 0 else table.slice(max(0, row - 50), min(50, row))
+def _is_annotation(table: pa.Table, row: int) -> bool:
+    """Return whether a row has text in columns where the neighbouring rows have numbers."""
+    neighbours = (
+        table.slice(row + 1, 50) if row == 0 else table.slice(max(0, row - 50), min(50, row))
+    )
     words = 0
-    for name, column in zip(beside.column_names, beside.columns, strict=True):
+    for name, column in zip(neighbours.column_names, neighbours.columns, strict=True):
         cell = table[name][row].as_py()
-        if cell and all(map(_number, column.to_pylist())):
-            if _number(cell) and row == 0:
+        if cell and all(map(_is_number, column.to_pylist())):
+            if _is_number(cell) and row == 0:
                 return False
-            words += not _number(cell)
+            words += not _is_number(cell)
     return words > 0
 
 
@@ -316,5 +382,5 @@ def _has_digits(cell: str) -> bool:
     return any(map(str.isdigit, cell))
 
 
-def _number(cell: str) -> bool:
+def _is_number(cell: str) -> bool:
     return cell.lower() in parsing.MISSING or bool(_NUMBER.fullmatch(cell))

@@ -1,37 +1,84 @@
-"""Frame: a table's columns as features. Which are used, and what becomes of words and gaps."""
+"""Encode table columns as features: column selection, one-hot encoding and mean imputation."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from fedscale.data.custom import parsing
-from fedscale.data.custom.table import TEXT_COLUMNS, BadData, few, key_of
+from fedscale.data.custom.labels import similar_names
+from fedscale.data.custom.table import TEXT_COLUMNS, BadData, Info, few, key_of
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
 MANY_WORDS = 100
-"""Different words up to which a column holds categories."""
+"""Maximum number of distinct strings in a categorical column."""
 _ID = re.compile(r"(^|[\W_])(id|uid|uuid|guid)$|^(index|idx|nr|no|row|rows|#)\.?$", re.I)
 _CAMEL = re.compile(r"[a-z](ID|Id)$")
-"""Names of columns that number or name the rows: PassengerId, customer_id, index."""
+"""Together with `_ID`, matches names of identifier columns: PassengerId, customer_id, index."""
+
+
+@dataclass(frozen=True)
+class ColumnEncoder:
+    """Converts one column to features, identically for training and prediction.
+
+    Attributes:
+        name: the column's name.
+        categories: the one-hot categories, or None for a numeric or date column.
+        mean: the training mean, which replaces missing numbers.
+        origin: for a date column, the earliest date in days since 1970.
+        date_format: how the dates were written, if they were parsed from strings.
+    """
+
+    name: str
+    categories: list[str] | None = None
+    mean: float = 0.0
+    origin: float | None = None
+    date_format: str = ""
+
+    @staticmethod
+    def fit(name: str, column: pa.ChunkedArray, training: np.ndarray) -> ColumnEncoder:
+        """Learn the categories or the mean of a typed column from its `training` rows."""
+        import pyarrow as pa
+        import pyarrow.compute as pc
+
+        if _is_string(column):
+            present = pc.unique(column.filter(pa.array(training)).drop_null())
+            return ColumnEncoder(name, sorted(present.to_pylist()))
+        values = _to_floats(name, column)
+        # Dates count from the earliest one: float32 is too coarse for times since 1970.
+        origin = float(np.nanmin(values)) if pa.types.is_temporal(column.type) else None
+        known = values[training & ~np.isnan(values)] - (origin or 0.0)
+        return ColumnEncoder(name, None, float(known.mean()) if len(known) else 0.0, origin)
+
+    def encode(self, column: pa.ChunkedArray) -> np.ndarray:
+        """Return a typed column as float32 (N, d). Unseen categories become all zeros."""
+        import pyarrow as pa
+        import pyarrow.compute as pc
+
+        if self.categories is not None:
+            codes = pc.index_in(column, pa.array(self.categories, column.type)).to_numpy()
+            return (codes[:, None] == np.arange(len(self.categories))).astype(np.float32)
+        values = _to_floats(self.name, column) - (self.origin or 0.0)
+        return np.where(np.isnan(values), self.mean, values).astype(np.float32)[:, None]
 
 
 @dataclass(frozen=True)
 class Features:
-    """What became of columns.
+    """The feature matrix of a table, and how it was derived.
 
     Attributes:
         items: float32 (N, d).
-        names: of the d features.
-        used: columns that they come from.
-        left: columns that are left out → why.
-        notes: what else people should know.
+        names: the names of the d features.
+        used: the columns that were encoded.
+        left: the ignored columns, each with the reason.
+        notes: messages for the user.
+        encoders: one encoder per used column.
     """
 
     items: np.ndarray
@@ -39,15 +86,16 @@ class Features:
     used: tuple[str, ...]
     left: dict[str, str]
     notes: tuple[str, ...]
+    encoders: tuple[ColumnEncoder, ...] = ()
 
 
 @dataclass(frozen=True)
 class Frame:
-    """Columns that are no numbers of one kind yet.
+    """The input columns of a table before they are encoded.
 
     Attributes:
-        columns: all of them.
-        train: rows of the training table, which come first: what a column is, they decide.
+        columns: the table without its label and client columns.
+        train: number of leading training rows, which decide how a column is used; 0 means all.
     """
 
     columns: pa.Table
@@ -58,7 +106,7 @@ class Frame:
         return int(self.columns.num_rows)
 
     def hashed(self) -> Iterator[np.ndarray]:
-        """Yield arrays that stand for what is in the columns."""
+        """Yield the arrays from which the table's content hash is computed."""
         import pyarrow.types as kinds
 
         columns = self.columns.columns
@@ -67,118 +115,148 @@ class Frame:
             yield np.stack([column.to_numpy().astype(np.float32) for column in columns], axis=1)
             return
         for name, column in zip(self.columns.column_names, columns, strict=True):
-            yield np.array([name, *map(str, column.to_pylist())])
+            yield np.array([name, *map(str, column.to_pylist())], object)
 
     def joined(self, test: Frame) -> Frame:
-        """Return the rows of a training and of a test table.
+        """Append the test rows to these training rows, matching columns by name.
 
         Raises:
-            BadData: the second lacks a column, or has another kind of it.
+            BadDataError: a column is missing from the test set or has an incompatible type.
         """
         import pyarrow as pa
 
         names = self.columns.column_names
-        if lacking := [name for name in names if name not in test.columns.column_names]:
-            raise BadData(f"has no column {few(lacking)} in its test set")
+        if missing := [name for name in names if name not in test.columns.column_names]:
+            raise BadData(f"the test set lacks column {few(missing)}; use the same columns in both")
         try:
             both = pa.concat_tables(
                 [self.columns, test.columns.select(names)], promote_options="permissive"
             )
         except pa.ArrowException as error:
             raise BadData(
-                f"has other columns in its test set ({str(error).splitlines()[0][:90]})"
+                "column types differ between the training and test sets "
+                f"({str(error).splitlines()[0][:90]})"
             ) from None
         return Frame(both, len(self))
 
     def text(self, asked: str = "") -> str:
-        """Return the column that holds the samples as texts; "" = the columns are features.
+        """Return the name of the text column, or "" if the table consists of features.
 
         Args:
-            asked: its name, if it was given. Else no column may be of use as a feature.
+            asked: the value of `data.text`. If it is empty, a text column is chosen only when no
+                column is usable as a feature.
 
         Raises:
-            BadData: it is not there, is no text, or several may be it.
+            BadDataError: the requested column is missing or is not text, or the choice is ambiguous.
         """
         names = self.columns.column_names
         if asked:
-            name_there = next((name for name in names if key_of(name) == key_of(asked)), None)
-            if name_there is None:
-                raise BadData(f"has no column data.text={asked}; its columns are {few(names, 30)}")
-            if not _is_words(self.columns[name_there]):
-                raise BadData(f"data.text={asked}: has {self.columns[name_there].type}, no texts")
-            return name_there
+            match = next((name for name in names if key_of(name) == key_of(asked)), None)
+            if match is None:
+                raise BadData(
+                    f"no column matches data.text={asked}; the columns are {few(names, 30)}"
+                )
+            if not _is_string(self.columns[match]):
+                raise BadData(
+                    f"data.text={asked}: the column has type {self.columns[match].type}; choose a "
+                    "text column"
+                )
+            return match
         texts = []
         for name, column in zip(names, self.columns.columns, strict=True):
-            column = _readable(name, column)
+            column = _infer_type(name, column)
             train = column[: self.train or len(column)]
-            if not _useless(name, column, train):
+            if not _reason_to_ignore(name, column, train):
                 return ""
-            if _is_words(column) and not _is_id(name) and _many_words(train):
+            if _is_string(column) and not _is_id(name) and _has_high_cardinality(train):
                 texts.append(name)
-        usual = {key_of(name): name for name in texts}
-        if name_there := next((usual[name] for name in TEXT_COLUMNS if name in usual), None):
-            return name_there
+        by_key = {key_of(name): name for name in texts}
+        if match := next((by_key[name] for name in TEXT_COLUMNS if name in by_key), None):
+            return match
         if len(texts) > 1:
-            raise BadData(f"has texts in {few(texts)}; say data.text=NAME")
+            raise BadData(f"several columns contain text ({few(texts)}); set data.text=NAME")
         return texts[0] if texts else ""
 
     def features(self, training: np.ndarray) -> Features:
-        """Return the columns as numbers.
+        """Encode the usable columns as a feature matrix.
 
         Args:
-            training: (N,) bool, the samples that clients train on: their words become features, and
-                their mean stands for what is missing.
+            training: (N,) mask of the rows from which categories and means are learned.
 
         Raises:
-            BadData: no column can be used; a value is infinite.
+            BadDataError: no column is usable, or a value is infinite.
         """
-        parts: list[np.ndarray] = []
+        import pyarrow.compute as pc
+
+        parts, encoders = [], []
         names: list[str] = []
-        used: list[str] = []
         notes: list[str] = []
-        left: dict[str, str] = {}
-        gaps: dict[str, int] = {}
-        for name, column in zip(self.columns.column_names, self.columns.columns, strict=True):
-            column = _readable(name, column)
-            if why := _useless(name, column, column[: self.train or len(column)]):
-                left[name or "a column without a name"] = why
+        ignored: dict[str, str] = {}
+        missing: dict[str, int] = {}
+        dates = parsing.FileFormat.of(self.columns).dates
+        for name, raw in zip(self.columns.column_names, self.columns.columns, strict=True):
+            column = _infer_type(name, raw)
+            if reason := _reason_to_ignore(name, column, column[: self.train or len(column)]):
+                ignored[name or "an unnamed column"] = reason
                 continue
-            used.append(name)
-            if _is_words(column):
-                numbers, words = _one_hot(column, training)
-                names += [f"{name}={word}" for word in words]
-                parts.append(numbers)
-                none = f"; {column.null_count:,} rows have none" if column.null_count else ""
-                notes.append(f"column {name} is {len(words)} features, one for each word{none}")
+            encoder = ColumnEncoder.fit(name, column, training)
+            if encoder.origin is not None:
+                encoder = replace(encoder, date_format=dates.get(name) or parsing.date_format(raw))
+            encoders.append(encoder)
+            parts.append(encoder.encode(column))
+            if encoder.categories is not None:
+                names += [f"{name}={category}" for category in encoder.categories]
+                notes += _category_notes(name, column, len(encoder.categories))
                 continue
-            values, count = _filled(name, column, training)
-            gaps |= {name: count} if count else {}
             names.append(name)
-            parts.append(values[:, None])
+            if count := pc.sum(pc.is_null(column, nan_is_null=True)).as_py():
+                missing[name] = count
         if not parts:
-            raise BadData(f"has no column that can be used ({reasons(left)})")
-        if gaps:
-            most = sorted(gaps, key=lambda name: -gaps[name])
-            text = few([f"{gaps[name]:,} of {name}" for name in most], 6)
-            notes.append(f"missing values ({text}) count as the mean of the others")
-        if left:
-            notes.append(f"left out: {reasons(left)}")
-        items = np.concatenate(parts, axis=1)
-        return Features(items, tuple(names), tuple(used), left, tuple(notes))
+            raise BadData(f"no column is usable as a feature: {reasons(ignored)}")
+        if missing:
+            worst = sorted(missing, key=lambda name: -missing[name])
+            counts = few([f"{missing[name]:,} in column {name}" for name in worst], 6)
+            notes.append(f"missing values ({counts}) are replaced by the training mean")
+        if ignored:
+            notes.append(f"ignored columns: {reasons(ignored)}")
+        items, used = np.concatenate(parts, axis=1), tuple(each.name for each in encoders)
+        return Features(items, tuple(names), used, ignored, tuple(notes), tuple(encoders))
+
+
+def _category_notes(name: str, column: pa.ChunkedArray, count: int) -> Iterator[str]:
+    """Describe the encoding of a categorical column, and warn about inconsistent spellings."""
+    empty = f"; {column.null_count:,} rows are empty" if column.null_count else ""
+    yield Info(f"column {name} is one-hot encoded as {count} features{empty}{_hint(name, column)}")
+    if note := similar_names(column.drop_null().unique().to_pylist(), "categories"):
+        yield f"column {name}: {note}"
+
+
+def _hint(name: str, column: pa.ChunkedArray) -> str:
+    return f"; set data.text={name} to train on its texts" if is_prose(name, column) else ""
+
+
+def is_prose(name: str, column: pa.ChunkedArray) -> bool:
+    """Return whether a column holds free text, judging by its name or its words per cell."""
+    import pyarrow.compute as pc
+
+    if not _is_string(column):
+        return False
+    words = pc.count_substring_regex(column[:200].drop_null(), r"[^\W\d]{2,}")
+    return (pc.mean(words).as_py() or 0) > 3 or key_of(name) in TEXT_COLUMNS
 
 
 def reasons(left: dict[str, str]) -> str:
-    """Say which columns are left out, and why."""
-    return few([f"{name} ({why})" for name, why in left.items()], 8)
+    """Format the ignored columns and their reasons for a message."""
+    return few([f"{name} ({reason})" for name, reason in left.items()], 8)
 
 
-def _readable(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Return a column as numbers, days or words, whatever type it is written in."""
+def _infer_type(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Convert a column to numbers, dates or strings, whichever its values represent."""
     import pyarrow as pa
     import pyarrow.compute as pc
     import pyarrow.types as kinds
 
-    if kinds.is_dictionary(column.type):  # categories of pandas
+    if kinds.is_dictionary(column.type):  # pandas.Categorical
         column = column.cast(column.type.value_type)
     if kinds.is_decimal(column.type):
         return column.cast(pa.float64())
@@ -187,7 +265,7 @@ def _readable(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray:
     return column
 
 
-def _is_words(column: pa.ChunkedArray) -> bool:
+def _is_string(column: pa.ChunkedArray) -> bool:
     import pyarrow.types as kinds
 
     return bool(kinds.is_string(column.type) or kinds.is_large_string(column.type))
@@ -197,43 +275,43 @@ def _is_id(name: str) -> bool:
     return bool(_ID.search(name.strip()) or _CAMEL.search(name.strip()))
 
 
-def _many_words(train: pa.ChunkedArray) -> bool:
-    """Whether a column of words has too many different ones for categories."""
+def _has_high_cardinality(train: pa.ChunkedArray) -> bool:
+    """Return whether a string column has too many distinct values to be categorical."""
     import pyarrow.compute as pc
 
     return bool(pc.count_distinct(train).as_py() > min(MANY_WORDS, max(2, len(train) / 2)))
 
 
-def _useless(name: str, column: pa.ChunkedArray, train: pa.ChunkedArray) -> str:
-    """Say why a column is no feature, or return ""."""
+def _reason_to_ignore(name: str, column: pa.ChunkedArray, train: pa.ChunkedArray) -> str:
+    """Return why a column cannot be a feature, or "" if it can."""
     import pyarrow.compute as pc
     import pyarrow.types as kinds
 
     if train.null_count == len(train):
         return "empty"
     if not name.strip() or name.startswith("Unnamed: "):
-        return "numbers of the rows"
+        return "row numbers"
     if _is_id(name):
         return "an ID"
-    if _is_words(column):
-        many = pc.count_distinct(train).as_py()
-        if _many_words(train):
+    if _is_string(column):
+        distinct = pc.count_distinct(train).as_py()
+        if _has_high_cardinality(train):
             first = next(filter(None, train[:50].to_pylist()), "")
             if re.match(r"\d{1,2}/\d{1,2}/\d{4}", first):
-                return f"days as {first} may begin with the day or the month: write 2024-12-31"
-            return f"{many:,} different words"
-        return "" if many > 1 or train.null_count else "always the same"
+                return f"dates like {first} may be day-first or month-first; write 2024-12-31"
+            return f"{distinct:,} distinct strings{_hint(name, column)}"
+        return "" if distinct > 1 or train.null_count else "constant"
     if kinds.is_timestamp(column.type) or kinds.is_date(column.type):
         return ""
     if kinds.is_boolean(column.type):
         return ""
     if not (kinds.is_integer(column.type) or kinds.is_floating(column.type)):
         return f"{column.type}"
-    return "numbers of the rows" if _counts(train) else ""
+    return "row numbers" if _is_row_number(train) else ""
 
 
-def _counts(column: pa.ChunkedArray) -> bool:
-    """Whether the values are whole numbers in a row, each once, in whatever order."""
+def _is_row_number(column: pa.ChunkedArray) -> bool:
+    """Return whether the values are a permutation of consecutive integers."""
     import pyarrow.compute as pc
 
     bounds = pc.min_max(column).as_py()
@@ -243,35 +321,19 @@ def _counts(column: pa.ChunkedArray) -> bool:
     return bool((np.diff(values) == 1).all())
 
 
-def _one_hot(column: pa.ChunkedArray, training: np.ndarray) -> tuple[np.ndarray, list[str]]:
-    """Return 0 and 1 for each word that is among the training samples, and these words."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
-    words = sorted(pc.unique(column.filter(pa.array(training)).drop_null()).to_pylist())
-    place = pc.index_in(column, pa.array(words, column.type)).to_numpy()
-    return (place[:, None] == np.arange(len(words))).astype(np.float32), words
-
-
-def _filled(name: str, column: pa.ChunkedArray, training: np.ndarray) -> tuple[np.ndarray, int]:
-    """Return numbers, the mean of the training samples for those that are missing, and how many."""
+def _to_floats(name: str, column: pa.ChunkedArray) -> np.ndarray:
+    """Convert a column to float64, with dates as days since 1970 and missing values as NaN."""
     import pyarrow as pa
     import pyarrow.compute as pc
     import pyarrow.types as kinds
 
     if kinds.is_temporal(column.type):
         column = column.cast(pa.timestamp("us"), safe=False).cast(pa.int64()).cast(pa.float64())
-        days = pc.fill_null(column, np.nan).to_numpy() / 86_400e6
-        # Counted from the first one: float32 has no room for hours beside 20,000 days.
-        values = days - np.nanmin(days)
+        values = pc.fill_null(column, np.nan).to_numpy() / 86_400e6
     else:
         if kinds.is_boolean(column.type):
             column = column.cast(pa.uint8())
         values = pc.fill_null(column.cast(pa.float64(), safe=False), np.nan).to_numpy()
     if infinite := int(np.isinf(values).sum()):
-        raise BadData(f"column {name}: {infinite:,} values are infinite; mend or empty them")
-    missing = np.isnan(values)
-    if missing.any():
-        known = values[training & ~missing]
-        values = np.where(missing, known.mean() if len(known) else 0.0, values)
-    return values.astype(np.float32), int(missing.sum())
+        raise BadData(f"column {name}: {infinite:,} values are infinite; correct or clear them")
+    return values

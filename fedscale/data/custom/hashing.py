@@ -1,4 +1,4 @@
-"""Names for data by what is in them: equal for equal data, wherever they lie."""
+"""Content hashes that identify a dataset regardless of where it is stored."""
 
 from __future__ import annotations
 
@@ -23,42 +23,41 @@ CHUNK = 1 << 22
 
 
 def of_files(place: str, files: Sequence[File], root: Path) -> str:
-    """Return the hash of files' names and contents.
+    """Return the hash of the files' relative names and contents.
 
-    Files are read again only when a name, a size or a time of change differs from what was seen at
-    this place; `root` keeps the answers.
+    The hash is cached under `root` and recomputed only if a name, size or change time differs.
     """
-    seen = hashlib.sha256(place.encode())
+    stamp = hashlib.sha256(place.encode())
     for file in files:
-        seen.update(
+        stamp.update(
             f"\0{file.name}\0{file.size}\0{file.changed}".encode("utf-8", "surrogateescape")
         )
-    note = root / "seen" / seen.hexdigest()
+    memo = root / "seen" / stamp.hexdigest()
     try:
-        return note.read_text("ascii")
+        return memo.read_text("ascii")
     except OSError:
         pass
     with ThreadPoolExecutor(min(8, 2 * cpu_count())) as pool:
-        contents = list(pool.map(_content, (file.path for file in files), chunksize=64))
-    whole = hashlib.sha256()
+        contents = list(pool.map(_hash_file, (file.path for file in files), chunksize=64))
+    combined = hashlib.sha256()
     for file, content in zip(files, contents, strict=True):
-        whole.update(_named(file.name) + content)
-    digest = whole.hexdigest()
+        combined.update(_encode_name(file.name) + content)
+    digest = combined.hexdigest()
     try:
-        note.parent.mkdir(parents=True, exist_ok=True)
-        fresh = note.with_name(f".{note.name}-{os.getpid()}")
-        fresh.write_text(digest, "ascii")
-        os.replace(fresh, note)
-    except OSError:  # then it is computed again the next time
+        memo.parent.mkdir(parents=True, exist_ok=True)
+        temporary = memo.with_name(f".{memo.name}-{os.getpid()}")
+        temporary.write_text(digest, "ascii")
+        os.replace(temporary, memo)
+    except OSError:  # without a writable cache, the hash is recomputed next time
         pass
     return digest
 
 
-def _named(name: str) -> bytes:
+def _encode_name(name: str) -> bytes:
     return name.encode("utf-8", "surrogateescape") + b"\0"
 
 
-def _content(path: str) -> bytes:
+def _hash_file(path: str) -> bytes:
     content = hashlib.sha256()
     with open(path, "rb") as stream:
         while block := stream.read(CHUNK):
@@ -67,31 +66,34 @@ def _content(path: str) -> bytes:
 
 
 def of_text(text: str) -> str:
-    """Return the hash of a name, in whichever form of Unicode."""
+    """Return the hash of a string after Unicode normalization."""
     return hashlib.sha256(plain(text).encode()).hexdigest()
 
 
 def of_arrays(*arrays: np.ndarray | None) -> str:
-    """Return the hash of arrays' types, shapes and values."""
+    """Return the hash of the arrays' dtypes, shapes and values."""
     content = hashlib.sha256()
-    for piece in _pieces(arrays):
-        content.update(piece)
+    for chunk in _chunks(arrays):
+        content.update(chunk)
     return content.hexdigest()
 
 
-def _pieces(arrays: Sequence[np.ndarray | None]) -> Iterator[bytes | memoryview]:
+def _chunks(arrays: Sequence[np.ndarray | None]) -> Iterator[bytes | memoryview]:
     for array in arrays:
         if array is None:
             yield b"none"
             continue
-        yield f"{array.dtype.str}{array.shape}".encode()
-        step = max(1, CHUNK // max(1, array[:1].nbytes))
+        dtype = array.dtype
+        if dtype.kind == "O":  # strings: pad one chunk at a time, since one text may be very long
+            dtype = np.dtype(f"U{max(1, *map(len, array))}")
+        yield f"{dtype.str}{array.shape}".encode()
+        step = max(1, CHUNK // max(1, array[:1].size * dtype.itemsize))
         for start in range(0, len(array), step):
-            yield np.ascontiguousarray(array[start : start + step]).view(np.uint8).data
+            yield np.ascontiguousarray(array[start : start + step], dtype).view(np.uint8).data
 
 
 def arrays(items: np.ndarray | Frame | Texts) -> Iterator[np.ndarray]:
-    """Yield arrays that stand for samples."""
+    """Yield the arrays from which the samples' content hash is computed."""
     if isinstance(items, Frame):
         yield from items.hashed()
     elif isinstance(items, Texts):
@@ -101,7 +103,7 @@ def arrays(items: np.ndarray | Frame | Texts) -> Iterator[np.ndarray]:
 
 
 def of_tables(tables: tuple[Table, Table | None]) -> str:
-    """Return the hash of tables, pictures by their files' bytes."""
+    """Return the content hash of raw splits. Images are hashed without being decoded."""
     content = hashlib.sha256()
     for table in tables:
         if table is None:
@@ -110,7 +112,7 @@ def of_tables(tables: tuple[Table, Table | None]) -> str:
         if isinstance(table.items, Pictures):
             for number in range(len(table.items)):
                 source = table.items.get(number)
-                content.update(_content(source) if isinstance(source, str) else source or b"none")
+                content.update(_hash_file(source) if isinstance(source, str) else source or b"none")
         else:
             for array in arrays(table.items):
                 content.update(of_arrays(array).encode())

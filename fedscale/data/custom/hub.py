@@ -1,4 +1,4 @@
-"""Datasets of the Hugging Face hub, by the `datasets` library."""
+"""Read Hugging Face datasets through the `datasets` library."""
 
 from __future__ import annotations
 
@@ -9,52 +9,53 @@ from dataclasses import replace
 from typing import Any
 
 from fedscale.data.custom import columns
-from fedscale.data.custom.table import TESTS, BadData, Table
+from fedscale.data.custom.table import CLIENTS, LABELS, TESTS, BadData, Table, key_of
+from fedscale.install import install_command
 
 
 def load(name: str) -> Any:
-    """Load a dataset by the `datasets` library: from a local copy, its cache, or the network.
+    """Load a Hugging Face dataset from a local folder, the library's cache or the Hub.
 
     Args:
-        name: as the library takes it, with its configuration behind a colon: `cifar10`,
-            `org/name:config`; or the folder of a copy.
+        name: a dataset ID with an optional configuration (`cifar10`, `org/name:config`), or a
+            local folder.
 
     Raises:
-        BadData: no library, no such dataset, or no network.
+        BadDataError: the library is not installed, or the dataset cannot be found or downloaded.
     """
     try:
         import datasets
 
-        if getattr(datasets, "__file__", "") is None:  # a folder of that name, with data
+        if getattr(datasets, "__file__", "") is None:  # a local folder that is named datasets
             raise ImportError
     except ImportError:
         raise BadData(
-            "needs the datasets library: pip install 'fedscale-sweeps[huggingface]'"
+            f"the datasets library is missing; install it with: {install_command('huggingface')}"
         ) from None
     datasets.disable_progress_bars()
     datasets.logging.set_verbosity_error()
-    place, _, config = name.partition(":")
-    copy = os.path.expanduser(place)
+    repository, _, config = name.partition(":")
+    folder = os.path.expanduser(repository)
     try:
-        if os.path.isfile(os.path.join(copy, "dataset_dict.json")) or os.path.isfile(
-            os.path.join(copy, "state.json")
+        if os.path.isfile(os.path.join(folder, "dataset_dict.json")) or os.path.isfile(
+            os.path.join(folder, "state.json")
         ):
-            return datasets.load_from_disk(copy)
-        if os.path.isdir(copy):
-            return datasets.load_dataset(copy, config or None)
+            return datasets.load_from_disk(folder)
+        if os.path.isdir(folder):
+            return datasets.load_dataset(folder, config or None)
         with _from_cache_if_offline():
-            return datasets.load_dataset(place, config or None)
-    except Exception as error:  # of many kinds
-        first = (str(error).splitlines() or [""])[0].partition(" (")[0][:160]
+            return datasets.load_dataset(repository, config or None)
+    except Exception as error:  # the library raises many unrelated types
+        reason = (str(error).splitlines() or [""])[0].partition(" (")[0][:160]
         raise BadData(
-            f"cannot be had ({type(error).__name__}: {first}); allowed: a name that the hub or "
-            "the library's cache has, or the folder of a copy"
+            f"the dataset cannot be loaded ({type(error).__name__}: {reason}); check its name and "
+            "the network connection, or use a local copy"
         ) from None
 
 
 @contextmanager
 def _from_cache_if_offline() -> Iterator[None]:
-    """Ask once whether the hub is there; the library would ask for half a minute."""
+    """Switch to offline mode if the Hub is unreachable, avoiding half a minute of retries."""
     import datasets
     from huggingface_hub import constants
     from huggingface_hub.utils import get_session
@@ -63,7 +64,7 @@ def _from_cache_if_offline() -> Iterator[None]:
     if not any(before):
         try:
             get_session().head(constants.ENDPOINT, timeout=5)
-        except Exception:  # its clients raise a dozen unrelated types
+        except Exception:  # the HTTP clients raise many unrelated types
             datasets.config.HF_HUB_OFFLINE = constants.HF_HUB_OFFLINE = True
     try:
         yield
@@ -72,39 +73,79 @@ def _from_cache_if_offline() -> Iterator[None]:
 
 
 def tables(dataset: Any, label: str = "") -> tuple[Table, Table | None]:
-    """Read the splits of a dataset of that library; `validation` tests where there is no `test`.
+    """Return the training and test splits of a `Dataset` or `DatasetDict`.
 
-    A split for testing whose labels are all −1, as public benchmarks have them, is none.
+    The validation split is used if there is no test split, or if all test labels are hidden (−1).
 
     Raises:
-        BadData: it has no split `train`, or cannot be gone through.
+        BadDataError: there is no training split, or the dataset is streamed.
     """
     splits = dict(dataset) if isinstance(dataset, Mapping) else {"train": dataset}
     if "train" not in splits:
         if len(splits) > 1:
-            raise BadData(f"has no split train, only {', '.join(splits)}")
+            raise BadData(f"no split is named train (found {', '.join(splits)}); rename one")
         splits = {"train": next(iter(splits.values()))}
-    train, hidden = _table(splits["train"], label), ""
+    rows = to_arrow(splits["train"])
+    hidden = ""
     for name in TESTS:
         if name not in splits:
             continue
-        test = _table(splits[name], label)
+        aligned, classes, notes = columns.align_class_columns(
+            [rows, to_arrow(splits[name])], [class_names(splits[n]) for n in ("train", name)]
+        )
+        test = _table(aligned[1], classes, label)
         if (test.labels != -1).any():
-            return replace(train, note="; ".join(filter(None, [train.note, hidden]))), test
-        hidden = f"the labels of its split {name} are not public; it is left out"
-    return replace(train, note="; ".join(filter(None, [train.note, hidden]))), None
+            return _table(rows, classes, label).with_notes(hidden, *notes), test
+        hidden = f"the {name} split is ignored because its labels are not public"
+    return _table(rows, class_names(splits["train"]), label).with_notes(hidden), None
 
 
-def _table(split: Any, label: str) -> Table:
-    """Read one split; classes have the names that the library knows."""
+def is_dataset(value: Any) -> bool:
+    """Return whether a value is one split of a Hugging Face dataset."""
+    modules = (kind.__module__ for kind in type(value).__mro__)
+    return (
+        hasattr(value, "column_names")
+        and not isinstance(value, Mapping)
+        and any(module.startswith("datasets.") for module in modules)
+    )
+
+
+def is_transformed(split: Any) -> bool:
+    """Return whether a split changes its rows on access, by a transform or an image mode."""
+    if not hasattr(split, "__len__"):
+        return False
+    modes = (getattr(feature, "mode", None) for feature in split.features.values())
+    return split.format["type"] == "custom" or any(mode not in (None, "RGB") for mode in modes)
+
+
+def class_names(split: Any) -> dict[str, tuple[str, ...]]:
+    """Return the class names of each `ClassLabel` column of a split."""
+    features = split.features.items()
+    return {name: tuple(kind.names) for name, kind in features if getattr(kind, "names", None)}
+
+
+def check_not_streamed(split: Any) -> None:
+    """Reject a streaming dataset, which could download an unbounded amount of data."""
     if not hasattr(split, "with_format") or not hasattr(split, "__len__"):
         raise BadData(
-            "is a stream (IterableDataset); give a Dataset: load it without streaming=True, or "
+            "streaming datasets are not supported; load it without streaming=True, or use "
             "Dataset.from_list(list(stream.take(10_000)))"
         )
+
+
+def to_arrow(split: Any) -> Any:
+    """Return a split as an Arrow table, without the input columns hidden by `set_format`."""
+    check_not_streamed(split)
     rows = split.with_format("arrow")[:]
+    if split.format["output_all_columns"]:
+        return rows
+    visible = {*map(key_of, split.format["columns"]), *LABELS, *CLIENTS}
+    return rows.select([name for name in rows.column_names if key_of(name) in visible])
+
+
+def _table(rows: Any, classes: Mapping[str, tuple[str, ...]], label: str) -> Table:
+    """Convert one split, attaching the class names of its label column."""
     table = columns.table(rows, label)
-    names = getattr(split.features.get(table.label), "names", None)
-    if names and table.labels.dtype.kind in "iu" and table.labels.min() >= 0:
-        table = replace(table, classes=tuple(names))
+    if table.labels.dtype.kind in "iu" and table.labels.min(initial=0) >= 0:
+        table = replace(table, classes=classes.get(table.label, ()))
     return table

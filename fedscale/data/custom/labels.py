@@ -1,7 +1,8 @@
-"""Labels and clients of any kind as numbers, and which samples are held out for testing."""
+"""Encode labels and client IDs as indices, and choose a held-out test set."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -10,28 +11,31 @@ from typing import Any
 import numpy as np
 
 from fedscale.data import partitioning
-from fedscale.data.custom.table import BadData, few, key_of, plain
+from fedscale.data.custom.table import BadData, Info, few, key_of, plain
 
 HELD_OUT = 5
-"""Data without a test set give every so many-th sample of a class to it."""
+"""Without a test set, one in this many samples of each class is held out."""
 MANY = 100
-"""Classes up to which whole numbers are not taken for amounts."""
-AMOUNTS = "the labels have fractions and are predicted as numbers (task.name=numbers)"
+"""Number of integer classes above which a warning may suggest regression."""
+AMOUNTS = Info("the labels are not integers, so the task is regression (task.name=regression)")
 RANGES = 10
-"""Classes that amounts are put into, of equally many samples."""
+"""Number of quantile bins that stand in for classes when regression data is partitioned."""
+_MAX_COMPARED = 10_000
+"""Maximum number of client names that are checked for inconsistent spelling."""
+_PUNCTUATION = re.compile(r"""[_.,;:!?'"`´‘’“”„«»()\[\]{}/\\…。–—\u200b\ufeff]+""")
+"""Punctuation that rarely distinguishes names, unlike the signs in A+, C# or <=50K."""
 
 
 @dataclass(frozen=True)
 class Classes:
-    """The classes of all samples, training ones first.
+    """The encoded labels of all samples, training samples first.
 
     Attributes:
-        names: of the classes.
-        numbers: (N,) the class of each sample.
-        notes: what people should know of them.
-        anew: whether the first versions made other classes of them.
-        targets: the labels as they were given, if these are no classes: numbers (N,), or zeros and
-            ones (N, K) of several.
+        names: the class names.
+        numbers: (N,) the class index of each sample.
+        notes: messages for the user.
+        anew, revision: see `RawSplit`.
+        targets: regression targets (N,) or multi-label indicators (N, K); None for classification.
     """
 
     names: tuple[str, ...]
@@ -39,10 +43,11 @@ class Classes:
     notes: tuple[str, ...] = ()
     anew: bool = False
     targets: np.ndarray | None = None
+    revision: int = 0
 
     @property
     def labels_are(self) -> str:
-        """What they are, as `Task.takes` has it."""
+        """The label type, matching `Task.takes`: "classes", "numbers" or "several"."""
         if self.targets is None:
             return "classes"
         return "numbers" if self.targets.ndim == 1 else "several"
@@ -51,32 +56,35 @@ class Classes:
 def numbered(
     train: np.ndarray, test: np.ndarray | None, known: Sequence[str] = (), amounts: bool = False
 ) -> Classes:
-    """Return the classes of all labels; fractions are amounts, zeros and ones several labels.
+    """Encode labels. Non-integers mean regression, and a binary matrix means multi-label data.
 
     Args:
-        train, test: labels of each sample.
-        known: names of the labels 0, 1, …
-        amounts: whether whole numbers are amounts too.
+        train, test: the labels of each split.
+        known: the class names of the integer labels 0, 1, …
+        amounts: whether integer labels are regression targets too.
 
     Raises:
-        BadData: labels that are missing or negative; one class; a class that only the test set has;
-            amounts that are no numbers, or always the same.
+        BadDataError: labels are missing, negative or constant, a class occurs only in the test set, or
+            a regression target is not a number.
     """
-    halves = [train] if test is None else [train, test]
-    if all(map(_flags, halves)) and not all(map(_one_hot, halves)):
+    splits = [train] if test is None else [train, test]
+    if all(map(_is_binary_matrix, splits)) and not all(map(_is_one_hot, splits)):
         return several(train, test, known)
-    both = _labels(train) if test is None else np.concatenate([_labels(train), _labels(test)])
+    both = (
+        _validate_labels(train)
+        if test is None
+        else np.concatenate([_validate_labels(train), _validate_labels(test)])
+    )
     fractions = both.dtype.kind == "f" and ((both != np.rint(both)) | ~np.isfinite(both)).any()
     if amounts or fractions:
         return ranges(both, len(train), () if amounts else (AMOUNTS,))
     if both.dtype.kind == "f":
         both = both.astype(np.int64)
-    classes, numbers = np.unique(both, return_inverse=True)
-    numbers = numbers.astype(np.int64).reshape(-1)
+    classes, numbers = _factorize(both)
     if both.dtype.kind == "i" and len(both) and both.min() < 0 and classes.tolist() != [-1, 1]:
         raise BadData(
-            f"{int((both < 0).sum()):,} labels are negative ({both.min()}); allowed: whole numbers "
-            "from 0, or words; task.name=numbers if they are amounts"
+            f"{int((both < 0).sum()):,} labels are negative ({both.min()}); use integers from 0 or "
+            "strings as classes, or set task.name=regression"
         )
     names, anew = [str(name) for name in classes], False
     if known and both.dtype.kind == "i" and len(known) > classes[-1]:
@@ -84,61 +92,168 @@ def numbered(
     if both.dtype.kind == "U" and len({*map(plain, names)}) < len(names):
         names, place = merged(names)
         numbers, anew = place[numbers], True
+    notes = []
+    present = {*map(plain, names)} - {""}
+    dotted = [n for n in map(plain, names) if n.endswith(".") and n.rstrip(".") in present]
+    if dotted:  # as in the test file of UCI Adult
+        names, place = merged([n.rstrip(".") if n in dotted else n for n in map(plain, names)])
+        numbers = place[numbers]
+        notes.append(
+            f"the labels {few([*map(repr, dotted)])} are merged with the same labels without the "
+            "final dot; rename them if they are different classes"
+        )
     if len(names) < 2:
         only = f" ({names[0]})" if names else ""
-        raise BadData(f"has {len(names)} class{only}; at least 2 are needed")
-    never = np.setdiff1d(numbers, numbers[: len(train)])
-    if len(never):
-        raise BadData(f"class {names[never[0]]} is in the test set but not in the training set")
-    notes = tuple(_doubts(names, numbers, both.dtype.kind == "i"))
-    return Classes(tuple(map(plain, names)), numbers, notes, anew)
+        raise BadData(f"the dataset has {len(names)} class{only}; at least 2 are needed")
+    unseen = np.flatnonzero(np.bincount(numbers[: len(train)], minlength=len(names)) == 0)
+    if len(unseen):
+        raise BadData(
+            f"class {names[unseen[0]]} is in the test set but not in the training set; check its "
+            "spelling or remove its samples"
+        )
+    notes += _label_warnings(names, numbers, both.dtype.kind == "i")
+    return Classes((*map(plain, names),), numbers, (*notes,), anew, revision=int(bool(dotted)))
+
+
+def _factorize(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the sorted distinct values and each value's index; objects count as strings."""
+    if values.dtype.kind == "i" and len(values) and 0 <= values.min() <= values.max() < len(values):
+        present = np.bincount(values) > 0
+        codes = values if present.all() else (np.cumsum(present) - 1)[values]
+        return np.flatnonzero(present), codes.astype(np.int64)
+    if values.dtype.kind in "OU":  # sorting only the distinct strings is much faster
+        seen: dict[str, int] = {}
+        order = [seen.setdefault(str(value), len(seen)) for value in values.tolist()]
+        distinct, ranks = np.unique(np.array([*seen], str), return_inverse=True)
+        return distinct, ranks.astype(np.int64)[order]
+    distinct, codes = np.unique(values, return_inverse=True)
+    return distinct, codes.astype(np.int64).reshape(-1)
+
+
+def match_classes(
+    reference: Sequence[str], other: Sequence[str]
+) -> tuple[tuple[str, ...], np.ndarray | None, str]:
+    """Match two lists of class names that may be ordered differently.
+
+    Returns:
+        The reference names followed by any new ones; the index in that list of each name in
+        `other`, or None if no index changes; and a note for the user.
+    """
+    if not reference or tuple(reference[: len(other)]) == tuple(other):
+        return tuple(reference or other), None, ""
+    names = [*reference]
+    index = {key_of(name): n for n, name in enumerate(names)}
+    index |= {name: n for n, name in enumerate(names)}
+    codes = np.array([index.get(name, index.get(key_of(name), -1)) for name in other], np.int64)
+    if (codes < 0).all():
+        note = (
+            f"the class names {few(other)} have nothing in common with {few(names)}, so classes "
+            "are matched by index; check that they correspond"
+        )
+        return tuple(names), None, note
+    for position in np.flatnonzero(codes < 0).tolist():
+        codes[position] = len(names)
+        names.append(other[position])
+    if (codes == np.arange(len(codes))).all():
+        return tuple(names), None, ""
+    note = "parts of the dataset number their classes differently; classes are matched by name"
+    return tuple(names), codes, note
+
+
+def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.ndarray:
+    """Apply the indices from `match_classes` to labels, or to an indicator matrix.
+
+    Raises:
+        BadDataError: a label has no class name.
+    """
+    if codes is None or labels.dtype.kind in "OSU":
+        return labels
+    if _is_binary_matrix(labels) and labels.shape[1] == len(codes):
+        reordered = np.zeros((len(labels), count), labels.dtype)
+        reordered[:, codes] = labels
+        return reordered
+    if _is_binary_matrix(labels) or not np.isin(labels, np.arange(len(codes))).all():
+        raise BadData(
+            "parts of the dataset have different class names, and some labels match none of them; "
+            "use the same classes everywhere"
+        )
+    return codes[labels.astype(np.int64)]
+
+
+def similar_names(names: Sequence[str], noun: str) -> str:
+    """Return a warning if some names differ only in case, spacing or punctuation, or else ""."""
+    groups: dict[str, list[str]] = {}
+    for name in names:
+        signed = re.sub(r"^-|-+$", lambda signs: "−" * len(signs[0]), plain(name))
+        separated = re.sub(r"(?<=\d)[\W_](?=\d)", "·", signed)  # 1.2 is not 12
+        groups.setdefault(_PUNCTUATION.sub("", key_of(separated)) or name, []).append(name)
+    similar = [repr(name[:40]) for group in groups.values() if len(group) > 1 for name in group]
+    if not similar:
+        return ""
+    return (
+        f"{few(similar, 6)} are different {noun} but differ only in case, spacing or punctuation; "
+        "use one spelling if they mean the same"
+    )
+
+
+def similar_clients(clients: np.ndarray | None) -> str:
+    """Return a warning if client names look like spellings of one name, or else ""."""
+    names = {*clients.tolist()} if clients is not None and clients.dtype.kind in "OU" else set()
+    if len(names) > _MAX_COMPARED:
+        return ""
+    return similar_names(sorted({plain(str(name)) for name in names}), "clients")
 
 
 def ranges(values: np.ndarray, training: int, notes: tuple[str, ...] = ()) -> Classes:
-    """Return amounts, and ranges of them that hold equally many samples.
+    """Encode regression targets, with quantile bins as their classes for partitioning.
 
     Args:
-        values: of all samples, training ones first.
-        training: how many these are.
-        notes: what people should know of them.
+        values: the targets of all samples, training samples first.
+        training: the number of training samples.
+        notes: messages for the user.
 
     Raises:
-        BadData: they are no finite numbers, or always the same.
+        BadDataError: the targets are constant or are not finite numbers.
     """
     if values.dtype.kind == "U":
-        if odd := [word for word in values.tolist() if not _is_amount(word)]:
-            raise BadData(f"label {odd[0][:40]!r} is no number, as task.name=numbers needs it")
+        if invalid := [word for word in values.tolist() if not _is_number(word)]:
+            raise BadData(f"label {invalid[0][:40]!r} is not a number, which regression requires")
         values = values.astype(np.float64)
     if not np.isfinite(values).all():
-        raise BadData(f"label {values[~np.isfinite(values)][0]:g}: allowed are finite numbers")
-    for name, half in (("", values[:training]), (" of its test set", values[training:])):
-        if len(half) and half.min() == half.max():
-            raise BadData(f"all labels{name} are {half[0]:g}: there is nothing to predict")
+        raise BadData(f"label {values[~np.isfinite(values)][0]:g} is not finite; remove the sample")
+    if not training:
+        raise BadData("the dataset has no samples")
+    for name, split in (("", values[:training]), (" of the test set", values[training:])):
+        if len(split) and split.min() == split.max():
+            raise BadData(f"all labels{name} are {split[0]:g}: there is nothing to predict")
     known = np.sort(values[:training])
     count = max(2, min(RANGES, len(known) // RANGES))
-    inner = known[(np.arange(1, count) * len(known)) // count - 1]
-    inner = np.unique(inner[inner < known[-1]]) if inner[0] < known[-1] else known[:1]
-    numbers = np.searchsorted(inner, values, side="left").astype(np.int64)
-    ends = [f"{end:.4g}" for end in inner]
+    edges = known[(np.arange(1, count) * len(known)) // count - 1]
+    edges = np.unique(edges[edges < known[-1]]) if edges[0] < known[-1] else known[:1]
+    numbers = np.searchsorted(edges, values, side="left").astype(np.int64)
+    ends = [f"{end:.4g}" for end in edges]
     names = [f"up to {ends[0]}", *(f"{a} to {b}" for a, b in pairwise(ends)), f"above {ends[-1]}"]
     return Classes(tuple(names), numbers, notes, targets=values.astype(np.float64))
 
 
 def several(train: np.ndarray, test: np.ndarray | None, known: Sequence[str] = ()) -> Classes:
-    """Return labels of which each sample has any number; each is a class.
+    """Encode multi-label targets.
 
-    A sample counts to the rarest of its labels where classes are shared out, and one without any to
-    the most frequent.
+    For partitioning, a sample's class is its rarest label. A sample without any label is assigned
+    to the most frequent one.
 
     Args:
-        train, test: (N, K) zeros and ones.
-        known: names of the K labels.
+        train, test: (N, K) binary indicator matrices.
+        known: the names of the K labels.
 
     Raises:
-        BadData: the halves differ in K; all training samples have the same labels.
+        BadDataError: the splits differ in K, or all training samples have the same labels.
     """
     if test is not None and test.shape[1:] != train.shape[1:]:
-        raise BadData(f"has training labels {train.shape} but test labels {test.shape}")
+        raise BadData(
+            f"training labels have shape {train.shape} but test labels {test.shape}; use the same "
+            "label columns in both"
+        )
     flags = (train if test is None else np.concatenate([train, test])).astype(np.float32)
     names = tuple(known) if len(known) == train.shape[1] else (*map(str, range(train.shape[1])),)
     counts = flags[: len(train)].sum(0)
@@ -152,144 +267,145 @@ def several(train: np.ndarray, test: np.ndarray | None, known: Sequence[str] = (
 
 
 def none(train: np.ndarray, test: np.ndarray | None) -> Classes:
-    """Return the one class of samples that have no labels."""
+    """Assign all unlabelled texts to a single placeholder class."""
     return Classes(("text",), np.zeros(len(train) + (0 if test is None else len(test)), np.int64))
 
 
 def merged(names: Sequence[str]) -> tuple[list[str], np.ndarray]:
-    """Return names that are one in Unicode once, and the new place of each old one."""
-    kept = list(dict.fromkeys(map(plain, names)))
-    return kept, np.array([kept.index(plain(name)) for name in names])
+    """Deduplicate names after Unicode normalization. Return them and each input's new index."""
+    index: dict[str, int] = {}
+    codes = [index.setdefault(plain(name), len(index)) for name in names]
+    return [*index], np.array(codes)
 
 
-def _doubts(names: Sequence[str], numbers: np.ndarray, whole: bool) -> Iterator[str]:
-    """Say what labels look like that are no classes, or are written in two ways."""
-    if whole and len(names) > max(MANY, len(numbers) / 20):
+def _label_warnings(names: Sequence[str], numbers: np.ndarray, integers: bool) -> Iterator[str]:
+    """Warn about labels that look like regression targets, typos or inconsistent spellings."""
+    if integers and len(names) > max(MANY, len(numbers) / 20):
         yield (
-            f"the labels are {len(names):,} different whole numbers; each is a class of its own "
-            "(task.name=numbers if they are amounts)"
+            f"the labels are {len(names):,} distinct integers, each treated as a class; set "
+            "task.name=regression if they are quantities"
         )
     else:
         lone = [names[n] for n in np.flatnonzero(np.bincount(numbers) == 1).tolist()]
         if lone:
-            yield f"{few([repr(name) for name in lone])}: a class with a single sample"
-    if not whole and all(map(_is_amount, names)):
-        yield f"{few([repr(name) for name in names])} are classes (task.name=numbers if amounts)"
-    same: dict[str, list[str]] = {}
-    for name in names:
-        same.setdefault(key_of(name), []).append(name)
-    for each in same.values():
-        if len(each) > 1:
-            yield f"{few([repr(name) for name in each])} are different classes"
-            break
+            yield f"these classes have a single sample: {few([repr(name) for name in lone])}"
+    if not integers and all(map(_is_number, names)):
+        yield (
+            f"the labels {few([repr(name) for name in names])} are treated as classes; set "
+            "task.name=regression if they are quantities"
+        )
+    if note := similar_names(names, "classes"):
+        yield note
 
 
-def _is_amount(word: str) -> bool:
+def _is_number(word: str) -> bool:
     try:
         return bool(np.isfinite(float(word)))
     except ValueError:
         return False
 
 
-def _labels(column: Any) -> np.ndarray:
-    labels = _words(np.asarray(column))
+def _validate_labels(column: Any) -> np.ndarray:
+    labels = _decode_bytes(np.asarray(column))
     if labels.ndim == 2 and labels.shape[1] == 1:
         labels = labels[:, 0]
-    if _flags(labels) and _one_hot(labels):
+    if _is_binary_matrix(labels) and _is_one_hot(labels):
         labels = labels.argmax(1)
     if labels.ndim > 1 and labels.dtype.kind == "f" and (missing := absent(labels)):
-        raise BadData(f"{missing:,} of {labels.size:,} labels are missing")
+        raise BadData(f"{missing:,} of {labels.size:,} labels are missing; remove those samples")
     if labels.ndim != 1:
         raise BadData(
-            f"labels have the shape {labels.shape}; allowed: one label per sample, or "
-            "zeros and ones (N, K) of several"
+            f"the labels have shape {labels.shape}; use one label per sample, or an (N, K) matrix "
+            "of zeros and ones for multi-label data"
         )
     missing = absent(labels)
     if missing:
-        raise BadData(f"{missing:,} of {len(labels):,} labels are missing")
+        raise BadData(f"{missing:,} of {len(labels):,} labels are missing; remove those samples")
     if labels.dtype.kind == "O":
         words = all(isinstance(each, str) for each in labels)
         labels = (
-            labels.astype(str if words else np.float64) if words or _numeric(labels) else labels
+            labels.astype(str if words else np.float64) if words or _is_numeric(labels) else labels
         )
     if labels.dtype.kind in "bu":
         labels = labels.astype(np.int64)
     if labels.dtype.kind not in "ifU":
-        raise BadData(f"labels are {labels.dtype}; allowed: whole numbers from 0, or words")
+        raise BadData(f"the labels have type {labels.dtype}; use either numbers or strings")
     return labels
 
 
-def _words(column: np.ndarray) -> np.ndarray:
-    """Return text as such where it is bytes, as HDF5 and ARFF files have it."""
+def _decode_bytes(column: np.ndarray) -> np.ndarray:
+    """Decode byte strings, which HDF5 and ARFF readers return, as UTF-8."""
     if column.dtype.kind == "O" and len(column) and all(isinstance(e, bytes) for e in column.flat):
         column = column.astype(np.bytes_)
     return np.char.decode(column, "utf-8", "replace") if column.dtype.kind == "S" else column
 
 
-def _flags(column: np.ndarray) -> bool:
-    """Whether rows have several zeros and ones."""
+def _is_binary_matrix(column: np.ndarray) -> bool:
+    """Return whether labels are a matrix of zeros and ones with several columns."""
     wide = column.ndim == 2 and column.shape[1] > 1 and column.dtype.kind in "buif"
     return wide and bool(((column == 0) | (column == 1)).all())
 
 
-def _one_hot(flags: np.ndarray) -> bool:
-    """Whether each row of zeros and ones has a 1 at its class alone."""
+def _is_one_hot(flags: np.ndarray) -> bool:
+    """Return whether every row of a binary matrix contains exactly one 1."""
     return bool((flags.sum(1) == 1).all())
 
 
-def _numeric(column: np.ndarray) -> bool:
+def _is_numeric(column: np.ndarray) -> bool:
     return all(isinstance(each, int | float | np.number) for each in column)
 
 
 def absent(column: np.ndarray) -> int:
-    """Return how many values are None, NaN or an empty word."""
+    """Count the values that are None, NaN or an empty string."""
     if column.dtype.kind == "f":
         return int(np.isnan(column).sum())
     if column.dtype.kind in "OU":
-        return sum(each is None or each != each or each == "" for each in column)
+        import pandas as pd
+
+        missing = pd.isna(column)
+        return int(missing.sum()) + column[~missing].tolist().count("")
     return 0
 
 
 def owners(train: np.ndarray | None, test: np.ndarray | None) -> np.ndarray | None:
-    """Return whose each sample is, training ones first, as numbers in the order of clients' names.
+    """Return each sample's client index, numbering the clients in sorted order.
 
-    None: the data came without clients. Only the training samples' where those of testing ones are
-    not known.
+    Training samples come first. Test samples are included only if all of them have a client. The
+    result is None if the dataset has no clients.
 
     Raises:
-        BadData: a sample without a client.
+        BadDataError: a training sample has no client.
     """
     if train is None:
         return None
     parts = [_clients(train)]
     if test is not None and not absent(np.asarray(test)):
         parts.append(_clients(test))
-    names, numbers = np.unique(np.concatenate(parts), return_inverse=True)
-    numbers = numbers.astype(np.int64).reshape(-1)
+    names, numbers = _factorize(np.concatenate(parts))
     if names.dtype.kind == "U" and len({*map(plain, names)}) < len(names):
         numbers = merged(names.tolist())[1][numbers]
     return numbers
 
 
 def _clients(column: np.ndarray) -> np.ndarray:
-    words = _words(np.asarray(column))
-    if words.ndim != 1:
-        raise BadData(f"clients have the shape {words.shape}; allowed: one client per sample")
-    if missing := absent(words):
-        raise BadData(f"{missing:,} of {len(words):,} samples have no client")
-    return words.astype(str) if words.dtype.kind == "O" else words
+    ids = _decode_bytes(np.asarray(column))
+    if ids.ndim != 1:
+        raise BadData(f"the client IDs have shape {ids.shape}; use one ID per sample")
+    if missing := absent(ids):
+        raise BadData(f"{missing:,} of {len(ids):,} samples have no client; assign or remove them")
+    return ids
 
 
 def held_out(labels: np.ndarray) -> np.ndarray:
-    """Return which samples are for testing, (N,) bool: a fifth of each class.
+    """Return an (N,) mask that holds out a fixed fifth of each class for testing.
 
     Raises:
-        BadData: no class has so many.
+        BadDataError: every class has fewer than five samples.
     """
     chosen = partitioning.held_out(labels, lambda count: count // HELD_OUT)
     if not chosen.any():
         raise BadData(
-            f"no class has {HELD_OUT} samples, of which one would be for testing; add samples or a "
-            "test set"
+            f"no class has {HELD_OUT} samples, so none can be held out for testing; add samples or "
+            "a test set"
         )
     return chosen

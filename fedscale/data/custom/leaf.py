@@ -1,73 +1,91 @@
-"""LEAF's JSON: samples and labels of each user."""
+"""Read the JSON format of the LEAF benchmark, which groups samples by user."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
+from fedscale.data.custom import delimited
 from fedscale.data.custom.listing import File, halves
 from fedscale.data.custom.table import BadData, Table, few
 from fedscale.data.custom.values import padded
 
 PICTURE = 28 * 28
-"""Numbers of a FEMNIST sample; LEAF writes its pictures as fractions 0 … 1, row by row."""
+"""Values per FEMNIST sample. LEAF stores each image as a flat list of floats in [0, 1]."""
+
+
+def is_leaf(path: str) -> bool:
+    """Return whether a JSON file starts like a LEAF file."""
+    with open(path, "rb") as stream:
+        start = stream.read(delimited.LOOKED_AT).replace(b"\0", b"")
+    keys = rb'"user_data"\s*:\s*\{|^[^[{]*\{[^[{]*"(users|num_samples|hierarchies)"\s*:\s*\['
+    return bool(re.search(keys, start))
 
 
 def read(files: Sequence[File]) -> tuple[Table, Table | None]:
-    """Read all files, or train/*.json and test/*.json.
+    """Read train/*.json and test/*.json, or all files as one training split.
 
     Raises:
-        BadData: one is none of LEAF's, or not whole.
+        BadDataError: a file is not valid JSON in LEAF's format.
     """
     train, test = halves(files)
-    return _users(train), None if test is None else _users(test)
+    return _read_users(train), None if test is None else _read_users(test)
 
 
-def _users(files: Sequence[File]) -> Table:
+def _read_users(files: Sequence[File]) -> Table:
     samples, labels, clients = [], [], []
     for file in files:
+        name, text = os.path.basename(file.path), delimited.text_of(file.path)[0]
         try:
-            with open(file.path, encoding="utf-8") as stream:
-                content = json.load(stream)
-        except ValueError:
-            raise BadData(f"{os.path.basename(file.path)} is no whole JSON") from None
-        if not isinstance(content, Mapping) or not {"users", "user_data"} <= content.keys():
-            raise BadData(f"{os.path.basename(file.path)} is not LEAF's: it lacks users, user_data")
+            content = json.loads(text)
+        except ValueError as error:
+            raise BadData(f"{name} is not valid JSON ({error})") from None
+        if not _has_fields(content, users=list, user_data=dict):
+            raise BadData(f"{name} is not in LEAF format; it needs the keys users and user_data")
         for user in content["users"]:
-            own = content["user_data"].get(user)
-            if not isinstance(own, Mapping) or not {"x", "y"} <= own.keys():
-                raise BadData(f"{os.path.basename(file.path)}: user {user} has no x and y")
-            if len(own["x"]) != len(own["y"]):
-                raise BadData(f"user {user} has {len(own['x'])} samples but {len(own['y'])} labels")
-            if own["x"]:
-                samples += _sequences(own["x"], user)
-                labels.append(np.asarray(own["y"]))
-                clients += [user] * len(own["y"])
+            record = content["user_data"].get(str(user))
+            if not _has_fields(record, x=list, y=list):
+                raise BadData(f"{name}: user {user} has no x and y lists in user_data")
+            if len(record["x"]) != len(record["y"]):
+                raise BadData(
+                    f"user {user} has {len(record['x'])} samples but {len(record['y'])} labels"
+                )
+            if record["x"]:
+                samples += _sequences(record["x"], user)
+                labels.append(np.asarray(record["y"]))
+                clients += [user] * len(record["y"])
     if not samples:
-        raise BadData("has no samples")
+        raise BadData("the dataset has no samples")
     shapes, note = {each.shape[1:] for each in samples}, ""
     if len(shapes) == 1:
         items = np.concatenate(samples)
     elif all(each.dtype.kind in "iu" and each.ndim == 2 for each in samples):
         items, note = padded([row for each in samples for row in each])
     else:
-        raise BadData(f"users' samples differ in size: {few([str(s) for s in sorted(shapes)])}")
+        raise BadData(f"the samples differ in shape: {few([str(s) for s in sorted(shapes)])}")
     if items.dtype.kind == "f":
         items = items.astype(np.float32, copy=False)
     if items.shape[1:] == (PICTURE,) and items.min() >= 0:
-        most = items.max()
-        if most <= 1 or (items.dtype.kind in "iu" and most <= 255):
-            items = np.rint(items * 255 if most <= 1 else items).astype(np.uint8)
+        maximum = items.max()
+        if maximum <= 1 or (items.dtype.kind in "iu" and maximum <= 255):
+            items = np.rint(items * 255 if maximum <= 1 else items).astype(np.uint8)
             items = items.reshape(-1, 28, 28)
     return Table(items, np.concatenate(labels), np.array(clients), note, tokens=bool(note))
 
 
+def _has_fields(value: Any, **types: type) -> bool:
+    return isinstance(value, Mapping) and all(
+        isinstance(value.get(key), kind) for key, kind in types.items()
+    )
+
+
 def _sequences(samples: Any, user: str) -> list[np.ndarray]:
-    """Return a user's samples as an array, or as one each where their lengths differ."""
+    """Return a user's samples as one array, or as one array per sample if lengths differ."""
     try:
         rows = [np.asarray(samples)]
     except ValueError:
@@ -76,5 +94,5 @@ def _sequences(samples: Any, user: str) -> list[np.ndarray]:
     if not rows or not kinds <= {"i", "u", "f"} or rows[0].ndim < 2 or len(rows) not in (
         1, len(samples),
     ):  # fmt: skip
-        raise BadData(f"user {user}: samples are no lists of numbers; make arrays of them (.npz)")
+        raise BadData(f"user {user}: the samples are not lists of numbers; convert them to .npz")
     return [each.astype(np.float32) if each.dtype.kind == "f" else each for each in rows]

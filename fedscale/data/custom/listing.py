@@ -1,4 +1,4 @@
-"""The files of a user's data: where they lie, and which are for training and testing."""
+"""List the files of a dataset and assign them to the training and test splits."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ PICTURES = (
 
 
 CLIENTS_FOLDER = "clients/"
-"""Holds a folder for each client."""
+"""Name of the folder that contains one subfolder per client."""
 
 
 class File(NamedTuple):
-    """A file of the data: its place inside of them, its path, size and time of change.
+    """A dataset file: its relative name, full path, size and change time.
 
-    That is the time which the system keeps, as copies and archives set the other one (mtime).
+    The change time is ctime, because copying or unpacking a file can preserve its mtime.
     """
 
     name: str
@@ -32,71 +32,71 @@ class File(NamedTuple):
 
 
 def listed(place: str) -> list[File]:
-    """Return the files of a folder and its subfolders, or the one file, sorted by name.
+    """List a folder's files recursively, sorted by name. A file path yields just that file.
 
-    Hidden files and folders are left out, and those that systems add (`__MACOSX`).
+    Hidden entries and system folders such as `__MACOSX` are skipped.
     """
     if not os.path.isdir(place):
         status = os.stat(place)
         return [File("", place, status.st_size, status.st_ctime_ns)]
     files, left = [], [("", place)]
     while left:
-        before, folder = left.pop()
+        prefix, folder = left.pop()
         with os.scandir(folder) as entries:
             for entry in entries:
                 if entry.name.startswith((".", "__")):
                     continue
                 if entry.is_dir():
-                    left.append((f"{before}{entry.name}/", entry.path))
+                    left.append((f"{prefix}{entry.name}/", entry.path))
                 else:
                     status = entry.stat()
-                    name = before + entry.name
+                    name = prefix + entry.name
                     files.append(File(name, entry.path, status.st_size, status.st_ctime_ns))
     return sorted(files)
 
 
 def halves(files: Sequence[File]) -> tuple[list[File], list[File] | None]:
-    """Return what is for training and for testing; names lose `train/` and `test/`."""
+    """Return the training and test files, with `train/` and `test/` removed from their names."""
     halves: dict[str, list[File]] = {}
     for file in files:
         top, _, rest = file.name.partition("/")
         if not rest and top.endswith(".json"):  # train.json
             top, rest = top.removesuffix(".json"), top
         halves.setdefault(top.lower(), []).append(file._replace(name=rest))
-    deep = {
-        half: own
-        for half, own in halves.items()
-        if any("/" in file.name or file.name.endswith(".json") for file in own)
+    nested = {
+        split: members
+        for split, members in halves.items()
+        if any("/" in file.name or file.name.endswith(".json") for file in members)
     }
     train, test = (
-        next((deep[name] for name in names if name in deep), None) for names in (TRAINS, TESTS)
+        next((nested[name] for name in names if name in nested), None) for names in (TRAINS, TESTS)
     )
     return (list(files), None) if train is None else (train, test)
 
 
 def unwrapped(files: Sequence[File]) -> list[File]:
-    """Return files without the folders that hold all others, as archives have them."""
+    """Strip enclosing folders, as created by unpacking an archive, from the file names."""
     files = list(files)
     while files:
         top, _, _ = files[0].name.partition("/")
-        deep = all(file.name.startswith(f"{top}/") and file.name.count("/") > 1 for file in files)
-        if not deep or top.lower() in (*TRAINS, *TESTS, "clients"):
+        nested = all(file.name.startswith(f"{top}/") and file.name.count("/") > 1 for file in files)
+        if not nested or top.lower() in (*TRAINS, *TESTS, "clients"):
             break
         files = [file._replace(name=file.name.partition("/")[2]) for file in files]
     return files
 
 
 def half_of(name: str) -> str:
-    """Return the half that a file's name begins with: train.csv, val_labels.csv; "" = none."""
+    """Return the split that a file name starts with (train.csv, val_labels.csv), or ""."""
     stem = re.split(r"[^a-z]", name.lower())[0]
     return stem if stem in (*TRAINS, *TESTS) else ""
 
 
 def chosen(halves: Collection[str]) -> tuple[str, str, str]:
-    """Return which of some halves are for training and testing, "" = none; and a remark.
+    """Return the training and test split names ("" if absent), and a note on unused splits.
 
-    Of several for testing the first of `TESTS` counts.
+    If there are several evaluation splits, the first in `TESTS` is used.
     """
     train, test = (next((n for n in names if n in halves), "") for names in (TRAINS, TESTS))
     left = sorted({*halves} - {train, test})
-    return train, test, f"{few(left)} is left out" if left else ""
+    return train, test, f"the {few(left)} split is not used" if left else ""

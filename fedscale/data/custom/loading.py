@@ -1,9 +1,8 @@
-"""A user's data, checked, split and ready; kept in a cache by what is in them.
+"""Entry points for loading custom datasets.
 
-`look` tells what a name leads to, and reads it where that was not done before: then all that can be
-wrong with the data is known before a run is planned. What it decoded lies in the user's cache
-folder, below `own/`, and is mapped into memory: all processes of a machine share it. Arrays that
-were given in Python stay in this process (`held`).
+`inspect_dataset` reads and validates a dataset while runs are planned, so errors appear before any
+worker starts. Files are decoded into the disk cache, which all processes on a machine memory-map.
+Data passed as Python objects stays in this process, in `held`.
 """
 
 from __future__ import annotations
@@ -34,9 +33,9 @@ from fedscale.data.custom.metadata import (
     UserData,
     short,
 )
-from fedscale.data.custom.table import BadData, Pictures
+from fedscale.data.custom.table import BadData
 from fedscale.data.custom.texts import Texts
-from fedscale.data.custom.values import of_side
+from fedscale.data.custom.values import TEXT_NOT_IMAGES, of_side
 
 __all__ = [
     "BadData",
@@ -54,25 +53,26 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 held: dict[str, UserData] = {}
-"""Arrays that were given in Python, by their hash."""
-_as_numbers: dict[str, Callable[[], str]] = {}
-"""Hash of such arrays → what reads their labels as numbers; returns their hash then."""
-_no_classes: dict[str, str] = {}
-"""Hash of such arrays → why their labels are no classes."""
+"""Datasets that were passed as Python objects, keyed by content hash."""
+_regression_loaders: dict[str, Callable[[], str]] = {}
+"""For each in-memory dataset, a function that registers it for regression and returns its hash."""
+_classification_errors: dict[str, str] = {}
+"""For in-memory datasets that suit only regression, the error to raise for classification."""
 _looked: dict[tuple[str, ReadOptions], tuple[float, float, Facts]] = {}
-"""Place → when it was looked at, how long a look takes where nothing is new, what was found."""
+"""For each inspected path: the time, the duration of a check for changes, and the metadata."""
 _said: set[tuple[str, str]] = set()
+"""The (dataset hash, note) pairs that have already been logged."""
 
 
 def place_of(name: str) -> str:
-    """Return the path of a file or folder; accents may be written in another way than on disk."""
-    place = os.path.abspath(os.path.expanduser(name))
-    forms = (place, *(unicodedata.normalize(form, place) for form in ("NFC", "NFD")))
-    return next((form for form in forms if os.path.exists(form)), place)
+    """Return the absolute path, in whichever Unicode normalization exists on disk."""
+    path = os.path.abspath(os.path.expanduser(name))
+    forms = (path, *(unicodedata.normalize(form, path) for form in ("NFC", "NFD")))
+    return next((form for form in forms if os.path.exists(form)), path)
 
 
 def exists(name: str) -> bool:
-    """Whether a name leads to data of a user's, or to plays."""
+    """Return whether `data.name` refers to a dataset that this package loads."""
     return (
         name.startswith((HUB_PREFIX, ARRAYS_PREFIX))
         or name in plays.NAMES
@@ -81,37 +81,37 @@ def exists(name: str) -> bool:
 
 
 def give(value: Any) -> str:
-    """Keep data that were given in Python; return their name.
+    """Register data passed as a Python object, and return its `data.name`.
 
     Args:
-        value: see `objects.tables`.
+        value: arrays, a table, a dataset or a data loader, or a (train, test) pair of these.
 
     Raises:
-        BadData: they cannot be used.
+        BadDataError: the data is invalid or of an unsupported type.
     """
     train, test = objects.tables(value)
 
-    def keep(items: np.ndarray | Pictures | Texts) -> np.ndarray | Texts:
-        return np.concatenate([*Decoder(items)]) if isinstance(items, Pictures) else items
+    def store(items: np.ndarray | Decoder | Texts) -> np.ndarray | Texts:
+        return np.concatenate([*items]) if isinstance(items, Decoder) else items
 
     @cache
-    def numbers() -> str:
-        return _hold(make(train, test, keep, amounts=True)[0])
+    def as_regression() -> str:
+        return _register(make(train, test, store, amounts=True)[0])
 
     try:
-        sha = _hold(make(train, test, keep)[0])
+        sha = _register(make(train, test, store)[0])
     except BadData as error:
         try:
-            sha = numbers()
+            sha = as_regression()
         except BadData:
             raise error from None
-        _no_classes[sha] = str(error)
-    _as_numbers[sha] = numbers
+        _classification_errors[sha] = str(error)
+    _regression_loaders[sha] = as_regression
     return f"{ARRAYS_PREFIX}{sha[:12]}"
 
 
-def _hold(data: UserData) -> str:
-    """Keep data in this process; return their hash."""
+def _register(data: UserData) -> str:
+    """Store a dataset in this process and return its content hash."""
     targets = () if data.targets is None else (data.targets,)
     arrays = hashing.arrays(data.items)
     sha = hashing.of_arrays(*arrays, data.labels, data.testing, data.clients, *targets)
@@ -120,39 +120,45 @@ def _hold(data: UserData) -> str:
 
 
 def look(name: str, options: ReadOptions = AS_IS) -> Facts:
-    """Return what is known of the data that a name leads to; reads them if that is new.
+    """Return a dataset's metadata, reading and caching the dataset on first use.
 
-    A place that was looked at just now is not looked at again: ten thousand runs are planned in one
-    look.
+    A path that was checked a moment ago is not checked again, so large sweeps are planned quickly.
 
     Raises:
-        BadData: they cannot be used.
+        BadDataError: the dataset is missing or invalid.
     """
     if name.startswith(ARRAYS_PREFIX):
         sha = next((sha for sha in held if name == f"{ARRAYS_PREFIX}{sha[:12]}"), None)
         if sha is None:
-            raise BadData("were arrays in another process; give them again: data=(images, labels)")
-        facts = _held(sha, options).facts
+            raise BadData(
+                "this dataset existed only in the memory of another process; pass it again with "
+                "data=(samples, labels)"
+            )
+        facts = _in_memory(sha, options).facts
         say("given in Python", facts, *facts.notes)
         return facts
-    place = name if name.startswith(HUB_PREFIX) or name in plays.NAMES else place_of(name)
-    begun = time.monotonic()
-    if (place, options) in _looked:
-        when, took, facts = _looked[place, options]
-        if begun - when < 20 * took and known(facts.sha256, options):
+    path = name if name.startswith(HUB_PREFIX) or name in plays.NAMES else place_of(name)
+    started = time.monotonic()
+    if (path, options) in _looked:
+        when, duration, facts = _looked[path, options]
+        if started - when < 20 * duration and known(facts.sha256, options):
             return facts
-    look_at = (
-        _of_hub if name.startswith(HUB_PREFIX) else _of_plays if name in plays.NAMES else _of_files
+    open_source = (
+        _open_hub
+        if name.startswith(HUB_PREFIX)
+        else _open_plays
+        if name in plays.NAMES
+        else _open_files
     )
-    took, sha, read = look_at(place, options)
+    duration, sha, read = open_source(path, options)
     facts = cached.kept(sha, name, options, read)
-    _looked[place, options] = time.monotonic(), took, facts
+    _looked[path, options] = time.monotonic(), duration, facts
     say(name, facts, *facts.notes)
     return facts
 
 
 def say(name: str, facts: Facts, *notes: str) -> None:
-    """Say once what people should know of data."""
+    """Log each note about a dataset at most once per process."""
     for note in notes:
         if (facts.sha256, note) not in _said:
             _said.add((facts.sha256, note))
@@ -160,56 +166,60 @@ def say(name: str, facts: Facts, *notes: str) -> None:
 
 
 def known(sha: str, options: ReadOptions = AS_IS) -> Facts | None:
-    """Return the facts of data that were looked at, or None on another machine."""
+    """Return the metadata for a dataset hash, or None if this machine has not read it."""
     if sha in held:
-        return _held(sha, options).facts
+        return _in_memory(sha, options).facts
     try:
-        return cached.facts_in(cached.folder_of(sha, options))
+        facts = cached.facts_in(cached.folder_of(sha, options))
     except (OSError, ValueError):
         return None
+    return facts if facts.sha256 == sha else None  # a corrected reading is a different dataset
 
 
 def load(
     name: str, sha: str, options: ReadOptions = AS_IS, train_size: int = 0, test_size: int = 0
 ) -> Dataset:
-    """Return data that were looked at.
+    """Load a custom dataset, verifying its content hash.
 
     Args:
-        name: as the run has it.
-        sha: of what must be in them.
-        options: how they are read.
-        train_size, test_size: as of `catalogue.load`.
+        name: the value of `data.name`.
+        sha: the expected content hash.
+        options: the settings that control reading.
+        train_size, test_size: sizes of class-balanced subsets; 0 uses all samples.
 
     Raises:
-        DataUnavailable: they are gone, or others by now.
+        DataUnavailable: the dataset is missing or has changed.
     """
     if sha not in held and known(sha, options) is None:
         try:
-            other = look(name, options).sha256 != sha
+            changed = look(name, options).sha256 != sha
         except BadData as error:
             raise DataUnavailable(f"data.name={name}: {error}") from None
-        if other:
-            raise DataUnavailable(f"data.name={name}: not the data of data.sha256={sha}")
-    data = _held(sha, options) if sha in held else cached.read(cached.folder_of(sha, options))
+        if changed:
+            raise DataUnavailable(
+                f"data.name={name}: the content no longer matches data.sha256={sha}; restore the "
+                "original files or start a new run"
+            )
+    data = _in_memory(sha, options) if sha in held else cached.read(cached.folder_of(sha, options))
     return data.dataset(name, train_size, test_size)
 
 
-def _held(sha: str, options: ReadOptions) -> UserData:
-    """Return arrays that were given in Python, their pictures as large as the options say."""
+def _in_memory(sha: str, options: ReadOptions) -> UserData:
+    """Return an in-memory dataset with the read options applied."""
     data = held[sha]
     if options.label:
-        raise BadData(f"data.label={options.label}: is for files; give (samples, labels)")
+        raise BadData(f"data.label={options.label} applies only to files; pass (samples, labels)")
     if options.text:
-        raise BadData(f"data.text={options.text}: is for files; give (texts, labels)")
-    if sha in _no_classes and not options.amounts:
-        raise BadData(_no_classes[sha])
+        raise BadData(f"data.text={options.text} applies only to files; pass (texts, labels)")
+    if sha in _classification_errors and not options.amounts:
+        raise BadData(_classification_errors[sha])
     if options.amounts and data.facts.labels_are == "classes":
-        sha = _as_numbers[sha]()
+        sha = _regression_loaders[sha]()
         data = held[sha]
     if not options.side or data.items.shape[1:] == (options.side, options.side, 3):
         return data
     if isinstance(data.items, Texts):
-        raise BadData(f"data.image_size={options.side}: is for pictures; these are texts")
+        raise BadData(TEXT_NOT_IMAGES.format(options.side))
     key = f"{sha}-{options.side}"
     if key not in held:
         items = of_side(data.items, options.side)
@@ -218,32 +228,32 @@ def _held(sha: str, options: ReadOptions) -> UserData:
     return held[key]
 
 
-def _of_files(place: str, options: ReadOptions) -> tuple[float, str, Callable[[], readers.Tables]]:
-    """Return how long it takes to list files, their hash, and what reads them."""
-    begun = time.monotonic()
-    if not os.path.exists(place):
+def _open_files(path: str, options: ReadOptions) -> tuple[float, str, Callable[[], readers.Tables]]:
+    """Return the time needed to check for changes, the content hash and a reader function."""
+    started = time.monotonic()
+    if not os.path.exists(path):
         raise BadData("no such file or folder")
     try:
-        files = listed(place)
-        took = time.monotonic() - begun + 0.002  # for what a look does beside that
-        sha = hashing.of_files(place, files, cached.root())
+        files = listed(path)
+        duration = time.monotonic() - started + 0.002  # plus the fixed cost of a cache look-up
+        sha = hashing.of_files(path, files, cached.root())
     except OSError as error:
-        raise BadData(f"cannot be read: {error.strerror or error}") from None
-    return took, sha, lambda: readers.of_files(place, files, options.label)
+        raise BadData(f"the files cannot be read: {error.strerror or error}") from None
+    return duration, sha, lambda: readers.of_files(path, files, options.label)
 
 
-def _of_plays(name: str, options: ReadOptions) -> tuple[float, str, Callable[[], readers.Tables]]:
-    """Do what `_of_files` does for plays, which are fetched if they are not here."""
+def _open_plays(name: str, options: ReadOptions) -> tuple[float, str, Callable[[], readers.Tables]]:
+    """Open a built-in dataset of plays like `_open_files`, downloading it if necessary."""
     try:
         folder = sources.find(name) or sources.fetch(name)
     except sources.DataUnavailable as error:
         raise BadData(str(error)) from None
-    took, sha, _ = _of_files(str(folder), options)
-    return took, hashing.of_text(f"{sha} by speaker"), lambda: plays.read(listed(str(folder)))
+    duration, sha, _ = _open_files(str(folder), options)
+    return duration, hashing.of_text(f"{sha} by speaker"), lambda: plays.read(listed(str(folder)))
 
 
-def _of_hub(place: str, options: ReadOptions) -> tuple[float, str, Callable[[], readers.Tables]]:
-    begun = time.monotonic()
-    tables = hub.tables(hub.load(place.removeprefix(HUB_PREFIX)), options.label)
+def _open_hub(path: str, options: ReadOptions) -> tuple[float, str, Callable[[], readers.Tables]]:
+    started = time.monotonic()
+    tables = hub.tables(hub.load(path.removeprefix(HUB_PREFIX)), options.label)
     sha = hashing.of_tables(tables)
-    return time.monotonic() - begun, sha, lambda: tables
+    return time.monotonic() - started, sha, lambda: tables

@@ -1,4 +1,4 @@
-"""Mapped: an array in a file that all processes of a machine share."""
+"""Memory-mapped arrays that processes on one machine share without copying."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import numpy as np
 
 
 class Mapped(np.memmap):
-    """An array (N, …) of a .npy file, only read; sent to another process as the file's place.
+    """A read-only memory-mapped .npy file that is pickled as its path.
 
-    What is cut out of it is sent by value, as of any array.
+    Slices are pickled by value, like ordinary arrays.
     """
 
     place: str = ""
@@ -30,5 +30,5 @@ def mapped(file: str | Path) -> np.ndarray:
 
 
 def by_value(array: np.ndarray) -> np.ndarray:
-    """Return the same memory as an array that is sent by value, to machines without the file."""
+    """Return a view that is pickled by value, for machines that do not have the file."""
     return np.asarray(array) if isinstance(array, Mapped) else array

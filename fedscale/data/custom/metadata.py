@@ -1,4 +1,4 @@
-"""Facts: what a run must know of a user's data; and the data themselves, read and split."""
+"""Containers for a converted custom dataset, its metadata and its read options."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ import numpy as np
 
 from fedscale.data.catalogue import Dataset, Domain, Split
 from fedscale.data.custom.texts import TEXT, Texts
-from fedscale.data.custom.values import USUAL
+from fedscale.data.custom.values import USUAL, Concatenation
 from fedscale.data.partitioning import balanced
 
 HUB_PREFIX, ARRAYS_PREFIX = "hf:", "arrays:"
-"""How the names of datasets of the hub begin, and of arrays that were given in Python."""
+"""Prefixes of `data.name` for Hugging Face datasets and for data passed as Python objects."""
 
 
 class ReadOptions(NamedTuple):
-    """How a user wants data to be read.
+    """The settings that control how a custom dataset is read.
 
     Attributes:
-        label: name of the column of labels; "" = by its usual names.
-        side: of the squares that pictures become; 0 = as they are.
-        text: name of the column of texts; "" = where no column holds anything else.
-        amounts: whether whole numbers as labels are amounts, not classes.
+        label: name of the label column; empty to use the recognized names.
+        side: side length of the squares that images are resized to; 0 keeps their size.
+        text: name of the text column; empty to detect it.
+        amounts: whether integer labels are regression targets rather than classes.
     """
 
     label: str = ""
@@ -38,22 +38,24 @@ AS_IS = ReadOptions()
 
 @dataclass(frozen=True)
 class Facts:
-    """What a run must know of a user's data before it starts.
+    """The metadata of a custom dataset, used to plan and validate runs.
 
     Attributes:
-        sha256: of what is in them.
-        classes: their names.
-        train, test: samples of each.
-        clients: with which the training samples came; 0 = the data came without.
-        shape: of a sample.
-        dtype: uint8 (pictures), float32, int64 (tokens) or text.
-        notes: what was changed in them, and what may be wrong with them, for people.
-        about: which columns are what.
-        black_white: what is black and what is white in pictures that came as numbers.
-        in_scale: whether networks can learn from the numbers as they are; never where
-            labels are numbers, as small features explain little of them within a few rounds.
-        labels_are: "classes"; or "numbers", of which the classes are ranges; or "several" for each
-            sample, true or not, each of which is a class.
+        sha256: the content hash.
+        classes: the class names.
+        train, test: the number of samples in each split.
+        clients: the number of natural clients with training samples; 0 if there are no client IDs.
+        shape: the shape of one sample.
+        dtype: uint8 (images), float32 (features), int64 (tokens) or text.
+        notes: all messages for the user about how the dataset was read.
+        about: a one-line summary of how the columns are used.
+        black_white: the original pixel range of images that were given as arrays.
+        in_scale: whether the features can be used without standardization. Always False for
+            regression, where small features would need many rounds.
+        labels_are: "classes", "numbers" (regression; the classes are quantile bins) or "several"
+            (multi-label).
+        warnings: the notes that may affect results; they are stored with each run.
+        preprocessing: JSON from which `Preprocessor` encodes new samples in the same way.
     """
 
     sha256: str
@@ -68,10 +70,12 @@ class Facts:
     black_white: tuple[float, float] = USUAL
     in_scale: bool = True
     labels_are: str = "classes"
+    warnings: tuple[str, ...] = ()
+    preprocessing: str = ""
 
     @property
     def pictures(self) -> bool:
-        """Whether the samples are pictures."""
+        """Whether the samples are images."""
         return self.dtype == "uint8"
 
     @property
@@ -81,16 +85,16 @@ class Facts:
 
     @property
     def labelled(self) -> bool:
-        """Whether there are classes; only texts may be without."""
+        """Whether the dataset has labels. Only text datasets may be unlabelled."""
         return len(self.classes) > 1
 
     def domain(self, name: str) -> Domain:
-        """Return them as a dataset's only domain."""
+        """Describe the dataset as a single catalogue domain."""
         return Domain(short(name), len(self.classes), self.train, self.test, "your own")
 
     @staticmethod
     def of(written: dict[str, Any]) -> Facts:
-        """Return what was written as JSON."""
+        """Rebuild the metadata from its JSON form."""
         values: dict[str, Any] = {
             key: tuple(value) if isinstance(value, list) else value
             for key, value in written.items()
@@ -100,16 +104,17 @@ class Facts:
 
 @dataclass(frozen=True, eq=False)
 class UserData:
-    """All samples in one array; N of them, in the order of their files.
+    """A converted custom dataset: the N samples of both splits, in their original order.
 
     Attributes:
-        facts: what is known of them.
-        items: (N, …).
-        labels: (N,) int64.
-        clients: (N,) int64, −1 for a client without training samples, or one that is not known;
-            None = the data came without.
-        testing: (N,) bool.
-        targets: the labels as they were given, if they are no classes.
+        facts: the metadata.
+        items: (N, …) the samples.
+        labels: (N,) int64 class indices.
+        clients: (N,) int64 client indices, −1 if the client is unknown or has no training samples;
+            None if the dataset has no client IDs.
+        testing: (N,) mask of the test samples.
+        targets: regression or multi-label targets; None for classification.
+        revision: see `RawSplit`.
     """
 
     facts: Facts
@@ -118,19 +123,27 @@ class UserData:
     clients: np.ndarray | None
     testing: np.ndarray
     targets: np.ndarray | None = None
+    revision: int = 0
+
+    def _split(self, train: bool) -> Split:
+        """Return the training or the test split without copying its samples."""
+        items: Any = self.items
+        if not isinstance(items, Concatenation):
+            domains = np.zeros(len(self.labels), np.int64)
+            whole = Split((items,), self.labels, domains, self.clients, targets=self.targets)
+            return whole.at(np.flatnonzero(self.testing != train))
+        samples = items.train if train else items.test
+        rows = slice(len(items.train)) if train else slice(len(items.train), None)
+        clients, targets = (None if a is None else a[rows] for a in (self.clients, self.targets))
+        domains = np.zeros(len(samples), np.int64)
+        return Split((samples,), self.labels[rows], domains, clients, targets=targets)
 
     def dataset(self, name: str, train_size: int = 0, test_size: int = 0) -> Dataset:
-        """Return them as runs take them; sizes as of `catalogue.load`."""
+        """Return the `Dataset` for a run. Non-zero sizes select class-balanced subsets."""
         splits, domain = [], self.facts.domain(name)
-        items: Any = self.items
-        domains = np.zeros_like(self.labels)
-        whole = Split((items,), self.labels, domains, self.clients, targets=self.targets)
-        for train, asked in ((True, train_size), (False, test_size)):
-            rows = np.flatnonzero(self.testing != train)
-            size = domain.size(train, asked)
-            if size < len(rows):
-                rows = rows[balanced(self.labels[rows], size)]
-            splits.append(whole if len(rows) == len(whole) else whole.at(rows))
+        for train, requested in ((True, train_size), (False, test_size)):
+            split, size = self._split(train), domain.size(train, requested)
+            splits.append(split.at(balanced(split.labels, size)) if size < len(split) else split)
         named, black_white = self.facts.classes, self.facts.black_white
         return Dataset(
             domain.name,
@@ -139,11 +152,12 @@ class UserData:
             *splits,
             named=named,
             black_white=black_white,
+            preprocessing=self.facts.preprocessing,
         )
 
 
 def short(name: str) -> str:
-    """Return how records and figures call the data."""
+    """Return the short dataset name shown in results and figures."""
     return (
         name.partition(":")[0]
         if name.startswith(ARRAYS_PREFIX)

@@ -1,8 +1,10 @@
-"""Numbers, dates and words as people and spreadsheets write them, read from columns of text."""
+"""Parse numbers, dates and identifiers from string columns, in common regional formats."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fedscale.data.custom.table import BadData
@@ -14,24 +16,57 @@ MISSING = (
     "", "na", "n/a", "n.a.", "nan", "null", "none", "nil", "-", "--", "–", "—", "?", ".", "#n/a",
     "#na", "#ref!", "#div/0!", "#value!", "#name?", "#num!", "#null!",
 )  # fmt: skip
-"""What stands for no number, in small letters; in a column of words only "" does."""
-_SURE = r"^[-+]?(\d*{0}(\d{{1,2}}|\d{{4,}})|0?{0}\d{{3}}|\d{{1,3}}([{1} '’]\d{{3}})+{0}\d+)$"
-_EITHER = r"^[-+]?[1-9]\d{{0,2}}{0}\d{{3}}$"
-_AMOUNT = r"^[-+]?(\d+([.,]\d+)?|\d{1,3}([,'’ ]\d{3})+(\.\d+)?|\d{1,3}([.'’ ]\d{3})+(,\d+)?)$"
-"""A number, whatever its marks are."""
+"""Lower-case markers of a missing number. In a categorical column, only "" is missing."""
+_UNAMBIGUOUS = r"^[-+]?(\d*{0}(\d{{1,2}}|\d{{4,}})|0?{0}\d{{3}}|\d{{1,3}}([{1} '’]\d{{3}})+{0}\d+)$"
+"""Matches numbers in which {0} can only be the decimal mark; {1} is the other mark."""
+_AMBIGUOUS = r"^[-+]?[1-9]\d{{0,2}}{0}\d{{3}}$"
+"""Matches numbers in which {0} may be a decimal mark or a thousands separator."""
+_NUMBER = r"^[-+]?(\d+([.,]\d+)?|\d{1,3}([,'’ ]\d{3})+(\.\d+)?|\d{1,3}([.'’ ]\d{3})+(,\d+)?)$"
+"""Matches a number with any decimal mark and thousands separator."""
 _GROUPED = r"^[-+]?\d{{1,3}}([{1} '’]\d{{3}})+({0}\d*)?$"
-"""Numbers whose decimal mark {0} is sure; that may be thousands; that have marks between them."""
+"""Matches numbers with thousands separators, given the decimal mark {0}."""
+_MAX_CODES = 100
+"""Number of distinct decimal labels up to which they may be class codes."""
+
+
+@dataclass
+class FileFormat:
+    """The detected format of a delimited file, carried in its Arrow table's schema metadata.
+
+    Attributes:
+        separator: the delimiter; empty if the table did not come from a delimited file.
+        numbered: the number of columns if the file has no header, or else 0.
+        revision: see `RawSplit`.
+        decimal: the decimal mark.
+        dates: the `strptime` format of each date column.
+    """
+
+    separator: str = ""
+    numbered: int = 0
+    revision: int = 0
+    decimal: str = "."
+    dates: dict[str, str] = field(default_factory=dict)
+
+    @staticmethod
+    def of(table: pa.Table) -> FileFormat:
+        """Return the format attached to a table, or the default format."""
+        return FileFormat(**json.loads((table.schema.metadata or {}).get(b"fedscale.csv", "{}")))
+
+    def attach(self, table: pa.Table) -> pa.Table:
+        """Return the table with this format in its schema metadata."""
+        metadata = {**(table.schema.metadata or {}), b"fedscale.csv": json.dumps(vars(self))}
+        return table.replace_schema_metadata(metadata)
 
 
 def decimal(columns: Mapping[str, pa.ChunkedArray], semicolons: bool) -> tuple[str, str]:
-    """Return the decimal mark of a file, "," or ".", and a remark where it may be the other.
+    """Return a file's decimal mark, "," or ".", and a note if it had to be guessed.
 
     Args:
-        columns: of text, by name.
-        semicolons: whether these stand between columns: then spreadsheets write decimal commas.
+        columns: the string columns, by name.
+        semicolons: whether the delimiter is a semicolon, which suggests decimal commas.
 
     Raises:
-        BadData: both are there, or 1.234 may be either.
+        BadDataError: the file uses both marks, or a value such as 1.234 is ambiguous.
     """
     import pyarrow.compute as pc
 
@@ -39,18 +74,25 @@ def decimal(columns: Mapping[str, pa.ChunkedArray], semicolons: bool) -> tuple[s
     either: dict[str, str] = {}
     for mark in ",.":
         if mark == "." and not (semicolons or sure or either):
-            break  # commas stand between the columns alone: a point is the decimal mark
+            break  # no number contains a comma, so the decimal mark is a point
         for name, column in columns.items():
             if len(sure) + len(either) < 4 and pc.any(pc.match_substring(column, mark)).as_py():
-                for pattern, form in ((sure, _SURE), (either, _EITHER)):
-                    if mark not in pattern and (value := _first(column, _form(form, mark))):
+                for pattern, form in ((sure, _UNAMBIGUOUS), (either, _AMBIGUOUS)):
+                    if mark not in pattern and (
+                        value := _first_match(column, _pattern_for(form, mark))
+                    ):
                         pattern[mark] = f"column {name}: {value}"
     if len(sure) == 2:
-        raise BadData(f"has decimal commas and decimal points ({sure[',']}; {sure['.']}); use one")
+        raise BadData(
+            f"the file mixes decimal commas and decimal points ({sure[',']}; {sure['.']}); use one"
+        )
     if sure:
         return next(iter(sure)), ""
     if "," in either and "." in either:
-        raise BadData(f"has {either[',']} and {either['.']}: which of them is a decimal mark?")
+        raise BadData(
+            f"the decimal mark is ambiguous ({either[',']}; {either['.']}); remove the thousands "
+            "separators"
+        )
     if "," in either:
         value = either[","].rpartition(" ")[2]
         meant = value.replace(",", "." if semicolons else "")
@@ -58,18 +100,18 @@ def decimal(columns: Mapping[str, pa.ChunkedArray], semicolons: bool) -> tuple[s
     if "." in either and semicolons:
         value = either["."].rpartition(" ")[2]
         raise BadData(
-            f"{either['.']} may be {value.replace('.', '')}, or a fraction; write "
+            f"{either['.']} may mean {value.replace('.', '')} or a decimal number; write "
             f"{value.replace('.', '')} or {value.replace('.', ',')}"
         )
     return ".", ""
 
 
-def _form(pattern: str, mark: str) -> str:
+def _pattern_for(pattern: str, mark: str) -> str:
     other = "." if mark == "," else ","
     return pattern.format(r"\." if mark == "." else ",", other)
 
 
-def _first(column: pa.ChunkedArray, pattern: str) -> str:
+def _first_match(column: pa.ChunkedArray, pattern: str) -> str:
     import pyarrow.compute as pc
 
     row = pc.index(pc.match_substring_regex(column, pattern), True).as_py()
@@ -77,46 +119,87 @@ def _first(column: pa.ChunkedArray, pattern: str) -> str:
 
 
 def typed(name: str, column: pa.ChunkedArray, mark: str = ".") -> pa.ChunkedArray:
-    """Return a column of text as numbers, true or false, or days, if it is one; else as words.
+    """Parse a string column as numbers, booleans or dates, or else leave it as strings.
 
     Args:
-        name: of the column.
-        column: of text without spaces around it.
-        mark: the decimal one.
+        name: the column's name, for error messages.
+        column: strings without surrounding whitespace.
+        mark: the decimal mark.
 
     Raises:
-        BadData: most values are numbers, and others are neither numbers nor missing.
+        BadDataError: a mostly numeric column has a value that is neither a number nor missing.
     """
     import pyarrow as pa
     import pyarrow.compute as pc
 
     if mark == "." and (numbers := _cast(column, pa.float64())) is not None:
         return numbers
-    missing = pa.array(MISSING, column.type)
-    text = pc.if_else(pc.is_in(pc.utf8_lower(column), missing), None, column)
+    text = _mask_missing(column)
     if text.null_count == len(text):
         return pa.chunked_array([pa.nulls(len(text))])
-    if (numbers := _cast(_plain(text, mark), pa.float64())) is not None:
+    if (numbers := _cast(_normalize_numbers(text, mark), pa.float64())) is not None:
         return numbers
     if (numbers := _cast(text, pa.bool_())) is not None:
         return numbers
-    if (numbers := _days(text)) is not None:
+    if (numbers := parse_dates(text)) is not None:
         return numbers
-    _refuse_mixed(name, text, mark)
+    _reject_mixed(name, text, mark)
     return pc.if_else(pc.equal(column, ""), None, column)
 
 
-def has_amounts(column: pa.ChunkedArray) -> bool:
-    """Whether most labels are numbers, and some of them have fractions or thousands."""
+def to_strings(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Convert a scalar column to strings without surrounding whitespace."""
+    import pyarrow as pa
     import pyarrow.compute as pc
 
-    number = pc.match_substring_regex(column, _AMOUNT)
+    return pc.utf8_trim_whitespace(column.cast(pa.large_string()))
+
+
+def _mask_missing(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    return pc.if_else(pc.is_in(pc.utf8_lower(column), pa.array(MISSING, column.type)), None, column)
+
+
+def has_amounts(column: pa.ChunkedArray) -> bool:
+    """Return whether labels are mostly numeric, some with decimals or thousands separators."""
+    import pyarrow.compute as pc
+
+    number = pc.match_substring_regex(column, _NUMBER)
     marked = pc.match_substring_regex(column, r"[.,](\d*[1-9]\d*|\d{3})$")
     return (pc.mean(number).as_py() or 0) > 0.5 and bool(pc.any(pc.and_(number, marked)).as_py())
 
 
+def colliding_labels(column: pa.ChunkedArray) -> list[str]:
+    """Warn if decimal labels may be class codes that are equal as numbers, like 1.1 and 1.10."""
+    distinct = column.unique()
+    seen: dict[str, str] = {}
+    for label in distinct.to_pylist() if len(distinct) <= _MAX_CODES else ():
+        if "." in label and (other := seen.setdefault(label.rstrip("0"), label)) != label:
+            return [
+                f"the labels {other} and {label} are read as the same number; if they are class "
+                "codes, prefix all labels with a letter"
+            ]
+    return []
+
+
+def parse_clients(column: pa.ChunkedArray) -> tuple[pa.ChunkedArray, int]:
+    """Parse client IDs without ever merging two of them. Return them and their `RawSplit.revision`.
+
+    Integer IDs become numbers, so that they sort numerically. All others stay strings.
+    """
+    import pyarrow as pa
+
+    parsed = names(column)
+    if pa.types.is_floating(parsed.type):
+        unchanged = [*map(str, parsed.unique().to_pylist())] == column.unique().to_pylist()
+        return column, int(not unchanged)
+    return (parsed, 0) if len(parsed.unique()) == len(column.unique()) else (column, 1)
+
+
 def names(column: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Return labels or clients: numbers as such, so that 10 follows 9; 007 stays a word."""
+    """Parse labels as numbers if possible, so that 10 sorts after 9. Codes like 007 stay text."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
@@ -138,32 +221,32 @@ def _cast(column: pa.ChunkedArray, kind: pa.DataType) -> pa.ChunkedArray | None:
         return None
 
 
-def _plain(text: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
-    """Return numbers as computers write them; all else stays as it is."""
+def _normalize_numbers(text: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
+    """Remove currency signs, percent signs and thousands separators, and use decimal points."""
     import pyarrow.compute as pc
 
     text = pc.replace_substring(pc.utf8_normalize(text, "NFKC"), "−", "-")
     text = pc.replace_substring_regex(text, r"^([-+]?)\s*[€$£¥]\s*|\s*[%€$£¥]$", r"\1")
     bare = pc.replace_substring_regex(text, "[ '’.]" if mark == "," else "[ '’,]", "")
-    text = pc.if_else(pc.match_substring_regex(text, _form(_GROUPED, mark)), bare, text)
+    text = pc.if_else(pc.match_substring_regex(text, _pattern_for(_GROUPED, mark)), bare, text)
     if mark == ",":
         number = pc.match_substring_regex(text, r"^[-+]?\d*,?\d*([eE][-+]?\d+)?$")
         text = pc.if_else(number, pc.replace_substring(text, ",", "."), text)
     return text
 
 
-def _refuse_mixed(name: str, text: pa.ChunkedArray, mark: str) -> None:
-    """Refuse a column of numbers in which a few values are none: no word is meant."""
+def _reject_mixed(name: str, text: pa.ChunkedArray, mark: str) -> None:
+    """Reject a mostly numeric column with stray text, which is unlikely to be categorical."""
     import pyarrow.compute as pc
 
     number = pc.match_substring_regex(
-        _plain(text, mark), r"^[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
+        _normalize_numbers(text, mark), r"^[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
     )
     if pc.sum(number).as_py() > 0.5 * (len(text) - text.null_count):
         row = pc.index(number, False).as_py()
         raise BadData(
-            f"column {name}: {str(text[row].as_py())[:40]!r} in row {row + 1} is no number, as "
-            "others are; mend it or leave it empty"
+            f"column {name}: {str(text[row].as_py())[:40]!r} in row {row + 1} is not a number, "
+            "unlike most of the column; correct it or leave the cell empty"
         )
 
 
@@ -173,34 +256,42 @@ _DATES = {
     r"^\d{1,2}\.\d{1,2}\.\d{4}": "%d.%m.%Y",
     r"^\d{1,2}/\d{1,2}/\d{4}": "",
 }
-"""How days are written → how they are read; "" = the day or the month may be first."""
+"""The `strptime` format for each date pattern; "" if either the day or the month may be first."""
 
 
-def _days(text: pa.ChunkedArray) -> pa.ChunkedArray | None:
-    """Return a column of days as such, with the time of day; None: these are none."""
-    import pandas as pd
-    import pyarrow as pa
+def date_format(column: pa.ChunkedArray, default: str = "") -> str:
+    """Return the `strptime` format of a column of dates, or "" if it has none.
+
+    `default` decides between day-first and month-first dates if the values do not.
+    """
     import pyarrow.compute as pc
 
+    text = _mask_missing(to_strings(column))
     for pattern, form in _DATES.items():
         if not pc.all(pc.match_substring_regex(text, pattern)).as_py():
             continue
-        if not form:
-            first, second = (
-                _cast(
-                    pc.struct_field(pc.extract_regex(text, r"^(?P<a>\d+)/(?P<b>\d+)"), k), "int64"
-                )
-                for k in "ab"
-            )
-            late = [pc.max(part).as_py() > 12 for part in (first, second)]
-            if late[0] == late[1]:
-                return None
-            form = "%d/%m/%Y" if late[0] else "%m/%d/%Y"
-        values = text.to_pandas()
-        for end in ("", " %H:%M", " %H:%M:%S", "ISO8601"):
-            try:
-                days = pd.to_datetime(values, format=end if end == "ISO8601" else form + end)
-            except ValueError:
-                continue
-            return pa.chunked_array([pa.array(days.dt.tz_localize(None), pa.timestamp("us"))])
+        if form:
+            return form
+        fields = pc.extract_regex(text, r"^(?P<a>\d+)/(?P<b>\d+)")
+        is_day = [pc.max(pc.struct_field(fields, k).cast("int64")).as_py() > 12 for k in "ab"]
+        if is_day[0] == is_day[1]:
+            return default
+        return "%d/%m/%Y" if is_day[0] else "%m/%d/%Y"
+    return ""
+
+
+def parse_dates(text: pa.ChunkedArray, default: str = "") -> pa.ChunkedArray | None:
+    """Parse strings as dates with optional times, or return None. See `date_format`."""
+    import pandas as pd
+    import pyarrow as pa
+
+    if not (form := date_format(text, default)):
+        return None
+    values = _mask_missing(text).to_pandas()
+    for candidate in (form, f"{form} %H:%M", f"{form} %H:%M:%S", "ISO8601"):
+        try:
+            dates = pd.to_datetime(values, format=candidate)
+        except ValueError:
+            continue
+        return pa.chunked_array([pa.array(dates.dt.tz_localize(None), pa.timestamp("us"))])
     return None

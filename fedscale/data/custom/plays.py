@@ -1,4 +1,4 @@
-"""Plays by speaking role: every speaker is a client, and every speech a text."""
+"""Read plays as federated text data: each speaker is a client and each speech a sample."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ import numpy as np
 
 from fedscale.data.custom import delimited
 from fedscale.data.custom.listing import File
-from fedscale.data.custom.table import Table
+from fedscale.data.custom.table import Info, Table
 from fedscale.data.custom.texts import Texts
 
 NAMES = ("shakespeare",)
-"""Values of `data.name` → files of this kind, see `data.layouts`."""
+"""The values of `data.name` that are read as plays; `data.layouts` lists their files."""
 LEAST = 2_000
-"""Characters that a speaker has at least; of others too little is left to test on."""
+"""Minimum number of characters per speaker, so that enough text remains for testing."""
 
 
 def read(files: Sequence[File]) -> tuple[Table, None]:
-    """Read speeches: `NAME:` in a line, what is said below it, and an empty line."""
+    """Read speeches that start with a `NAME:` line and are separated by blank lines."""
     speeches: list[tuple[str, str]] = []
     for file in files:
         for part in delimited.text_of(file.path)[0].split("\n\n"):
@@ -31,6 +31,9 @@ def read(files: Sequence[File]) -> tuple[Table, None]:
         spoken[name] += len(text)
     kept = [(name, text) for name, text in speeches if spoken[name] >= LEAST]
     names = np.array([name for name, _ in kept], dtype=object)
-    note = f"{len(spoken):,} speakers, of whom {len({*names}):,} have {LEAST:,} characters or more"
+    note = Info(
+        f"using {len({*names}):,} of {len(spoken):,} speakers with at least {LEAST:,} characters"
+    )
     texts = Texts.of(text for _, text in kept)
-    return Table(texts, np.zeros(len(kept), np.int64), names, note, lacks="has no labels"), None
+    labels = np.zeros(len(kept), np.int64)
+    return Table(texts, labels, names, note, lacks="the plays have no labels"), None

@@ -1,18 +1,26 @@
-"""Table: one split of a user's data as a reader found it, and what its parts are called."""
+"""The raw dataset split that every reader returns, and the recognized column names."""
 
 from __future__ import annotations
 
 import re
 import unicodedata
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
 
 class BadData(ValueError):
-    """What is wrong with a user's data, in one line without the data's name."""
+    """A custom dataset is invalid. The message is one line; callers add the dataset's name."""
+
+    def __str__(self) -> str:
+        """Return the message on one line, even if it quotes a multi-line cell."""
+        return " ".join(super().__str__().splitlines())
+
+
+class Info(str):
+    """A note about a routine conversion, which is logged but not stored as a run's warning."""
 
 
 SAMPLES = (
@@ -20,29 +28,29 @@ SAMPLES = (
     "inputs",
 )  # fmt: skip
 TOKENS = ("tokens", "input_ids", "token_ids")
-"""Those of them that hold tokens."""
+"""Names of sample columns that contain token IDs."""
 TEXT_COLUMNS = ("text", "sentence", "document", "content", "review", "comment", "message", "tweet")
-"""What columns of texts are called; of several in a table the first counts."""
+"""Recognized names of the text column, in order of preference."""
 LABELS = ("label", "labels", "class", "target", "targets", "fine_label", "y")
 CLIENTS = (
     "client", "client_id", "clients", "writer", "writer_id", "writers", "user", "user_id", "users",
     "hospital",
 )  # fmt: skip
-"""What columns of a table and arrays of a .npz are called; the first that is there counts."""
+"""Recognized names of the client column or array, in order of preference."""
 TRAINS = ("train", "training")
 TESTS = ("test", "testing", "validation", "valid", "val", "dev", "eval")
-"""What the halves for training and testing are called, in small or large letters."""
+"""Recognized names of the evaluation split, in order of preference; case is ignored."""
 
 
 @dataclass(frozen=True)
 class Pictures:
-    """Pictures in the formats of files, not decoded.
+    """A lazy sequence of encoded images.
 
     Attributes:
-        count: how many.
-        get: number → path or bytes.
-        name: number → what errors call it.
-        folder: where they lie, if it is gone when nobody holds this object.
+        count: the number of images.
+        get: returns the path or the bytes of the image at an index.
+        name: returns the name of the image at an index, for error messages.
+        folder: a temporary directory that must exist for as long as this object does.
     """
 
     count: int
@@ -51,25 +59,30 @@ class Pictures:
     folder: object = None
 
     def __len__(self) -> int:
-        """Return the number of pictures."""
+        """Return the number of images."""
         return self.count
 
 
 @dataclass(frozen=True)
 class Table:
-    """One split: N items, their labels, and maybe whose they are.
+    """One raw dataset split: N samples, their labels and optionally their clients.
 
     Attributes:
-        items: an array (N, …), pictures, texts, or columns of a table.
-        labels: (N,) whole numbers or words.
-        clients: (N,) of any kind; None = the data came without.
-        note: what people should know of how it was read.
-        label: name of the column or array of labels, if it had one.
-        sample: that of samples, if one column has them.
-        classes: names of the labels 0, 1, … where these are numbers.
-        tokens: whether the items are tokens by their name.
-        anew: whether the first versions read it otherwise.
-        lacks: why it has no labels; only texts may be without. "" = it has.
+        items: an array (N, …), encoded images, texts or table columns.
+        labels: (N,) numbers or strings.
+        clients: (N,) client IDs of any type, or None.
+        note: a message for the user about how the split was read.
+        label: name of the label column or array, if any.
+        sample: name of the sample column, if a single column holds the samples.
+        classes: the class names of the integer labels 0, 1, …
+        tokens: whether the samples are known to be token IDs.
+        anew: whether the earliest releases read these files differently. This changes the dataset
+            hash, so that their results are not reused.
+        lacks: for an unlabelled split, the error to raise unless the samples are texts.
+        revision: like `anew`, for later corrections to the readers: the number of the latest one
+            that affects these files, or 0 if none does.
+        indices: (N,) each sample's index in its source dataset, if a sampler repeated some.
+        preprocessing: the conversions that the reader has already applied; see `Preprocessor`.
     """
 
     items: Any
@@ -82,25 +95,37 @@ class Table:
     tokens: bool = False
     anew: bool = False
     lacks: str = ""
+    revision: int = 0
+    indices: np.ndarray | None = None
+    preprocessing: dict[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        """Refuse what does not belong together."""
+        """Check that every sample has exactly one label and one client."""
         for what, column in (("labels", self.labels), ("clients", self.clients)):
             if column is not None and len(column) != len(self.items):
-                raise BadData(f"has {len(self.items):,} samples but {len(column):,} {what}")
+                raise BadData(
+                    f"there are {len(self.items):,} samples but {len(column):,} {what}; provide "
+                    "one per sample"
+                )
+
+    def with_notes(self, *notes: str) -> Table:
+        """Return a copy with the non-empty notes appended."""
+        distinct = [*dict.fromkeys(filter(None, [self.note, *notes]))]
+        routine = all(isinstance(note, Info) for note in distinct)
+        return replace(self, note=(Info if routine else str)("; ".join(distinct)))
 
 
 def plain(name: str) -> str:
-    """Return a name in the one form that all its spellings in Unicode have, on one line."""
+    """Normalize a name to Unicode NFC, trimmed and without control characters."""
     return re.sub(r"[\x00-\x1f\x7f]+", " ", unicodedata.normalize("NFC", name)).strip()
 
 
 def key_of(name: str) -> str:
-    """Return a name as it is compared with those that are known: "Fine Label" is fine_label."""
+    """Normalize a name for comparison: "Fine Label" becomes "fine_label"."""
     return re.sub(r"[\s-]+", "_", plain(name)).lower()
 
 
 def few(names: Sequence[str], most: int = 3) -> str:
-    """Return the first of some names, and how many more there are."""
+    """Join the first `most` names for a message, as in "a, b, c and 4 more"."""
     more = f" and {len(names) - most:,} more" if len(names) > most else ""
     return f"{', '.join(names[:most])}{more}"

@@ -1,4 +1,4 @@
-"""Text files: folders of them, by class or client, and files of running text."""
+"""Read plain text files, optionally grouped into class or client folders."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from fedscale.data.custom.table import BadData, Table, few
 from fedscale.data.custom.texts import Texts
 
 ENDING = ".txt"
-NO_LABELS = "has texts in no class folders; allowed: CLASS/FILE.txt"
+NO_LABELS = "the texts are not in class folders; use CLASS/FILE.txt"
 
 
 def is_prose(place: str) -> bool:
-    """Whether a file holds running text: its lines have no columns."""
+    """Return whether a .txt file contains prose rather than a delimited table."""
     start = delimited.text_of(place)[0][: delimited.LOOKED_AT]
     lines = [line for line in start.split("\n") if line.strip()]
     for separator, least in (("\t", 2), (";", 2), (r"\|", 2), (",", 2), (r"\s+", 3)):
@@ -29,36 +29,36 @@ def is_prose(place: str) -> bool:
 
 
 def read(files: Sequence[File]) -> tuple[Table, Table | None]:
-    """Read text files: CLASS/FILE.txt, or FILE.txt without classes, maybe of clients.
+    """Read labelled texts from CLASS/FILE.txt, or unlabelled texts from FILE.txt.
 
-    Before them there may be `train/` and `test/`, then `clients/CLIENT/`. Where there are no
-    classes, every paragraph of a file is a text.
+    Paths may start with `train/` or `test/`, followed by `clients/CLIENT/`. In an unlabelled file,
+    each paragraph is one sample.
 
     Raises:
-        BadData: some lie in class folders, and others in none.
+        BadDataError: only some of the files are in class or client folders.
     """
     texts = unwrapped([file for file in files if file.name.lower().endswith(ENDING)] or files)
     train, test = halves(texts)
-    return _table(train), None if test is None else _table(test)
+    return _read_split(train), None if test is None else _read_split(test)
 
 
-def _table(files: Sequence[File]) -> Table:
+def _read_split(files: Sequence[File]) -> Table:
     texts: list[str] = []
     clients: list[str] = []
     classes: list[str] = []
     notes: list[str] = []
     for file in files:
-        client, name = _owner_and_class(file.name)
-        text, remarks = delimited.text_of(file.path)
-        own = [text.strip()] if name else _paragraphs(text)
-        texts += own
-        clients += [client] * len(own)
-        classes += [name] * len(own)
-        notes += [f"{os.path.basename(file.path)} {remark}" for remark in remarks]
+        client, name = _client_and_class(file.name)
+        text, file_notes = delimited.text_of(file.path)
+        samples = [text.strip()] if name else _paragraphs(text)
+        texts += samples
+        clients += [client] * len(samples)
+        classes += [name] * len(samples)
+        notes += [f"{os.path.basename(file.path)}: {note}" for note in file_notes]
     for what, names in (("class", classes), ("client", clients)):
         if any(names) and not all(names):
             row = texts[names.index("")]
-            raise BadData(f"has texts of no {what} beside others, as {row[:40]!r}")
+            raise BadData(f"some texts are in no {what} folder ({row[:40]!r}); move or remove them")
     return Table(
         Texts.of(texts),
         np.array(classes, dtype=object),
@@ -68,18 +68,18 @@ def _table(files: Sequence[File]) -> Table:
     )
 
 
-def _owner_and_class(name: str) -> tuple[str, str]:
-    """Return the client and the class of a file by its folders, "" = none."""
+def _client_and_class(name: str) -> tuple[str, str]:
+    """Return the client and the class given by a file's folders, each "" if absent."""
     first, *folders = [*name.split("/")[:-1], ""]
     if f"{first.lower()}/" != CLIENTS_FOLDER:
         return "", first
     if len(folders) < 2:
-        raise BadData(f"{name}: allowed: {CLIENTS_FOLDER}CLIENT/FILE{ENDING}")
+        raise BadData(f"{name} is misplaced; use {CLIENTS_FOLDER}CLIENT/FILE{ENDING}")
     return folders[0], folders[1]
 
 
 def _paragraphs(text: str) -> list[str]:
-    """Return the paragraphs of a text, or its lines where no line is empty."""
+    """Split a text into paragraphs, or into lines if it has no blank lines."""
     paragraphs = [each.strip() for each in re.split(r"\n[ \t]*\n", text) if each.strip()]
     return (
         paragraphs

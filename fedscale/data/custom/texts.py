@@ -1,4 +1,4 @@
-"""Texts: many texts in one block of memory, which all processes of a machine can map."""
+"""Compact storage for text samples that processes can share by memory mapping."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from typing import ClassVar
 import numpy as np
 
 TEXT = "text"
-"""What `Facts.dtype` says of texts."""
+"""The `dtype` in the metadata of a text dataset."""
 
 
 @dataclass(frozen=True, eq=False)
 class Texts:
-    """N texts; what stands for them elsewhere are arrays (N, …).
+    """A sequence of N strings stored in one byte array.
 
     Attributes:
-        content: uint8 (n,), all of them in UTF-8, one after the other.
-        ends: int64 (N,), where each ends.
+        content: uint8 (n,), the concatenated UTF-8 bytes.
+        ends: int64 (N,), the end offset of each string.
     """
 
     content: np.ndarray
@@ -28,30 +28,30 @@ class Texts:
 
     @staticmethod
     def of(texts: Iterable[str | None]) -> Texts:
-        """Keep texts; None is an empty one."""
+        """Pack strings, treating None as an empty string."""
         encoded = [(text or "").encode("utf-8", "replace") for text in texts]
         ends = np.cumsum([len(each) for each in encoded], dtype=np.int64)
         return Texts(np.frombuffer(b"".join(encoded), np.uint8), ends)
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """(N,)."""
+        """The shape (N,), as for an array of N strings."""
         return (len(self.ends),)
 
     @property
     def nbytes(self) -> int:
-        """Size of them all."""
+        """The memory used, in bytes."""
         return int(self.content.nbytes + self.ends.nbytes)
 
     def __len__(self) -> int:
-        """Return N."""
+        """Return the number of texts."""
         return len(self.ends)
 
     def __getitem__(self, number: int) -> str:
-        """Return a text."""
+        """Return the text at an index."""
         start = self.ends[number - 1] if number else 0
         return self.content[start : self.ends[number]].tobytes().decode("utf-8")
 
     def __iter__(self) -> Iterator[str]:
-        """Go through them all."""
+        """Iterate over the texts in order."""
         return map(self.__getitem__, range(len(self)))

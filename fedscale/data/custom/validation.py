@@ -1,8 +1,8 @@
-"""What ordinary mistakes leave in data on which a run still ends with a plausible number."""
+"""Detect data problems that silently distort results: leakage, scale mismatches and outliers."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
@@ -10,59 +10,96 @@ from fedscale.data.custom.table import few
 from fedscale.data.custom.texts import Texts
 
 MOST_BYTES = 2**31
-"""Of samples that are looked through for copies."""
+"""Largest dataset, in bytes, that is searched for test samples in the training set."""
 SAME = 0.01
-"""Share of the test samples up to which copies are chance."""
+"""Fraction of duplicated test samples that is tolerated as coincidence."""
+_MAX_VALUES = 1 << 23
+"""Approximate number of values per split from which feature statistics are computed."""
+_NEARLY_BLACK = 16
+"""Pixel value below which a whole dataset is reported as nearly black."""
 
 
 def doubts(
     items: np.ndarray | Texts, labels: np.ndarray, testing: np.ndarray, names: Sequence[str] = ()
 ) -> Iterator[str]:
-    """Say what makes results better or worse than they are.
+    """Yield a warning for each problem found in a dataset.
 
     Args:
-        items: (N, …) as runs take them.
-        labels: (N,) the class of each, or amounts (float64).
-        testing: (N,) bool, which are for testing.
-        names: of the features, where these are columns.
+        items: (N, …) the converted samples.
+        labels: (N,) class indices, or float64 regression targets.
+        testing: (N,) mask of the test samples.
+        names: the feature names of a table.
     """
     if items.nbytes <= MOST_BYTES:
-        yield from _copies(items, testing)
-    if isinstance(items, Texts) or items.dtype != np.float32 or items.ndim != 2:
+        yield from _duplicates(items, testing)
+    if isinstance(items, Texts):
         return
-    called = [*names] or [f"number {place + 1} of samples" for place in range(items.shape[1])]
-    train, test = items[~testing].astype(np.float64), items[testing]
+    if items.dtype == np.uint8:
+        yield from warn_if_black(items)
+    if items.dtype != np.float32 or len(items.shape) != 2:
+        return
+    features = [*names] or [f"feature {index + 1}" for index in range(items.shape[1])]
+    limit = max(1000, _MAX_VALUES // items.shape[1])
+    rows = subsample(~testing, limit)
+    train, test = items[rows].astype(np.float64), items[subsample(testing, limit)]
     what = "label" if labels.dtype.kind == "f" else "class"
-    if telling := [
-        called[place] for place in np.flatnonzero(_tells(train, labels[~testing])).tolist()
-    ]:
-        yield f"{few(telling)} alone tells the {what}: is it the label once more?"
+    if leaks := [features[i] for i in np.flatnonzero(_leaks_label(train, labels[rows])).tolist()]:
+        yield f"{few(leaks)} alone determines the {what}; remove it if it is a copy of the label"
     mean, std = train.mean(0), train.std(0)
-    apart = np.abs(test.mean(0) - mean) > 5 * std
-    if apart[std > 0].mean() > 0.5 if (std > 0).any() else False:
-        yield "the test samples are in another scale than the training samples"
-    for place in np.flatnonzero(_spoilt(train, mean, std))[:3].tolist():
-        value = train[np.abs(train[:, place] - mean[place]).argmax(), place]
-        yield f"{called[place]}: beside {value:.4g} all other values are alike; is it a mistake?"
+    shifted = np.abs(test.mean(0) - mean) > 5 * std
+    if (std > 0).any() and shifted[std > 0].mean() > 0.5:
+        yield "the test and training samples are on different scales; preprocess them identically"
+    for index in np.flatnonzero(_has_outlier(train, mean, std))[:3].tolist():
+        value = train[np.abs(train[:, index] - mean[index]).argmax(), index]
+        yield f"{features[index]} has an extreme outlier ({value:.4g}); check it for an error"
 
 
-def _copies(items: np.ndarray | Texts, testing: np.ndarray) -> Iterator[str]:
-    def key(row: int) -> int:
-        return hash(items[row] if isinstance(items, Texts) else items[row].tobytes())
-
-    known = {key(row) for row in np.flatnonzero(~testing).tolist()}
-    rows = np.flatnonzero(testing).tolist()
-    same = sum(key(row) in known for row in rows)
-    if same > SAME * len(rows):
-        yield f"{same:,} of {len(rows):,} test samples are among the training samples too"
+def warn_if_black(images: Iterable[np.ndarray]) -> Iterator[str]:
+    """Warn if all images are very dark, as happens when 16-bit values lose their low byte."""
+    if all(image.max() < _NEARLY_BLACK for image in images):
+        yield (
+            f"all images are nearly black (below {_NEARLY_BLACK} of 255); if the originals have 16 "
+            "bits, pass them as a folder of PNG or TIFF files, or as a uint16 array"
+        )
 
 
-def _tells(train: np.ndarray, labels: np.ndarray) -> np.ndarray:
-    """Return which features have one value in each class, and several in all; or follow amounts."""
+def subsample(mask: np.ndarray, limit: int) -> np.ndarray:
+    """Return the rows selected by a mask, or a fixed random subset of `limit` of them."""
+    rows = np.flatnonzero(mask)
+    if len(rows) <= limit:
+        return rows
+    return np.sort(np.random.default_rng(0).choice(rows, limit, replace=False))
+
+
+def _duplicates(items: np.ndarray | Texts, testing: np.ndarray) -> Iterator[str]:
+    """Warn if test samples also occur in the training set."""
+    keys = np.fromiter(map(hash, _contents(items)), np.int64, len(items))
+    test = keys[testing]
+    count = int(np.isin(test, keys[~testing]).sum())
+    if count > SAME * len(test):
+        yield (
+            f"{count:,} of {len(test):,} test samples are among the training samples too, which "
+            "may inflate test scores"
+        )
+
+
+def _contents(items: np.ndarray | Texts) -> Iterator[str | bytes]:
+    """Yield the content of each sample as a hashable value."""
+    if isinstance(items, Texts):
+        yield from items
+        return
+    size = items[:1].nbytes
+    step = max(1, (1 << 22) // size)
+    for start in range(0, len(items), step):
+        yield from np.frombuffer(items[start : start + step].tobytes(), f"V{size}").tolist()
+
+
+def _leaks_label(train: np.ndarray, labels: np.ndarray) -> np.ndarray:
+    """Return a mask of features that depend only on the class, or are linear in the target."""
     if labels.dtype.kind == "f":
-        moved, apart = train - train.mean(0), labels - labels.mean()
-        lengths = np.linalg.norm(moved, axis=0) * np.linalg.norm(apart)
-        return np.asarray(np.abs(apart @ moved) > 0.99999 * np.maximum(lengths, 1e-30))
+        centred, apart = train - train.mean(0), labels - labels.mean()
+        lengths = np.linalg.norm(centred, axis=0) * np.linalg.norm(apart)
+        return np.asarray(np.abs(apart @ centred) > 0.99999 * np.maximum(lengths, 1e-30))
     order = np.argsort(labels, kind="stable")
     starts = np.flatnonzero(np.diff(labels[order], prepend=-1))
     if len(labels) < 5 * len(starts):
@@ -72,13 +109,15 @@ def _tells(train: np.ndarray, labels: np.ndarray) -> np.ndarray:
     return np.asarray((low == high).all(0) & (low != low[:1]).any(0))
 
 
-def _spoilt(train: np.ndarray, mean: np.ndarray, std: np.ndarray) -> np.ndarray:
-    """Return which features vary by one value that is far from all others."""
+def _has_outlier(train: np.ndarray, mean: np.ndarray, std: np.ndarray) -> np.ndarray:
+    """Return a mask of features whose variance comes almost entirely from one value."""
     count = len(train)
-    far = np.abs(train - mean).max(0)
-    left = np.maximum(std**2 - far**2 / max(1, count - 1), 0)  # the variance without it
-    suspects = (left < 0.01 * std**2) & (left > 0)
-    for place in np.flatnonzero(suspects):  # of a column that is 0 in most rows nothing is odd
-        some = train[:1000, place]
-        suspects[place] = np.unique(some, return_counts=True)[1].max() < len(some) / 2
+    deviation = np.abs(train - mean).max(0)
+    remaining = np.maximum(
+        std**2 - deviation**2 / max(1, count - 1), 0
+    )  # variance without that value
+    suspects = (remaining < 0.01 * std**2) & (remaining > 0)
+    for place in np.flatnonzero(suspects):  # a rare value is normal in a sparse column
+        head = train[:1000, place]
+        suspects[place] = np.unique(head, return_counts=True)[1].max() < len(head) / 2
     return suspects

@@ -1,44 +1,75 @@
-"""Numbers of any type and layout as the three that runs take.
+"""Convert numeric arrays to one of the three sample types that models accept.
 
-uint8 (N, H, W, 3) are pictures, grey ones with three equal channels. float32 (N, …) are numbers of
-any meaning, int64 (N, …) are tokens.
+Images are uint8 (N, H, W, 3), with three equal channels for greyscale. Features are float32 (N, …),
+and token IDs are int64 (N, …).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
-from fedscale.data.custom.table import BadData
+from fedscale.data.custom.table import BadData, Info
 
 CHANNELS = (1, 3, 4)
 FLAT = {28 * 28: (1, 28, 28), 3 * 32 * 32: (3, 32, 32)}
-"""Numbers of a sample that are pixels, row by row → channels, height and width."""
+"""The (channels, height, width) of common flattened images, keyed by their length."""
 PAD = 0
-"""The token at the end of samples that are shorter than the longest."""
+"""The token ID that pads short sequences on the right."""
 _LEVELS = 256
-_LOOKED_AT = 1 << 20
+_MAX_INSPECTED = 1 << 20
 DARK = 64
-"""Pictures whose brightest value is below it have fewer shades than 256."""
+"""Image arrays whose maximum is below this value are stretched to the range 0 to 255."""
 BlackWhite = tuple[float, float]
-"""What is black and what is white."""
+"""A pixel range: the values of black and of white."""
 USUAL: BlackWhite = (0.0, 255.0)
+TEXT_NOT_IMAGES = "data.image_size={} applies only to images, but the samples are texts; remove it"
+
+
+class Concatenation:
+    """Training and test arrays that can be read as one array without copying them."""
+
+    def __init__(self, train: np.ndarray, test: np.ndarray) -> None:
+        """Wrap two arrays that have the same dtype and sample shape."""
+        self.train, self.test = train, test
+        self.dtype, self.nbytes = train.dtype, train.nbytes + test.nbytes
+        self.shape = (len(train) + len(test), *train.shape[1:])
+
+    def __len__(self) -> int:
+        """Return the total number of samples."""
+        return self.shape[0]
+
+    def __getitem__(self, rows: slice | np.ndarray) -> np.ndarray:
+        """Return the samples in a contiguous slice, or at ascending indices."""
+        count = len(self.train)
+        if isinstance(rows, slice):
+            start, stop, _ = rows.indices(len(self))
+            if stop <= count:
+                return self.train[start:stop]
+            rows = np.arange(start, stop)
+        first, second = rows[rows < count], rows[rows >= count] - count
+        return np.concatenate([self.train[first], self.test[second]])
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+        """Copy both splits into one array."""
+        return np.concatenate([self.train, self.test], dtype=dtype)
 
 
 @dataclass(frozen=True)
 class Samples:
-    """Samples as runs take them.
+    """Converted samples, and a record of how they were converted.
 
     Attributes:
-        items: uint8, float32 or int64 (N, …), texts, or pictures that are not decoded.
-        notes: what people should know of how they were read.
-        about: what they are made of.
-        names: of a table's features.
-        anew: whether the first versions read them otherwise.
-        black_white: what is black and white in pictures that came as numbers.
+        items: a uint8, float32 or int64 array (N, …), texts, or encoded images.
+        notes: messages for the user.
+        about: summaries of the used and the ignored columns.
+        names: the feature names of a table.
+        anew, revision: see `RawSplit`.
+        black_white: the original pixel range of images that were given as arrays.
+        preprocessing: the settings that `Preprocessor` needs to repeat the conversion.
     """
 
     items: Any
@@ -47,83 +78,88 @@ class Samples:
     names: tuple[str, ...] = ()
     anew: bool = False
     black_white: BlackWhite = USUAL
+    preprocessing: dict[str, Any] = field(default_factory=dict)
+    revision: int = 0
 
 
 def read_array(samples: Any, tokens: bool = False) -> Samples:
-    """Return an array (N, …) as runs take it.
+    """Interpret an array (N, …) as images, token IDs or features.
 
-    Whole numbers 0 … 255 of (N, H, W), (N, H, W, c) or (N, c, H, W) are pictures, with 1 or 3
-    channels c, or 4 where the last is the same everywhere (opaque); so are those of 16 bits, and
-    fractions 0 … 1 and −1 … 1 of the same layouts. Other whole numbers are tokens, if they are
-    lists of numbers from 0.
+    Images have the shape (N, H, W), (N, H, W, c) or (N, c, H, W), with 1 or 3 channels, or 4 if
+    alpha is constant. Their values are 8-bit or 16-bit integers, or floats in [0, 1] or [−1, 1].
+    Other sequences of non-negative integers are token IDs, and everything else is features.
 
     Args:
         samples: the array.
-        tokens: whether its name says that it holds tokens.
+        tokens: whether the array is known to contain token IDs.
 
     Raises:
-        BadData: no numbers, or some that are missing or infinite.
+        BadDataError: the array is not numeric, or has missing or infinite values.
     """
     array = np.asarray(samples)
     if array.dtype.kind not in "buif" or array.ndim < 2 or not array.size:
         raise BadData(
-            f"samples are {array.dtype} {array.shape}; allowed: numbers (N, …), as many of each "
-            "sample"
+            f"the samples are {array.dtype} {array.shape}; use a non-empty numeric array of shape "
+            "(N, …) with at least two dimensions"
         )
     if array.dtype.kind == "f":
         _check_finite(array)
-    if as_pictures := pixels(array):
-        pictures, (black, white) = as_pictures
-        whole = array.dtype.kind != "f"
-        usual = (black, white) == USUAL if whole else (black, white) == (0, 1) and array.ndim == 4
-        note = f"samples are read as pictures: {black:g} is black, {white:g} is white"
-        anew = not usual and not (whole and white == 1)
-        return Samples(pictures, (note,) * anew, anew=anew, black_white=(black, white))
+    if as_images := pixels(array):
+        images, (black, white) = as_images
+        integers = array.dtype.kind != "f"
+        usual = (
+            (black, white) == USUAL if integers else (black, white) == (0, 1) and array.ndim == 4
+        )
+        note = Info(f"the samples are read as images: {black:g} is black, {white:g} is white")
+        anew = not usual and not (integers and white == 1)
+        return Samples(images, (note,) * anew, anew=anew, black_white=(black, white))
     if array.dtype.kind in "ui":
         low, high = int(array.min()), int(array.max())
         flat = array.shape[1] in FLAT and array.ndim == 2 and high <= 255
         if tokens or (low >= 0 and array.ndim < 4 and not flat):
-            note = (
-                f"samples are read as tokens {low} to {high:,}; give amounts as fractions (float)"
+            note = Info(
+                f"the samples are read as token IDs from {low} to {high:,}; convert them to float "
+                "if they are features"
             )
             return Samples(array.astype(np.int64, copy=False), () if tokens else (note,))
-        return Samples(array.astype(np.float32), _flat(array), anew=True)
+        return Samples(array.astype(np.float32), _flat_image_hint(array), anew=True)
     with np.errstate(over="ignore"):
         numbers = array.astype(np.float32, copy=False)
     if array.itemsize > 4 and not np.isfinite(numbers).all():
         raise BadData("some values are too large for float32; scale them")
-    return Samples(numbers, _flat(array))
+    return Samples(numbers, _flat_image_hint(array))
 
 
 def _check_finite(array: np.ndarray) -> None:
-    broken = ~np.isfinite(array)
-    if broken.any():
+    if array.size and not np.isfinite([array.min(), array.max()]).all():
+        broken = ~np.isfinite(array)
         rows = np.unique(np.nonzero(broken)[0])
         raise BadData(
             f"{int(broken.sum()):,} values are missing or infinite, the first in sample "
-            f"{rows[0]}; fill them or leave the {len(rows):,} samples out"
+            f"{rows[0]}; fill them in or remove the {len(rows):,} affected samples"
         )
 
 
-def _flat(array: np.ndarray) -> tuple[str, ...]:
-    """Say that samples are read as numbers where they may be pixels."""
+def _flat_image_hint(array: np.ndarray) -> tuple[str, ...]:
+    """Suggest `data.image_size` if feature vectors look like flattened images."""
     if array.ndim != 2 or array.shape[1] not in FLAT or array.min() < 0 or array.max() > 255:
         return ()
     side = FLAT[array.shape[1]][1]
-    return (
-        f"the {array.shape[1]} numbers of a sample are read as numbers; data.image_size={side} "
-        f"makes pictures of {side}x{side} of them",
+    hint = (
+        f"each sample is read as {array.shape[1]} features; set data.image_size={side} to read "
+        f"them as {side}x{side} images"
     )
+    return (Info(hint),)
 
 
 def pixels(
     array: np.ndarray, black_white: BlackWhite | None = None
 ) -> tuple[np.ndarray, BlackWhite] | None:
-    """Return pictures as uint8 (N, H, W, 3) and their scale, or None if these are none.
+    """Return images as uint8 (N, H, W, 3) with their pixel range, or None for other arrays.
 
     Args:
-        array: whole numbers or fractions.
-        black_white: the scale, if it is known.
+        array: integers or floats.
+        black_white: the pixel range; None to detect it.
     """
     if array.dtype.kind == "b" or array.ndim not in (3, 4):
         return None
@@ -134,7 +170,7 @@ def pixels(
     if array.shape[3:] == (4,) and array[..., 3].min() != array[..., 3].max():
         return None
     low, high = float(array.min()), float(array.max())
-    black_white = black_white or (_of_fractions if array.dtype.kind == "f" else _of_whole)(
+    black_white = black_white or (_float_range if array.dtype.kind == "f" else _integer_range)(
         array, low, high
     )
     if (
@@ -148,74 +184,80 @@ def pixels(
     if black_white != USUAL or array.dtype.kind == "f":
         array = array - np.float32(black) if black else array
         array = np.rint(array * np.float32(255 / (white - black)))
-    pictures = array.astype(np.uint8, copy=False)
-    if pictures.ndim == 3:
-        pictures = pictures[..., None]
-    if pictures.shape[3] == 1:
-        pictures = np.repeat(pictures, 3, axis=3)
-    return pictures[..., :3], black_white
+    images = array.astype(np.uint8, copy=False)
+    if images.ndim == 3:
+        images = images[..., None]
+    if images.shape[3] == 1:
+        images = np.repeat(images, 3, axis=3)
+    return images[..., :3], black_white
 
 
-def _of_whole(array: np.ndarray, low: float, high: float) -> BlackWhite | None:
-    """Return black and white of whole numbers, or None if these are no pixels."""
+def _integer_range(array: np.ndarray, low: float, high: float) -> BlackWhite | None:
+    """Return the pixel range of an integer array, or None if it does not look like images."""
     if low < 0 or high >= (2**16 if array.dtype == np.uint16 or array.ndim == 4 else 2**8):
         return None
-    if high > 255:  # scanners fill 12 of 16 bits, say
+    if high > 255:  # scanners often use only 10 or 12 of the 16 bits
         return 0.0, float(2 ** int(high).bit_length() - 1)
     return (0.0, max(high, 1.0)) if high < DARK else USUAL
 
 
-def _of_fractions(array: np.ndarray, low: float, high: float) -> BlackWhite | None:
-    """Return black and white of fractions, or None if these are no pixels."""
+def _float_range(array: np.ndarray, low: float, high: float) -> BlackWhite | None:
+    """Return the pixel range of a float array, or None if it does not look like images."""
     flat = array.ndim == 3
     if not flat and low >= 0 and high <= 1:
         return 0.0, 1.0
     height, width = array.shape[1:3]
     if min(height, width) < 8 or max(height, width) > 2 * min(height, width) or high <= low:
-        return None  # a series of measurements
-    few = _shades(array)
-    if flat and not few:
+        return None  # probably a time series
+    quantized = _is_quantized(array)
+    if flat and not quantized:
         return None
-    if low >= 0 and high <= 255 and (few or array.shape[3:] == (3,)):
+    if low >= 0 and high <= 255 and (quantized or array.shape[3:] == (3,)):
         return (0.0, 1.0) if high <= 1 else (0.0, high) if high < DARK else USUAL
     return (-1.0, 1.0) if -1 <= low < -0.5 and high <= 1 else None
 
 
-def _shades(array: np.ndarray) -> bool:
-    """Whether there are so few different values as pixels of 8 bits have, and more than two."""
-    rows = max(1, _LOOKED_AT // max(1, array[0].size))
+def _is_quantized(array: np.ndarray) -> bool:
+    """Return whether an array has 3 to 256 distinct values, as rescaled 8-bit pixels do."""
+    rows = max(1, _MAX_INSPECTED // max(1, array[0].size))
     return 2 < len(np.unique(array[:: max(1, len(array) // rows)])) <= _LEVELS
 
 
 def of_side(items: np.ndarray, side: int) -> np.ndarray:
-    """Return pictures of side x side; numbers that are as many pixels become such.
+    """Resize images to side × side, or reshape flattened images of that size.
 
     Raises:
-        BadData: they are neither.
+        BadDataError: the samples are not images.
     """
-    from PIL import Image, ImageOps
-
+    items = np.asanyarray(items)
     if items.dtype != np.uint8:
         rows = unrolled(items, side, side)
         rows = rows if rows is None or items.max() > 1 else rows * np.float32(255)
-        pictures = None if rows is None else pixels(np.rint(rows), USUAL)
-        if pictures is None:
+        images = None if rows is None else pixels(np.rint(rows), USUAL)
+        if images is None:
             raise BadData(
-                f"data.image_size={side}: is for pictures; samples are {items.dtype} "
-                f"{items.shape[1:]}"
+                f"data.image_size={side} applies only to images, but the samples are "
+                f"{items.dtype} {items.shape[1:]}; remove it"
             )
-        return pictures[0]
-    if items.shape[1:3] == (side, side):
+        return images[0]
+    return fit_images(items, side, side)
+
+
+def fit_images(items: np.ndarray, height: int, width: int) -> np.ndarray:
+    """Centre-crop uint8 images (N, H, W, 3) to the target aspect ratio and resize them."""
+    from PIL import Image, ImageOps
+
+    if items.shape[1:3] == (height, width):
         return items
-    resized = np.empty((len(items), side, side, 3), np.uint8)
-    for number, item in enumerate(items):
+    resized = np.empty((len(items), height, width, 3), np.uint8)
+    for index, item in enumerate(items):
         image = Image.fromarray(np.ascontiguousarray(item))
-        resized[number] = np.asarray(ImageOps.fit(image, (side, side), Image.Resampling.BICUBIC))
+        resized[index] = np.asarray(ImageOps.fit(image, (width, height), Image.Resampling.BICUBIC))
     return resized
 
 
 def unrolled(items: np.ndarray, height: int, width: int) -> np.ndarray | None:
-    """Return rows of pixels as (N, c, H, W); None = they are as many as no picture has."""
+    """Reshape flattened images to (N, c, H, W), or return None if their length does not fit."""
     size = items.shape[1] // (height * width) if items.ndim == 2 else 0
     if size not in (1, 3) or size * height * width != items.shape[1]:
         return None
@@ -223,17 +265,17 @@ def unrolled(items: np.ndarray, height: int, width: int) -> np.ndarray | None:
 
 
 def padded(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
-    """Return lists of whole numbers as (N, longest), with `PAD` at their ends, and a remark.
+    """Pad token sequences on the right to (N, longest). Return them and a note for the user.
 
     Raises:
-        BadData: they hold something else.
+        BadDataError: the samples are not sequences of integers.
     """
     rows = [np.asarray(each) for each in samples]
     lengths = np.array([len(row) if row.ndim == 1 else -1 for row in rows])
     if (lengths < 0).any() or any(row.dtype.kind not in "ui" for row in rows if len(row)):
         raise BadData(
-            "samples differ in size; make them equal (only lists of tokens are padded), or give a "
-            "folder"
+            "the samples differ in size, and only token sequences are padded; resize them, or "
+            "pass images as a folder"
         )
     tokens = np.full((len(rows), max(1, lengths.max())), PAD, np.int64)
     tokens[np.arange(tokens.shape[1]) < lengths[:, None]] = np.concatenate(rows)
@@ -241,22 +283,24 @@ def padded(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
 
 
 def remark_of_padding(least: int, most: int) -> str:
-    """Say that samples of different lengths were padded."""
-    return f"samples have {least:,} to {most:,} tokens; shorter ones end with {PAD}"
+    """Return the note that tells the user that sequences were padded."""
+    return Info(
+        f"the samples have {least:,} to {most:,} tokens; shorter ones are padded with {PAD}"
+    )
 
 
 def as_trained(
     samples: Any, kind: np.dtype, shape: tuple[int, ...], black_white: BlackWhite
 ) -> np.ndarray:
-    """Return samples as a network takes them that was trained on such.
+    """Convert an array to the dtype, layout and pixel range that a model was trained on.
 
     Args:
-        samples: (N, …), in the form in which data are given to a run.
-        kind, shape: of the samples that it was trained on.
-        black_white: what was black and white in them, if they are pictures.
+        samples: (N, …), in the same form as the training data.
+        kind, shape: the dtype and shape of a converted training sample.
+        black_white: the pixel range of the training images.
 
     Raises:
-        BadData: these are others.
+        BadDataError: the samples are incompatible with the training data.
     """
     array = np.asarray(samples)
     if kind.kind == "f" and array.dtype.kind in "buif":
@@ -267,18 +311,15 @@ def as_trained(
     low, high = (array.min(), array.max()) if array.size else (0, 0)
     if kind == np.uint8 and array.dtype.kind in "buif":
         rows = unrolled(array, *shape[:2])
-        if black_white in (
-            USUAL,
-            (0.0, 1.0),
-        ):  # fractions stand for whole numbers, and these for them
+        if black_white in (USUAL, (0.0, 1.0)):  # these two ranges are interchangeable
             fractions = high <= 1 and (array.dtype.kind == "f" or black_white != USUAL)
             black_white = (0.0, 1.0) if fractions else USUAL
-        pictures = pixels(array if rows is None else rows, black_white)
-        if pictures:
-            return pictures[0]
-    allowed = f"pictures from {black_white[0]:g} to {black_white[1]:g}"
+        images = pixels(array if rows is None else rows, black_white)
+        if images:
+            return images[0]
+    allowed = f"images with values from {black_white[0]:g} to {black_white[1]:g}"
     if black_white in (USUAL, (0.0, 1.0)):
-        allowed = "pictures: whole numbers 0 to 255, or fractions 0 to 1"
+        allowed = "images: integers from 0 to 255, or floats from 0 to 1"
     raise BadData(
         f"samples are {array.dtype} from {low:.3g} to {high:.3g}; this model was trained on "
         f"{allowed if kind == np.uint8 else kind}"

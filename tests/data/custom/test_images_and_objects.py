@@ -1,4 +1,4 @@
-"""Pictures of every layout and scale, folders as archives have them, objects of other libraries."""
+"""Image arrays in every layout and range, image folders, and objects of other libraries."""
 
 import unicodedata
 import zipfile
@@ -19,6 +19,7 @@ import fedscale as fs
 from fedscale.data.custom import cached, loading
 from fedscale.data.custom.metadata import ReadOptions
 from fedscale.engine.problems import load_problem
+from tests.data.custom.helpers import is_corrected
 
 pytestmark = pytest.mark.usefixtures("cache")
 
@@ -31,22 +32,17 @@ COLOUR[0, 0, 0], COLOUR[0, 0, 1] = 0, 255
 NAMES = ("ash", "beech", "cedar", "fir")
 
 
-def given(data):
-    """Return the samples as runs hold them, and the facts."""
+def from_python(data):
+    """Return the converted samples and the metadata of a Python object."""
     name = loading.give(data)
     facts = loading.look(name)
     return loading.load(name, facts.sha256).train.images[0], facts
 
 
-def look(name, **options):
-    loading._looked.clear()  # what was looked at just now is not looked at again
+def from_files(name, **options):
+    loading._looked.clear()  # otherwise a recently checked path is not read again
     facts = loading.look(name, ReadOptions(**options))
     return cached.read(cached.folder_of(facts.sha256, ReadOptions(**options)))
-
-
-def is_anew(name):
-    """Whether files have a hash of their own, as earlier versions read them otherwise."""
-    return loading.look(name).sha256 != loading._of_files(loading.place_of(name), ReadOptions())[1]
 
 
 GREYS = {
@@ -64,12 +60,12 @@ GREYS = {
 
 
 @pytest.mark.parametrize("layout", GREYS)
-def test_grey_pictures_in_every_layout_and_scale(layout):
-    items, _ = given((GREYS[layout], LABELS))
+def test_greyscale_images_in_every_layout_and_range(layout):
+    items, _ = from_python((GREYS[layout], LABELS))
     assert items.dtype == np.uint8 and (items == GREY[..., None]).all()
     run = fs.preset("fedavg", data=(GREYS[layout], LABELS), **{"data.clients": 2, "rounds": 1})
     model = fs.load_model(fs.run(run)) if layout.startswith("−1") else None
-    if model:  # a dark batch is read as all others were
+    if model:  # a dark batch uses the pixel range of the training set
         dark = GREYS[layout][:4] * 0 - 0.9
         assert torch.allclose(
             model(dark), model(np.full((4, 12, 12), 13, np.uint8) / 127.5 - 1), atol=0.1
@@ -78,16 +74,16 @@ def test_grey_pictures_in_every_layout_and_scale(layout):
 
 @pytest.mark.parametrize("change", [lambda x: x, lambda x: x / 255, lambda x: x / 127.5 - 1])
 @pytest.mark.parametrize("first", [False, True])
-def test_coloured_pictures_with_channels_first_or_last(change, first):
+def test_colour_images_with_channels_first_or_last(change, first):
     array = change(COLOUR.transpose(0, 3, 1, 2) if first else COLOUR)
-    assert (given((array, LABELS))[0] == COLOUR).all()
+    assert (from_python((array, LABELS))[0] == COLOUR).all()
 
 
-def test_long_and_dark_pictures_keep_their_light():
-    items, _ = given((GREY.astype(np.uint16) * 16, LABELS))  # 12 of 16 bits
+def test_12_bit_and_dark_images_are_rescaled():
+    items, _ = from_python((GREY.astype(np.uint16) * 16, LABELS))  # 12 of 16 bits
     assert np.abs(items[..., 0].astype(int) - GREY).max() <= 1
     digits = load_digits()
-    items, _ = given((digits.images, digits.target))
+    items, _ = from_python((digits.images, digits.target))
     assert items.dtype == np.uint8 and items.max() == 255 and items.shape[1:] == (8, 8, 3)
 
 
@@ -95,23 +91,23 @@ def test_long_and_dark_pictures_keep_their_light():
     "array",
     [
         RNG.integers(0, 256, (40, 12, 12, 12), dtype=np.uint8),  # volumes
-        RNG.integers(0, 256, (40, 12, 12, 4), dtype=np.uint8),  # near infrared beside colours
-        RNG.integers(0, 9000, (40, 13, 12, 12), dtype=np.uint16),  # a satellite's bands
-        RNG.integers(-900, 2000, (40, 12, 12), dtype=np.int16),  # a scanner's
-        RNG.random((40, 64, 9)),  # a series
+        RNG.integers(0, 256, (40, 12, 12, 4), dtype=np.uint8),  # RGB and near infrared
+        RNG.integers(0, 9000, (40, 13, 12, 12), dtype=np.uint16),  # satellite bands
+        RNG.integers(-900, 2000, (40, 12, 12), dtype=np.int16),  # CT slices
+        RNG.random((40, 64, 9)),  # time series
     ],
 )
-def test_volumes_and_many_channels_are_numbers(array):
-    items, facts = given((array, LABELS))
+def test_volumes_and_multispectral_arrays_are_features(array):
+    items, facts = from_python((array, LABELS))
     assert items.dtype == np.float32 and items.shape == array.shape
     assert np.allclose(items, array) and facts.in_scale == (array.dtype == np.float64)
 
 
-def test_rows_of_pixels_are_numbers_or_pictures(caplog):
+def test_flattened_pixels_need_image_size_to_be_images(caplog):
     pixels = RNG.integers(0, 256, (40, 784), dtype=np.uint8)
-    assert given((pixels, LABELS))[0].dtype == np.float32
-    assert "data.image_size=28 makes pictures of 28x28" in caplog.text
-    with pytest.raises(fs.ConfigError, match=r"takes pictures; .* or data\.image_size=28"):
+    assert from_python((pixels, LABELS))[0].dtype == np.float32
+    assert "data.image_size=28 to read them as 28x28 images" in caplog.text
+    with pytest.raises(fs.ConfigError, match=r"backbone\.name=cnn: .*data\.image_size=28"):
         fs.preset("fedavg", data=(pixels, LABELS), **{"data.clients": 2})
     keys = {"data.image_size": 28, "data.clients": 2, "rounds": 1}
     for same in (pixels, pixels / 255):
@@ -124,9 +120,9 @@ def test_rows_of_pixels_are_numbers_or_pictures(caplog):
     assert fs.load_model(fs.run(run))(pixels).shape == (40, 4)
 
 
-def test_tokens_of_different_lengths_end_with_zeros(caplog, monkeypatch):
+def test_token_sequences_are_padded_with_zeros(caplog, monkeypatch):
     lists = [[1 + n % 5] * (1 + n % 7) for n in range(40)]
-    wanted = np.array([row + [0] * (7 - len(row)) for row in lists])
+    expected = np.array([row + [0] * (7 - len(row)) for row in lists])
     arrow = pa.table({"tokens": lists, "label": LABELS})
     pq.write_table(arrow, "t.parquet")
     with pa.ipc.new_file("t.arrow", arrow.schema) as file:
@@ -136,24 +132,24 @@ def test_tokens_of_different_lengths_end_with_zeros(caplog, monkeypatch):
         "t.jsonl", orient="records", lines=True
     )
     for name in ("t.parquet", "t.arrow", "t.json", "t.jsonl"):
-        assert (look(name).items == wanted).all()
+        assert (from_files(name).items == expected).all()
     objects = np.array([np.array(row) for row in lists], dtype=object)
     for data in (lists, objects, [torch.tensor(row) for row in lists]):
-        assert (given((data, LABELS))[0] == wanted).all()
+        assert (from_python((data, LABELS))[0] == expected).all()
     hub = datasets.Dataset.from_dict({"input_ids": lists, "label": LABELS.tolist()})
-    assert (given(hub)[0] == wanted).all()
-    assert "samples have 1 to 7 tokens; shorter ones end with 0" in caplog.text
+    assert (from_python(hub)[0] == expected).all()
+    assert "samples have 1 to 7 tokens; shorter ones are padded with 0" in caplog.text
 
 
-def pictures(place, nested=""):
+def write_images(place, nested=""):
     for number, image in enumerate(GREY):
         folder = Path(place, nested, NAMES[number % 4])
         folder.mkdir(parents=True, exist_ok=True)
         Image.fromarray(image).save(folder / f"{number:03}.png")
 
 
-def test_a_folder_in_a_folder_as_archives_unpack():
-    pictures("photos", "photos/all")
+def test_enclosing_folders_and_system_files_are_skipped():
+    write_images("photos", "photos/all")
     for junk in (
         "photos/__MACOSX/photos/cat/._1.jpg",
         "photos/photos/.DS_Store",
@@ -161,29 +157,29 @@ def test_a_folder_in_a_folder_as_archives_unpack():
     ):
         Path(junk).parent.mkdir(parents=True, exist_ok=True)
         Path(junk).write_bytes(b"x")
-    found = look("photos")
-    assert found.facts.classes == NAMES and not is_anew("photos")
+    dataset = from_files("photos")
+    assert dataset.facts.classes == NAMES and not is_corrected("photos")
     with zipfile.ZipFile("photos.zip", "w") as archive:
         for file in Path("photos").rglob("*"):
             archive.write(file)
-    assert (look("photos.zip").items == found.items).all()
+    assert (from_files("photos.zip").items == dataset.items).all()
 
 
-def test_names_in_two_forms_of_unicode_are_one():
-    pictures("café")
+def test_unicode_normal_forms_name_the_same_class_or_client():
+    write_images("café")
     composed, separate = (unicodedata.normalize(form, "chêne") for form in ("NFC", "NFD"))
     Path("café/ash").rename(f"café/{composed}")
     Path("café/beech").rename(f"café/{separate}")
-    found = look(unicodedata.normalize("NFD", "café"))
-    assert found.facts.classes == ("cedar", composed, "fir") or len(found.facts.classes) == 3
-    assert is_anew("café") and np.bincount(found.labels).max() == 20
+    dataset = from_files(unicodedata.normalize("NFD", "café"))
+    assert dataset.facts.classes == ("cedar", composed, "fir") or len(dataset.facts.classes) == 3
+    assert is_corrected("café") and np.bincount(dataset.labels).max() == 20
     owners = np.where(np.arange(40) % 2, composed, separate)
-    _, facts = given((GREY, LABELS, owners))
+    _, facts = from_python((GREY, LABELS, owners))
     assert facts.clients == 1
 
 
 @pytest.mark.parametrize("form", ["name.png", "name", "folder/name.png"])
-def test_pictures_with_a_table_beside_them(form, caplog):
+def test_images_labelled_by_a_csv_file(form, caplog):
     Path("set/images/a").mkdir(parents=True)
     for number, image in enumerate(GREY):
         Image.fromarray(image).save(f"set/images/a/{number:04}.png")
@@ -197,51 +193,51 @@ def test_pictures_with_a_table_beside_them(form, caplog):
         }
     )
     frame[::-1].to_csv("set/labels.csv", index=False)
-    found = look("set")
-    assert (found.items[..., 0] == GREY[::-1]).all() and found.facts.clients == 4
-    assert (found.labels == LABELS[::-1]).all() and found.facts.classes == NAMES
+    dataset = from_files("set")
+    assert (dataset.items[..., 0] == GREY[::-1]).all() and dataset.facts.clients == 4
+    assert (dataset.labels == LABELS[::-1]).all() and dataset.facts.classes == NAMES
     Path("set/labels.csv").unlink()
     frame[:30].to_csv("set/train.csv", index=False)
     frame[30:].to_csv("set/test.csv", index=False)
-    found = look("set")
-    assert (found.facts.train, found.facts.test) == (30, 10)
+    dataset = from_files("set")
+    assert (dataset.facts.train, dataset.facts.test) == (30, 10)
     frame[30:].drop(columns="label").to_csv("set/test.csv", index=False)
-    assert look("set").facts.train == 26
-    assert "test.csv is left out: it has no column of labels" in caplog.text
-    assert "10 pictures are in no table" in caplog.text
+    assert from_files("set").facts.train == 26
+    assert "test.csv is ignored: no label column" in caplog.text
+    assert "10 images are not listed in any table" in caplog.text
 
 
-def test_folders_may_be_no_classes_where_a_table_says_so(caplog):
-    pictures("set")
+def test_label_table_overrides_folder_names(caplog):
+    write_images("set")
     files = sorted(Path("set").rglob("*.png"))
     same = pd.DataFrame(
         {"file": [file.name for file in files], "label": [f.parent.name for f in files]}
     )
     same.to_csv("set/about.csv", index=False)
-    assert not is_anew("set")
+    assert not is_corrected("set")
     same.assign(label=np.arange(40) // 20).to_csv("set/about.csv", index=False)
-    facts = look("set").facts
+    facts = from_files("set").facts
     assert facts.classes == ("0", "1")
-    assert "the classes are those of the column label, not the folders" in caplog.text
+    assert "the classes come from column label, not from the folder names" in caplog.text
 
 
-def test_test_pictures_without_folders(caplog):
-    """As ImageNet has them."""
-    pictures("set", "train")
+def test_validation_images_without_class_folders(caplog):
+    """ImageNet's validation set has this layout."""
+    write_images("set", "train")
     Path("set/val/images").mkdir(parents=True)
     for number in range(10):
         Image.fromarray(GREY[number]).save(f"set/val/images/val_{number}.png")
-    assert look("set").facts.test == 8  # of the training pictures
-    assert "10 pictures beside train/ have no class and are left out" in caplog.text
+    assert from_files("set").facts.test == 8  # held out from the training images
+    assert "10 images outside train/ have no label and are ignored" in caplog.text
     names = [f"val_{number}.png" for number in range(10)]
     table = pd.DataFrame({"file": names, "label": np.array(NAMES)[LABELS[:10]]})
     table.to_csv("set/val/annotations.csv", index=False)
-    found = look("set")
-    assert (found.facts.train, found.facts.test) == (40, 10)
-    assert (found.items[found.testing][..., 0] == GREY[:10]).all()
+    dataset = from_files("set")
+    assert (dataset.facts.train, dataset.facts.test) == (40, 10)
+    assert (dataset.items[dataset.testing][..., 0] == GREY[:10]).all()
 
 
-def hub_set(labels=LABELS):
+def hub_dataset(labels=LABELS):
     features = datasets.Features(
         {"image": datasets.Image(), "label": datasets.ClassLabel(names=list(NAMES))}
     )
@@ -249,19 +245,19 @@ def hub_set(labels=LABELS):
     return datasets.Dataset.from_dict(rows, features=features)
 
 
-def test_what_people_hold_in_hand_is_taken(caplog):
+def test_supported_python_objects(caplog):
     rows, tensors = (
-        hub_set(),
+        hub_dataset(),
         TensorDataset(torch.tensor(GREY)[:, None] / 255, torch.tensor(LABELS)),
     )
-    hidden = datasets.DatasetDict(train=rows, test=hub_set(LABELS * 0 - 1))
+    hidden = datasets.DatasetDict(train=rows, test=hub_dataset(LABELS * 0 - 1))
     frame = pd.DataFrame(RNG.normal(size=(40, 3)), columns=list("abc")).assign(label=LABELS)
     parts = random_split(tensors, [30, 10], torch.Generator().manual_seed(0))
     for data, train, classes in (
         (rows, 32, NAMES),
         (hidden, 32, NAMES),
         (
-            datasets.DatasetDict(train=rows, validation=rows, test=hub_set(LABELS * 0 - 1)),
+            datasets.DatasetDict(train=rows, validation=rows, test=hub_dataset(LABELS * 0 - 1)),
             40,
             NAMES,
         ),
@@ -277,26 +273,26 @@ def test_what_people_hold_in_hand_is_taken(caplog):
         (pa.Table.from_pandas(frame), 32, ("0", "1", "2", "3")),
         ((GREY, np.eye(4)[LABELS]), 32, ("0", "1", "2", "3")),
     ):
-        _, facts = given(data)
+        _, facts = from_python(data)
         assert (facts.train, facts.classes) == (train, classes), type(data)
-    assert "the labels of its split test are not public" in caplog.text
+    assert "the test split is ignored because its labels are not public" in caplog.text
     for data, match in (
-        (rows.to_iterable_dataset(), "is a stream"),
-        ((tensors, tensors, tensors), "has three parts; give two"),
-        (frame.rename(columns={"label": "kind"}), "no column of labels"),
+        (rows.to_iterable_dataset(), "streaming datasets are not supported"),
+        ((tensors, tensors, tensors), "three splits were passed; pass two"),
+        (frame.rename(columns={"label": "kind"}), "no label column"),
     ):
         with pytest.raises(fs.ConfigError, match=match):
             fs.preset("fedavg", data=data)
 
 
-def test_photos_are_made_small_once(monkeypatch, caplog):
+def test_image_size_crops_and_resizes_when_reading(monkeypatch, caplog):
     for number in range(20):
         Path("photos", NAMES[number % 2]).mkdir(parents=True, exist_ok=True)
-        light = np.full((300, 400, 3), 100 * (number % 2) + 50, np.uint8)
-        light[:, :50] = 255  # which is cut off
-        Image.fromarray(light).save(f"photos/{NAMES[number % 2]}/{number}.jpg")
+        pixels = np.full((300, 400, 3), 100 * (number % 2) + 50, np.uint8)
+        pixels[:, :50] = 255  # removed by the centre crop
+        Image.fromarray(pixels).save(f"photos/{NAMES[number % 2]}/{number}.jpg")
     run = fs.preset("fedavg", **{"data.name": "photos", "data.clients": 2, "rounds": 1})
-    assert "pictures of 400x300 take 0.4 MB each" in caplog.text and "image_size=64" in caplog.text
+    assert "images of 400x300 take 0.4 MB each" in caplog.text and "image_size=64" in caplog.text
     small = run.replace({"data.image_size": 16})
     images = load_problem(small).dataset.train.images[0]
     assert images.shape[1:] == (16, 16, 3) and 40 < images.min() < images.max() < 180
@@ -305,5 +301,5 @@ def test_photos_are_made_small_once(monkeypatch, caplog):
     assert fs.load_model(fs.run(small))(images[:3]).shape == (3, 2)
     fashion = small.replace({"data.name": "fashion", "data.train_size": 20, "data.test_size": 10})
     assert fashion.data.load().train.images[0].shape[1:] == (16, 16, 3)
-    with pytest.raises(fs.ConfigError, match=r"data\.image_size=16: is for pictures"):
+    with pytest.raises(fs.ConfigError, match=r"data\.image_size=16 applies only to images"):
         small.replace({"data": (RNG.random((40, 5)), LABELS)})

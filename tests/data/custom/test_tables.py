@@ -1,4 +1,4 @@
-"""Tables as pandas, spreadsheets and people save them give what the clean file gives."""
+"""CSV dialects, feature encoding, standardization and warnings for tabular data."""
 
 import gzip
 import logging
@@ -30,10 +30,10 @@ CLEAN = pd.DataFrame(
 
 
 def read(name, **options):
-    """Return items, class names of each row, and facts."""
+    """Return the features, each row's class name and the metadata."""
     facts = loading.look(str(name), ReadOptions(**options))
-    found = cached.read(cached.folder_of(facts.sha256, ReadOptions(**options)))
-    return np.asarray(found.items), np.array(facts.classes)[found.labels], facts
+    result = cached.read(cached.folder_of(facts.sha256, ReadOptions(**options)))
+    return np.asarray(result.items), np.array(facts.classes)[result.labels], facts
 
 
 def text(**keys):
@@ -78,70 +78,72 @@ FORMS = {
     "separate accents": unicodedata.normalize("NFD", text()),
     "row names of R": CLEAN.to_csv(quoting=1).removeprefix('"",'),
     "compressed": gzip.compress(text().encode()),
+    "a repeated header": lines(lambda rows: [*rows[:20], rows[0], *rows[20:]]),
+    "joined Excel files": "\ufeff" + lines(lambda r: [*r[:20], f"\ufeff{r[0]}", *r[20:]]),
 }
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_file_gives_what_the_clean_one_gives(form):
+def test_csv_variants_match_the_clean_file(form):
     content = FORMS[form]
-    place = Path("wine.csv.gz" if form == "compressed" else "wine.csv")
-    place.write_bytes(content if isinstance(content, bytes) else content.encode())
-    items, labels, facts = read(place)
+    path = Path("wine.csv.gz" if form == "compressed" else "wine.csv")
+    path.write_bytes(content if isinstance(content, bytes) else content.encode())
+    items, labels, facts = read(path)
     assert (items == CLEAN.iloc[:, :3].to_numpy(np.float32)).all()
     assert (labels == CLEAN["label"]).all()
     assert facts.about.startswith("3 columns are used: alcohol, ash, proline; label: label")
 
 
-def test_numbers_as_labels_are_in_order():
+def test_integer_labels_sort_numerically():
     frame = CLEAN.assign(label=np.arange(ROWS) % 12)
     frame.to_csv("a.csv", index=False)
     frame.to_csv("b.csv", index=False, sep=";", decimal=",", float_format="%.2f")
     frame.to_parquet("a.parquet")
-    found = [read(name) for name in ("a.csv", "b.csv", "a.parquet")]
-    assert {facts.classes for *_, facts in found} == {tuple(map(str, range(12)))}
+    result = [read(name) for name in ("a.csv", "b.csv", "a.parquet")]
+    assert {facts.classes for *_, facts in result} == {tuple(map(str, range(12)))}
 
 
-def test_without_a_usual_name_the_column_is_asked_for():
+def test_unrecognized_label_column_requires_data_label():
     CLEAN.rename(columns={"label": "Qualité"}).to_csv("wine.csv", index=False)
-    with pytest.raises(fs.ConfigError, match=r"alcohol, ash, proline, Qualité; say data\.label="):
+    with pytest.raises(fs.ConfigError, match=r"alcohol, ash, proline, Qualité; set data\.label="):
         fs.preset("fedavg", **{"data.name": "wine.csv"})
     typed = unicodedata.normalize("NFD", "qualité")
     keys = {"data.name": "wine.csv", "data.label": typed, "data.clients": 3}
     run = fs.preset("fedavg", overrides={**keys, "backbone.name": "mlp"})
     assert run.data.facts.classes == ("Barbéra", "Barolo", "Grignolino")
-    for name, match in (("fashion", "tables of your own"), ("wine.csv", "no column data.label=x")):
+    for name, match in (("fashion", "data.label=x: .*table"), ("wine.csv", "matches data.label=x")):
         with pytest.raises(fs.ConfigError, match=match):
             run.replace({"data.name": name, "data.label": "x"})
 
 
-def test_a_file_without_names_numbers_its_columns():
+def test_headerless_columns_are_numbered():
     CLEAN.to_csv("wine.csv", index=False, header=False)
-    with pytest.raises(BadData, match="its columns are 1, 2, 3, 4; say"):
+    with pytest.raises(BadData, match="the columns are 1, 2, 3, 4; set"):
         loading.look("wine.csv")
     items, labels, _ = read("wine.csv", label="4")
     assert items.shape == (ROWS, 3) and (labels == CLEAN["label"]).all()
     CLEAN.iloc[:, ::-1].to_csv("wine.data", index=False, header=False, sep=" ")
-    items, labels, _ = read("wine.data", label="1")  # with spaces, and words among the first
+    items, labels, _ = read("wine.data", label="1")  # space-separated, with the label first
     assert items.shape == (ROWS, 3) and (labels == CLEAN["label"]).all()
 
 
-def test_answers_y_and_n_are_no_names_of_columns():
-    """Votes and mushrooms of the UCI repository have no line of names, but the value y."""
+def test_y_and_n_values_are_not_a_header():
+    """The UCI voting and mushroom files have no header but contain the value y."""
     votes = pd.DataFrame({n: [*"yn?yn"] * 12 for n in "abc"}).assign(party=["left", "right"] * 30)
     votes.iloc[:, ::-1].to_csv("votes.data", index=False, header=False)
-    with pytest.raises(BadData, match="its columns are 1, 2, 3, 4; say"):
+    with pytest.raises(BadData, match="the columns are 1, 2, 3, 4; set"):
         loading.look("votes.data")
     _, labels, facts = read("votes.data", label="1")
     assert (labels == votes["party"]).all() and facts.train + facts.test == 60
 
 
-def test_a_folder_of_tables(caplog):
-    """As competitions and the hub have them."""
+def test_folder_of_split_tables_and_shards(caplog):
+    """Kaggle and the Hugging Face Hub use these layouts."""
     Path("wine").mkdir()
     CLEAN[:45].to_csv("wine/train.csv", index=False)
     CLEAN[45:].drop(columns="label").to_csv("wine/test.csv", index=False)
     assert read("wine")[2].train == 36
-    assert "test.csv is left out: it has no column of labels" in caplog.text
+    assert "test.csv is ignored: no label column" in caplog.text
     Path("wine/test.csv").unlink()
     Path("wine/train.csv").unlink()
     loading._looked.clear()
@@ -153,7 +155,7 @@ def test_a_folder_of_tables(caplog):
     assert (items == CLEAN.iloc[:, :3].to_numpy(np.float32)).all()
 
 
-def test_words_days_and_gaps_become_features_and_are_told(caplog):
+def test_categories_dates_and_missing_values_are_encoded(caplog):
     frame = CLEAN.assign(
         Id=np.arange(ROWS) + 500,
         soil=np.where(np.arange(ROWS) % 2, "clay", "chalk"),
@@ -172,41 +174,40 @@ def test_words_days_and_gaps_become_features_and_are_told(caplog):
     assert (items[:, 6] == np.arange(ROWS)).all()
     known = np.delete(np.arange(ROWS), [3, 7])
     assert items[3, 1] == items[7, 1] and abs(items[3, 1] - CLEAN["ash"][known].mean()) < 0.1
-    for told in (
-        "missing values (2 of ash) count as the mean of the others",
-        "column soil is 2 features, one for each word",
+    for message in (
+        "missing values (2 in column ash) are replaced by the training mean",
+        "column soil is one-hot encoded as 2 features",
         "Id (an ID)",
-        "sold (days as 01/01/2000 may begin with the day or the month",
-        "maker (60 different words)",
+        "sold (dates like 01/01/2000 may be day-first or month-first",
+        "maker (60 distinct strings)",
     ):
-        assert told in caplog.text
+        assert message in caplog.text
 
 
 @pytest.mark.parametrize(
     "rows, match",
     [
-        ("a;b;label\n1.234;5;x\n2.345;6;y\n", r"column a: 1\.234 may be 1234, or a fraction"),
+        ("a;b;label\n1.234;5;x\n2.345;6;y\n", r"column a: 1\.234 may mean 1234 or a decimal"),
         ("a;b;label\n1,25;5;x\n2,5;1.75;y\n", "decimal commas and decimal points"),
-        ("a,b,label\n1.2,5,x\nabout 2,6,y\n1.3,6,y\n", "column a: 'about 2' in row 2 is no number"),
+        ("a,b,label\n1.2,5,x\nabout 2,6,y\n1.3,6,y\n", "a: 'about 2' in row 2 is not a number"),
         ("a,b,label\n1,2,x\n1,2,3,y\n", "row 2 has 4 values for 3 columns"),
         ("a,b,label\n", "no rows"),
         ("", "is empty"),
     ],
 )
-def test_what_can_be_read_in_two_ways_is_one_line(rows, match):
+def test_ambiguous_or_malformed_files_are_rejected(rows, match):
     Path("odd.csv").write_text(rows)
     with pytest.raises(BadData, match=match):
         loading.look("odd.csv")
 
 
-def test_a_thousand_may_be_a_fraction_and_is_told(caplog):
+def test_guessed_thousands_separator_is_reported(caplog):
     Path("a.csv").write_text("a,label\n" + '"1,234",x\n"2,345",y\n' * 10)
     assert read("a.csv")[0].max() == 2345
     assert "column a: 1,234 is read as 1234" in caplog.text
 
 
-def test_a_million_rows_take_seconds():
-    """Columns are read as a whole: no value passes through Python."""
+def test_large_file_with_decimal_commas():
     frame = pd.DataFrame(RNG.integers(0, 999, (20_000, 4)) / 8, columns=list("abcd"))
     frame.assign(label=np.arange(20_000) % 3).to_csv("a.csv", index=False, sep=";", decimal=",")
     items, *_ = read("a.csv")
@@ -214,13 +215,13 @@ def test_a_million_rows_take_seconds():
 
 
 def wine():
-    """Return numbers that no network learns from as they are, and their classes."""
+    """Return features on very different scales, and their labels."""
     labels = np.arange(120) % 2
     numbers = RNG.normal(size=(120, 4)) + 2 * labels[:, None]
     return numbers * [1, 1000, 0.001, 50] + [0, 5000, 0, 700], labels
 
 
-def test_numbers_are_standardised_by_the_training_samples(caplog):
+def test_standardization_uses_training_statistics(caplog):
     numbers, labels = wine()
     numbers = np.concatenate([numbers, np.full((120, 1), 7.0), numbers[:, :1] > 0], axis=1)
     run = fs.preset(
@@ -231,31 +232,31 @@ def test_numbers_are_standardised_by_the_training_samples(caplog):
             "regime.participation": 1, "local.epochs": 3, "eval_every": 10,
         },
     )  # fmt: skip
-    assert run.data.scale == "standard" and "data.scale=none leaves them" in caplog.text
+    assert run.data.scale == "standard" and "data.scale=none" in caplog.text
     data = run.data.load()
     train, test = (next(s.groups(np.arange(len(s))))[1] for s in (data.train, data.test))
     assert np.allclose(train[:, :4].mean(0), 0, atol=1e-5) and np.allclose(train[:, :4].std(0), 1)
-    assert not np.allclose(test[:, :4].mean(0), 0, atol=1e-3)  # which nobody may look at
+    assert not np.allclose(test[:, :4].mean(0), 0, atol=1e-3)  # test statistics are not used
     assert (train[:, 4] == 0).all() and {*np.unique(train[:, 5])} == {0, 1}
-    found, plain = fs.run(run), fs.run(run.replace({"data.scale": "none"}))
-    assert found.summary["accuracy_mean"] > 0.9 > plain.summary["accuracy_mean"] + 0.1
-    model = fs.load_model(found)
+    result, plain = fs.run(run), fs.run(run.replace({"data.scale": "none"}))
+    assert result.summary["accuracy_mean"] > 0.9 > plain.summary["accuracy_mean"] + 0.1
+    model = fs.load_model(result)
     right = model(numbers).argmax(1).numpy() == labels
     assert right.mean() > 0.9 and plain.config.run_id != run.run_id
-    fs.engine.saved_models.save_model(found, "m.safetensors")
+    fs.engine.saved_models.save_model(result, "m.safetensors")
     again = fs.load_model("m.safetensors")(numbers)
     assert (again == model(numbers)).all()
 
 
-def test_what_is_in_scale_stays_and_keeps_its_name(caplog):
-    """The names are those under which earlier versions stored such runs."""
+def test_well_scaled_features_keep_their_values_and_run_id(caplog):
+    """The expected run ID is the one that earlier releases stored."""
     rng = np.random.default_rng(0)
     keys = {"backbone.name": "mlp", "data.clients": 4}
     labels = np.arange(40) % 4
-    rng.integers(0, 255, (40, 8, 8), dtype=np.uint8)  # as these were drawn then
+    rng.integers(0, 255, (40, 8, 8), dtype=np.uint8)  # reproduces the original random stream
     run = fs.preset("fedavg", data=(rng.normal(size=(40, 5)), labels), overrides=keys)
     assert run.data.scale == "none" and run.run_id.endswith("85b2874daeac")
-    assert "standardised" not in caplog.text
+    assert "data.scale" not in caplog.text
     standard = run.replace({"data.scale": "standard"})
     assert standard.run_id != run.run_id
     assert standard.replace({"data.alpha": 1}).data.scale == "standard"
@@ -263,42 +264,42 @@ def test_what_is_in_scale_stays_and_keeps_its_name(caplog):
     CLEAN.to_csv("wine.csv", index=False)
     for typed, scale in (({"data.scale": "none"}, "none"), ({}, "standard")):
         other = run.replace(typed).replace({"data.alpha": 1}).replace({"data.name": "wine.csv"})
-        assert other.data.scale == scale  # what was typed stays, what followed does not
-    with pytest.raises(fs.ConfigError, match=r"data\.scale=standard: fashion has pictures"):
+        assert other.data.scale == scale  # only an explicit setting carries over
+    with pytest.raises(fs.ConfigError, match=r"data\.scale=standard: fashion has images"):
         run.replace({"data.name": "fashion", "data.scale": "standard"})
 
 
-def test_one_wrong_number_is_told_and_spoils_nothing(caplog):
+def test_outlier_is_reported_and_clipped(caplog):
     numbers, labels = wine()
     numbers[np.flatnonzero(~held_out(labels))[0], 0] = 1e9
     run = fs.preset("fedavg", data=(numbers, labels), **{"backbone.name": "mlp", "data.clients": 2})
-    assert "beside 1e+09 all other values are alike" in caplog.text
+    assert "feature 1 has an extreme outlier (1e+09)" in caplog.text
     data = run.data.load()
     assert np.abs(next(data.train.groups(np.arange(96)))[1]).max() <= 10
 
 
-def test_channels_are_scaled_each_by_itself():
+def test_channels_are_standardized_separately():
     bands = RNG.normal(size=(40, 13, 9, 9)) * np.arange(1, 14)[:, None, None] * 100
     run = fs.preset(
         "fedavg", data=(bands, np.arange(40) % 2), **{"backbone.name": "mlp", "data.clients": 2}
     )
     train = run.data.load().train
-    found = next(train.groups(np.arange(len(train))))[1]
-    assert np.allclose(found.std((0, 2, 3)), 1, atol=1e-4)
+    result = next(train.groups(np.arange(len(train))))[1]
+    assert np.allclose(result.std((0, 2, 3)), 1, atol=1e-4)
     assert train.scale.mean.shape == (13, 1, 1)
 
 
-def test_ordinary_mistakes_speak(caplog):
+def test_common_data_mistakes_give_warnings(caplog):
     caplog.set_level(logging.WARNING)
     numbers, labels = wine()
     same = (np.concatenate([numbers, numbers]), np.concatenate([labels, labels]))
     frame = CLEAN.assign(target=CLEAN["label"].str.len())
-    for data, told in (
+    for data, message in (
         (same, "test samples are among the training samples too"),
-        (frame, "target alone tells the class: is it the label once more?"),
-        ((numbers, np.maximum(np.arange(120), 9)), "different whole numbers"),
+        (frame, "target alone determines the class"),
+        ((numbers, np.maximum(np.arange(120), 9)), "distinct integers"),
         ((numbers, np.where(np.arange(120) % 3, "Cat", "cat")), "'Cat', 'cat' are different"),
-        (((numbers, labels), (numbers / 1e4 - 9, labels)), "another scale than the training"),
+        (((numbers, labels), (numbers / 1e4 - 9, labels)), "on different scales"),
     ):
-        loading.look(loading.give(data))
-        assert told in caplog.text, told
+        assert message in " ".join(loading.look(loading.give(data)).warnings)
+        assert message in caplog.text, message

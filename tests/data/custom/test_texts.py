@@ -1,4 +1,4 @@
-"""Texts that users bring: tables, folders and files of them, and what is refused."""
+"""Text datasets from tables, folders, plain files and Python lists."""
 
 import json
 import os
@@ -17,21 +17,16 @@ TEXTS = [f'Part {n}, it said "so",\nand went on; {"é" * n}' for n in range(1, 1
 LABELS = ["good", "bad", "bad"] * 4
 
 
-@pytest.fixture(autouse=True)
-def cache(monkeypatch, tmp_path):
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(loading, "held", {})
-    monkeypatch.setattr(loading, "_looked", {})
+pytestmark = pytest.mark.usefixtures("cache")
 
 
 def read(name, options=loading.AS_IS):
-    """Texts of both halves in the order of the file, labels, clients, facts."""
+    """Return the texts and class names of both splits in file order, and the metadata."""
     facts = loading.look(name, options)
-    found = loading.load(name, facts.sha256, options)
-    rows = np.concatenate([found.train.rows, found.test.rows])
-    labels = np.concatenate([found.train.labels, found.test.labels])
-    texts = [found.train.images[0][row] for row in range(len(rows))]
+    result = loading.load(name, facts.sha256, options)
+    rows = np.concatenate([result.train.rows, result.test.rows])
+    labels = np.concatenate([result.train.labels, result.test.labels])
+    texts = [result.train.images[0][row] for row in range(len(rows))]
     classes = np.array(facts.classes)[labels[np.argsort(rows)]]
     return texts, classes.tolist(), facts
 
@@ -53,7 +48,7 @@ def write(form, frame):
 
 
 @pytest.mark.parametrize("form", ["csv", "tsv", "parquet", "jsonl", "csv of Windows", "cp1252"])
-def test_a_column_of_texts_is_read_letter_by_letter(form):
+def test_text_column_is_read_exactly(form):
     frame = pd.DataFrame({"id": range(12), "text": TEXTS, "label": LABELS, "user": list("ab") * 6})
     texts, labels, facts = read(write(form, frame))
     assert texts == TEXTS
@@ -61,22 +56,22 @@ def test_a_column_of_texts_is_read_letter_by_letter(form):
     assert (facts.dtype, facts.clients, facts.train + facts.test) == ("text", 2, 12)
 
 
-def test_tables_for_training_and_testing_have_labels_both_or_none():
-    for folder, half in (("both", LABELS), ("none", None)):
+def test_unlabelled_test_table_is_used_only_with_unlabelled_training_data():
+    for folder, labels in (("both", LABELS), ("none", None)):
         os.makedirs(folder)
         for name in ("train", "test"):
             frame = pd.DataFrame(
-                {"text": TEXTS, **({"y": half} if half and name == "train" else {})}
+                {"text": TEXTS, **({"y": labels} if labels and name == "train" else {})}
             )
             frame.to_csv(f"{folder}/{name}.csv", index=False)
-    found = read("both")[2]
-    assert found.labelled and found.train + found.test == 12
-    assert any("test.csv is left out" in note for note in found.notes)
-    found = read("none")[2]
-    assert not found.labelled and (found.train, found.test) == (12, 12)
+    result = read("both")[2]
+    assert result.labelled and result.train + result.test == 12
+    assert any("test.csv is ignored" in note for note in result.notes)
+    result = read("none")[2]
+    assert not result.labelled and (result.train, result.test) == (12, 12)
 
 
-def test_quotes_that_are_marks_in_a_text_swallow_no_rows():
+def test_stray_quotes_do_not_merge_rows():
     mark = '"'
     rows = [f"{n % 2}\t{mark * (n % 3 == 0)}the {n}{mark} pipe of {n}" for n in range(1, 13)]
     with open("t.tsv", "w") as file:
@@ -84,7 +79,7 @@ def test_quotes_that_are_marks_in_a_text_swallow_no_rows():
     assert read("t.tsv")[0] == [row[2:] for row in rows]
 
 
-def test_a_folder_has_texts_by_class_or_client():
+def test_text_folders_by_class_or_client():
     for n, text in enumerate(TEXTS):
         for place in (f"classes/{LABELS[n]}", f"people/clients/{'ab'[n % 2]}"):
             os.makedirs(place, exist_ok=True)
@@ -97,7 +92,7 @@ def test_a_folder_has_texts_by_class_or_client():
     assert sorted(texts) == sorted(line for text in TEXTS for line in text.split("\n"))
 
 
-def test_a_file_of_running_text_has_its_paragraphs():
+def test_prose_is_split_into_paragraphs():
     paragraphs = [f"Speaker {n}:\nWell, {'so ' * n}it is, or not;\nwho knows?" for n in range(9)]
     with open("play.txt", "w", encoding="utf-16") as file:
         file.write("\n\n".join(paragraphs))
@@ -106,37 +101,55 @@ def test_a_file_of_running_text_has_its_paragraphs():
     assert not facts.labelled
 
 
-def test_texts_given_in_python():
+def test_texts_passed_in_python():
     for data in ((TEXTS, LABELS), pd.DataFrame({"text": TEXTS, "label": LABELS})):
         name = loading.give(data)
-        found = loading.load(name, loading.look(name).sha256)
-        assert [*found.train.images[0]] == TEXTS
+        result = loading.load(name, loading.look(name).sha256)
+        assert [*result.train.images[0]] == TEXTS
 
 
-def test_which_column_has_the_texts():
+def test_text_column_selection():
     frame = pd.DataFrame({"size": [*range(3, 9)] * 2, "body": TEXTS, "title": TEXTS, "y": LABELS})
     frame.to_csv("t.csv", index=False)
     assert loading.look("t.csv").dtype == "float32"
+    assert "set data.text=body to train on its texts" in " ".join(loading.look("t.csv").warnings)
     assert read("t.csv", ReadOptions(text="body"))[0] == TEXTS
     frame.drop(columns="size").to_csv("u.csv", index=False)
     refused = {
-        "u.csv": ("", "has texts in body, title; say data.text=NAME"),
-        "t.csv": ("words", "has no column data.text=words"),
+        "u.csv": ("", r"contain text \(body, title\); set data.text=NAME"),
+        "t.csv": ("words", "no column matches data.text=words"),
     }
     for name, (column, message) in refused.items():
         with pytest.raises(BadData, match=message):
             loading.look(name, ReadOptions(text=column))
 
 
-def test_empty_texts_are_told():
+def test_empty_texts_are_reported():
     frame = pd.DataFrame({"text": [*TEXTS, None, " "], "label": [*LABELS, "bad", "bad"]})
     frame.to_parquet("t.parquet")
-    assert "2 of 14 texts are empty, the first is 13" in read("t.parquet")[2].notes
+    assert "2 of 14 texts are empty (first: row 13)" in read("t.parquet")[2].notes
 
 
-def test_networks_for_other_data_refuse_texts():
+@pytest.mark.parametrize("form", ["csv", "tsv", "jsonl"])
+@pytest.mark.parametrize("row, repeats", [(0, 20_000), (0, 300_000), (3, 20_000), (3, 300_000)])
+def test_long_texts_are_read_completely(form, row, repeats):
+    texts = [*TEXTS[:row], "long book " * repeats + "end", *TEXTS[row + 1 :]]
+    assert read(write(form, pd.DataFrame({"text": texts, "label": LABELS})))[:2] == (texts, LABELS)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("name", ["t.json", "t.jsonl"])
+@pytest.mark.parametrize("lines", [False, True])
+def test_json_is_read_by_content_in_any_encoding(encoding, name, lines):
+    frame = pd.DataFrame({"text": TEXTS, "label": LABELS})
+    with open(name, "w", encoding=encoding) as file:
+        file.write(frame.to_json(orient="records", lines=lines, force_ascii=False))
+    assert read(name)[:2] == (TEXTS, LABELS)
+
+
+def test_non_text_models_reject_texts():
     with open("t.jsonl", "w") as file:
         file.writelines(json.dumps({"text": text}) + "\n" for text in TEXTS)
     for backbone in ("nano", "mlp", "cnn"):
-        with pytest.raises(ConfigError, match=f"backbone.name={backbone}: reads no texts"):
+        with pytest.raises(ConfigError, match=f"backbone.name={backbone}: cannot process the text"):
             fs.preset("fedavg", **{"data.name": "t.jsonl", "backbone.name": backbone})

@@ -1,0 +1,304 @@
+"""Apply a training set's preprocessing to new samples, so that a loaded model accepts raw data."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedscale.data.custom import (
+    columns,
+    decoding,
+    delimited,
+    hub,
+    objects,
+    parsing,
+    readers,
+    table_files,
+    torch_datasets,
+    torch_loaders,
+    values,
+)
+from fedscale.data.custom.frame import ColumnEncoder
+from fedscale.data.custom.listing import PICTURES, listed
+from fedscale.data.custom.table import SAMPLES, TEXT_COLUMNS, BadData, Pictures, few, key_of
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+log = logging.getLogger(__name__)
+
+
+class Preprocessor:
+    """Converts tables, image files, datasets and arrays to a model's input array.
+
+    It is built from the sample description that is stored with every run and saved model. The
+    description's `preprocessing` entry is a JSON object whose keys are all optional:
+
+    - `inputs`: the table's columns other than the label, client and split, in order.
+    - `columns`: the fields of a `ColumnEncoder` for each feature column.
+    - `file`: the fields of the table's `FileFormat`.
+    - `sample`, `text`: the column that held whole samples, or texts.
+    - `shift`, `shrink`: the arguments with which image files were decoded.
+
+    Standardization is a separate step; see `data.scaling`.
+    """
+
+    def __init__(self, description: Mapping[str, Any]) -> None:
+        """Read a sample description. Models from older releases have no `preprocessing` entry."""
+        dtype, shape = description["kinds"][0]
+        self.dtype, self.shape = np.dtype(dtype), tuple(shape)
+        self.pixel_range = tuple(description.get("black_white", (0.0, 1.0)))
+        self.settings = json.loads(description.get("preprocessing") or "{}")
+        self.resizes = bool(description.get("side")) or "shift" in self.settings
+        self.inputs: list[str] = self.settings.get("inputs", [])
+        self.encoders = [ColumnEncoder(**each) for each in self.settings.get("columns", ())]
+        self.file_format = parsing.FileFormat(**self.settings.get("file", {}))
+
+    def __call__(
+        self, samples: Any, tokenize: Callable[[Sequence[str]], np.ndarray] | None = None
+    ) -> np.ndarray:
+        """Return the samples as an array (N, …), encoded like the training set.
+
+        Args:
+            samples: an array, tensor, table, dataset or loader; a list of texts, images or image
+                paths; or the path of a table, .npz file, image or image folder.
+            tokenize: converts texts to token IDs, for a language model.
+
+        Raises:
+            BadDataError: the samples do not match the training data.
+        """
+        if isinstance(samples, os.PathLike) or (isinstance(samples, str) and not tokenize):
+            samples = self._read(os.path.expanduser(samples))
+        if (table := self._as_table(samples)) is not None:
+            samples = self._from_table(table, tokenize is not None)
+        else:
+            samples = _without_labels(samples)
+        if tokenize and not _is_numeric_array(samples):
+            return tokenize(samples if isinstance(samples, str) else [*samples])
+        if torch_datasets.is_image(samples):
+            samples = [samples]
+        if _is_image_list(samples):
+            return self._decode(samples)
+        array = self._from_array(objects.to_array(samples))
+        if (
+            self.dtype.kind == "i"
+            and not tokenize
+            and isinstance(samples, list)
+            and array.ndim == 2
+        ):
+            padding = max(0, self.shape[0] - array.shape[1])
+            array = np.pad(array, ((0, 0), (0, padding)), constant_values=values.PAD)
+        return array
+
+    def _read(self, path: str) -> Any:
+        """Return the table, the named arrays or the image paths at a path."""
+        if not os.path.exists(path):
+            raise BadData(f"{path[:200]}: no such file or folder")
+        extension = delimited.ending(path)
+        if os.path.isdir(path) or extension in PICTURES:
+            return [file.path for file in listed(path) if file.path.lower().endswith(PICTURES)]
+        if extension == ".npz":
+            return readers.load_npz(path)
+        if extension in table_files.DELIMITED:
+            table, notes, _ = delimited.cells(path, features=self.inputs or TEXT_COLUMNS)
+        else:
+            table, notes = table_files.read_table(path)
+        for note in notes:
+            log.warning("%s: %s", path, note)
+        return table
+
+    def _as_table(self, samples: Any) -> pa.Table | None:
+        """Return the samples as a table with the training column names, or None if they are not."""
+        import pandas as pd
+
+        if hub.is_dataset(samples) and not hub.is_transformed(samples):
+            return hub.to_arrow(samples)
+        if self.inputs and isinstance(samples, Mapping):
+            samples = pd.DataFrame({name: np.atleast_1d(each) for name, each in samples.items()})
+        elif self.inputs and isinstance(samples, list) and isinstance(_first(samples), Mapping):
+            samples = pd.DataFrame(samples)
+        elif self.encoders and isinstance(samples, np.ndarray | list):
+            rows = np.asarray(samples, object) if isinstance(samples, list) else samples
+            if rows.shape[1:] == (len(self.inputs),) and not self._is_encoded(samples):
+                return objects.to_arrow(pd.DataFrame(rows, columns=self.inputs))
+        table = objects.to_arrow(samples)
+        if table is None or not self.file_format.numbered:
+            return table
+        # The training file had no header, so columns are matched by position.
+        table = columns.features(table).columns
+        if {*table.column_names} == {*self.inputs}:
+            return table
+        for names in (self.inputs, [str(n + 1) for n in range(self.file_format.numbered)]):
+            if len(names) == table.num_columns:
+                return table.rename_columns(names).replace_schema_metadata(table.schema.metadata)
+        raise BadData(
+            f"the table has {table.num_columns} columns; pass the {len(self.inputs)} input columns "
+            "in the order of the training file"
+        )
+
+    def _is_encoded(self, samples: Any) -> bool:
+        """Return whether an array is already a complete feature matrix of the model's width."""
+        array = np.asarray(samples)
+        numeric = array.dtype.kind in "buif" and not np.isnan(array).any()
+        return numeric and array.shape[1:] == self.shape
+
+    def _from_table(self, table: pa.Table, texts: bool) -> Any:
+        """Extract the model's input from a table; columns that it does not need are ignored."""
+        if not len(table):
+            raise BadData("the table has no rows")
+        if texts:
+            name = self.settings.get("text") or columns.find_column(
+                table.column_names, TEXT_COLUMNS
+            )
+            return [text or "" for text in _column(table, name or "text").to_pylist()]
+        if name := self.settings.get("sample"):
+            items = columns.read_samples(_column(table, name), name)[0]
+            return [*map(items.get, range(len(items)))] if isinstance(items, Pictures) else [*items]
+        if {*map(key_of, table.column_names)} & {key_of(each.name) for each in self.encoders}:
+            mark = self._decimal_mark(table)
+            parts = [_encode(each, _column(table, each.name), mark) for each in self.encoders]
+            return np.concatenate(parts, axis=1)
+        try:
+            inputs = columns.features(table).columns.columns
+            return np.stack([each.cast("float64", safe=False).to_numpy() for each in inputs], 1)
+        except (ValueError, NotImplementedError):
+            remedy = f"the columns {few(self.inputs, 8)}" if self.inputs else "a numeric array"
+            raise BadData(
+                f"the model has no encoding for columns {few(table.column_names)}; pass {remedy}"
+            ) from None
+
+    def _decimal_mark(self, table: pa.Table) -> str:
+        """Return the training file's decimal mark, unless this file has another delimiter."""
+        separator = parsing.FileFormat.of(table).separator
+        if separator in ("", self.file_format.separator):
+            return self.file_format.decimal
+        numeric = [each.name for each in self.encoders if each.categories is None]
+        return parsing.decimal({n: _column(table, n) for n in numeric}, separator == ";")[0]
+
+    def _decode(self, images: Sequence[Any]) -> np.ndarray:
+        """Decode images with the size and the bit depth of the training images."""
+        if self.dtype != np.uint8:
+            raise BadData(
+                f"the samples are images or strings, but this model was trained on {self.dtype} "
+                f"arrays of shape {self.shape}; apply the same transform as for training"
+            )
+        white = int(self.pixel_range[1])
+        shift = self.settings.get("shift", decoding.shift_of(white) if white > 255 else 8)
+        size, shrink = (self.shape[1], self.shape[0]), self.settings.get("shrink", False)
+        decoded = []
+        for index, image in enumerate(images):
+            try:
+                source = decoding.lossless_source(image)
+                decoded.append(decoding.picture(source, size, shift, shrink))
+            except (OSError, ValueError, SyntaxError) as error:
+                raise BadData(f"image {index} cannot be read ({error})") from None
+        array = np.stack(decoded)
+        # Dark training arrays were stretched to the full range, so dark images must be too.
+        return self._from_array(array) if 1 < white < values.DARK > array.max() else array
+
+    def _from_array(self, array: np.ndarray) -> np.ndarray:
+        """Convert an array's dtype, layout, pixel range and image size."""
+        if not array.size:
+            raise BadData("no samples were given")
+        images, single = self.dtype == np.uint8, array.ndim == len(self.shape)
+        if images and single:  # it may also be a batch of greyscale images
+            single = array.shape[2] in values.CHANNELS or array.shape[0] == 3
+        if single or array.ndim < 2:
+            raise BadData(
+                f"the input of shape {array.shape} looks like a single sample; add a batch "
+                "dimension with sample[None]"
+            )
+        if self.dtype.kind == "f" and len(self.shape) == 1 and array[0].size != self.shape[0]:
+            raise BadData(
+                f"the samples have shape {array.shape[1:]}, but this model was trained on "
+                f"{self.shape[0]} features; pass them in the same form as the training data"
+            )
+        if images and array.dtype == np.uint16 and "shift" in self.settings:
+            array = np.minimum(array >> self.settings["shift"], 255).astype(np.uint8)
+        array = values.as_trained(array, self.dtype, self.shape, self.pixel_range)
+        return values.fit_images(array, *self.shape[:2]) if images and self.resizes else array
+
+
+def _first(samples: Any) -> Any:
+    return next(iter(samples), None)
+
+
+def _is_numeric_array(samples: Any) -> bool:
+    return hasattr(samples, "detach") or (
+        isinstance(samples, np.ndarray) and samples.dtype.kind in "buif"
+    )
+
+
+def _is_image_list(samples: Any) -> bool:
+    """Return whether the samples are PIL images, image paths or the bytes of image files."""
+    if _is_numeric_array(samples) or not hasattr(samples, "__len__"):
+        return False
+    first = _first(samples)
+    return isinstance(first, str | os.PathLike) or torch_datasets.is_image(first)
+
+
+def _without_labels(source: Any) -> Any:
+    """Return the samples of a dataset, loader or mapping, and any other value unchanged."""
+    if isinstance(source, Mapping):
+        if (samples := torch_loaders.sample_of(source)) is None:
+            raise BadData(f"no array of samples was found; name it one of {', '.join(SAMPLES)}")
+        return samples
+    if torch_loaders.is_loader(source) or torch_loaders.is_stream(source):
+        items = [*map(_input_of, torch_loaders.finite(source, type(source).__name__))]
+        batched = getattr(source, "batch_sampler", None) is not None
+        return [sample for batch in items for sample in batch] if batched else items
+    is_torch = any(kind.__name__ == "Dataset" for kind in type(source).__mro__)
+    if is_torch or torch_datasets.is_dataset(source):
+        return [_input_of(source[index]) for index in range(len(source))]
+    return source
+
+
+def _input_of(item: Any) -> Any:
+    """Return the input part of a dataset item or batch, which need not have a label."""
+    if isinstance(item, Mapping):
+        return _without_labels(item)
+    if isinstance(item, tuple) or (isinstance(item, list) and not np.isscalar(item[0])):
+        return item[0]
+    return item
+
+
+def _column(table: pa.Table, name: str) -> pa.ChunkedArray:
+    if table.schema.get_field_index(name) >= 0:
+        return table[name]
+    if match := columns.find_column(table.column_names, [key_of(name)]):
+        return table[match]
+    raise BadData(
+        f"the table lacks column {name}, which this model was trained on; its columns are "
+        f"{few(table.column_names, 30)}"
+    )
+
+
+def _encode(encoder: ColumnEncoder, column: pa.ChunkedArray, decimal_mark: str) -> np.ndarray:
+    """Encode a column with the type it had in training, whatever its values look like now."""
+    import pyarrow as pa
+
+    name, dates = encoder.name, encoder.origin is not None
+    if encoder.categories is not None:
+        column = parsing.to_strings(column)
+        if unseen := sorted({*column.unique().to_pylist()} - {*encoder.categories, "", None}):
+            log.warning("column %s: unseen categories are encoded as zeros: %s", name, few(unseen))
+        return encoder.encode(column)
+    if pa.types.is_dictionary(column.type):
+        column = column.cast(column.type.value_type)
+    strings = (pa.string(), pa.large_string())
+    if column.type in strings:
+        text = parsing.to_strings(column)
+        parsed = parsing.parse_dates(text, encoder.date_format) if dates else None
+        column = parsing.typed(name, text, decimal_mark) if parsed is None else parsed
+    wrong = column.type in strings or pa.types.is_nested(column.type)
+    if len(column.drop_null()) and (wrong or pa.types.is_temporal(column.type) != dates):
+        raise BadData(
+            f"column {name} must contain {'dates' if dates else 'numbers'}, as it did in training, "
+            f"but it has {few([str(value)[:40] for value in column.drop_null()[:3].to_pylist()])}"
+        )
+    return encoder.encode(column)

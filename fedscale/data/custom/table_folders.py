@@ -1,0 +1,188 @@
+"""Read a folder of tables: training and test files, shards, or one file per client."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from fedscale.data.custom import columns, delimited, parsing, table_files
+from fedscale.data.custom.listing import File, chosen, half_of
+from fedscale.data.custom.table import TESTS, TRAINS, BadData, Info, Table, few, key_of
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+_SPLIT_SUFFIX = re.compile(rf"(.+)[\W_]({'|'.join((*TRAINS, *TESTS))})", re.I)
+
+
+@dataclass
+class _Shard:
+    """One table file, with the split and the client that its path indicates."""
+
+    file: File
+    split: str
+    client: str
+    rows: pa.Table = None
+
+
+def read_folder(files: Sequence[File], label: str) -> tuple[Table, Table | None]:
+    """Combine table files into a training and an optional test split, matching columns by name.
+
+    Raises:
+        BadDataError: the role of a file is unclear, or the files have different columns.
+    """
+    shards, notes = _read_shards(_assign_splits(files), label)
+    first, second, unused = chosen({shard.split for shard in shards})
+    shards = [shard for shard in shards if shard.split in (first, second)]
+    _unify_types(shards, label)
+    tables, _, class_notes = columns.align_class_columns(
+        [shard.rows for shard in shards], [_stored_class_names(shard.rows) for shard in shards]
+    )
+    revision = max(parsing.FileFormat.of(rows).revision for rows in tables)
+    for shard, rows in zip(shards, tables, strict=True):
+        revision = max(revision, int(rows is not shard.rows))
+        shard.rows = rows
+    client_note = _add_clients(shards, label)
+    training = _concatenate([shard for shard in shards if shard.split == first])
+    test: Table | None
+    if second:
+        testing = _concatenate([shard for shard in shards if shard.split == second])
+        train, test = columns.table(training, label), columns.table(testing, label)
+    else:
+        train, test = columns.halves(training, label)
+    if client_note and train.lacks and not test:  # such texts are held out client by client
+        revision = max(revision, 1)
+    train = train.with_notes(client_note, few(notes, 6), *class_notes, unused)
+    return replace(train, revision=revision), test
+
+
+def _locate(file: File) -> _Shard:
+    """Parse CLIENT.csv, CLIENT/train.csv, train/CLIENT.csv, CLIENT_train.csv or train-0.csv."""
+    *folders, name = file.name.split("/")
+    stem = name[: name.lower().rindex(delimited.ending(name))]
+    splits = [folder for folder in folders if folder.lower() in (*TRAINS, *TESTS)]
+    folders = [folder for folder in folders if folder not in splits]
+    if split := half_of(name):
+        return _Shard(file, split, "/".join(folders))
+    if match := _SPLIT_SUFFIX.fullmatch(stem):
+        stem, splits = match[1], [match[2]]
+    return _Shard(file, splits[-1].lower() if splits else "", "/".join([*folders, stem]))
+
+
+def _assign_splits(files: Sequence[File]) -> list[_Shard]:
+    """Give every file a split, and return the training files first."""
+    shards = [_locate(file) for file in files]
+    if len(shards) == 1 and not half_of(os.path.basename(files[0].name)):
+        shards[0].split = ""
+    unmarked = [shard for shard in shards if not shard.split]
+    marked = any(shard.split in TRAINS for shard in shards)
+    if marked and unmarked:
+        raise BadData(
+            f"{few([shard.file.name for shard in unmarked])} belongs to neither the training nor "
+            "the test set; start its name with train or test, or remove it"
+        )
+    if not marked and not unmarked:
+        names = few([file.name for file in files])
+        raise BadData(f"the folder has no training table, only {names}; add a train.csv")
+    for shard in unmarked:
+        shard.split = TRAINS[0]
+    return sorted(shards, key=lambda shard: shard.split not in TRAINS)
+
+
+def _read_shards(shards: Sequence[_Shard], label: str) -> tuple[list[_Shard], list[str]]:
+    """Read the files, skipping unusable test files with a note."""
+    usable, notes, labelled = [], [], True
+    spellings: dict[str, str] = {}
+    for shard in shards:
+        name, training = shard.file.name, shard.split in TRAINS
+        try:
+            rows, file_notes = table_files.read_table(shard.file.path, label)
+            no_labels = columns.labels_or_text(rows, label)[2]
+            if no_labels and labelled and not training:
+                raise BadData(no_labels)
+        except BadData as error:
+            if training:
+                raise BadData(f"{name}: {error}") from None
+            notes.append(f"{name} is ignored: {str(error).partition(';')[0]}")
+            continue
+        labelled = not no_labels if training else labelled
+        names = [spellings.setdefault(key_of(column), column) for column in rows.column_names]
+        if len({*names}) == len(names):
+            rows = rows.rename_columns(names).replace_schema_metadata(rows.schema.metadata)
+        usable.append(replace(shard, rows=rows))
+        notes += [f"{name}: {note}" for note in file_notes]
+    return usable, notes
+
+
+def _unify_types(shards: Sequence[_Shard], label: str) -> None:
+    """Restore the original text of columns that other files could read only as strings."""
+    import pyarrow as pa
+
+    strings = (pa.string(), pa.large_string())
+    textual = {field.name for each in shards for field in each.rows.schema if field.type in strings}
+    for shard in shards:
+        parsed = [
+            (index, field.name)
+            for index, field in enumerate(shard.rows.schema)
+            if field.name in textual and field.type not in (*strings, pa.null())
+        ]
+        if parsed and delimited.ending(shard.file.path) in table_files.DELIMITED:
+            cells = delimited.cells(shard.file.path, label)[0]
+            for index, name in parsed:
+                shard.rows = shard.rows.set_column(index, name, cells[index])
+
+
+def _stored_class_names(rows: pa.Table) -> dict[str, list[str]]:
+    """Return the `ClassLabel` names that the `datasets` library stored in a file's metadata."""
+    try:
+        features = json.loads(rows.schema.metadata[b"huggingface"])["info"]["features"]
+        return {name: kind["names"] for name, kind in features.items() if "names" in kind}
+    except (TypeError, KeyError, ValueError):
+        return {}
+
+
+def _add_clients(shards: Sequence[_Shard], label: str) -> str:
+    """Add a client column from the file paths unless the tables have one, and return a note."""
+    import pyarrow as pa
+
+    clients = sorted({shard.client for shard in shards if shard.split in TRAINS})
+    if len(clients) < 2:
+        return ""
+    if column := columns.labels_or_text(shards[0].rows, label)[1]:
+        return Info(f"the clients come from column {column}, not from the file names")
+    name = "client_id" if key_of(label) == "client" else "client"
+    for shard in shards:
+        if column := columns.labels_or_text(shard.rows, label)[1]:
+            raise BadData(
+                f"{shard.file.name} has the client column {column} but {shards[0].file.name} does "
+                "not; use the same columns in every file"
+            )
+        shard.rows = shard.rows.append_column(name, pa.repeat(shard.client or ".", len(shard.rows)))
+    testing = [shard.file.name for shard in shards if shard.split in TESTS]
+    suffix = f"; the test set is {few(testing)}" if testing else ""
+    return Info(f"the file names define {len(clients):,} clients: {few(clients, 4)}{suffix}")
+
+
+def _concatenate(shards: Sequence[_Shard]) -> pa.Table:
+    """Concatenate the files of one split in the column order of the first."""
+    import pyarrow as pa
+
+    first = shards[0]
+    expected = {*columns.features(first.rows).columns.column_names}
+    for shard in shards[1:]:
+        # Row indexes, which only some files may have, are never used as features.
+        if different := ({*columns.features(shard.rows).columns.column_names} ^ expected) - {""}:
+            raise BadData(
+                f"only one of {first.file.name} and {shard.file.name} has column "
+                f"{few(sorted(different))}; use the same columns in every file"
+            )
+    try:
+        return pa.concat_tables([shard.rows for shard in shards], promote_options="permissive")
+    except pa.ArrowException as error:
+        raise BadData(
+            f"column types differ between the files ({str(error)[:120]}); use one type per column"
+        ) from None

@@ -1,0 +1,279 @@
+"""Convert PyTorch-style datasets and data loaders to arrays, keeping their class names."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from fedscale.data.custom import decoding, hub, torch_loaders
+from fedscale.data.custom.columns import find_column
+from fedscale.data.custom.labels import match_classes, renumber
+from fedscale.data.custom.table import LABELS, BadData, Table, few
+from fedscale.data.custom.texts import Texts
+from fedscale.data.custom.torch_loaders import as_pair, is_loader, is_stream
+from fedscale.data.custom.validation import warn_if_black
+from fedscale.data.custom.values import padded
+
+AGAIN = 8
+"""Minimum number of samples that are read twice to detect random transforms."""
+_RANDOM = (
+    "the dataset applies random transforms, but each sample is read only once and a new process "
+    "may get new run IDs; move augmentation into the model's forward method"
+)
+
+
+@dataclass
+class _Items:
+    """The samples and labels read from one dataset.
+
+    Attributes:
+        indices: each sample's index in the dataset, or None if it is unknown.
+        relabelled: whether a `collate_fn` changed the labels, which invalidates the class names.
+    """
+
+    dataset: Any
+    samples: list[Any]
+    labels: np.ndarray
+    notes: list[str]
+    indices: list[Any] | None = None
+    relabelled: bool = False
+
+
+def is_dataset(value: Any) -> bool:
+    """Return whether a value is a data loader or a dataset of (sample, label) items."""
+    if isinstance(value, tuple | list | dict | str):
+        return False
+    if hasattr(value, "__array__") or hasattr(value, "toarray"):
+        return False
+    if hub.is_dataset(value):
+        hub.check_not_streamed(value)
+        return True
+    if is_loader(value) or is_stream(value):
+        return True
+    try:
+        return len(value) > 0 and as_pair(value[0]) is not None
+    except Exception:  # a custom class may raise anything
+        return False
+
+
+def simplify(source: Any) -> Any:
+    """Replace a loader that only selects rows of a Hugging Face dataset by those rows."""
+    if not is_loader(source) or not hub.is_dataset(source.dataset):
+        return source
+    hub.check_not_streamed(source.dataset)
+    if is_stream(source) or not torch_loaders.has_default_collate(source):
+        return source
+    epoch = torch_loaders.plan_epoch(source)
+    # Reading item by item keeps the sampler's note, but needs a single sample column.
+    if epoch.note and as_pair(source.dataset[0]):
+        return source
+    return source.dataset.select(epoch.indices)
+
+
+def read_splits(sources: Sequence[Any]) -> list[Table]:
+    """Read every item of each dataset or loader once. All images share one bit depth."""
+    splits = [_read(source) for source in sources]
+    images = [[_inspect(each) for each in split.samples if is_image(each)] for split in splits]
+    brightest = max((value for split in images for _, value in split), default=0)
+    shift = decoding.shift_of(brightest) if brightest else 8
+    sizes = Counter(size for size, _ in images[0])
+    size = min(sizes, key=lambda each: (-sizes[each], each), default=None)
+    classes = _align_classes(splits)
+    tables = []
+    for split in splits:
+        samples = [decoding.picture(x, size, shift) if is_image(x) else x for x in split.samples]
+        split.notes += warn_if_black(samples) if size else []
+        repeats = split.indices is not None and len({*split.indices}) < len(split.indices)
+        table = Table(
+            _stack(samples),
+            split.labels,
+            classes=classes,
+            tokens=len({np.shape(x) for x in samples if not isinstance(x, str)}) > 1,
+            indices=np.array(split.indices) if repeats else None,
+            preprocessing={"shift": shift} if size else {},
+        )
+        tables.append(table.with_notes(*split.notes))
+    return tables
+
+
+def is_image(sample: Any) -> bool:
+    """Return whether a sample is a PIL image or the bytes of an image file."""
+    return isinstance(sample, bytes) or hasattr(sample, "getbands")
+
+
+def _inspect(image: Any) -> tuple[tuple[int, int], int]:
+    """Return an image's size and its brightest 16-bit value."""
+    if not isinstance(image, bytes):
+        return image.size, decoding.largest(image)
+    try:
+        return decoding.looked_at(image)
+    except OSError:
+        raise BadData("a sample consists of bytes that are not an image; decode it first") from None
+
+
+def _read(source: Any) -> _Items:
+    """Read a dataset or one epoch of a loader."""
+    if is_stream(source):
+        with torch_loaders.seeded(source):
+            return _unzip(source, torch_loaders.read_stream(source))
+    if not is_loader(source):
+        return _read_indices(source, [*range(len(source))])
+    epoch = torch_loaders.plan_epoch(source)
+    if torch_loaders.has_default_collate(source):
+        items = _read_indices(source.dataset, epoch.indices)
+    else:
+        with torch_loaders.seeded(source):
+            items = _read_collated(source, epoch)
+    items.notes.append(epoch.note)
+    return items
+
+
+def _read_indices(dataset: Any, indices: list[Any]) -> _Items:
+    items = _unzip(dataset, [dataset[index] for index in indices])
+    items.indices = indices
+    step = max(1, len(indices) // AGAIN)
+    again = _unzip(dataset, [dataset[index] for index in indices[::step]])
+    if not all(map(np.array_equal, items.samples[::step], again.samples)):
+        items.notes.append(_RANDOM)
+    return items
+
+
+def _read_collated(loader: Any, epoch: torch_loaders.Epoch) -> _Items:
+    dataset, indices = loader.dataset, epoch.indices
+    items = _unzip(dataset, torch_loaders.collate(loader, epoch.batches))
+    again = _unzip(dataset, torch_loaders.collate(loader, epoch.batches[:AGAIN]))
+    stable = all(map(np.array_equal, items.samples, again.samples))
+    if len({np.shape(sample) for sample in items.samples}) > 1:
+        # The collate function pads each batch to its own length; let it pad everything at once.
+        items = _unzip(dataset, torch_loaders.collate(loader, [indices]))
+    items.notes += [] if stable else [_RANDOM]
+    items.indices = indices if len(indices) == len(items.samples) else None
+    if _class_names(_source_of(dataset, indices[0])[0]):
+        original = [_to_numpy((as_pair(dataset[index]) or (None, None))[1]) for index in indices]
+        items.relabelled = not np.array_equal(original, items.labels)
+    return items
+
+
+def _unzip(dataset: Any, items: Sequence[Any]) -> _Items:
+    """Separate items into samples and labels."""
+    samples, labels, notes = [], [], []
+    for position, item in enumerate(items):
+        if (pair := as_pair(item)) is None:
+            raise BadData(
+                f"item {position} of the dataset is not a (sample, label) pair; return a tuple, "
+                "or a dictionary with the keys x and label"
+            )
+        if position == 0 and isinstance(item, Mapping) and len(item) > 2:
+            unused = [str(key) for key in item if all(item[key] is not used for used in pair)]
+            notes.append(f"these fields of the dataset's items are ignored: {few(unused, 8)}")
+        samples.append(decoding.lossless_source(_to_numpy(pair[0])))
+        labels.append(pair[1].item() if getattr(pair[1], "ndim", 1) == 0 else _to_numpy(pair[1]))
+    if not samples:
+        raise BadData("the dataset has no samples")
+    try:
+        return _Items(dataset, samples, np.array(labels), notes)
+    except ValueError:
+        raise BadData("the labels differ in shape; use one label per sample") from None
+
+
+def _to_numpy(value: Any) -> Any:
+    """Convert a tensor on any device to an array; return other values unchanged."""
+    if not hasattr(value, "detach"):
+        return value
+    return (value.float() if str(value.dtype) == "torch.bfloat16" else value).numpy(force=True)
+
+
+def _stack(samples: list[Any]) -> np.ndarray | Texts:
+    """Combine samples into one array, padding token sequences of different lengths."""
+    if all(isinstance(sample, str) for sample in samples):
+        return Texts.of(samples)
+    shapes = {np.shape(sample) for sample in samples}
+    if len(shapes) > 1 and all(len(shape) == 1 for shape in shapes):
+        return padded(samples)[0]
+    if len(shapes) > 1:
+        raise BadData(f"the samples have {len(shapes)} different shapes; resize them to one shape")
+    return np.stack([np.asarray(sample) for sample in samples])
+
+
+def _source_of(dataset: Any, index: Any) -> tuple[Any, bool]:
+    """Return the innermost dataset of an item, and whether a wrapper may have changed its label."""
+    wrapped = False
+    while not (hasattr(dataset, "classes") or hasattr(dataset, "class_to_idx")):
+        builtin = type(dataset).__module__ == "torch.utils.data.dataset"
+        if builtin and not wrapped and hasattr(dataset, "cumulative_sizes"):  # ConcatDataset
+            index = int(index) % len(dataset)
+            part = bisect_right(dataset.cumulative_sizes, index)
+            index -= dataset.cumulative_sizes[part - 1] if part else 0
+            dataset = dataset.datasets[part]
+        elif builtin and not wrapped and hasattr(dataset, "indices"):  # Subset
+            dataset, index = dataset.dataset, int(dataset.indices[index])
+        elif hasattr(dataset, "dataset"):
+            dataset, wrapped = dataset.dataset, True
+        else:
+            break
+    return dataset, wrapped
+
+
+def _class_names(dataset: Any) -> tuple[str, ...]:
+    """Return the names of a dataset's labels 0, 1, …, or () if they are unknown."""
+    if hub.is_dataset(dataset):
+        return hub.class_names(dataset).get(find_column(dataset.column_names, LABELS) or "", ())
+    names = getattr(dataset, "classes", ())
+    indices = getattr(dataset, "class_to_idx", None)
+    # ImageNet maps several synonyms to each index, and has no single name per class.
+    if isinstance(indices, Mapping) and len({*indices.values()}) == len(indices) > 0:
+        by_index = {index: str(name) for name, index in indices.items()}
+        names = [by_index.get(index, str(index)) for index in range(max(by_index) + 1)]
+    if not isinstance(names, tuple | list | np.ndarray):
+        return ()
+    return tuple(map(str, names)) if all(isinstance(name, str) for name in names) else ()
+
+
+def _keeps_labels(dataset: Any, count: int) -> bool:
+    """Return whether a dataset's own transform leaves its `count` class indices unchanged."""
+    try:
+        if hub.is_dataset(dataset):
+            stored = dataset.with_format("arrow")[:][find_column(dataset.column_names, LABELS)]
+            labels, rows = np.unique(stored.to_numpy(), return_index=True)
+            results = _unzip(dataset, [dataset[row] for row in rows.tolist()]).labels
+        else:
+            labels = np.arange(count)
+            transform = getattr(dataset, "target_transform", None) or int
+            results = np.array([_to_numpy(transform(label)) for label in range(count)])
+    except Exception:  # a custom transform may raise anything
+        return False
+    results = results.reshape(len(labels), -1)
+    return np.array_equal(results.argmax(1) if results.shape[1] > 1 else results[:, 0], labels)
+
+
+def _align_classes(splits: Sequence[_Items]) -> tuple[str, ...]:
+    """Renumber the labels in place so that an index has one class name. Return the names."""
+    shared: tuple[str, ...] = ()
+    uncertain = invalid = False
+    for split in splits:
+        groups: dict[int, tuple[Any, list[int]]] = {}
+        for row, index in enumerate(split.indices or [0] * len(split.labels)):
+            source, wrapped = _source_of(split.dataset, index)
+            groups.setdefault(id(source), (source, []))[1].append(row)
+            uncertain |= wrapped or split.relabelled
+        for source, rows in groups.values():
+            names = _class_names(source)
+            transformed = bool(names) and not _keeps_labels(source, len(names))
+            uncertain |= transformed
+            invalid |= transformed or split.relabelled
+            shared, codes, note = match_classes(shared, names)
+            if codes is not None and (
+                uncertain or np.size(split.labels[0]) not in (1, len(shared))
+            ):
+                raise BadData(
+                    "parts of the dataset number their classes differently, and a wrapper or "
+                    "transform may change the labels; give all parts the same class_to_idx"
+                )
+            split.labels[rows] = renumber(split.labels[rows], codes, len(shared))
+            split.notes.append(note)
+    return () if invalid else shared

@@ -1,0 +1,198 @@
+"""Read one epoch of a PyTorch `DataLoader`, respecting its sampler and collate function.
+
+fedscale shuffles and batches samples itself, so only the samples that a loader yields matter, not
+their order.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Iterator, Mapping, Sized
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from fedscale.data.custom.table import LABELS, SAMPLES, TEXT_COLUMNS, BadData, key_of
+
+Pair = tuple[Any, Any]
+MAX_STREAM_ITEMS, MAX_STREAM_BYTES = 2_000_000, 2**31
+"""Limits beyond which an iterable without a length is assumed to be endless."""
+_INPUT_KEYS = ("pixel_values", *SAMPLES, *TEXT_COLUMNS)
+"""Recognized sample keys of a transformed row, which often still contains the original image."""
+
+
+@dataclass(frozen=True)
+class Epoch:
+    """The dataset indices that a loader visits, grouped into batches, and a note for the user."""
+
+    batches: list[list[Any]]
+    note: str = ""
+
+    @property
+    def indices(self) -> list[Any]:
+        """The indices of all batches, in order."""
+        return [index for batch in self.batches for index in batch]
+
+
+def is_loader(value: Any) -> bool:
+    """Return whether a value is a `DataLoader`, without importing PyTorch."""
+    return all(hasattr(value, name) for name in ("batch_size", "collate_fn", "dataset"))
+
+
+def is_stream(value: Any) -> bool:
+    """Return whether a dataset or loader can be read only by iterating over it."""
+    if not is_loader(value):
+        return any(kind.__name__ == "IterableDataset" for kind in type(value).__mro__)
+    from torch.utils.data import DataLoader
+
+    return is_stream(value.dataset) or type(value).__iter__ is not DataLoader.__iter__
+
+
+def has_default_collate(loader: Any) -> bool:
+    """Return whether a loader batches its items without changing them."""
+    from torch.utils.data import default_collate, default_convert
+
+    return loader.collate_fn in (default_collate, default_convert)
+
+
+def as_pair(item: Any) -> Pair | None:
+    """Return the (sample, label) of a tuple or dictionary, or None if it has another form."""
+    if isinstance(item, tuple | list):
+        return (item[0], item[1]) if len(item) == 2 else None
+    sample, label = sample_of(item), _field(item, LABELS)
+    return None if sample is None or label is None else (sample, label)
+
+
+def sample_of(item: Any) -> Any:
+    """Return the sample in a dictionary item, or None if there is none."""
+    return _field(item, _INPUT_KEYS)
+
+
+def _field(item: Any, names: Iterable[str]) -> Any:
+    if not isinstance(item, Mapping):
+        return None
+    fields = {key_of(str(name)): value for name, value in item.items()}
+    return next((fields[name] for name in names if name in fields), None)
+
+
+@contextmanager
+def seeded(loader: Any) -> Iterator[None]:
+    """Make a loader's random draws repeatable, and restore the caller's random state afterwards."""
+    import torch
+
+    samplers = [
+        getattr(of, "sampler", None) for of in (loader, getattr(loader, "batch_sampler", 0))
+    ]
+    generators = [getattr(each, "generator", None) for each in (loader, *samplers)]
+    generators.append(torch.default_generator)
+    states = [(each, each.get_state()) for each in generators if isinstance(each, torch.Generator)]
+    python_state, numpy_state = random.getstate(), np.random.get_state()
+    torch.default_generator.manual_seed(0)
+    random.seed(0)
+    np.random.seed(0)
+    try:
+        yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+        for generator, state in states:
+            generator.set_state(state)
+
+
+def finite(values: Iterable[Any], name: str) -> Iterator[Any]:
+    """Iterate over items, batches or indices, raising `BadDataError` if they seem endless."""
+    try:
+        length = len(values) if isinstance(values, Sized) else 0
+    except (TypeError, NotImplementedError):  # a loader of a dataset without a length
+        length = 0
+    count = size = 0
+    for position, value in enumerate(values):
+        if position >= length:
+            pair = as_pair(value)
+            count += len(value) if isinstance(value, list) and not pair else 1
+            size += getattr(pair[0], "nbytes", 0) if pair else 0
+            if count > MAX_STREAM_ITEMS or size > MAX_STREAM_BYTES:
+                raise BadData(
+                    f"the {name} did not end after {count:,} items; make it finite and give it a "
+                    "__len__"
+                )
+        yield value
+
+
+def _draw(sampler: Any) -> Epoch:
+    """Run a sampler or a batch sampler once."""
+    batches = []
+    for drawn in finite(sampler, "DataLoader's sampler"):
+        batch = drawn if isinstance(drawn, list) or np.ndim(drawn) else [drawn]
+        batches.append([index.item() if hasattr(index, "item") else index for index in batch])
+    return Epoch(batches)
+
+
+def plan_epoch(loader: Any) -> Epoch:
+    """Return the indices of one epoch. A shuffled order is sorted, to keep the run ID stable."""
+    from torch.utils.data import BatchSampler
+
+    sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    with seeded(loader):
+        first, second = _draw(sampler), _draw(sampler)
+        if not first.indices:
+            raise BadData("the DataLoader yields no samples; check its sampler and drop_last")
+        size, shuffled = max(map(len, first.batches)), first != second
+        note = ""
+        if type(sampler) is BatchSampler and sampler.drop_last:
+            if shuffled:  # each epoch drops other samples, so training would see all of them
+                first, second = _draw(sampler.sampler), _draw(sampler.sampler)
+            elif dropped := len(_draw(sampler.sampler).indices) - len(first.indices):
+                note = f"the DataLoader omits its last {dropped:,} samples (drop_last=True)"
+    if not shuffled and not has_default_collate(loader):
+        return Epoch(first.batches, note)
+    indices = sorted(first.indices)
+    if indices != sorted(second.indices):
+        note = (
+            "the DataLoader's sampler selects different samples in every epoch; one fixed draw of "
+            f"{len(indices):,} samples ({len({*indices}):,} distinct) is used in all rounds"
+        )
+    return Epoch([indices[at : at + size] for at in range(0, len(indices), size)], note)
+
+
+def collate(loader: Any, batches: list[list[Any]]) -> list[Any]:
+    """Return the individual items of some batches after the loader's `collate_fn`."""
+    items = []
+    for batch in batches:
+        raw = [loader.dataset[index] for index in batch]
+        if has_default_collate(loader):
+            items += raw
+        elif loader.batch_sampler is None:
+            items += map(loader.collate_fn, raw)
+        else:
+            collated = loader.collate_fn(raw)
+            items += raw if collated is raw else unbatch(collated)
+    return items
+
+
+def unbatch(batch: Any) -> list[Pair]:
+    """Split a collated batch into (sample, label) pairs.
+
+    Raises:
+        BadDataError: the batch does not consist of equally many samples and labels.
+    """
+    pair = as_pair(batch)
+    try:
+        if pair is not None and not isinstance(pair[0], Mapping):
+            return list(zip(*pair, strict=True))
+    except (TypeError, ValueError):
+        pass
+    raise BadData(
+        "the DataLoader's batches are not (samples, labels) with the batch dimension first; change "
+        "its collate_fn, or pass loader.dataset"
+    )
+
+
+def read_stream(source: Any) -> list[Any]:
+    """Return the individual items of an iterable dataset or of a loader, in iteration order."""
+    values = finite(source, type(source).__name__)
+    if is_loader(source) and source.batch_sampler is not None:
+        return [pair for batch in values for pair in unbatch(batch)]
+    return list(values)

@@ -1,0 +1,30 @@
+"""Shared helpers for the tests of custom datasets."""
+
+import numpy as np
+
+from fedscale.data.custom import cached, loading
+from fedscale.data.custom.metadata import ReadOptions
+
+
+def convert(source, **options):
+    """Return the converted dataset for a path or a Python object."""
+    if not isinstance(source, str):
+        return loading.held[loading.look(loading.give(source)).sha256]
+    facts = loading.look(source, ReadOptions(**options))
+    return cached.read(cached.folder_of(facts.sha256, ReadOptions(**options)))
+
+
+def label_names(data):
+    """Return the class name of every sample."""
+    return np.array(data.facts.classes)[data.labels].tolist()
+
+
+def warnings_of(data):
+    """Return a dataset's warnings as one string."""
+    return "; ".join(data.facts.warnings)
+
+
+def is_corrected(path):
+    """Return whether the dataset hash marks files that an earlier release misread."""
+    file_hash = loading._open_files(loading.place_of(path), ReadOptions())[1]
+    return loading.look(path).sha256 != file_hash
