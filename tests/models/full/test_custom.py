@@ -569,7 +569,7 @@ class Loss(Lost):
 REFUSED = [
     ("net.py:nine", "net.py has no nine; it has "),
     ("none.py:make", "none.py: No such file"),
-    ("net.py:SIZE", "SIZE is no subclass of fs.Backbone, no torch.nn.Module and no function"),
+    ("net.py:SIZE", "SIZE is .*fs.Backbone.*not a torch.nn.Module or a function"),
     ("net.py:listed", "returns an object of type list; it must return a torch.nn.Module"),
     ("net.py:nothing", "returns None; it must return a torch.nn.Module"),
     ("net.py:bare", "has no trainable parameters"),
