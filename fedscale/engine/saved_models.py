@@ -8,7 +8,7 @@ the run configuration and a description of the samples, both as JSON.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -21,8 +21,7 @@ from torch import Tensor, nn
 from fedscale.config import ConfigError, RunConfig, build, recorded
 from fedscale.data.base import Dirichlet
 from fedscale.data.catalogue import Dataset, Split
-from fedscale.data.custom.table import BadData
-from fedscale.data.custom.values import as_trained
+from fedscale.data.custom.preprocessing import Preprocessor
 from fedscale.data.scaling import Scale
 from fedscale.engine.api import Run
 from fedscale.engine.evaluation import deployed, model_entries
@@ -71,6 +70,7 @@ class Model(nn.Module):
         self.kind, self.shape = np.dtype(kind), tuple(shape)
         self.black_white = tuple(samples.get("black_white", (0.0, 1.0)))
         self.scale = Scale.read(samples["scale"]) if samples.get("scale") else None
+        self.preprocessor = Preprocessor(samples)
         self.unit = samples.get("unit")
         self.network: nn.Module | None = learner.one(payload)
         if self.network is None:
@@ -91,27 +91,16 @@ class Model(nn.Module):
         return self.part.written(inner, self.trained.get("prompts"), text, **how)
 
     @torch.no_grad()
-    def forward(self, samples: np.ndarray | Tensor | Sequence[str]) -> Tensor:
+    def forward(self, samples: Any) -> Tensor:
         """Return logits (N, K), or regression predictions (N,) in the labels' original unit.
 
         Args:
-            samples: a batch in the same form as the training data, for example a list of texts.
+            samples: data in the form used for training: an array, table, dataset, texts or paths.
 
         Raises:
             ValueError: the samples do not match the format of the training data.
         """
-        if self.part.texts and not isinstance(samples, np.ndarray | Tensor):
-            samples = self.part.encoded(samples)
-        array = np.asarray(samples)
-        single = array.ndim == len(self.shape)
-        if self.kind == np.uint8 and single:  # Three dimensions may also be a grayscale batch.
-            single = array.shape[2] in (1, 3, 4) or array.shape[0] == 3
-        if single or array.ndim < 2:
-            raise BadData(
-                f"input of shape {array.shape} looks like a single sample; pass a batch, for "
-                "example model(sample[None])"
-            )
-        array = as_trained(array, self.kind, self.shape, self.black_white)
+        array = self.preprocessor(samples, self.part.encoded if self.part.texts else None)
         array = array if self.scale is None else self.scale(array)
         parts = [array[at : at + BATCH] for at in range(0, len(array), BATCH)]
         outputs = torch.cat([self._logits(part) for part in parts])

@@ -19,17 +19,20 @@ class MLP(Made):
 
     width: Count = 100
     """Number of hidden units."""
+    batch_norm: bool = False
+    """Apply BatchNorm to the hidden layer, before the ReLU."""
 
     @property
     def offers(self) -> Set[str]:
-        """The capability "perceptron" (a closed-form tangent kernel) if all layers are trained."""
-        return {"perceptron"} if self.train == "all" else super().offers
+        """The capability "perceptron" (a closed-form tangent kernel) of a plain, unfrozen MLP."""
+        return {"perceptron"} if self.train == "all" and not self.batch_norm else super().offers
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
         """Build the MLP with PyTorch's default initialization."""
         return torch.nn.Sequential(
             _flatten_layer(),
             torch.nn.Linear(math.prod(shape), self.width),
+            *([torch.nn.BatchNorm1d(self.width)] if self.batch_norm else []),
             torch.nn.ReLU(),
             torch.nn.Linear(self.width, classes),
         )

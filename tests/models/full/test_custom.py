@@ -514,14 +514,14 @@ def test_loaded_model_reproduces_the_recorded_accuracy(kind, tmp_path, monkeypat
         assert torch.equal(again(test.images[0]), logits)
         fractions = np.moveaxis(test.images[0], 3, 1) / np.float32(255)  # as torchvision gives them
         assert torch.equal(again(fractions), logits)
-        with pytest.raises(ValueError, match=r"a single sample; pass a batch"):
+        with pytest.raises(ValueError, match=r"a single sample"):
             again(test.images[0][0])
-        with pytest.raises(ValueError, match=r"from -1 to 1; this model was trained on pictures"):
+        with pytest.raises(ValueError, match=r"from -1 to 1; this model was trained on images"):
             again(2 * fractions - 1)
     if code:
         with pytest.raises(
             fs.ConfigError,
-            match=r"net.py:make: records hold its name, not",
+            match=r"net.py:make: results do not store custom code",
         ):
             fs.load_model("m.safetensors")
     with pytest.raises(fs.ConfigError, match=r"client=4: no such client; .* 0 to 3"):
@@ -569,7 +569,7 @@ class Loss(Lost):
 REFUSED = [
     ("net.py:nine", "net.py has no nine; it has "),
     ("none.py:make", "none.py: No such file"),
-    ("net.py:SIZE", "SIZE is .*fs.Backbone.*not a torch.nn.Module or a function"),
+    ("net.py:SIZE", "SIZE is not a subclass of fs.Backbone, a torch.nn.Module or a function"),
     ("net.py:listed", "returns an object of type list; it must return a torch.nn.Module"),
     ("net.py:nothing", "returns None; it must return a torch.nn.Module"),
     ("net.py:bare", "has no trainable parameters"),
@@ -661,9 +661,9 @@ def test_load_run_restores_a_run(tmp_path):
         )
     x = np.zeros((1, 28, 28, 3), np.uint8)
     assert torch.equal(fs.load_model(result, 2)(x), fs.load_model(run, 2)(x))
-    with pytest.raises(fs.ConfigError, match="records hold its name, not its code"):
+    with pytest.raises(fs.ConfigError, match="results do not store custom code"):
         fs.load_run(*arguments)
-    with pytest.raises(fs.ConfigError, match=r"merge=mean: the run has none of your own"):
+    with pytest.raises(fs.ConfigError, match=r"merge=mean: the run used the built-in"):
         fs.load_run(*arguments, backbone=network, merge="mean")
     with pytest.raises(fs.ConfigError, match="has no model of a run 'other'"):
         fs.load_run(arguments[0], "other")
@@ -681,7 +681,9 @@ def test_custom_model_may_share_a_builtin_name(tmp_path):
     run = fs.run(fs.preset("fedavg", backbone=cnn, **KEYS), results=str(tmp_path))
     arguments = str(tmp_path / "runs"), run.config.run_id
     assert fs.load_run(*arguments, backbone=cnn).config == run.config
-    with pytest.raises(fs.ConfigError, match=r"backbone.name=.*cnn: records hold its name"):
+    with pytest.raises(
+        fs.ConfigError, match=r"backbone.name=.*cnn: results do not store custom code"
+    ):
         fs.load_run(*arguments)
 
 
@@ -692,7 +694,7 @@ def test_reading_results_never_runs_code(tmp_path):
         for slot in ("merge", "backbone", "data"):
             name = "partition" if slot == "data" else "name"
             part = {name: f"{tmp_path / 'evil.py'}:X", **code}
-            with pytest.raises(fs.ConfigError, match="records hold its name"):
+            with pytest.raises(fs.ConfigError, match="results do not store custom code"):
                 from_json(json.dumps({**tree, slot: part}))
     for odd in ("3", "{", '{"merge": 3}', '{"merge": {"name": {}}}', '{"rounds": "x"}'):
         with pytest.raises(fs.ConfigError):

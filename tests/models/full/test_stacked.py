@@ -97,6 +97,13 @@ def test_normalization_entries_are_found_by_layer_type():
     assert build("mlp")[1].normalization_entries() == ()
 
 
+def test_mlp_with_batch_norm_handles_a_final_batch_of_one():
+    keys = {**KEYS, "backbone.name": "mlp", "backbone.batch_norm": True, "local.batch_size": 29}
+    run = fs.run(fs.preset("fedavg", **keys))
+    assert run.payload["sent.buffers.2.num_batches_tracked"].tolist() == [1, 1]
+    assert "perceptron" not in run.config.backbone.offers
+
+
 RANDOM_LAYERS = {
     "functional": lambda h, on: F.dropout(h, 0.5, on),
     "unregistered": lambda h, on: nn.Dropout(0.5).train(on)(h),
