@@ -147,7 +147,7 @@ class Frame:
                 column is usable as a feature.
 
         Raises:
-            BadDataError: the requested column is missing or is not text, or the choice is ambiguous.
+            BadDataError: the column is missing or is not text, or the choice is ambiguous.
         """
         names = self.columns.column_names
         if asked:

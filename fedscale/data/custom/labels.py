@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
+from unicodedata import normalize
 
 import numpy as np
 
@@ -64,8 +65,8 @@ def numbered(
         amounts: whether integer labels are regression targets too.
 
     Raises:
-        BadDataError: labels are missing, negative or constant, a class occurs only in the test set, or
-            a regression target is not a number.
+        BadDataError: labels are missing, negative or constant, a class occurs only in the test
+            set, or a regression target is not a number.
     """
     splits = [train] if test is None else [train, test]
     if all(map(_is_binary_matrix, splits)) and not all(map(_is_one_hot, splits)):
@@ -184,7 +185,7 @@ def similar_names(names: Sequence[str], noun: str) -> str:
     """Return a warning if some names differ only in case, spacing or punctuation, or else ""."""
     groups: dict[str, list[str]] = {}
     for name in names:
-        signed = re.sub(r"^-|-+$", lambda signs: "−" * len(signs[0]), plain(name))
+        signed = re.sub(r"^-|-+$", lambda signs: "−" * len(signs[0]), normalize("NFKC", name))
         separated = re.sub(r"(?<=\d)[\W_](?=\d)", "·", signed)  # 1.2 is not 12
         groups.setdefault(_PUNCTUATION.sub("", key_of(separated)) or name, []).append(name)
     similar = [repr(name[:40]) for group in groups.values() if len(group) > 1 for name in group]

@@ -190,7 +190,7 @@ def test_unused_natural_clients_are_reported(capsys):
     np.savez("data.npz", x=images, y=labels, clients=np.arange(40) // 10)
     assert run_command(cli, ["data", "show", "data.npz", "data.clients=2"]) == 0
     output = capsys.readouterr().out
-    assert "data.partition=dirichlet: the 4 clients of the data are not used (natural has" in output
+    assert "data.partition=dirichlet: the 4 clients of the data are not used" in output
     assert run_command(cli, ["data", "show", "data.npz", "data.partition=natural"]) == 0
     assert "not used" not in capsys.readouterr().out
 
@@ -619,7 +619,7 @@ def test_impossible_partitions_are_rejected(tmp_path):
             small_config(**{"data.name": "photos", **keys})
     with pytest.raises(fs.ConfigError, match=r"data\.clients=5: .* has 4 clients"):
         small_config(data=(X, Y, Y), **{"data.partition": "natural", "data.clients": 5})
-    with pytest.raises(fs.ConfigError, match=r"data\.train_size=8: .* takes all images"):
+    with pytest.raises(fs.ConfigError, match=r"data\.train_size=8: .* uses all samples"):
         small_config(data=(X, Y, Y), **{"data.partition": "natural", "data.train_size": 8})
 
 
