@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 import numpy as np
 from pydantic import BeforeValidator, Field, model_validator
@@ -14,6 +14,9 @@ from fedscale.data.custom import loading
 from fedscale.data.custom.values import FLAT
 from fedscale.data.partitioning import Partition
 from fedscale.part import Part, RunSettings
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 Rows = list[np.ndarray]
 STANDARDISED = (

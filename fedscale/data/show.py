@@ -10,6 +10,7 @@ import numpy as np
 from fedscale.data import partitioning
 from fedscale.data.base import Data, Natural
 from fedscale.data.catalogue import Dataset
+from fedscale.data.custom import loading
 from fedscale.data.custom.texts import Texts
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ class Shares:
             lines[-1] += f"; the dataset has {self.data.facts.clients:,} clients"
         if len(sizes) <= LISTED:
             lines.append(f"samples of each client: {', '.join(f'{size:,}' for size in sizes)}")
-        return lines + remarks(self.data, self.dataset, sizes)
+        return lines + _size_warnings(self.data, self.dataset, sizes)
 
     def figure(self) -> Figure:
         """Plot the sample counts by client and class, as a bubble chart or a heat map."""
@@ -118,14 +119,21 @@ class Shares:
 
 
 def remarks(data: Data, dataset: Dataset, samples: np.ndarray) -> list[str]:
-    """Return warnings about adjusted split sizes, ignored client IDs and empty clients.
+    """Return the warnings about a dataset and its partition that are stored with a run.
 
     Args:
         data: the data settings.
         dataset: the loaded dataset.
         samples: (M,) the number of training samples of each client.
     """
-    remarks = []
+    warnings = data.facts.warnings if data.facts else ()
+    prefix = f"data.name={loading.short(data.name)}"
+    return [*(f"{prefix}: {text}" for text in warnings), *_size_warnings(data, dataset, samples)]
+
+
+def _size_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> list[str]:
+    """Return warnings about adjusted split sizes, ignored client IDs and empty clients."""
+    warnings = []
     for key, split in (("train_size", dataset.train), ("test_size", dataset.test)):
         requested = getattr(data, key)
         if not requested or data.validation:
@@ -133,16 +141,16 @@ def remarks(data: Data, dataset: Dataset, samples: np.ndarray) -> list[str]:
         sizes = np.bincount(split.domains, minlength=len(dataset.domains)).tolist()
         if set(sizes) != {requested}:
             used = ", ".join(map(str, sizes))
-            remarks.append(f"data.{key}={requested}: {used} samples per domain are used")
+            warnings.append(f"data.{key}={requested}: {used} samples per domain are used")
     facts = data.facts
     if facts and facts.clients and not isinstance(data, Natural):
-        remarks.append(
+        warnings.append(
             f"{data.as_setting}: the {facts.clients:,} clients of the data are not used; "
             "set data.partition=natural to keep them"
         )
     if (samples == 0).any() and not getattr(data, "allow_empty", False):
-        remarks.append(f"{(samples == 0).sum()} of {len(samples)} clients have no samples")
-    return remarks
+        warnings.append(f"{(samples == 0).sum()} of {len(samples)} clients have no samples")
+    return warnings
 
 
 def _draw_bubbles(figure: Any, axes: Any, counts: np.ndarray) -> None:

@@ -136,7 +136,15 @@ def describe(spec: Synthetic) -> Facts:
     train, test = (int(sizes.sum()) for sizes in spec.sizes())
     classes = tuple(map(str, range(CLASSES)))
     return Facts(
-        spec.sha256, classes, train, test, spec.clients, (FEATURES,), "float32", tuple(notes)
+        spec.sha256,
+        classes,
+        train,
+        test,
+        spec.clients,
+        (FEATURES,),
+        "float32",
+        notes=tuple(notes),
+        warnings=tuple(notes),
     )
 
 

@@ -1,4 +1,4 @@
-"""Datasets by name: sizes, offsets, subsets, and what is said when one is absent."""
+"""Built-in datasets: sizes, label offsets, subsets and errors for missing files."""
 
 import subprocess
 import sys
@@ -19,12 +19,14 @@ def root(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     fmnist = replace(sources.SOURCES["fmnist"], system=())
     monkeypatch.setitem(sources.SOURCES, "fmnist", fmnist)
-    monkeypatch.setattr(sources, "remote", lambda kind: [("x", [(tmp_path / "absent").as_uri()], "0")])
+    monkeypatch.setattr(
+        sources, "remote", lambda kind: [("x", [(tmp_path / "absent").as_uri()], "0")]
+    )
     return tmp_path / "data"
 
 
 @pytest.fixture
-def everything(root):
+def all_datasets(root):
     tiny.mnist(root / "mnist", per_class=3)
     tiny.mnist(root / "fmnist", per_class=3, seed=1)
     tiny.cifar(root / "cifar10")
@@ -47,10 +49,10 @@ def assert_well_formed(dataset):
         assert np.all(np.diff(split.domains) >= 0)
         offset = 0
         for number, (images, classes) in enumerate(zip(split.images, dataset.classes, strict=True)):
-            mine = split.labels[split.domains == number]
-            assert len(mine) == len(images)
+            actual = split.labels[split.domains == number]
+            assert len(actual) == len(images)
             assert images.dtype == np.uint8 and images.ndim == 4 and images.shape[3] == 3
-            assert mine.min() >= offset and mine.max() < offset + classes
+            assert actual.min() >= offset and actual.max() < offset + classes
             offset += classes
         assert dataset.num_classes == offset
 
@@ -66,7 +68,7 @@ def test_the_offline_dataset_has_the_catalogues_sizes():
         assert (domain.train_size, domain.test_size) == (len(train), len(test))
 
 
-def test_smaller_sizes_are_balanced_nested_and_the_same_every_time():
+def test_subsets_are_balanced_nested_and_deterministic():
     large, small, again = load("offline", 500, 100), load("offline", 250, 45), load("offline", 250)
     assert_well_formed(small)
     assert np.all(np.bincount(large.train.labels) == 50)
@@ -79,11 +81,11 @@ def test_smaller_sizes_are_balanced_nested_and_the_same_every_time():
         assert {image.tobytes() for image in few} <= {image.tobytes() for image in many}
 
 
-def test_more_than_there_is_gives_what_there_is():
+def test_oversized_request_returns_the_full_dataset():
     assert len(load("offline", 10**6, 10**6).train) == len(load("offline").train)
 
 
-def test_groups_give_the_images_of_any_indices_by_domain():
+def test_groups_gathers_samples_by_domain():
     split = load("offline", 50, 10).train
     flat = [image for images in split.images for image in images]
     indices = np.random.default_rng(0).permutation(len(split))[:120]
@@ -99,7 +101,7 @@ def test_groups_give_the_images_of_any_indices_by_domain():
 
 
 @pytest.mark.parametrize("name", [name for name in CATALOGUE if name not in SHIPPED])
-def test_every_public_dataset_loads_from_files_in_its_own_format(everything, name):
+def test_every_public_dataset_loads_from_files_in_its_own_format(all_datasets, name):
     size = max(domain.classes for domain in CATALOGUE[name])
     dataset = load(name, size, size)
     assert_well_formed(dataset)
@@ -109,14 +111,14 @@ def test_every_public_dataset_loads_from_files_in_its_own_format(everything, nam
     assert available(name)[0]
 
 
-def test_five_is_the_papers_order_with_fifty_classes(everything):
+def test_five_is_the_papers_order_with_fifty_classes(all_datasets):
     dataset = load("five", 20, 10)
     assert dataset.domains == ("cifar10", "mnist", "fmnist", "svhn", "notmnist")
     assert dataset.num_classes == 50
     assert {(d.train_size, d.test_size) for d in CATALOGUE["five"]} == {(20_000, 2_000)}
 
 
-def test_four_is_the_papers_order_with_37_classes(everything):
+def test_four_is_the_papers_order_with_37_classes(all_datasets):
     dataset = load("four", 20, 10)
     assert dataset.domains == ("mnist_m", "fmnist", "cinic10", "mmafedb")
     assert dataset.classes == (10, 10, 10, 7) and dataset.num_classes == 37
@@ -126,7 +128,7 @@ def test_four_is_the_papers_order_with_37_classes(everything):
     assert [d.size(False) for d in CATALOGUE["four"]] == [2_500, 2_500, 2_500, 2_499]
 
 
-def test_dtd_has_47_classes_in_one_size(everything):
+def test_dtd_has_47_classes_in_one_size(all_datasets):
     dataset = load("dtd", 94, 47)
     assert dataset.num_classes == 47 and dataset.train.images[0].shape == (94, 224, 224, 3)
     assert (CATALOGUE["dtd"][0].train_size, CATALOGUE["dtd"][0].test_size) == (3_760, 1_880)
@@ -144,8 +146,8 @@ def test_dtd_has_47_classes_in_one_size(everything):
         ("dtd", (), "188 training images", "3,760"),
     ],
 )
-def test_files_with_fewer_images_than_needed_are_one_line(
-    everything, root, monkeypatch, name, arguments, there, size
+def test_too_few_images_raise_a_one_line_error(
+    all_datasets, root, monkeypatch, name, arguments, there, size
 ):
     monkeypatch.setitem(CATALOGUE, "mmafedb", CATALOGUE["four"][3:])
     with pytest.raises(DataUnavailable, match=rf"holds {there}; {size} are needed") as caught:
@@ -153,32 +155,32 @@ def test_files_with_fewer_images_than_needed_are_one_line(
     assert "\n" not in str(caught.value) and str(root) in str(caught.value)
 
 
-def test_a_rare_class_gives_all_it_has_and_is_told(root, caplog):
+def test_rare_class_is_kept_in_full_with_a_warning(root, caplog):
     tiny.mmafedb(root / "mmafedb", per_class=6, rare=2)
     domain = Domain("mmafedb", 7, 30, 30, "", whole=False)
     for train in (True, False):
         caplog.clear()
-        images, labels = catalogue._domain(domain, train, 0)
+        images, labels = catalogue._load_domain(domain, train, 0)
         assert np.bincount(labels).tolist() == [4, 2, 4, 4, 4, 4, 4] and len(images) == 26
         assert "26 of 28" in caplog.text and "2 of class 1 (4 wanted)" in caplog.text
 
 
-def test_an_empty_class_is_one_line(everything, root):
+def test_empty_class_is_rejected(all_datasets, root):
     for file in (root / "cinic10" / "train" / "frog").iterdir():
         file.unlink()
-    with pytest.raises(DataUnavailable, match=r"holds 27 .*, none of 1 of its 10 classes; 10 are"):
-        catalogue._domain(CATALOGUE["four"][2], True, 10)
+    with pytest.raises(DataUnavailable, match=r"holds 27 .*, with 1 of 10 classes empty; 10 are"):
+        catalogue._load_domain(CATALOGUE["four"][2], True, 10)
 
 
-def test_a_subset_is_balanced_even_of_exactly_its_size(root):
+def test_subset_is_balanced_when_its_size_equals_the_source(root):
     tiny.mmafedb(root / "mmafedb", per_class=6, rare=13)  # 49 images
     domain = Domain("mmafedb", 7, 49, 49, "", whole=False)
-    images, labels = catalogue._domain(domain, True, 0)
+    images, labels = catalogue._load_domain(domain, True, 0)
     assert np.bincount(labels).tolist() == [6, 7, 6, 6, 6, 6, 6] and len(images) == 43
 
 
 @pytest.mark.parametrize("name", [name for name in CATALOGUE if name not in SHIPPED])
-def test_absent_data_is_one_line_and_available_agrees(root, name):
+def test_missing_dataset_is_reported_by_load_and_available(root, name):
     there, text = available(name)
     assert not there and "\n" not in text
     assert str(root) in text or f"fedscale data fetch {name}" in text
@@ -188,14 +190,14 @@ def test_absent_data_is_one_line_and_available_agrees(root, name):
 
 
 @pytest.mark.parametrize("name", SHIPPED)
-def test_what_is_shipped_is_always_available(root, name):
+def test_bundled_datasets_are_always_available(root, name):
     assert available(name)[0]
 
 
 @pytest.mark.parametrize("call", [load, available])
 def test_an_unknown_name_lists_the_known_ones(call):
     with pytest.raises(
-        ValueError, match=r"data\.name='imagenet' is unknown; allowed: offline, five"
+        ValueError, match=r"data\.name='imagenet' is unknown; choose from offline, five"
     ):
         call("imagenet")
 
@@ -204,27 +206,29 @@ def test_an_unknown_name_lists_the_known_ones(call):
     ("sizes", "words"),
     [((5, 0), "data.train_size=5: fashion has 10 classes"), ((0, -1), "data.test_size=-1")],
 )
-def test_a_size_that_leaves_a_class_empty_is_one_line(sizes, words):
+def test_size_that_leaves_a_class_empty_is_rejected(sizes, words):
     with pytest.raises(ValueError, match=words) as caught:
         load("offline", *sizes)
     assert "\n" not in str(caught.value)
 
 
-@pytest.mark.skipif(sources.find("fmnist") is None, reason="the full Fashion-MNIST is not here")
+@pytest.mark.skipif(
+    sources.find("fmnist") is None, reason="the full Fashion-MNIST is not installed"
+)
 def test_fashion_mnist_in_full():
     dataset = load("fmnist")
     assert len(dataset.train) == 60_000 and len(dataset.test) == 10_000
     assert np.all(np.bincount(dataset.train.labels) == 6_000)
     small = load("fmnist", 6_000, 1_000)
     shipped = load("offline")
-    for mine, theirs in ((small.train, shipped.train), (small.test, shipped.test)):
-        order = np.argsort(mine.labels, kind="stable")
-        assert np.array_equal(mine.images[0][order], theirs.images[0])
+    for actual, expected in ((small.train, shipped.train), (small.test, shipped.test)):
+        order = np.argsort(actual.labels, kind="stable")
+        assert np.array_equal(actual.images[0][order], expected.images[0])
 
 
 def test_importing_the_catalogue_is_light():
     code = (
-        "import sys, fedscale.data.check, fedscale.data.partition; "
+        "import sys, fedscale.data.check, fedscale.data.partitioning; "
         "print([m for m in ('torch','torchvision','sklearn','scipy','PIL','matplotlib','filelock')"
         " if m in sys.modules])"
     )
@@ -234,24 +238,24 @@ def test_importing_the_catalogue_is_light():
 
 
 @pytest.mark.parametrize("name", ["fashion", "scenes"])
-def test_validation_takes_the_place_of_the_test_images(name):
+def test_validation_split_replaces_the_test_split(name):
     data = load(name, 200, 40)
-    found = data.validating(0.2)
-    assert len(found.train) + len(found.test) == len(data.train)
+    held_out_data = data.validating(0.2)
+    assert len(held_out_data.train) + len(held_out_data.test) == len(data.train)
     for label in range(data.num_classes):
         count = (data.train.labels == label).sum()
-        assert (found.test.labels == label).sum() == round(0.2 * count)
+        assert (held_out_data.test.labels == label).sum() == round(0.2 * count)
     seen = np.zeros(len(data.train), int)
-    for split in (found.train, found.test):
+    for split in (held_out_data.train, held_out_data.test):
         for positions, images in split.groups(np.arange(len(split))):
             assert len(positions) == len(images)
         seen[split.rows] += 1
         assert (split.labels == data.train.labels[split.rows]).all()
     assert (seen == 1).all()
-    assert np.array_equal(found.test.rows, data.validating(0.2).test.rows)
+    assert np.array_equal(held_out_data.test.rows, data.validating(0.2).test.rows)
 
 
-def test_a_setting_that_came_later_leaves_the_names_of_runs():
+def test_default_validation_setting_does_not_change_run_ids():
     run = preset("fedavg")
     held_out = run.replace({"data.validation": 0.1})
     assert (

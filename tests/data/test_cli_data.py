@@ -11,7 +11,7 @@ from fedscale.data import catalogue, check, download, formats, layouts, sources
 from fedscale.sweep.options import run_command
 from tests.support import tiny_datasets as tiny
 
-HERE = sources.find("fmnist")  # before the fixture hides it
+FMNIST_FOLDER = sources.find("fmnist")  # before the fixture hides it
 
 
 @pytest.fixture(autouse=True)
@@ -20,18 +20,20 @@ def root(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     fmnist = replace(layouts.SOURCES["fmnist"], system=())
     monkeypatch.setitem(layouts.SOURCES, "fmnist", fmnist)
-    monkeypatch.setattr(sources, "remote", lambda kind: [("x", [(tmp_path / "absent").as_uri()], "0")])
+    monkeypatch.setattr(
+        sources, "remote", lambda kind: [("x", [(tmp_path / "absent").as_uri()], "0")]
+    )
     return tmp_path / "my data"
 
 
 @pytest.fixture
 def published(monkeypatch):
-    """The tiny files are what is published; the datasets are as small."""
+    """Return a function that registers tiny files as a dataset's official version."""
 
     def publish(name, sizes, files=None):
         source = replace(layouts.SOURCES[name], published=sizes)
         monkeypatch.setitem(layouts.SOURCES, name, source)
-        whole = catalogue._whole(name)
+        whole = catalogue._full_domain(name)
         monkeypatch.setitem(catalogue.CATALOGUE, name, (whole,))
         sums = {f.name: hashlib.md5(f.read_bytes()).hexdigest() for f in files or []}
         monkeypatch.setattr(check, "checksums", lambda kind: sums)
@@ -52,9 +54,7 @@ def fedscale(capsys):
 # fetch
 
 
-def test_fetch_prints_where_a_downloaded_source_lies_and_downloads_once(
-    root, fedscale, monkeypatch, tmp_path
-):
+def test_fetch_downloads_once_and_prints_the_location(root, fedscale, monkeypatch, tmp_path):
     tiny.svhn(tmp_path / "origin")
     files = sorted((tmp_path / "origin").iterdir())
     listing = [(f.name, [f.as_uri()], hashlib.md5(f.read_bytes()).hexdigest()) for f in files]
@@ -67,7 +67,7 @@ def test_fetch_prints_where_a_downloaded_source_lies_and_downloads_once(
     assert calls == ["SVHN"]
 
 
-def test_fetch_of_a_composite_says_for_each_source_where_it_lies_or_how_to_get_it(root, fedscale):
+def test_fetch_reports_each_source_of_a_composite_dataset(root, fedscale):
     tiny.mnist(root / "fmnist")
     status, out, err = fedscale("fetch", "four", "offline")
     assert status == 1
@@ -82,7 +82,7 @@ def test_fetch_of_a_composite_says_for_each_source_where_it_lies_or_how_to_get_i
     assert fedscale("fetch", "offline") == (0, shipped, [])
 
 
-def test_fetch_of_mnist_m_makes_it_of_photographs_where_there_are_some(root, fedscale):
+def test_fetch_generates_mnist_m_from_local_photographs(root, fedscale):
     tiny.mnist(root / "mnist")
     (root / "photographs").mkdir()
     assert fedscale("fetch", "mnist_m") == (0, [f"mnist_m: {root / 'photographs'}"], [])
@@ -93,7 +93,7 @@ def test_an_unknown_name_lists_the_allowed_ones(fedscale, command):
     status, out, err = fedscale(command, "offline", "imagenet")
     assert (status, out) == (2, [])
     assert err == [
-        "error: NAME=imagenet: unknown; allowed: offline, five, four, fashion, scenes, mnist, "
+        "error: NAME=imagenet: unknown; choose from offline, five, four, fashion, scenes, mnist, "
         "fmnist, cifar10, cifar100, svhn, dtd, shakespeare, notmnist, mnist_m, cinic10, mmafedb"
     ]
     assert fedscale(command)[0] == 2
@@ -102,7 +102,7 @@ def test_an_unknown_name_lists_the_allowed_ones(fedscale, command):
 # check
 
 
-def test_check_of_what_ships(fedscale):
+def test_check_passes_for_bundled_datasets(fedscale):
     status, out, err = fedscale("check", "offline")
     assert status == 0 and not err
     assert [line.split(": ok: ")[0] for line in out] == [
@@ -120,16 +120,16 @@ def test_check_compares_counts_and_checksums_of_the_unpacked_files(
     tiny.mnist(root / "mnist", packed=packed)
     published("mnist", (20, 20), (tmp_path / "plain").iterdir())
     both = "(28x28, 10 classes of 2)"
-    text = f"train 20 {both}, test 20 {both}; MD5 as published, in {root / 'mnist'}"
+    text = f"train 20 {both}, test 20 {both}; MD5 verified, in {root / 'mnist'}"
     assert fedscale("check", "mnist") == (0, [f"mnist: ok: {text}"], [])
     tiny.mnist(root / "mnist", packed=packed, seed=1)
     status, [line], _ = fedscale("check", "mnist")
     assert status == 1
     assert line.startswith("mnist: ") and "ok" not in line
-    assert line.count("is not as published (MD5)") == 4
+    assert line.count("has the wrong MD5") == 4
 
 
-def test_check_of_fewer_images_than_published(root, fedscale, published):
+def test_check_reports_missing_images(root, fedscale, published):
     tiny.mnist(root / "mnist")
     published("mnist", (21, 20))
     status, [line], _ = fedscale("check", "mnist")
@@ -155,10 +155,10 @@ def test_check_opens_every_file(root, fedscale):
     assert fedscale("check", "mmafedb")[0] == 0
     (root / "mmafedb" / "test" / "happy" / "0005.jpg").write_bytes(b"\xff\xd8 cut")
     status, [line], _ = fedscale("check", "mmafedb")
-    assert status == 1 and "happy/0005.jpg is not a whole picture" in line
+    assert status == 1 and "happy/0005.jpg is not a valid image" in line
 
 
-def test_check_of_a_composite_says_what_its_subsets_will_have(root, fedscale, monkeypatch):
+def test_check_reports_subset_sizes_of_a_composite_dataset(root, fedscale, monkeypatch):
     tiny.mmafedb(root / "mmafedb", per_class=6, rare=2)
     tiny.notmnist(root / "notmnist")
     domains = catalogue._subset("mmafedb", 30, 30), catalogue._subset("notmnist", 200, 20)
@@ -166,9 +166,9 @@ def test_check_of_a_composite_says_what_its_subsets_will_have(root, fedscale, mo
     status, out, _ = fedscale("check", "five")
     assert status == 1
     assert out[0].startswith("five/mmafedb: ok: train 38 (48x48, 7 classes of 2 to 6), of which a")
-    assert "a balanced subset has 26 of 28 training images, there being only 2 of class 1" in out[0]
+    assert "subset has 26 of 28 training images, because there are only 2 of class 1" in out[0]
     assert out[1].startswith("five/notmnist: holds 180 training images; 200 are needed: train 180")
-    assert "beside 1 unreadable files" in out[1]
+    assert "plus 1 unreadable files" in out[1]
 
 
 def test_check_downloads_nothing(fedscale, monkeypatch):
@@ -178,9 +178,9 @@ def test_check_downloads_nothing(fedscale, monkeypatch):
     assert all(": missing: put " in line for line in out)
 
 
-@pytest.mark.skipif(HERE is None, reason="the full Fashion-MNIST is not here")
+@pytest.mark.skipif(FMNIST_FOLDER is None, reason="the full Fashion-MNIST is not installed")
 def test_known_checksums_are_those_of_the_full_fashion_mnist():
     sums = download.checksums("FashionMNIST")
     assert len(sums) == 4
     for file, digest in sums.items():
-        assert hashlib.md5(formats.unpacked(HERE / file)).hexdigest() == digest
+        assert hashlib.md5(formats.unpacked(FMNIST_FOLDER / file)).hexdigest() == digest

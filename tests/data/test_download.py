@@ -1,10 +1,11 @@
-"""Downloads over HTTP: one between many processes, and none that broke off is ever read."""
+"""HTTP downloads: concurrent processes download once, and partial files are never read."""
 
 import contextlib
 import hashlib
 import http.server
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tarfile
@@ -23,7 +24,7 @@ from tests.support import tiny_datasets as tiny
 
 
 class Server:
-    """Serves a folder on localhost, counts requests, and breaks off or stalls when told to."""
+    """A local file server that logs requests and can truncate or stall its responses."""
 
     def __init__(self, folder: Path) -> None:
         server, self.requests, self.behave = self, [], "whole"
@@ -47,7 +48,7 @@ class Server:
                 self.wfile.flush()
                 if server.behave == "stall":
                     server.stalled.set()
-                    server.go_on.wait(60)
+                    server.resume.wait(60)
                 if server.behave in ("whole", "slow"):
                     time.sleep(0.2 if server.behave == "slow" else 0)
                     self.wfile.write(content[len(content) // 2 :])
@@ -61,7 +62,7 @@ class Server:
             def log_message(self, *args):
                 pass
 
-        self.stalled, self.go_on = threading.Event(), threading.Event()
+        self.stalled, self.resume = threading.Event(), threading.Event()
         self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
         self.address = f"http://127.0.0.1:{self.server.server_port}/"
@@ -82,7 +83,7 @@ def svhn(tmp_path, monkeypatch):
     ]
     monkeypatch.setattr(sources, "remote", lambda kind: listing)
     yield server, listing, content, tmp_path / "my data"
-    server.go_on.set()
+    server.resume.set()
     server.server.shutdown()
     server.server.server_close()
 
@@ -94,7 +95,7 @@ def start(listing, code: str) -> subprocess.Popen:
     )
 
 
-def test_processes_that_start_together_download_once_between_them(svhn):
+def test_concurrent_processes_download_once(svhn):
     server, listing, content, root = svhn
     server.behave = "slow"
     code = (
@@ -114,7 +115,7 @@ def test_processes_that_start_together_download_once_between_them(svhn):
 
 
 @pytest.mark.parametrize("behave", ["cut", "chunks"])
-def test_a_download_that_breaks_off_is_one_line_and_is_fetched_again(svhn, behave):
+def test_interrupted_download_fails_cleanly_and_can_be_retried(svhn, behave):
     server, _, content, root = svhn
     server.behave = behave
     with pytest.raises(DataUnavailable, match="download failed") as caught:
@@ -136,19 +137,22 @@ def test_a_killed_download_is_not_read_and_is_fetched_again(svhn):
     remains = [path for path in root.glob(".svhn-*") if path.is_dir()]
     assert remains and sources.find("svhn") is None
     server.behave = "whole"
-    server.go_on.set()
+    server.resume.set()
     assert np.array_equal(sources.load("svhn", True)[0], content[True][0])
     assert not any(path.exists() for path in remains)
 
 
-def test_the_next_address_is_tried_and_the_sizes_are_told(svhn, tmp_path):
+def test_download_falls_back_to_a_mirror_and_reports_the_size(svhn, tmp_path):
     [(file, [address], md5), _] = svhn[1]
-    told = []
-    download(tmp_path / file, ["http://127.0.0.1:9/", address], md5, told.append)
-    size = (tmp_path / file).stat().st_size / 2**20
-    assert told == [f"downloading {file} ({size:,.1f} MiB)"]
-    with pytest.raises(OSError, match=r"127\.0\.0\.1:9/.*; .*MD5 is .*, expected 0"):
-        download(tmp_path / file, ["http://127.0.0.1:9/", address], "0", told.append)
+    messages = []
+    with socket.socket() as closed:  # Bound but not listening, so connections are refused.
+        closed.bind(("127.0.0.1", 0))
+        refused = f"http://127.0.0.1:{closed.getsockname()[1]}/"
+        download(tmp_path / file, [refused, address], md5, messages.append)
+        size = (tmp_path / file).stat().st_size / 2**20
+        assert messages == [f"downloading {file} ({size:,.1f} MiB)"]
+        with pytest.raises(OSError, match=rf"{refused}.*; .*MD5 is .*, expected 0"):
+            download(tmp_path / file, [refused, address], "0", messages.append)
 
 
 @pytest.mark.parametrize(
@@ -160,9 +164,7 @@ def test_the_next_address_is_tried_and_the_sizes_are_told(svhn, tmp_path):
         ("mnist_m", tiny.mnist_m_tensors, "processed/"),
     ],
 )
-def test_an_archive_of_folders_is_unpacked_as_far_as_it_is_read(
-    tmp_path, monkeypatch, name, write, top
-):
+def test_only_required_folders_are_extracted(tmp_path, monkeypatch, name, write, top):
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path / "data"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     write(tmp_path / "origin")
@@ -175,7 +177,7 @@ def test_an_archive_of_folders_is_unpacked_as_far_as_it_is_read(
         for evil in ("../../images/evil.png", "/../train/frog/evil.png", "train/frog/../../evil"):
             tar.addfile(tarfile.TarInfo(evil))
         link = tarfile.TarInfo("train/frog/evil.png")
-        link.type, link.linkname = tarfile.SYMTYPE, "/etc/passwd"
+        link.type, link.linkname = tarfile.SYMTYPE, str(tmp_path / "origin" / "readme")
         tar.addfile(link)
     listing = [
         (archive.name, [archive.as_uri()], hashlib.md5(archive.read_bytes()).hexdigest()),
@@ -183,13 +185,13 @@ def test_an_archive_of_folders_is_unpacked_as_far_as_it_is_read(
     monkeypatch.setattr(sources, "remote", lambda kind: listing)
     folder = sources.fetch(name)
     assert folder == tmp_path / "data" / name
-    found = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
+    extracted = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
     origin = tmp_path / "origin"
-    there = {str(path.relative_to(origin)) for path in origin.rglob("*") if path.is_file()}
+    archived = {str(path.relative_to(origin)) for path in origin.rglob("*") if path.is_file()}
     form = SOURCES[name].forms[0]
-    assert found == {
+    assert extracted == {
         path
-        for path in there
+        for path in archived
         if path.startswith(tuple(part for part in form if part.endswith("/"))) or path in form
         if "/." not in path
     }
@@ -197,7 +199,7 @@ def test_an_archive_of_folders_is_unpacked_as_far_as_it_is_read(
     assert not list(tmp_path.rglob("*evil*"))
 
 
-def test_a_file_that_is_no_archive_takes_its_own_name(tmp_path):
+def test_plain_file_is_moved_unchanged(tmp_path):
     (tmp_path / "into").mkdir()
     (tmp_path / "a.mat").write_bytes(b"x")
     unpack(tmp_path / "a.mat", tmp_path / "into", ["a.mat"])

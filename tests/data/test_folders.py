@@ -1,4 +1,4 @@
-"""Datasets that lie as folders of pictures, read as torchvision reads them, and MNIST-M."""
+"""Image-folder datasets, compared with torchvision's readers, and MNIST-M."""
 
 import os
 import pickle
@@ -19,55 +19,57 @@ from tests.support import tiny_datasets as tiny
 def root(tmp_path, monkeypatch):
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path / "data"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(sources, "remote", lambda kind: [("x", [(tmp_path / "absent").as_uri()], "0")])
+    monkeypatch.setattr(
+        sources, "remote", lambda kind: [("x", [(tmp_path / "absent").as_uri()], "0")]
+    )
     return tmp_path / "data"
 
 
-def assert_same(found, images, labels):
-    assert found[0].dtype == np.uint8 and found[1].dtype == np.int64
-    assert np.array_equal(found[0], images) and np.array_equal(found[1], labels)
+def assert_same(loaded, images, labels):
+    assert loaded[0].dtype == np.uint8 and loaded[1].dtype == np.int64
+    assert np.array_equal(loaded[0], images) and np.array_equal(loaded[1], labels)
 
 
 # CINIC-10 and MMAFEDB
 
 
 @pytest.mark.parametrize("folder", ["cinic10", "CINIC-10"])
-def test_cinic_10_is_what_torchvisions_image_folder_reads(root, folder):
+def test_cinic10_matches_torchvision(root, folder):
     content = tiny.cinic10(root / folder)
     for junk in (".DS_Store", "Thumbs.db"):
         (root / folder / "train" / "frog" / junk).write_bytes(b"junk")
     for train, split in ((True, "train"), (False, "test")):
-        found = sources.load("cinic10", train)
-        assert_same(found, *content[train])
+        loaded = sources.load("cinic10", train)
+        assert_same(loaded, *content[train])
         oracle = datasets.ImageFolder(str(root / folder / split))
-        assert [label for _, label in oracle.samples] == found[1].tolist()
-        assert np.array_equal(found[0][7], np.asarray(oracle[7][0]))
+        assert [label for _, label in oracle.samples] == loaded[1].tolist()
+        assert np.array_equal(loaded[0][7], np.asarray(oracle[7][0]))
         assert oracle.classes == list(tiny.CINIC10)
 
 
-def test_hidden_files_are_not_pictures(root):
+def test_hidden_files_are_ignored(root):
     content = tiny.cinic10(root / "cinic10")
     (root / "cinic10" / "test" / "frog" / "._0001.png").write_bytes(b"junk")
     assert_same(sources.load("cinic10", False), *content[False])
 
 
-def test_only_the_pictures_of_the_balanced_subset_are_opened(root, monkeypatch):
+def test_only_images_of_the_subset_are_opened(root, monkeypatch):
     images, labels = tiny.cinic10(root / "cinic10", per_class=5)[True]
     opened = []
     picture = folders.picture
     monkeypatch.setattr(folders, "picture", lambda p, side: opened.append(p) or picture(p, side))
-    found = sources.read("cinic10", True, 20)
-    assert len(opened) == len(set(opened)) == 20 and found.there == 50
+    loaded = sources.read("cinic10", True, 20)
+    assert len(opened) == len(set(opened)) == 20 and loaded.there == 50
     chosen = balanced(labels, 20)
-    assert_same(found, images[chosen], labels[chosen])
+    assert_same(loaded, images[chosen], labels[chosen])
     smaller = sources.load("cinic10", True, 10)[0]
-    assert {x.tobytes() for x in smaller} <= {x.tobytes() for x in found.images}
+    assert {x.tobytes() for x in smaller} <= {x.tobytes() for x in loaded.images}
 
 
-def test_pictures_of_another_size_are_named(root):
+def test_size_mismatch_error_names_the_image(root):
     tiny.cinic10(root / "cinic10")
     Image.new("RGB", (31, 32)).save(root / "cinic10" / "train" / "frog" / "0001.png")
-    with pytest.raises(DataUnavailable, match=r"frog/0001\.png is 31x32, 0000\.png 32x32"):
+    with pytest.raises(DataUnavailable, match=r"frog/0001\.png is 31x32, but 0000\.png is 32x32"):
         sources.load("cinic10", True)
 
 
@@ -84,10 +86,10 @@ def test_mmafedb_has_seven_emotions_in_one_size_gray_or_not(root):
     assert np.array_equal(images[-1], np.asarray(oracle[-1][0]))  # 48x48 as it is
 
 
-def test_a_rare_class_gives_all_it_has(root):
+def test_rare_class_is_kept_in_full(root):
     tiny.mmafedb(root / "mmafedb", per_class=6, rare=2)
-    images, labels, there = sources.read("mmafedb", True, 35)
-    assert np.bincount(labels).tolist() == [5, 2, 5, 5, 5, 5, 5] and there == 38
+    images, labels, total = sources.read("mmafedb", True, 35)
+    assert np.bincount(labels).tolist() == [5, 2, 5, 5, 5, 5, 5] and total == 38
     assert len(images) == len(labels)
 
 
@@ -102,7 +104,7 @@ def test_a_class_folder_that_is_missing_is_named(root):
 
 
 @pytest.mark.parametrize("folder", ["dtd", "dtd/dtd"])
-def test_dtd_is_what_torchvision_reads_from_the_same_files(root, folder):
+def test_dtd_matches_torchvision(root, folder):
     lists = tiny.dtd(root / "dtd" / "dtd")
     images, labels = sources.load("dtd", True)
     assert images.shape == (47 * 4, 224, 224, 3)
@@ -123,19 +125,19 @@ def test_dtd_is_what_torchvision_reads_from_the_same_files(root, folder):
     assert len(lists["test1"]) == len(test_images) == 94
 
 
-def test_squares_are_what_torchvision_resizes_and_crops(tmp_path):
+def test_resize_and_crop_match_torchvision(tmp_path):
     pixels = np.add.outer(np.arange(300), np.arange(400))[..., None] * [1, 2, 3] % 256 // 64 * 64
     smooth = Image.fromarray(pixels.astype(np.uint8)).resize((60, 45)).resize((400, 300))
     smooth.save(tmp_path / "x.png")
-    mine = folders.picture(tmp_path / "x.png", 224)
+    actual = folders.picture(tmp_path / "x.png", 224)
     steps = [transforms.Resize(224, transforms.InterpolationMode.BICUBIC)]
-    theirs = np.asarray(transforms.Compose([*steps, transforms.CenterCrop(224)])(smooth))
-    assert mine.shape == theirs.shape == (224, 224, 3)
-    assert np.abs(mine.astype(int) - theirs).mean() < 1.0  # they round the size before the crop
+    expected = np.asarray(transforms.Compose([*steps, transforms.CenterCrop(224)])(smooth))
+    assert actual.shape == expected.shape == (224, 224, 3)
+    assert np.abs(actual.astype(int) - expected).mean() < 1.0  # they round the size before the crop
 
 
 @pytest.mark.parametrize("line", ["../../secret.jpg", "a/b/c.jpg", "nothing", "/x.jpg", "a/.."])
-def test_a_line_of_dtds_lists_that_leaves_its_folder_is_refused(root, line):
+def test_invalid_path_in_a_dtd_list_is_rejected(root, line):
     tiny.dtd(root / "dtd")
     with (root / "dtd" / "labels" / "test1.txt").open("a") as file:
         file.write(line + "\n")
@@ -172,7 +174,7 @@ def test_mnist_m_as_tensors(root, folder, zipped):
 
 
 @pytest.mark.parametrize("line", ["0001.png 10", "../0001.png 3", "0001.png", " 3", "x.png -1"])
-def test_a_line_of_mnist_ms_lists_that_is_none_is_refused(root, line):
+def test_malformed_mnist_m_label_line_is_rejected(root, line):
     tiny.mnist_m(root / "mnist_m")
     with (root / "mnist_m" / "mnist_m_train_labels.txt").open("a") as file:
         file.write(line + "\n")
@@ -180,7 +182,7 @@ def test_a_line_of_mnist_ms_lists_that_is_none_is_refused(root, line):
         sources.load("mnist_m", True)
 
 
-def test_tensors_that_call_something_are_refused(root):
+def test_tensor_file_cannot_execute_code(root):
     class Evil:
         def __reduce__(self):
             return os.mkdir, (str(root / "called"),)
@@ -207,7 +209,7 @@ def test_tensors_that_call_something_are_refused(root):
         (lambda t: (t.zeros(2, 28, 28, 3, dtype=t.uint8), t.zeros(3).long()), "2 images and 3"),
     ],
 )
-def test_tensors_of_another_kind_are_refused(root, content, words):
+def test_tensors_with_wrong_shape_or_dtype_are_rejected(root, content, words):
     import torch
 
     tiny.mnist_m_tensors(root / "mnist_m")
@@ -216,14 +218,14 @@ def test_tensors_of_another_kind_are_refused(root, content, words):
         sources.load("mnist_m", True)
 
 
-def test_a_pickle_of_mnist_m_is_not_read_and_the_line_says_so(root):
+def test_pickled_mnist_m_is_rejected_with_an_explanation(root):
     (root / "mnist_m").mkdir(parents=True)
     (root / "mnist_m" / "keras_mnistm.pkl.gz").write_bytes(b"")
     with pytest.raises(DataUnavailable, match="a pickle is not read"):
         sources.load("mnist_m", True)
 
 
-# MNIST-M, made
+# Generated MNIST-M
 
 
 @pytest.fixture
@@ -261,16 +263,16 @@ def test_mnist_m_is_made_of_mnist_and_photographs(root, photographs):
     assert len(used[True]) > 5
 
 
-def test_a_smaller_made_subset_lies_inside_a_larger_one(root, photographs):
+def test_generated_subsets_are_nested(root, photographs):
     labels = tiny.mnist(root / "mnist", per_class=3)[True][1]
     images = sources.load("mnist_m", True)[0]
-    few, few_labels, there = sources.read("mnist_m", True, 20)
+    few, few_labels, total = sources.read("mnist_m", True, 20)
     chosen = balanced(labels, 20)
     assert_same((few, few_labels), images[chosen], labels[chosen])
-    assert there == 30
+    assert total == 30
 
 
-def test_its_own_files_go_before_photographs(root, photographs):
+def test_mnist_m_files_take_precedence_over_generation(root, photographs):
     tiny.mnist(root / "mnist")
     assert sources.find("mnist_m") == photographs
     content = tiny.mnist_m(root / "mnist_m")
@@ -280,15 +282,15 @@ def test_its_own_files_go_before_photographs(root, photographs):
 
 def test_photographs_without_mnist_ask_for_mnist(root, photographs):
     assert sources.find("mnist_m") is None
-    with pytest.raises(DataUnavailable, match=r"^mnist is not here"):
+    with pytest.raises(DataUnavailable, match=r"^mnist was not found"):
         sources.load("mnist_m", True)
 
 
 @pytest.mark.parametrize(
     ("count", "size", "words"),
-    [(0, (30, 30), "holds 0 photographs"), (1, (30, 30), "holds 1"), (3, (27, 99), "is 27x99")],
+    [(0, (30, 30), "found 0 photographs"), (1, (30, 30), "found 1"), (3, (27, 99), "is 27x99")],
 )
-def test_too_few_or_too_small_photographs_are_one_line(root, count, size, words):
+def test_too_few_or_too_small_photographs_are_rejected(root, count, size, words):
     tiny.mnist(root / "mnist")
     tiny.pictures(root / "photographs", count, np.random.default_rng(0), size)
     with pytest.raises(DataUnavailable, match=words) as caught:
@@ -301,11 +303,11 @@ def test_blending_a_black_photograph_gives_the_digit(root):
     for number in range(2):
         (root / "black").mkdir(exist_ok=True)
         Image.new("L", (40, 40)).save(root / "black" / f"{number}.JPG")
-    found = mnist_m.blended(root / "mnist", root / "black", True, 0)
-    assert np.array_equal(found.images, np.repeat(content[True][0][..., None], 3, axis=-1))
+    loaded = mnist_m.blended(root / "mnist", root / "black", True, 0)
+    assert np.array_equal(loaded.images, np.repeat(content[True][0][..., None], 3, axis=-1))
 
 
-def test_the_layouts_name_what_they_hold():
+def test_every_source_has_installation_instructions():
     for name, source in layouts.SOURCES.items():
         line = sources.how_to_get(name)
         assert "\n" not in line and line.startswith("put ") and source.about

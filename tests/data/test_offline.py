@@ -1,4 +1,4 @@
-"""The four shipped or computed domains: what they are, and that they stay what they are."""
+"""The four bundled image domains: contents and reproducibility."""
 
 import hashlib
 import subprocess
@@ -30,9 +30,9 @@ def test_shapes_types_and_balance(domain, train):
     images, labels = domain(train)
     assert images.shape == (size, side, side, 3) and images.dtype == np.uint8
     assert labels.shape == (size,) and labels.dtype == np.int64
-    held = np.bincount(labels)
-    assert len(held) == 10
-    assert np.ptp(held) == 0 or (domain in (offline.digits, offline.digits_m) and not train)
+    counts = np.bincount(labels)
+    assert len(counts) == 10
+    assert np.ptp(counts) == 0 or (domain in (offline.digits, offline.digits_m) and not train)
 
 
 @pytest.mark.parametrize("domain", SIZES)
@@ -62,21 +62,21 @@ def test_digits_are_all_of_scikit_learns_scans_upscaled_bilinearly():
     scans = {scan.astype(np.uint8).tobytes() for scan in bunch.images}
     assert len(images) == len(bunch.images) == 1797 and len(scans) == 1797
     expected = zoom(bunch.images, (1, 4, 4), order=1, mode="nearest", grid_mode=True) * 255 / 16
-    order, theirs = np.lexsort(small.reshape(1797, -1).T), expected.round()
-    coarse = theirs.reshape(-1, 8, 4, 8, 4).mean(axis=(2, 4))
+    order, rounded = np.lexsort(small.reshape(1797, -1).T), expected.round()
+    coarse = rounded.reshape(-1, 8, 4, 8, 4).mean(axis=(2, 4))
     again = np.lexsort(coarse.reshape(1797, -1).T)
-    difference = images[order].astype(int) - theirs[again]
+    difference = images[order].astype(int) - rounded[again]
     assert np.abs(difference).max() <= 1
 
 
-def _places(photograph, image, pixels):
+def _matching_crops(photograph, image, pixels):
     """Corners of the 32x32 crops that agree with an image in some pixels."""
     height, width = photograph.shape[0] - 31, photograph.shape[1] - 31
-    fits = np.ones((height, width), bool)
+    corners = np.argwhere(np.ones((height, width), bool))
     for row, column in pixels:
-        shifted = photograph[row : row + height, column : column + width]
-        fits &= (shifted == image[row, column]).all(axis=2)
-    return np.argwhere(fits).tolist()
+        values = photograph[corners[:, 0] + row, corners[:, 1] + column]
+        corners = corners[(values == image[row, column]).all(axis=1)]
+    return corners.tolist()
 
 
 def test_digits_m_is_the_digit_blended_by_absolute_difference():
@@ -94,7 +94,7 @@ def test_digits_m_is_the_digit_blended_by_absolute_difference():
             photograph, row, column = next(
                 (photograph, *place)
                 for photograph in photographs
-                for place in _places(photograph, image, np.argwhere(black)[:60])
+                for place in _matching_crops(photograph, image, np.argwhere(black)[:60])
             )
             crop = photograph[row : row + 32, column : column + 32].astype(int)
             assert np.array_equal(np.abs(crop - digit), image)
@@ -113,7 +113,7 @@ def test_glyph_fonts_are_disjoint_and_have_the_letters():
         assert set(map(ord, offline.LETTERS)) <= set(font.getBestCmap())
 
 
-def test_glyphs_as_rendered_here_are_those_of_the_sheet():
+def test_rendered_glyphs_match_the_bundled_sheet():
     """Exact with the FreeType that made the sheet; another may shade edges differently."""
     shipped = offline.glyphs(False)[0][..., 0].astype(int)
     assert np.abs(shipped - offline.render_glyphs(False)).mean() < 4
@@ -126,8 +126,10 @@ def test_every_glyph_shows_a_letter_and_not_a_block(train):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sources.find("fmnist") is None, reason="the full Fashion-MNIST is not here")
-def test_the_shipped_sheets_are_what_build_makes(tmp_path):
+@pytest.mark.skipif(
+    sources.find("fmnist") is None, reason="the full Fashion-MNIST is not installed"
+)
+def test_build_reproduces_the_bundled_sheets(tmp_path):
     from PIL import Image
 
     for path in offline.build(tmp_path):

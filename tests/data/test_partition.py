@@ -1,4 +1,4 @@
-"""Partitions: every sample in one place, the same everywhere, and the shape each one promises."""
+"""Partitioning schemes: exact cover, reproducibility and the promised distributions."""
 
 import hashlib
 import logging
@@ -17,7 +17,7 @@ from fedscale.config.settings import choices
 from fedscale.data import partitioning
 from fedscale.data.base import Data
 
-HERE = Path(__file__).parent
+ROOT = Path(__file__).parents[2]
 quick = settings(deadline=None, max_examples=60)
 
 
@@ -31,15 +31,17 @@ def cases(draw):
     return labels, draw(st.integers(1, 2 * len(labels))), draw(st.integers(0, 2**32))
 
 
-def dealt(name, labels, clients, seed, **settings):
-    """The images that a partition gives each client of one domain."""
-    own = choices(Data)[name](clients=clients, **settings)
-    return own.rows(labels, np.zeros(len(labels), int), seed)
+def partition(name, labels, clients, seed, **settings):
+    """Partition a single domain with the named scheme."""
+    scheme = choices(Data)[name](clients=clients, **settings)
+    return scheme.rows(labels, np.zeros(len(labels), int), seed)
 
 
 def assert_exact_cover(parts, total):
     assert np.array_equal(np.sort(np.concatenate(parts)), np.arange(total))
-    assert all(part.dtype == np.int64 and np.all(np.diff(part) > 0) for part in parts)
+    assert all(
+        component.dtype == np.int64 and np.all(np.diff(component) > 0) for component in parts
+    )
 
 
 @quick
@@ -48,10 +50,10 @@ def test_dirichlet_places_every_sample_once_and_no_client_below_min_size(case, a
     labels, clients, seed = case
     if clients * max(1, least) > len(labels):
         with pytest.raises(ValueError, match=str(len(labels))):
-            dealt("dirichlet", labels, clients, seed, alpha=alpha, min_size=least)
-        parts = dealt("dirichlet", labels, clients, seed, alpha=alpha, allow_empty=True)
+            partition("dirichlet", labels, clients, seed, alpha=alpha, min_size=least)
+        parts = partition("dirichlet", labels, clients, seed, alpha=alpha, allow_empty=True)
     else:
-        parts = dealt("dirichlet", labels, clients, seed, alpha=alpha, min_size=least)
+        parts = partition("dirichlet", labels, clients, seed, alpha=alpha, min_size=least)
         assert min(map(len, parts)) >= max(1, least)
     assert len(parts) == clients
     assert_exact_cover(parts, len(labels))
@@ -64,8 +66,8 @@ def test_extreme_and_iid_place_every_sample_once(case):
     for name in ("extreme", "iid"):
         if clients > len(labels):
             with pytest.raises(ValueError, match=f"{clients} clients .* {len(labels)} samples"):
-                dealt(name, labels, clients, seed)
-        parts = dealt(name, labels, clients, seed, allow_empty=clients > len(labels))
+                partition(name, labels, clients, seed)
+        parts = partition(name, labels, clients, seed, allow_empty=clients > len(labels))
         assert len(parts) == clients
         assert_exact_cover(parts, len(labels))
         if clients <= len(labels):
@@ -80,9 +82,9 @@ def test_labels_per_client_places_every_sample_once_with_k_labels_each(case, k):
     possible = k <= len(sizes) <= clients * k and np.minimum(sizes, clients).sum() >= clients * k
     if clients > len(labels) or not possible:
         with pytest.raises(ValueError, match=r"^data\."):
-            dealt("labels_per_client", labels, clients, seed, labels_per_client=k)
+            partition("labels_per_client", labels, clients, seed, labels_per_client=k)
         return
-    parts = dealt("labels_per_client", labels, clients, seed, labels_per_client=k)
+    parts = partition("labels_per_client", labels, clients, seed, labels_per_client=k)
     assert_exact_cover(parts, len(labels))
     table = counts(labels, parts)
     assert np.all((table > 0).sum(axis=1) == k)
@@ -99,14 +101,14 @@ def counts(labels, parts):
 @pytest.mark.parametrize(("clients", "k"), [(20, 3), (10, 1), (30, 1), (10, 10), (50, 2)])
 def test_labels_per_client_is_equal_in_size_when_shards_come_out_even(clients, k):
     labels = np.repeat(np.arange(10), 600)
-    parts = dealt("labels_per_client", labels, clients, 3, labels_per_client=k)
-    assert {len(part) for part in parts} == {6000 // clients}
+    parts = partition("labels_per_client", labels, clients, 3, labels_per_client=k)
+    assert {len(component) for component in parts} == {6000 // clients}
 
 
 @pytest.mark.parametrize("clients", [1, 3, 5, 10, 20, 25, 40])
 def test_extreme_gives_99_percent_of_a_class_to_its_owners(clients):
     labels = np.repeat(np.arange(10) * 7 - 3, 600)
-    parts = dealt("extreme", labels, clients, 5)
+    parts = partition("extreme", labels, clients, 5)
     table = counts(labels, parts)
     owned = table >= 100  # 594 shared by at most four, against 6 spread over the others
     if clients == 1:
@@ -119,21 +121,21 @@ def test_extreme_gives_99_percent_of_a_class_to_its_owners(clients):
     for column, holders in zip(table.T, owned.T, strict=True):
         assert holders.sum() in (max(1, clients // 10), -(-clients // 10))
         assert np.ptp(column[holders]) <= 1
-    assert not np.array_equal(table, counts(labels, dealt("extreme", labels, clients, 6)))
+    assert not np.array_equal(table, counts(labels, partition("extreme", labels, clients, 6)))
 
 
 def test_dirichlet_profiles_follow_alpha():
     labels = np.repeat(np.arange(10), 600)
 
     def largest_share(alpha):
-        table = counts(labels, dealt("dirichlet", labels, 10, 1, alpha=alpha))
+        table = counts(labels, partition("dirichlet", labels, 10, 1, alpha=alpha))
         return (table.max(axis=1) / table.sum(axis=1)).mean()
 
     assert largest_share(1000) < 0.12 < 0.3 < largest_share(0.5) < largest_share(0.05)
 
 
 def test_dirichlet_shares_a_class_in_proportion_to_the_profiles():
-    """Against plain arithmetic on the same stream, where alpha is large enough for it."""
+    """Compare with direct arithmetic on the same stream, at an alpha that does not underflow."""
     sizes, clients, alpha = np.array([1000, 500, 70]), 6, 2.0
     table = partitioning.dirichlet_counts(sizes, clients, alpha, np.random.default_rng(9))
     rng = np.random.default_rng(9)
@@ -146,7 +148,7 @@ def test_dirichlet_shares_a_class_in_proportion_to_the_profiles():
 
 
 @pytest.mark.parametrize("alpha", [0.05, 0.3, 3.0])
-def test_profiles_drawn_in_logarithms_are_numpys_dirichlet(alpha):
+def test_log_space_sampling_matches_numpy_dirichlet(alpha):
     sizes, clients, draws = np.full(4, 10**6), 3, 1500
     rng = np.random.default_rng(4)
     ours = [
@@ -161,21 +163,21 @@ def test_profiles_drawn_in_logarithms_are_numpys_dirichlet(alpha):
 
 def test_dirichlet_with_100_clients_at_alpha_001():
     labels = np.repeat(np.arange(10), 60)
-    parts = dealt("dirichlet", labels, 100, 0, alpha=0.01)
+    parts = partition("dirichlet", labels, 100, 0, alpha=0.01)
     assert_exact_cover(parts, 600)
     assert min(map(len, parts)) >= 2
     table = counts(labels, parts)
     assert np.median(table.max(axis=1) / table.sum(axis=1)) > 0.95
 
 
-def test_dirichlet_that_cannot_be_drawn_ends_and_says_what_it_moved(caplog):
+def test_dirichlet_tops_up_small_clients_with_a_warning(caplog):
     labels = np.repeat(np.arange(10), [582] + [2] * 9)  # nine classes too small for their clients
     with caplog.at_level(logging.WARNING):
-        parts = dealt("dirichlet", labels, 100, 0, alpha=0.01)
+        parts = partition("dirichlet", labels, 100, 0, alpha=0.01)
     assert_exact_cover(parts, 600)
     assert min(map(len, parts)) == 2
     assert "data.min_size=2" in caplog.text and "moved" in caplog.text
-    with_holes = dealt("dirichlet", labels, 100, 0, alpha=0.01, allow_empty=True)
+    with_holes = partition("dirichlet", labels, 100, 0, alpha=0.01, allow_empty=True)
     assert min(map(len, with_holes)) == 0
     assert_exact_cover(with_holes, 600)
 
@@ -183,8 +185,8 @@ def test_dirichlet_that_cannot_be_drawn_ends_and_says_what_it_moved(caplog):
 def test_a_good_draw_is_not_redrawn_and_logs_nothing(caplog):
     labels = np.repeat(np.arange(10), 600)
     with caplog.at_level(logging.INFO):
-        parts = dealt("dirichlet", labels, 10, 2, alpha=0.5)
-    free = dealt("dirichlet", labels, 10, 2, alpha=0.5, allow_empty=True)
+        parts = partition("dirichlet", labels, 10, 2, alpha=0.5)
+    free = partition("dirichlet", labels, 10, 2, alpha=0.5, allow_empty=True)
     assert not caplog.records
     assert all(np.array_equal(a, b) for a, b in zip(parts, free, strict=True))
 
@@ -194,68 +196,69 @@ SETTINGS = {
     "extreme": {},
     "labels_per_client": {"labels_per_client": 4},
     "iid": {},
+    "lognormal": {},
 }
 
 
-def part(name, clients=14, **settings):
+def component(name, clients=14, **settings):
     return choices(Data)[name](clients=clients, **{**SETTINGS[name], **settings})
 
 
-def images():
+def labelled_domains():
     return np.repeat(np.arange(40), 35), np.repeat(np.arange(4), 350)
 
 
 def _digest(name):
-    found = part(name).rows(*images(), 11)
-    return hashlib.sha256(b"|".join(own.tobytes() for own in found)).hexdigest()
+    assigned = component(name).rows(*labelled_domains(), 11)
+    return hashlib.sha256(b"|".join(rows.tobytes() for rows in assigned)).hexdigest()
 
 
 def test_every_partition_is_tested():
-    by_the_data = {"natural"}  # see test_own_data.py
-    assert set(SETTINGS) | by_the_data == set(choices(Data))
+    data_defined = {"natural"}  # Tested with custom and synthetic data.
+    assert set(SETTINGS) | data_defined == set(choices(Data))
 
 
 def test_the_same_seed_gives_the_same_parts_in_a_fresh_process():
     code = "from tests.data import test_partition as t; print([t._digest(n) for n in t.SETTINGS])"
     run = [sys.executable, "-c", code]
-    fresh = subprocess.run(run, capture_output=True, text=True, check=True, cwd=HERE)
+    fresh = subprocess.run(run, capture_output=True, text=True, check=True, cwd=ROOT)
     assert fresh.stdout.strip() == str([_digest(name) for name in SETTINGS])
 
 
 @pytest.mark.parametrize("name", SETTINGS)
 def test_another_seed_gives_other_parts(name):
-    ours, other = (part(name).rows(*images(), seed) for seed in (11, 12))
+    ours, other = (component(name).rows(*labelled_domains(), seed) for seed in (11, 12))
     assert any(not np.array_equal(a, b) for a, b in zip(ours, other, strict=True))
 
 
 @pytest.mark.parametrize("name", ["dirichlet", "extreme", "labels_per_client"])
 def test_clients_lie_within_contiguous_blocks_of_domains(name):
-    labels, domains = images()
+    labels, domains = labelled_domains()
     order = np.random.default_rng(0).permutation(len(labels))  # domains need not be sorted
     labels, domains = labels[order], domains[order]
-    parts = part(name).rows(labels, domains, 11)
+    parts = component(name).rows(labels, domains, 11)
     assert_exact_cover(parts, len(labels))
     homes = partitioning.home_domains(parts, domains)
     assert homes.tolist() == [0] * 4 + [1] * 4 + [2] * 3 + [3] * 3
-    assert all(len(set(domains[own])) == 1 for own in parts)
+    assert all(len(set(domains[rows])) == 1 for rows in parts)
 
 
 def test_domains_do_not_share_a_stream():
     labels, domains = np.tile(np.repeat(np.arange(5), 40), 2), np.repeat([0, 1], 200)
-    parts = part("dirichlet", 8, alpha=0.3).rows(labels, domains, 0)
+    parts = component("dirichlet", 8, alpha=0.3).rows(labels, domains, 0)
     first, second = counts(labels, parts)[:4], counts(labels, parts)[4:]
     assert not np.array_equal(first, second)
 
 
 def test_iid_ignores_domains_and_works_with_fewer_clients_than_domains():
-    labels, domains = images()
-    parts = part("iid", 3).rows(labels, domains, 0)
+    labels, domains = labelled_domains()
+    parts = component("iid", 3).rows(labels, domains, 0)
     assert_exact_cover(parts, len(labels))
-    assert np.ptp([len(own) for own in parts]) <= 1
+    assert np.ptp([len(rows) for rows in parts]) <= 1
     assert len(set(domains[parts[0]])) == 4
 
 
-def test_home_domain_is_that_of_most_samples_and_minus_one_without():
+def test_home_domain_is_the_majority_or_minus_one():
     parts = [np.array([0, 3, 4]), np.array([], np.int64), np.array([1, 2])]
     assert partitioning.home_domains(parts, np.array([0, 0, 0, 2, 2])).tolist() == [2, -1, 0]
 
@@ -270,9 +273,9 @@ def test_home_domain_is_that_of_most_samples_and_minus_one_without():
         ("labels_per_client", {"labels_per_client": 1}, "4 clients .* 4 of 10 classes"),
     ],
 )
-def test_what_the_labels_forbid_is_one_line_that_names_the_key(name, change, key):
+def test_infeasible_partition_error_names_the_key(name, change, key):
     with pytest.raises(ValueError, match=key) as caught:
-        part(name, **change).rows(*images(), 11)
+        component(name, **change).rows(*labelled_domains(), 11)
     assert "\n" not in str(caught.value)
 
 
@@ -288,7 +291,7 @@ def test_what_the_labels_forbid_is_one_line_that_names_the_key(name, change, key
         ({"partition": "iid", "clients": 0}, "data.clients=0"),
     ],
 )
-def test_bad_settings_are_one_line_that_names_the_key(change, key):
+def test_invalid_setting_error_names_the_key(change, key):
     with pytest.raises(ConfigError, match=key) as caught:
         preset("dfrost", "paper", {f"data.{name}": value for name, value in change.items()})
     assert "\n" not in str(caught.value)

@@ -1,4 +1,4 @@
-"""The dataset `scenes`: what its pictures show, and that its splits share no image."""
+"""The `scenes` dataset: markers, labels and disjoint splits."""
 
 import hashlib
 import subprocess
@@ -23,13 +23,13 @@ def load(name, train):
 
 
 def tiles(images):
-    """Return the quadrants (N, 4, 16, 16, 3) of pictures (N, 32, 32, 3)."""
+    """Return the quadrants (N, 4, 16, 16, 3) of images (N, 32, 32, 3)."""
     cut = images.reshape(-1, 2, 16, 2, 16, 3).transpose(0, 1, 3, 2, 4, 5)
     return cut.reshape(-1, 4, 16, 16, 3)
 
 
 def marked(name, quadrants):
-    """Tell, by colours alone, which quadrants (N, 4) have a domain's mark."""
+    """Detect by colour which quadrants (N, 4) carry a domain's marker."""
     edge = quadrants[:, :, [0, 0, 15, 15, 7], [0, 15, 0, 15, 0]].min(2)
     if name == "framed_digits":
         return (edge == 255).all(2)
@@ -40,7 +40,7 @@ def marked(name, quadrants):
 
 
 def objects(train):
-    """Return the label 0..39 of every small object's bytes without its edge."""
+    """Map the interior bytes of every object tile to its label."""
     grey, labels = scenes._objects(train)
     return {tile[1:-1, 1:-1].tobytes(): label for tile, label in zip(grey, labels, strict=True)}
 
@@ -52,14 +52,14 @@ def test_the_marked_object_is_the_one_that_is_labelled(name, train):
     assert images.shape == (2000 if train else 1000, 32, 32, 3) and images.dtype == np.uint8
     assert labels.dtype == np.int64 and np.ptp(np.bincount(labels)) == 0
     quadrants = tiles(images)
-    found = marked(name, quadrants)
-    assert (found.sum(1) == 1).all()
-    counts = found.sum(0) / len(found)
-    assert counts.min() > 0.2 and counts.max() < 0.3, "the place tells the object"
+    is_marked = marked(name, quadrants)
+    assert (is_marked.sum(1) == 1).all()
+    counts = is_marked.sum(0) / len(is_marked)
+    assert counts.min() > 0.2 and counts.max() < 0.3, "position must not reveal the target"
     for other in set(scenes.DOMAINS) - {name}:
         assert not marked(other, quadrants).any()
     # A colour's strongest channel is 255, so the largest of three gives back the grey level.
-    grey = quadrants[found].max(3)[:, 1:-1, 1:-1]
+    grey = quadrants[is_marked].max(3)[:, 1:-1, 1:-1]
     grey = 255 - grey if name == "negative_glyphs" else grey
     known = objects(train)
     assert [known[tile.tobytes()] for tile in grey] == (labels + 10 * NUMBERS[name]).tolist()
@@ -82,7 +82,7 @@ def test_a_fresh_process_makes_the_same_scenes():
     assert fresh.stdout.strip() == digest()
 
 
-def test_the_catalogue_has_them_with_forty_classes():
+def test_scenes_load_with_forty_classes():
     data = catalogue.load("scenes")
     assert catalogue.available("scenes")[0] and data.domains == tuple(scenes.DOMAINS)
     assert data.num_classes == 40 and (len(data.train), len(data.test)) == (8000, 4000)
@@ -91,7 +91,7 @@ def test_the_catalogue_has_them_with_forty_classes():
     assert np.bincount(few.train.labels).tolist() == [5] * 40
 
 
-def test_the_picture_for_the_documentation(tmp_path):
+def test_example_figure_has_the_expected_size(tmp_path):
     from PIL import Image
 
     scenes.draw(tmp_path / "new" / "scenes.png")

@@ -1,4 +1,4 @@
-"""Files of public datasets: read in their true formats, fetched once, damaged ones refused."""
+"""Reading, downloading and validating the files of public datasets."""
 
 import hashlib
 import io
@@ -19,16 +19,16 @@ from fedscale.data.layouts import SOURCES
 from fedscale.data.sources import DataUnavailable
 from tests.support import tiny_datasets as tiny
 
-NOBODY = "http://127.0.0.1:9/"  # the discard port: refused at once
-
 
 @pytest.fixture(autouse=True)
 def root(tmp_path, monkeypatch):
-    """A folder for data with a space in its name; nothing else is looked at or downloaded."""
+    """Return an isolated data folder with a space in its name, and disable downloads."""
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path / "my data"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setitem(SOURCES, "fmnist", replace(SOURCES["fmnist"], system=()))
-    monkeypatch.setattr(sources, "remote", lambda kind: [("file", [NOBODY], "0" * 32)])
+    monkeypatch.setattr(
+        sources, "remote", lambda kind: [("file", [(tmp_path / "absent").as_uri()], "0" * 32)]
+    )
     return tmp_path / "my data"
 
 
@@ -79,25 +79,25 @@ def test_svhn_matlab_files(root):
         assert np.array_equal(labels, content[train][1])
 
 
-def test_notmnist_folders_split_and_skip_what_is_no_image(root):
+def test_notmnist_is_split_and_unreadable_files_are_skipped(root):
     content = tiny.notmnist(root / "notMNIST_small")
     lookup = {pixels.tobytes(): name for name, pixels in content.items()}
-    found = {}
+    names = {}
     for train in (True, False):
         images, labels = sources.load("notmnist", train)
-        found[train] = [lookup[image[..., 0].tobytes()] for image in images]
-        assert [name[0] for name in found[train]] == ["ABCDEFGHIJ"[label] for label in labels]
-    assert sorted(found[True] + found[False]) == sorted(content)
-    assert len(found[True]) == pytest.approx(180, abs=2)
+        names[train] = [lookup[image[..., 0].tobytes()] for image in images]
+        assert [name[0] for name in names[train]] == ["ABCDEFGHIJ"[label] for label in labels]
+    assert sorted(names[True] + names[False]) == sorted(content)
+    assert len(names[True]) == pytest.approx(180, abs=2)
     few, _ = sources.load("notmnist", True, size=30)
-    assert [lookup[image[..., 0].tobytes()] for image in few[:3]] == found[True][:3]
+    assert [lookup[image[..., 0].tobytes()] for image in few[:3]] == names[True][:3]
     assert len(few) == 30
 
 
 # Damage
 
 
-def test_a_pickle_that_calls_something_is_refused(root):
+def test_cifar_pickle_cannot_execute_code(root):
     class Evil:
         def __reduce__(self):
             return os.mkdir, (str(root / "called"),)
@@ -126,7 +126,7 @@ def test_a_pickle_that_calls_something_is_refused(root):
     ],
 )
 @pytest.mark.parametrize("keep", [0, 10, 0.5, 0.99])
-def test_a_file_cut_short_is_one_line_that_names_the_folder(root, name, write, file, keep):
+def test_truncated_file_error_names_the_folder(root, name, write, file, keep):
     write(root / name)
     whole = (root / name / file).read_bytes()
     (root / name / file).write_bytes(whole[: int(keep * len(whole)) if keep < 1 else keep])
@@ -158,15 +158,15 @@ def test_labels_beyond_the_classes_are_refused(root):
 
 
 @pytest.mark.parametrize("name", SOURCES)
-def test_absent_data_is_one_line_with_places_target_and_command(root, name):
+def test_missing_data_error_lists_search_paths_and_remedy(root, name):
     with pytest.raises(DataUnavailable) as caught:
         sources.load(name, True)
     command = SOURCES[name].command.format(root=f"'{root}'") or f"fedscale data fetch {name}"
-    assert_one_line(caught, f"{name} is not here: looked in", root / name, command)
-    assert not list(root.glob("[!.]*")), "nothing is left under a name that is read"
+    assert_one_line(caught, f"{name} was not found in", root / name, command)
+    assert not list(root.glob("[!.]*")), "no partial dataset remains"
 
 
-def test_a_root_that_cannot_be_written_is_one_line(tmp_path, monkeypatch):
+def test_unwritable_data_folder_raises_a_one_line_error(tmp_path, monkeypatch):
     (tmp_path / "file").write_text("")
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path / "file" / "below"))
     with pytest.raises(DataUnavailable) as caught:
@@ -183,7 +183,7 @@ def test_an_incomplete_folder_is_named_and_left_alone(root):
     assert (root / "svhn" / "train_32x32.mat").exists()
 
 
-def test_the_order_is_environment_system_cache(root, tmp_path, monkeypatch):
+def test_search_order_is_environment_system_cache(root, tmp_path, monkeypatch):
     system, cache = tmp_path / "system", tmp_path / "cache" / "fedscale" / "fmnist"
     monkeypatch.setitem(SOURCES, "fmnist", replace(SOURCES["fmnist"], system=(str(system),)))
     for place in (cache, system, root / "fmnist"):
@@ -208,7 +208,7 @@ def origin(tmp_path, monkeypatch):
     return content, listing
 
 
-def test_a_download_takes_its_name_when_complete_and_happens_once(root, origin, monkeypatch):
+def test_download_is_atomic_and_happens_once(root, origin, monkeypatch):
     content = origin[0]
     images, _ = sources.load("svhn", True)
     assert np.array_equal(images, content[True][0])
@@ -220,12 +220,12 @@ def test_a_download_takes_its_name_when_complete_and_happens_once(root, origin, 
 
 def test_the_next_address_is_tried(origin, monkeypatch):
     content, listing = origin
-    more = [(file, [NOBODY + file, *addresses], md5) for file, addresses, md5 in listing]
+    more = [(file, [addresses[0] + ".absent", *addresses], md5) for file, addresses, md5 in listing]
     monkeypatch.setattr(sources, "remote", lambda kind: more)
     assert np.array_equal(sources.load("svhn", True)[1], content[True][1])
 
 
-def test_a_wrong_checksum_leaves_nothing_that_is_read(root, origin, monkeypatch):
+def test_checksum_mismatch_leaves_no_files(root, origin, monkeypatch):
     (first, second) = origin[1]
     monkeypatch.setattr(sources, "remote", lambda kind: [first, (*second[:2], "0" * 32)])
     with pytest.raises(DataUnavailable) as caught:
@@ -250,7 +250,7 @@ def test_threads_download_once_between_them(origin, monkeypatch):
     assert len(folders) == 1 and calls == ["SVHN"]
 
 
-def test_of_an_archive_only_the_files_that_are_read_reach_the_disk(root, tmp_path, monkeypatch):
+def test_only_required_files_are_extracted(root, tmp_path, monkeypatch):
     content = tiny.cifar(tmp_path / "origin" / "cifar-10-batches-py")
     archive = tmp_path / "cifar-10-python.tar.gz"
     with tarfile.open(archive, "w:gz") as tar:

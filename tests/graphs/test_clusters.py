@@ -1,4 +1,4 @@
-"""Cluster formation against a plain reference, planted clusters, and what must not matter."""
+"""Cluster formation: a reference implementation, planted clusters and invariances."""
 
 import itertools
 import logging
@@ -16,7 +16,7 @@ from fedscale.graphs.clusters import CHOICES, COLUMNS, RULES, form_clusters
 from fedscale.graphs.fiedler import spectrum
 
 SEEDS = st.integers(0, 10**6)
-WAYS = [
+OPTIONS = [
     {"accept": accept, "split": split, "order": order}
     for accept, split, order in itertools.product(
         CHOICES["accept"], CHOICES["split"], CHOICES["order"]
@@ -40,10 +40,10 @@ def planted(count, size, inside, outside, seed):
 
 
 def index(members, n):
-    found = np.empty(n, int)
+    result = np.empty(n, int)
     for number, devices in enumerate(members):
-        found[list(devices)] = number
-    return found
+        result[list(devices)] = number
+    return result
 
 
 def rand(members, truth):
@@ -64,7 +64,7 @@ def metropolis(graph, devices):
 
 
 def reference(graph, split, order, first, eta=0.01, B=1.0, tolerance=10.0):
-    """Algorithms 1 and 2 as the text has them, on at most 14 devices: the partitions in turn."""
+    """Return the candidate partitions of Algorithms 1 and 2, for at most 14 devices."""
 
     def phi(devices):
         A = metropolis(graph, devices)
@@ -104,20 +104,20 @@ def reference(graph, split, order, first, eta=0.01, B=1.0, tolerance=10.0):
         current = [c for c in current if c != pick] + [sorted(p) for p in pieces(pick)]
 
 
-@pytest.mark.parametrize("way", WAYS, ids=lambda way: "-".join(way.values()))
-def test_the_walk_is_the_references(way):
+@pytest.mark.parametrize("way", OPTIONS, ids=lambda way: "-".join(way.values()))
+def test_candidates_match_the_reference(way):
     for seed in range(25):
         rng = np.random.default_rng(seed)
         graph = nx.gnp_random_graph(int(rng.integers(3, 13)), rng.uniform(0.2, 0.7), seed=seed)
         if not graph.number_of_edges():
             continue
-        alone = [[d] for d in graph if graph.degree(d) == 0]
-        right = reference(graph, way["split"], way["order"], way["accept"] == "first")
-        found = formed(graph, seed, **way)
-        rows = found.candidates.to_dict("records")
-        assert [row["clusters"] for row in rows] == [sorted([*c, *alone]) for c, _ in right]
-        assert [row["feasible"] for row in rows] == [done for _, done in right]
-        good = [i for i, (_, done) in enumerate(right) if done]
+        isolated = [[d] for d in graph if graph.degree(d) == 0]
+        expected = reference(graph, way["split"], way["order"], way["accept"] == "first")
+        result = formed(graph, seed, **way)
+        rows = result.candidates.to_dict("records")
+        assert [row["clusters"] for row in rows] == [sorted([*c, *isolated]) for c, _ in expected]
+        assert [row["feasible"] for row in rows] == [done for _, done in expected]
+        good = [i for i, (_, done) in enumerate(expected) if done]
         if not good:
             lowest = [round(min(row["conductances"]), 12) for row in rows]
             best = lowest.index(max(lowest))
@@ -125,11 +125,11 @@ def test_the_walk_is_the_references(way):
             best = good[0]
         else:
             best = min(good, key=lambda i: (rows[i]["score"], rows[i]["S"]))
-        assert found.members == rows[best]["clusters"]
+        assert result.members == rows[best]["clusters"]
         assert [row["chosen"] for row in rows] == [i == best for i in range(len(rows))]
 
 
-def test_presets_are_their_choices():
+def test_rules_equal_their_individual_options():
     graph = planted(3, 8, 0.8, 0.05, 1)
     for rule, choices in RULES.items():
         one, other = form_clusters(graph, rule=rule), form_clusters(graph, **choices)
@@ -140,9 +140,9 @@ def test_presets_are_their_choices():
 
 @pytest.mark.parametrize("size", [3, 4, 8, 12, 120])
 def test_two_cliques_are_two_clusters(size):
-    found = form_clusters(barbell(size))
-    assert found.members == [list(range(size)), list(range(size, 2 * size))]
-    assert not found.warnings
+    result = form_clusters(barbell(size))
+    assert result.members == [list(range(size)), list(range(size, 2 * size))]
+    assert not result.warnings
 
 
 @pytest.mark.parametrize("n", [2, 5, 14, 15, 40, 250])
@@ -159,20 +159,20 @@ def test_planted_clusters_are_recovered():
         graph = planted(4, 10, 0.8, 0.02, seed)
         assert rand(form_clusters(graph).members, truth) == 1.0
         worst.append(rand(form_clusters(graph, rule="literal").members, truth))
-    assert max(worst) < 0.5, "the text's rule is there to be compared with, not to recover"
-    found = form_clusters(ring_of_cliques(6, 5))
-    assert found.members == [list(range(5 * i, 5 * i + 5)) for i in range(6)]
+    assert max(worst) < 0.5, "the paper's literal rule does not recover planted clusters"
+    result = form_clusters(ring_of_cliques(6, 5))
+    assert result.members == [list(range(5 * i, 5 * i + 5)) for i in range(6)]
     large = planted(10, 30, 0.8, 0.003, 0)
     assert rand(form_clusters(large).members, np.repeat(range(10), 30)) == 1.0
 
 
-def test_the_text_makes_six_clusters_of_two_cliques_and_many_of_one():
+def test_literal_rule_oversplits_cliques():
     assert len(form_clusters(barbell(8), rule="literal").members) == 6
     assert len(form_clusters(nx.complete_graph(12), rule="literal").members) > 3
 
 
-def test_more_training_per_cycle_wants_fewer_clusters():
-    """Appendix G-C with `accept="cycle"`; score (28) does not do it."""
+def test_more_training_per_cycle_gives_fewer_clusters():
+    """The trend of appendix G-C holds with `accept="cycle"`, but not with score (28)."""
     graphs = [nx.gnp_random_graph(10, 0.3, seed=seed) for seed in range(40)]
     graphs = [graph for graph in graphs if nx.is_connected(graph)]
     mean = {
@@ -195,20 +195,20 @@ def test_more_training_per_cycle_wants_fewer_clusters():
 @given(n=st.integers(1, 16), p=st.floats(0, 0.7), seed=SEEDS, lazy=st.booleans())
 def test_every_rule_partitions_every_graph(n, p, seed, lazy):
     graph = nx.gnp_random_graph(n, p, seed=seed)
-    alone = {device for device in graph if graph.degree(device) == 0}
-    for way in WAYS:
-        found = formed(graph, seed, tau_r=2, lazy=lazy, **way)
-        assert tuple(found.candidates.columns) == COLUMNS
-        assert sorted(d for c in found.members for d in c) == list(range(n))
-        assert alone <= {c[0] for c in found.members if len(c) == 1}
-        rows = found.candidates.to_dict("records")
-        assert sum(row["chosen"] for row in rows) == (len(alone) < n)
+    isolated = {device for device in graph if graph.degree(device) == 0}
+    for way in OPTIONS:
+        result = formed(graph, seed, tau_r=2, lazy=lazy, **way)
+        assert tuple(result.candidates.columns) == COLUMNS
+        assert sorted(d for c in result.members for d in c) == list(range(n))
+        assert isolated <= {c[0] for c in result.members if len(c) == 1}
+        rows = result.candidates.to_dict("records")
+        assert sum(row["chosen"] for row in rows) == (len(isolated) < n)
         for row, later in itertools.pairwise(rows):
             assert later["S"] == row["S"] + 1
             assert min(row["conductances"]) > 0 or not row["feasible"]
         for row in rows:
             assert sorted(d for c in row["clusters"] for d in c) == list(range(n))
-            assert row["S"] == len(row["conductances"]) == len(row["clusters"]) - len(alone)
+            assert row["S"] == len(row["conductances"]) == len(row["clusters"]) - len(isolated)
             assert row["score"] >= 0
             assert all(
                 low <= phi + 1e-12 or phi == 0
@@ -230,16 +230,16 @@ def test_lazy_mixing_gives_the_same_partitions(n, p, seed):
 
 def shuffled(graph, rng):
     edges = list(graph.edges)
-    found = nx.Graph()
-    found.add_nodes_from(rng.permutation(len(graph)).tolist())
+    result = nx.Graph()
+    result.add_nodes_from(rng.permutation(len(graph)).tolist())
     for i in rng.permutation(len(edges)):
-        found.add_edge(*edges[i][::-1])
-    return found
+        result.add_edge(*edges[i][::-1])
+    return result
 
 
-def distinct(found, graph):
-    """Whether nothing tied on the way: of every split cluster λ₂, its vector's entries and Φ."""
-    for row, later in itertools.pairwise(found.candidates.to_dict("records")):
+def distinct(result, graph):
+    """Return whether no split involved a tie in λ₂, Fiedler vector entries or conductance."""
+    for row, later in itertools.pairwise(result.candidates.to_dict("records")):
         (devices,) = (c for c in row["clusters"] if c not in later["clusters"])
         A = metropolis(graph, devices)
         values, vectors = np.linalg.eigh(A)
@@ -255,47 +255,47 @@ def distinct(found, graph):
 
 
 def test_neither_edge_order_nor_labels_matter():
-    """Where λ₂ is simple: but two equal entries, or a vector that is its own mirror, are ties."""
+    """Relabelling is checked only on graphs without ties, which are broken by device ID."""
     compared = 0
     for seed in range(300):
         rng = np.random.default_rng(seed)
         n = int(rng.integers(5, 25))
         graph = nx.gnp_random_graph(n, rng.uniform(0.12, 0.6), seed=seed)
-        found = form_clusters(graph)
+        result = form_clusters(graph)
         if seed < 50:
             again = form_clusters(shuffled(graph, rng))
-            assert again.members == found.members
-            assert again.candidates.equals(found.candidates)
-        if len(found.candidates) < 2 or not distinct(found, graph):
+            assert again.members == result.members
+            assert again.candidates.equals(result.candidates)
+        if len(result.candidates) < 2 or not distinct(result, graph):
             continue
         compared += 1
         for _ in range(3):
             place = rng.permutation(n)
             moved = nx.relabel_nodes(graph, dict(enumerate(place.tolist())))
             back = {frozenset(c) for c in form_clusters(moved).members}
-            assert back == {frozenset(int(place[d]) for d in c) for c in found.members}
+            assert back == {frozenset(int(place[d]) for d in c) for c in result.members}
     assert compared >= 30
 
 
 @pytest.mark.parametrize(
     ("graph", "ways"),
     [
-        (nx.cycle_graph(12), WAYS),
-        (nx.grid_2d_graph(3, 4), WAYS),
-        (nx.complete_graph(8), WAYS),
-        (nx.star_graph(7), WAYS),
-        (nx.gnp_random_graph(30, 0.1, seed=3), [WAYS[0], *RULES.values()]),
+        (nx.cycle_graph(12), OPTIONS),
+        (nx.grid_2d_graph(3, 4), OPTIONS),
+        (nx.complete_graph(8), OPTIONS),
+        (nx.star_graph(7), OPTIONS),
+        (nx.gnp_random_graph(30, 0.1, seed=3), [OPTIONS[0], *RULES.values()]),
         (nx.ring_of_cliques(6, 5), list(RULES.values())),
         (nx.cycle_graph(70), list(RULES.values())),
-        (nx.ring_of_cliques(24, 10), WAYS[:1]),
-        (nx.star_graph(220), WAYS[:1]),
-        (nx.cycle_graph(230), WAYS[:1]),
+        (nx.ring_of_cliques(24, 10), OPTIONS[:1]),
+        (nx.star_graph(220), OPTIONS[:1]),
+        (nx.cycle_graph(230), OPTIONS[:1]),
     ],
     ids=lambda value: f"{value}"[:40] if isinstance(value, nx.Graph) else "",
 )
 def test_noise_in_the_weights_does_not_matter(graph, ways, monkeypatch):
     graph = nx.convert_node_labels_to_integers(graph)
-    right = [formed(graph, **way) for way in ways]
+    expected = [formed(graph, **way) for way in ways]
     rng, plain = np.random.default_rng(0), partitions.metropolis
 
     def noisy(*arguments):
@@ -308,10 +308,10 @@ def test_noise_in_the_weights_does_not_matter(graph, ways, monkeypatch):
 
     monkeypatch.setattr(partitions, "metropolis", noisy)
     for _ in range(3 if len(graph) < 20 else 1):
-        for way, one in zip(ways, right, strict=True):
-            found = formed(graph, **way)
-            assert found.members == one.members, way
-            assert found.candidates["clusters"].tolist() == one.candidates["clusters"].tolist()
+        for way, one in zip(ways, expected, strict=True):
+            result = formed(graph, **way)
+            assert result.members == one.members, way
+            assert result.candidates["clusters"].tolist() == one.candidates["clusters"].tolist()
 
 
 @pytest.mark.parametrize(
@@ -330,46 +330,48 @@ def test_noise_in_the_weights_does_not_matter(graph, ways, monkeypatch):
         (nx.MultiGraph([(0, 1), (1, 0), (1, 1), (1, 2), (2, 0)]), [[0, 1, 2]], []),
     ],
 )
-def test_odd_networks_have_a_sensible_answer(graph, members, warnings):
+def test_degenerate_graphs_are_handled(graph, members, warnings):
     # B = 3: a star of four leaves is then below its threshold, however it is split.
-    found = form_clusters(graph, B=3.0)
-    assert found.members == members
-    assert len(found.warnings) == len(warnings)
-    assert all(line.startswith(start) for line, start in zip(found.warnings, warnings, strict=True))
+    result = form_clusters(graph, B=3.0)
+    assert result.members == members
+    assert len(result.warnings) == len(warnings)
+    assert all(
+        line.startswith(start) for line, start in zip(result.warnings, warnings, strict=True)
+    )
     for rule in RULES:
         assert len(form_clusters(graph, rule=rule).members) >= len(members)
 
 
 def test_warnings_are_logged_and_on_the_result(caplog):
     with caplog.at_level(logging.INFO, "fedscale"):
-        found = form_clusters(barbell(5), B=1e4)
+        result = form_clusters(barbell(5), B=1e4)
         bound = form_clusters(barbell(5), eta=0.05, B=50.0, accept="score", tolerance=1e6)
-    assert [line.split()[0] for line in found.warnings] == ["no"]
-    rows = found.candidates.to_dict("records")
+    assert [line.split()[0] for line in result.warnings] == ["no"]
+    rows = result.candidates.to_dict("records")
     assert not any(row["feasible"] for row in rows)
     lowest = [min(row["conductances"]) for row in rows]
     assert rows[int(np.argmax(lowest))]["chosen"]
     assert np.isinf(bound.candidates["score"]).all()
-    assert [line[:9] for line in bound.warnings] == ["the bound"]
+    assert [line[:21] for line in bound.warnings] == ["the convergence bound"]
     chosen = bound.candidates[bound.candidates["chosen"]].iloc[0]
     assert chosen["S"] == bound.candidates[bound.candidates["feasible"]]["S"].min()
-    assert all(line in caplog.text for line in (*found.warnings, *bound.warnings))
+    assert all(line in caplog.text for line in (*result.warnings, *bound.warnings))
 
 
 def test_without_a_feasible_partition_ties_go_to_the_fewest_clusters():
     # A path of 4 and a star of 5 leaves both have Φ = 1/6; only the path's halves are better.
-    found = form_clusters(nx.disjoint_union(nx.path_graph(4), nx.star_graph(5)), B=1e4)
-    lowest = [min(row) for row in found.candidates["conductances"]]
+    result = form_clusters(nx.disjoint_union(nx.path_graph(4), nx.star_graph(5)), B=1e4)
+    lowest = [min(row) for row in result.candidates["conductances"]]
     assert lowest == pytest.approx([1 / 6, 1 / 6, 0, 0])
-    assert found.candidates["chosen"].tolist() == [True, False, False, False]
+    assert result.candidates["chosen"].tolist() == [True, False, False, False]
 
 
 def test_wide_clusters_are_split_at_the_smallest_cuts_only(caplog):
     graph = planted(2, 40, 0.6, 0.02, 0)
     with caplog.at_level(logging.INFO, "fedscale"):
-        found = form_clusters(graph, rule="literal")
+        result = form_clusters(graph, rule="literal")
     assert "16 of 79 prefixes" in caplog.text
-    assert len(found.candidates) > 10
+    assert len(result.candidates) > 10
 
 
 def test_above_14_devices_the_gap_must_certify_the_threshold():
@@ -377,7 +379,7 @@ def test_above_14_devices_the_gap_must_certify_the_threshold():
 
     def holds(phi, exact, lambda2, limit, scale=1.0):
         part = partitions.Subgraph((0, 1), phi, exact, lambda2, 0.0, np.arange(2))
-        return clusters._holds(part, limit, scale)
+        return clusters._meets_threshold(part, limit, scale)
 
     assert holds(0.4, True, 0.999, 0.4) and not holds(0.4, False, 0.999, 0.4)
     assert holds(0.4, False, 1 - 0.08, 0.4) and not holds(0.4, False, 1 - 0.0799, 0.4)
@@ -395,15 +397,15 @@ def test_above_14_devices_the_gap_must_certify_the_threshold():
 def test_weights_of_a_cluster_are_metropolis(n, p, seed, lazy):
     graph = nx.gnp_random_graph(n, p, seed=seed)
     devices = np.flatnonzero(np.random.default_rng(seed).random(n) < 0.7).tolist() or [0]
-    found = partitions.Partitions(graph, lazy).weights(tuple(devices))
+    result = partitions.Partitions(graph, lazy).weights(tuple(devices))
     inside = nx.convert_node_labels_to_integers(graph.subgraph(devices), ordering="sorted")
-    np.testing.assert_allclose(found, mixing.metropolis(inside, lazy), atol=1e-14)
+    np.testing.assert_allclose(result, mixing.metropolis(inside, lazy), atol=1e-14)
 
 
 def test_large_clusters_have_the_same_weights_sparse():
     graph = nx.gnp_random_graph(260, 0.03, seed=0)
-    found = partitions.Partitions(graph, False).weights(tuple(range(260)))
-    np.testing.assert_allclose(found.toarray(), mixing.metropolis(graph), atol=1e-14)
+    result = partitions.Partitions(graph, False).weights(tuple(range(260)))
+    np.testing.assert_allclose(result.toarray(), mixing.metropolis(graph), atol=1e-14)
 
 
 K4 = nx.complete_graph(4)
@@ -413,37 +415,37 @@ PIXELS = [np.full((3, 2), 0.5)] * 4
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"rule": "best"}, "rule='best': allowed: sound, literal"),
-        ({"accept": "last"}, "accept='last': allowed: first, score, cycle"),
-        ({"speed": "1"}, "speed='1': unknown rule; allowed: accept"),
+        ({"rule": "best"}, "rule='best': choose from sound, literal"),
+        ({"accept": "last"}, "accept='last': choose from first, score, cycle"),
+        ({"speed": "1"}, "speed='1': unknown rule; choose from accept"),
         ({"eta": 0.0}, "eta=0.0"),
         ({"eta": float("nan")}, "eta=nan"),
         ({"eta": "fast"}, "eta='fast'"),
         ({"B": -1.0}, "B=-1.0"),
         ({"tolerance": math.inf}, "tolerance=inf"),
-        ({"tau_a": 0}, "tau_a=0: allowed are whole numbers from 1"),
+        ({"tau_a": 0}, "tau_a=0: must be a positive integer"),
         ({"tau_a": 1.5}, "tau_a=1.5"),
         ({"tau_r": 0, "accept": "cycle"}, "tau_r=0"),
         ({"gamma": [1.0, 2.0]}, "gamma: shape (2,)"),
         ({"gamma": math.nan}, "gamma: shape ()"),
         ({"loss": -1.0}, "loss: shape ()"),
         ({"labels": [np.zeros(3, int)]}, "labels: 1 entries for 4 devices"),
-        ({"labels": [np.zeros((3, 1), int)] * 4}, "labels: allowed is one row"),
-        ({"labels": [np.full(3, 0.5)] * 4}, "labels: allowed is one row"),
+        ({"labels": [np.zeros((3, 1), int)] * 4}, "labels: must be one 1-D"),
+        ({"labels": [np.full(3, 0.5)] * 4}, "labels: must be one 1-D"),
         ({"samples": PIXELS[:3]}, "samples: 3 entries"),
         ({"samples": [*PIXELS[:3], np.zeros((2, 2))]}, "samples: shapes"),
         ({"samples": [np.zeros((0, 2))] * 4}, "samples: shapes"),
-        ({"samples": [np.full((3, 2), 255.0)] * 4}, "samples: allowed are pixels"),
-        ({"samples": [np.full((3, 2), np.nan)] * 4}, "samples: allowed are pixels"),
+        ({"samples": [np.full((3, 2), 255.0)] * 4}, "samples: pixel values must"),
+        ({"samples": [np.full((3, 2), np.nan)] * 4}, "samples: pixel values must"),
         ({"optimizers": [("sgd", 0.0, 0.0)]}, "optimizers: 1 entries"),
-        ({"optimizers": [("sgd", math.nan, 0.0)] * 4}, "optimizers: allowed are"),
+        ({"optimizers": [("sgd", math.nan, 0.0)] * 4}, "optimizers: each must be"),
         ({"accept": "cycle"}, "gradients=None: accept=cycle needs them"),
         ({"accept": "cycle", "gradients": np.zeros(4)}, "gradients: shape (4,)"),
         ({"accept": "cycle", "gradients": np.zeros((3, 2))}, "gradients: shape (3, 2)"),
         ({"accept": "cycle", "gradients": np.full((4, 2), np.inf)}, "gradients: shape (4, 2)"),
     ],
 )
-def test_bad_input_is_one_line(options, text):
+def test_invalid_arguments_raise_one_line_errors(options, text):
     with pytest.raises(ValueError) as caught:
         form_clusters(K4, **options)
     assert str(caught.value).startswith(text) and "\n" not in str(caught.value)
@@ -452,7 +454,7 @@ def test_bad_input_is_one_line(options, text):
 @pytest.mark.parametrize(
     "graph", [nx.DiGraph([(0, 1)]), nx.Graph([("a", "b")]), nx.empty_graph(0), None, np.eye(30)]
 )
-def test_bad_graphs_are_one_line(graph):
-    with pytest.raises(ValueError, match=r"graph=.*allowed are") as caught:
+def test_invalid_graphs_raise_one_line_errors(graph):
+    with pytest.raises(ValueError, match=r"graph=.*must") as caught:
         form_clusters(graph)
     assert "\n" not in str(caught.value)

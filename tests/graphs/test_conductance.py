@@ -15,13 +15,13 @@ from fedscale.graphs import fiedler, mixing
 
 
 def cheeger(A):
-    """(1 − λ₂)/2 of weights that need not sum to 1 in a row."""
+    """Return Cheeger's lower bound (1 − λ₂)/2 for unnormalized weights."""
     scale = 1 / np.sqrt(A.sum(axis=1))
     return (1 - np.linalg.eigvalsh(scale[:, None] * A * scale)[-2]) / 2
 
 
 def conductance(A, how=None):
-    """Φ of a matrix, or of a graph with Metropolis weights; how: `exact` or `swept` alone."""
+    """Return the conductance of a matrix or graph; `how` forces the exact or the sweep method."""
     A = mixing.metropolis(relabelled(A)) if isinstance(A, nx.Graph) else A
     if how is cond.exact:
         return how(A)
@@ -32,7 +32,7 @@ SEEDS = st.integers(0, 10**6)
 
 
 def brute(A):
-    """Equations (2), (3) as they stand, over every proper non-empty subset."""
+    """Compute conductance by enumerating all proper non-empty subsets."""
     n, best, volume = len(A), math.inf, A.sum(1)
     for size in range(1, n):
         for chosen in itertools.combinations(range(n), size):
@@ -43,7 +43,7 @@ def brute(A):
     return best
 
 
-def networkxs(A):
+def to_networkx(A):
     """The graph of A for networkx, which counts a self-loop twice in volumes."""
     return nx.from_numpy_array(A - np.diag(np.diagonal(A)) / 2)
 
@@ -71,20 +71,20 @@ def noisy(A, rng):
 
 @settings(deadline=None, max_examples=150)
 @given(n=st.integers(1, 8), p=st.floats(0.1, 1), seed=SEEDS, lazy=st.booleans())
-def test_exact_conductance_is_brute_forces_and_networkxs(n, p, seed, lazy):
+def test_exact_conductance_matches_brute_force_and_networkx(n, p, seed, lazy):
     graph = nx.gnp_random_graph(n, p, seed=seed)
     A = mixing.metropolis(graph, lazy)
-    found = conductance(A)
+    actual = conductance(A)
     if n == 1 or not nx.is_connected(graph):
-        assert found == 0
+        assert actual == 0
         return
-    assert found == pytest.approx(brute(A), abs=1e-12)
-    other = networkxs(A)
+    assert actual == pytest.approx(brute(A), abs=1e-12)
+    other = to_networkx(A)
     subsets = (c for size in range(1, n // 2 + 1) for c in itertools.combinations(range(n), size))
-    assert found == pytest.approx(min(nx.conductance(other, c, weight="weight") for c in subsets))
+    assert actual == pytest.approx(min(nx.conductance(other, c, weight="weight") for c in subsets))
     if not lazy:
-        assert conductance(graph) == found
-        assert 2 * conductance(mixing.metropolis(graph, True)) == pytest.approx(found)
+        assert conductance(graph) == actual
+        assert 2 * conductance(mixing.metropolis(graph, True)) == pytest.approx(actual)
 
 
 @settings(deadline=None, max_examples=100)
@@ -96,10 +96,10 @@ def test_conductance_of_any_weights_with_self_loops(n, seed, scale):
     if not cond.connected(A):
         assert conductance(A) == 0
         return
-    found = conductance(A, cond.exact)
-    assert found == pytest.approx(brute(A))
-    assert cheeger(A) <= found + 1e-12
-    assert found <= conductance(A, cond.swept) + 1e-12
+    actual = conductance(A, cond.exact)
+    assert actual == pytest.approx(brute(A))
+    assert cheeger(A) <= actual + 1e-12
+    assert actual <= conductance(A, cond.swept) + 1e-12
     sweep = cond.cuts(A, fiedler.spectrum(A).order).min()
     assert sweep**2 / 2 <= 2 * cheeger(A) + 1e-12, "Cheeger holds for the sweep itself"
 
@@ -136,7 +136,7 @@ def test_known_values():
     assert conductance(nx.disjoint_union(nx.cycle_graph(9), nx.cycle_graph(9))) == 0
 
 
-def test_noise_between_components_is_no_link():
+def test_rounding_noise_does_not_connect_components():
     A = np.kron(np.eye(2), np.full((5, 5), 0.2))
     noise = np.random.default_rng(0).normal(size=A.shape) * 1e-15
     assert conductance(A + noise + noise.T) == 0
@@ -158,7 +158,7 @@ def test_one_more_link_can_lower_conductance():
 
 @settings(deadline=None, max_examples=50)
 @given(n=st.integers(2, 22), p=st.floats(0.1, 1), seed=SEEDS)
-def test_prefixes_are_networkxs(n, p, seed):
+def test_prefix_cuts_match_networkx(n, p, seed):
     graph = nx.gnp_random_graph(n, p, seed=seed)
     A = mixing.metropolis(graph)
     order = np.random.default_rng(seed).permutation(n)
@@ -167,7 +167,7 @@ def test_prefixes_are_networkxs(n, p, seed):
         whole = cond.whole_prefixes(weights, order)
         for size, ratio in zip(sizes, cond.cuts(weights, order), strict=True):
             first, second = set(order[:size].tolist()), set(order[size:].tolist())
-            cut = nx.cut_size(networkxs(A), first, weight="weight")
+            cut = nx.cut_size(to_networkx(A), first, weight="weight")
             assert ratio == pytest.approx(cut / min(size, n - size), abs=1e-12)
             assert whole[size - 1] == all(
                 nx.is_connected(graph.subgraph(part)) for part in (first, second)
@@ -176,7 +176,7 @@ def test_prefixes_are_networkxs(n, p, seed):
 
 
 def zoo():
-    """Graphs with a multiple λ₂ or symmetries, on both sides of the 200 nodes of Lanczos."""
+    """Return graphs with a repeated λ₂ or symmetries, below and above the Lanczos threshold."""
     small = {
         "cycle": nx.cycle_graph(12),
         "grid": nx.grid_2d_graph(3, 4),
@@ -207,17 +207,17 @@ def zoo():
 @pytest.mark.parametrize(("name", "graph"), zoo(), ids=[name for name, _ in zoo()])
 def test_noise_changes_neither_order_nor_spectrum(name, graph):
     A = mixing.metropolis(graph)
-    found, rng = fiedler.spectrum(A), np.random.default_rng(0)
+    actual, rng = fiedler.spectrum(A), np.random.default_rng(0)
     values = np.linalg.eigvalsh(A)
-    assert (found.lambda2, found.lambda_min) == pytest.approx((values[-2], values[0]), abs=1e-11)
-    assert sorted(found.order) == list(range(len(A)))
+    assert (actual.lambda2, actual.lambda_min) == pytest.approx((values[-2], values[0]), abs=1e-11)
+    assert sorted(actual.order) == list(range(len(A)))
     for trial in range(5):
         again = fiedler.spectrum(noisy(A, rng) if trial else csr_array(A))
-        assert again.order.tolist() == found.order.tolist()
+        assert again.order.tolist() == actual.order.tolist()
 
 
 def projected(A):
-    """The rule for the order, from the dense eigenvectors orthogonal to the constant one."""
+    """Return the reference Fiedler ordering and the multiplicity of λ₂."""
     n = len(A)
     index = np.arange(n) - (n - 1) / 2
     values, vectors = np.linalg.eigh(A - 2 * np.ones((n, n)) / n)
@@ -233,11 +233,11 @@ def test_the_order_is_the_projection_of_the_index():
     for name, graph in zoo():
         if len(graph) > 250 or name == "three paths":
             continue
-        right, dimension = projected(mixing.metropolis(graph))
-        found = fiedler.spectrum(mixing.metropolis(graph)).order.tolist()
+        expected, dimension = projected(mixing.metropolis(graph))
+        actual = fiedler.spectrum(mixing.metropolis(graph)).order.tolist()
         if dimension > 1:
             multiple += 1
-            assert found == right, name
+            assert actual == expected, name
     assert multiple > 8
     for n in (5, 30, 210):  # all eigenvectors but the constant one belong to λ₂ = 0
         A = mixing.metropolis(nx.complete_graph(n))
@@ -274,7 +274,7 @@ def test_where_the_second_eigenvalue_is_simple_labels_do_not_matter():
     assert tried > 40
 
 
-def test_large_graphs_are_measured_as_small_ones(monkeypatch):
+def test_lanczos_matches_the_full_decomposition(monkeypatch):
     graphs = [
         relabelled(nx.ring_of_cliques(23, 10)),
         *connected_graphs([250, 300], 4, p=(0.03, 0.1)),
@@ -282,13 +282,13 @@ def test_large_graphs_are_measured_as_small_ones(monkeypatch):
     ]
     for graph in graphs:
         A = csr_array(mixing.metropolis(graph))
-        found = fiedler.spectrum(A)
+        actual = fiedler.spectrum(A)
         with monkeypatch.context() as patch:
             patch.setattr(fiedler, "LANCZOS", 10**6)
-            right = fiedler.spectrum(A)
-        assert found.order.tolist() == right.order.tolist()
-        assert found.lambda2 == pytest.approx(right.lambda2, abs=1e-11)
-        assert found.lambda_min == pytest.approx(right.lambda_min, abs=1e-11)
+            expected = fiedler.spectrum(A)
+        assert actual.order.tolist() == expected.order.tolist()
+        assert actual.lambda2 == pytest.approx(expected.lambda2, abs=1e-11)
+        assert actual.lambda_min == pytest.approx(expected.lambda_min, abs=1e-11)
         phi = conductance(A)
-        assert (1 - right.lambda2) / 2 - 1e-12 <= phi
-        assert phi**2 / 2 <= 1 - right.lambda2 + 1e-12
+        assert (1 - expected.lambda2) / 2 - 1e-12 <= phi
+        assert phi**2 / 2 <= 1 - expected.lambda2 + 1e-12

@@ -23,7 +23,7 @@ def test_metropolis_is_symmetric_and_doubly_stochastic_on_every_graph(n, p, seed
     assert np.allclose(weights, (full + np.eye(n)) / 2 if lazy else full, atol=1e-14, rtol=0)
 
 
-def test_the_six_ring_and_the_star_that_others_got_wrong():
+def test_metropolis_on_a_ring_and_a_star():
     ring = mixing.metropolis(nx.cycle_graph(6))
     assert np.allclose(ring.sum(axis=1), 1, atol=1e-15)
     assert np.allclose(np.diagonal(ring), 1 / 3)
@@ -32,7 +32,7 @@ def test_the_six_ring_and_the_star_that_others_got_wrong():
     assert np.allclose(star.sum(axis=1), 1, atol=1e-15)
 
 
-def test_isolated_nodes_keep_everything():
+def test_isolated_nodes_have_self_weight_one():
     graph = nx.empty_graph(4)
     graph.add_edge(1, 3)
     weights = mixing.metropolis(graph)
@@ -46,7 +46,7 @@ def test_metropolis_follows_node_numbers_not_their_order_of_insertion():
     assert mixing.metropolis(graph)[2, 0] == 0.5
 
 
-def test_metropolis_ignores_self_loops_and_refuses_what_it_cannot_mean():
+def test_metropolis_ignores_self_loops_and_rejects_invalid_graphs():
     looped = nx.path_graph(3)
     looped.add_edge(0, 0)
     assert np.array_equal(mixing.metropolis(looped), mixing.metropolis(nx.path_graph(3)))

@@ -1,4 +1,4 @@
-"""Threshold (37), scores (28), (33) and heterogeneity (38)–(41), each written out again."""
+"""SSD-FL's threshold, scores and heterogeneity, compared with the paper's equations."""
 
 import math
 
@@ -24,7 +24,7 @@ def metropolis(graph, devices):
     return mixing.metropolis(inside)
 
 
-def test_the_threshold_is_the_equation():
+def test_threshold_matches_equation_37():
     numbers = {"eta": 0.02, "B": 2.0, "tolerance": 5.0, "tau_a": 4, "order": "literal"}
 
     def limit(size, scale=1):
@@ -48,7 +48,7 @@ def terms(part, graph, gamma, eta, tau_a, B):
     return A, effective, effective + tau_a * B * math.sqrt(len(part))
 
 
-def test_the_score_is_the_equation():
+def test_stationarity_score_matches_equation_28():
     graph = nx.disjoint_union(barbell(4), nx.empty_graph(1))
     rng = np.random.default_rng(0)
     eta, tau_a, B = 0.004, 3, 1.5
@@ -56,8 +56,8 @@ def test_the_score_is_the_equation():
     kinds = [("sgd", 0.0, 0.0), ("prox", 1e-4, 0.0), ("momentum", 0.0, 0.8)] * 3
     labels = [rng.integers(0, 4, 20) for _ in range(9)]
     numbers = {"eta": eta, "tau_a": tau_a, "B": B, "gamma": gamma, "loss": loss, "order": "literal"}
-    found = form_clusters(graph, optimizers=kinds, labels=labels, **numbers)
-    for row in found.candidates.to_dict("records"):
+    actual = form_clusters(graph, optimizers=kinds, labels=labels, **numbers)
+    for row in actual.candidates.to_dict("records"):
         bounds = []
         for part in row["clusters"]:
             beta = np.mean(
@@ -81,37 +81,37 @@ def test_the_score_is_the_equation():
         assert row["score"] == pytest.approx(np.mean(bounds))
 
 
-def test_the_cycles_score_is_the_equation():
+def test_cycle_score_matches_equation_33():
     graph = nx.disjoint_union(barbell(4), nx.complete_graph(3))
     rng = np.random.default_rng(0)
     eta, tau_a, tau_r, B, n = 0.004, 4, 2, 1.5, 11
     gamma, loss, g = rng.uniform(0.5, 2.2, n), rng.uniform(1, 3, n), rng.normal(size=(n, 7))
     numbers = {"eta": eta, "tau_a": tau_a, "tau_r": tau_r, "B": B, "gamma": gamma, "loss": loss}
-    found = form_clusters(graph, accept="cycle", gradients=g, **numbers)
-    assert len(found.candidates) > 2
-    for row in found.candidates.to_dict("records"):
-        right = 0.0
-        for whole in (list(range(8)), [8, 9, 10]):
-            own = [part for part in row["clusters"] if part[0] in whole]
+    actual = form_clusters(graph, accept="cycle", gradients=g, **numbers)
+    assert len(actual.candidates) > 2
+    for row in actual.candidates.to_dict("records"):
+        expected = 0.0
+        for component in (list(range(8)), [8, 9, 10]):
+            clusters = [part for part in row["clusters"] if part[0] in component]
             tilde = np.zeros((n, n))
-            for part in own:
+            for part in clusters:
                 tilde[np.ix_(part, part)] = metropolis(graph, part)
-            tilde = tilde[np.ix_(whole, whole)]
-            J = np.ones_like(tilde) / len(whole)
+            tilde = tilde[np.ix_(component, component)]
+            J = np.ones_like(tilde) / len(component)
             powers = sum(np.linalg.matrix_power(tilde, q) for q in range(tau_a))
-            gap = eta * np.linalg.norm((powers - tau_a * J) @ g[whole])
-            values = np.linalg.eigvalsh(metropolis(graph, whole))
-            effective = max(gamma[whole]) + 1 + (1 - np.linalg.eigvalsh(tilde)[0]) / eta
-            tops = [terms(part, graph, gamma, eta, tau_a, B)[2] for part in own]
+            gap = eta * np.linalg.norm((powers - tau_a * J) @ g[component])
+            values = np.linalg.eigvalsh(metropolis(graph, component))
+            effective = max(gamma[component]) + 1 + (1 - np.linalg.eigvalsh(tilde)[0]) / eta
+            tops = [terms(part, graph, gamma, eta, tau_a, B)[2] for part in clusters]
             c1 = (tau_a + 2 * tau_r - 2) * eta**2 / 2
-            c2 = tau_a**2 * B**2 * len(whole) * tau_r * (tau_a + tau_r - 1) ** 2
-            top = effective + tau_a * B * math.sqrt(len(whole))
-            right += ((2 * tau_r - 1) * sum(loss[whole]) + 0.1 * c1 * sum(tops)) / (
+            c2 = tau_a**2 * B**2 * len(component) * tau_r * (tau_a + tau_r - 1) ** 2
+            top = effective + tau_a * B * math.sqrt(len(component))
+            expected += ((2 * tau_r - 1) * sum(loss[component]) + 0.1 * c1 * sum(tops)) / (
                 eta - eta**2 * top / 2
             )
             pull = effective * (1 - values[0]) / (1 - values[-2])
-            right += 4 * tau_r * pull**2 * gap**2 + 4 * c2
-        assert row["score"] == pytest.approx(right, rel=1e-9)
+            expected += 4 * tau_r * pull**2 * gap**2 + 4 * c2
+        assert row["score"] == pytest.approx(expected, rel=1e-9)
 
 
 @settings(deadline=None, max_examples=40)
@@ -135,14 +135,14 @@ def test_heterogeneity_scores():
     assert mixed == pytest.approx((0.5 + 0.4) / 3 * 0.2)
     links = np.array([[0, 1], [0, 2], [1, 2], [0, 3]])
     labels = [np.array([0, 0, 5]), np.array([5, 7]), np.array([0, 5, 0]), np.array([], int)]
-    found = heterogeneity.link_divergences(links, labels, None)
+    actual = heterogeneity.link_divergences(links, labels, None)
     p = {0: [2 / 3, 1 / 3, 0], 1: [0, 0.5, 0.5], 2: [2 / 3, 1 / 3, 0]}
     for row, (u, v) in enumerate(links[:3]):
-        right = jensenshannon(p[u], p[v], base=2) ** 2
-        assert found[row] == pytest.approx(right, abs=1e-12)
-    assert np.isnan(found[3])
-    assert heterogeneity.data_score(found) == pytest.approx(0.2 * found[:3].mean())
-    assert heterogeneity.data_score(found[3:]) == heterogeneity.data_score(found[:0]) == 0
+        expected = jensenshannon(p[u], p[v], base=2) ** 2
+        assert actual[row] == pytest.approx(expected, abs=1e-12)
+    assert np.isnan(actual[3])
+    assert heterogeneity.data_score(actual) == pytest.approx(0.2 * actual[:3].mean())
+    assert heterogeneity.data_score(actual[3:]) == heterogeneity.data_score(actual[:0]) == 0
     apart = [np.zeros(3, int), np.ones(3, int)]
     assert heterogeneity.link_divergences(links[:1], apart, None)[0] == pytest.approx(1.0)
 
@@ -150,14 +150,14 @@ def test_heterogeneity_scores():
 def test_energy_distance_is_the_double_sum_per_feature():
     rng = np.random.default_rng(0)
     samples = [rng.random((6, 5)) ** power for power in (1, 2, 3)]
-    found = heterogeneity.link_divergences(np.array([[0, 2], [1, 1]]), None, samples)
+    actual = heterogeneity.link_divergences(np.array([[0, 2], [1, 1]]), None, samples)
 
     def mean(x, y):
         return np.mean([np.linalg.norm(a - b) for a in x for b in y])
 
     x, y = samples[0], samples[2]
-    right = (2 * mean(x, y) - mean(x, x) - mean(y, y)) / 5
-    assert found == pytest.approx([right, 0.0], abs=1e-12)
+    expected = (2 * mean(x, y) - mean(x, x) - mean(y, y)) / 5
+    assert actual == pytest.approx([expected, 0.0], abs=1e-12)
     graph = nx.path_graph(3)
     with_samples, without = (form_clusters(graph, samples=s) for s in (samples, None))
     assert with_samples.candidates["score"][0] > without.candidates["score"][0]

@@ -13,7 +13,7 @@ SEEDS = st.integers(0, 2**32)
 
 
 def draw(name, n, *, seed, **settings):
-    """A graph of a family, by its name."""
+    """Sample a graph from the named family."""
     return choices(Graph)[name](**settings).draw(n, np.random.default_rng(seed))
 
 
@@ -84,7 +84,7 @@ def edges(graph):
     return sorted(tuple(sorted(edge)) for edge in graph.edges)
 
 
-def test_resample_redraws_until_connected_or_says_that_it_cannot():
+def test_resample_redraws_until_connected_or_raises():
     # Two-regular graphs on 12 nodes are unions of cycles, often more than one.
     alone = networks(degree=2)
     whole = [nx.is_connected(graph) for graph in alone]
@@ -115,8 +115,8 @@ def test_bridge_connects_every_round_and_only_adds_edges():
 @pytest.mark.parametrize(
     ("name", "clients", "settings", "message"),
     [
-        ("regular", 5, {"degree": 3}, "graph.degree=3: regular on 5 clients takes an even"),
-        ("regular", 4, {"degree": 4}, "graph.degree=4: regular on 4 clients takes a whole"),
+        ("regular", 5, {"degree": 3}, "graph.degree=3: regular on 5 clients needs an even"),
+        ("regular", 4, {"degree": 4}, "graph.degree=4: regular on 4 clients needs an integer"),
         ("regular", 4, {"degree": 0}, "graph.degree=0"),
         ("regular", 4, {"degree": 1.5}, "graph.degree=1.5"),
         ("regular", 1, {"degree": 1}, "data.clients=1: graph.name=regular needs at least 2"),
@@ -139,7 +139,7 @@ def test_impossible_graphs_are_refused_in_one_line(name, clients, settings, mess
     assert "\n" not in str(error.value)
 
 
-def test_clients_of_a_grid_sit_elsewhere_in_every_draw():
+def test_grid_placement_differs_between_draws():
     grids = [draw("grid", 12, seed=seed) for seed in range(5)]
     assert all(list(graph) == list(range(12)) for graph in grids)
     assert len({tuple(sorted(graph.edges)) for graph in grids}) > 1
@@ -215,7 +215,7 @@ def small_world(n, neighbours, rewiring, seed):
 
 @given(st.integers(2, 60), st.integers(0, 9), SEEDS)
 @settings(deadline=None, max_examples=80)
-def test_small_worlds_have_the_asked_neighbours_odd_ones_too(n, k, seed):
+def test_watts_strogatz_supports_even_and_odd_degrees(n, k, seed):
     if k >= n:
         return
     regular = small_world(n, k, 0.0, seed)
@@ -231,7 +231,7 @@ def test_small_worlds_have_the_asked_neighbours_odd_ones_too(n, k, seed):
     assert nx.number_of_selfloops(rewired) == 0
 
 
-def test_small_worlds_are_networkxs_where_neighbours_are_even_and_rewire_their_share():
+def test_watts_strogatz_matches_networkx_lattice_and_rewiring_rate():
     for k in (2, 4, 6):
         ours, theirs = small_world(20, k, 0, 0), nx.watts_strogatz_graph(20, k, 0)
         assert sorted(ours.edges) == sorted(tuple(sorted(edge)) for edge in theirs.edges)

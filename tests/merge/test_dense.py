@@ -1,4 +1,4 @@
-"""Distillation on generated images: every term against a naive computation, and the whole."""
+"""DENSE and Co-Boosting, checked term by term against references and end to end."""
 
 import numpy as np
 import pytest
@@ -30,7 +30,7 @@ TINY = {
 
 
 def clients(count=3, seed=0):
-    """Networks that disagree."""
+    """Return independently initialized client models whose predictions differ."""
     payload = CNN.initial(range(count), seed=seed, init="per_client")
     payload["head.weight"] *= 8
     return payload
@@ -53,16 +53,20 @@ def kl(p, q):
     return float(sum(a * np.log(a / b) for a, b in zip(p, q, strict=True)))
 
 
-def plain(x, own):
-    """Logits of one network, written out."""
-    x = F.max_pool2d(F.relu(F.conv2d(x, own["conv1.weight"], own["conv1.bias"], padding=1)), 2)
-    x = F.max_pool2d(F.relu(F.conv2d(x, own["conv2.weight"], own["conv2.bias"], padding=1)), 2)
-    return F.linear(x.flatten(1), own["head.weight"], own["head.bias"])
+def plain(x, params):
+    """Compute the logits of one model with plain PyTorch operations."""
+    x = F.max_pool2d(
+        F.relu(F.conv2d(x, params["conv1.weight"], params["conv1.bias"], padding=1)), 2
+    )
+    x = F.max_pool2d(
+        F.relu(F.conv2d(x, params["conv2.weight"], params["conv2.bias"], padding=1)), 2
+    )
+    return F.linear(x.flatten(1), params["head.weight"], params["head.bias"])
 
 
 def plain_ensemble(x, payload, weights):
     parts = [{name: value[c] for name, value in payload.items()} for c in range(len(weights))]
-    return sum(w * plain(x, own) for w, own in zip(weights, parts, strict=True))
+    return sum(w * plain(x, params) for w, params in zip(weights, parts, strict=True))
 
 
 @pytest.mark.parametrize("hard", [False, True])
@@ -79,16 +83,16 @@ def test_the_generators_loss_is_the_naive_sum(hard):
         else:
             agreeing += 1
     assert 5 <= agreeing < 12
-    found = dense.generator_loss(teacher, student, labels, hard)
-    assert float(found) == pytest.approx(total / 12, rel=1e-12)
+    actual = dense.generator_loss(teacher, student, labels, hard)
+    assert float(actual) == pytest.approx(total / 12, rel=1e-12)
 
 
-def test_the_difficulty_of_an_image_is_a_constant_to_the_generator():
+def test_difficulty_weight_is_detached():
     teacher = logits(1).requires_grad_()
     loss = dense.generator_loss(teacher, teacher.detach(), torch.tensor([2]), hard=True)
-    (found,) = torch.autograd.grad(loss, teacher)
+    (actual,) = torch.autograd.grad(loss, teacher)
     p = torch.tensor(softmax(teacher.detach().numpy()[0]))
-    torch.testing.assert_close(found[0], (1 - p[2]) * (p - F.one_hot(torch.tensor(2), 5)))
+    torch.testing.assert_close(actual[0], (1 - p[2]) * (p - F.one_hot(torch.tensor(2), 5)))
 
 
 @pytest.mark.parametrize("temperature", [1.0, 4.0, 20.0])
@@ -96,12 +100,12 @@ def test_the_distillation_loss_is_the_naive_sum(temperature):
     teacher, student = logits(9), logits(9, seed=1)
     pairs = zip(teacher.numpy() / temperature, student.numpy() / temperature, strict=True)
     total = sum(kl(softmax(t), softmax(s)) for t, s in pairs)
-    found = dense.distillation_loss(student, teacher, temperature)
-    assert float(found) == pytest.approx(temperature**2 * total / 9, rel=1e-9)
+    actual = dense.distillation_loss(student, teacher, temperature)
+    assert float(actual) == pytest.approx(temperature**2 * total / 9, rel=1e-9)
     assert float(dense.distillation_loss(teacher, teacher, temperature)) == 0
 
 
-def test_certain_networks_give_finite_losses():
+def test_saturated_logits_give_finite_losses():
     teacher, student = torch.tensor([[1e4, 0.0], [0.0, 1e4]]), torch.tensor([[0.0, 1e4]] * 2)
     assert torch.isfinite(dense.generator_loss(teacher, student, torch.tensor([0, 0]), True))
     assert torch.isfinite(dense.distillation_loss(student, teacher, 1.0))
@@ -110,8 +114,8 @@ def test_certain_networks_give_finite_losses():
 def test_the_ensemble_is_the_weighted_sum():
     payload, weights = clients(), torch.tensor([0.2, 0.0, 0.7], dtype=torch.float64)
     x = torch.rand(4, 1, 8, 8, dtype=torch.float64)
-    right = plain_ensemble(x, payload, weights)
-    torch.testing.assert_close(dense.ensemble(CNN, payload, x, weights), right)
+    expected = plain_ensemble(x, payload, weights)
+    torch.testing.assert_close(dense.ensemble(CNN, payload, x, weights), expected)
 
 
 def test_clients_with_samples_vote_equally():
@@ -124,7 +128,7 @@ def test_clients_with_samples_vote_equally():
 
 
 @pytest.mark.parametrize("batch", [2, 5])
-def test_the_generator_is_that_of_torch_modules(batch):
+def test_generator_matches_torch_modules(batch):
     width = 4
     drawn = dense.draw_generator(CNN, width, np.random.default_rng(0))
     model = nn.Sequential(
@@ -178,16 +182,16 @@ def test_synthesis_is_adam_on_generator_and_noise(hard, monkeypatch):
     noise = torch.tensor(rng.standard_normal((6, 256))).requires_grad_()
     assert labels.tolist() == rng.integers(5, size=6).tolist()
     leaves = {name: value.requires_grad_() for name, value in seen[0].items()}
-    rule = torch.optim.Adam([*leaves.values(), noise], lr=1e-3, betas=(0.5, 0.999))
+    optimizer = torch.optim.Adam([*leaves.values(), noise], lr=1e-3, betas=(0.5, 0.999))
     tried = []
     for _ in range(8):
         x = dense.generate(leaves, noise, CNN)
         teacher = plain_ensemble(x, payload, weights)
         answers = plain(x, {name: value[0] for name, value in student.items()})
         loss = dense.generator_loss(teacher, answers, labels, hard)
-        rule.zero_grad()
+        optimizer.zero_grad()
         loss.backward()
-        rule.step()
+        optimizer.step()
         tried.append((float(loss.detach()), x.detach()))
     assert tried[-1][0] < tried[0][0]
     best = min(tried, key=lambda pair: pair[0])[1]
@@ -197,19 +201,19 @@ def test_synthesis_is_adam_on_generator_and_noise(hard, monkeypatch):
 def test_the_student_takes_the_steps_of_torchs_sgd():
     student = one(clients(1))
     payload, weights = clients(), torch.full((3,), 1 / 3, dtype=torch.float64)
-    own = {name: value[0].clone().requires_grad_() for name, value in student.items()}
-    rule = torch.optim.SGD(own.values(), lr=0.01, momentum=0.9)
+    params = {name: value[0].clone().requires_grad_() for name, value in student.items()}
+    optimizer = torch.optim.SGD(params.values(), lr=0.01, momentum=0.9)
     lessons = []
     for _ in range(4):
         x = torch.rand(6, 1, 8, 8, dtype=torch.float64)
         lessons.append((x, dense.ensemble(CNN, payload, x, weights)))
     for x, teacher in lessons:
-        rule.zero_grad()
-        dense.distillation_loss(plain(x, own), teacher, 20.0).backward()
-        rule.step()
+        optimizer.zero_grad()
+        dense.distillation_loss(plain(x, params), teacher, 20.0).backward()
+        optimizer.step()
     moments = SGD(momentum=dense.MOMENTUM).init(student)
     dense.study(CNN, student, moments, lessons, lr=0.01, temperature=20.0)
-    for name, value in own.items():
+    for name, value in params.items():
         torch.testing.assert_close(student[name][0], value.detach())
 
 
@@ -230,13 +234,13 @@ def test_perturbed_images_step_along_the_sign_of_a_numeric_gradient():
     u = torch.tensor(rng.uniform(-1, 1, (2, 5)))
     moved = coboosting.perturbed(CNN, payload, images, weights, u) - images
 
-    def aim(x):
+    def objective(x):
         return float((u * (plain_ensemble(x, payload, weights) / 4).softmax(1)).sum())
 
     for place in np.ndindex(*images.shape):
         step = torch.zeros_like(images)
         step[place] = 1e-6
-        slope = aim(images + step) - aim(images - step)
+        slope = objective(images + step) - objective(images - step)
         assert float(moved[place]) == pytest.approx(8 / 255 * np.sign(slope))
 
 
@@ -248,16 +252,16 @@ def test_perturbed_images_step_along_the_sign_of_a_numeric_gradient():
 )
 def test_client_weights_take_a_sign_step_inside_the_unit_interval(weights, epoch, seed):
     rng = np.random.default_rng(seed)
-    every = torch.tensor(rng.normal(0, 2, (len(weights), 7, 4)))
+    client_logits = torch.tensor(rng.normal(0, 2, (len(weights), 7, 4)))
     labels = torch.tensor(rng.integers(4, size=7))
     w = torch.tensor(weights, dtype=torch.float64)
-    found = coboosting.reweighted(every, labels, w, epoch)
-    assert found.min() >= 0
-    assert found.max() <= 1
+    actual = coboosting.reweighted(client_logits, labels, w, epoch)
+    assert actual.min() >= 0
+    assert actual.max() <= 1
 
     def loss(weights):
         return float(
-            F.cross_entropy(sum(a * f for a, f in zip(weights, every, strict=True)), labels)
+            F.cross_entropy(sum(a * f for a, f in zip(weights, client_logits, strict=True)), labels)
         )
 
     for c in range(len(weights)):
@@ -265,28 +269,28 @@ def test_client_weights_take_a_sign_step_inside_the_unit_interval(weights, epoch
         e[c] = 1e-6
         slope = loss(w + e) - loss(w - e)
         step = -0.01 * 0.99**epoch * np.sign(slope)
-        assert float(found[c]) == pytest.approx(np.clip(weights[c] + step, 0, 1), abs=1e-12)
+        assert float(actual[c]) == pytest.approx(np.clip(weights[c] + step, 0, 1), abs=1e-12)
 
 
 def test_client_weights_stay_in_the_unit_interval_all_along(monkeypatch):
     seen, step = [], coboosting.reweighted
 
-    def spy(every, labels, weights, epoch):
-        seen.append((epoch, found := step(every, labels, weights, epoch)))
-        return found
+    def spy(client_logits, labels, weights, epoch):
+        seen.append((epoch, actual := step(client_logits, labels, weights, epoch)))
+        return actual
 
     monkeypatch.setattr(coboosting, "reweighted", spy)
     monkeypatch.setattr(coboosting, "WEIGHT_RATE", 0.3)
     coboosting.distil(CNN, clients(), [1, 1, 1], **{**TINY, "epochs": 4})
     assert [epoch for epoch, _ in seen] == [0, 1, 1, 2, 2, 2, 3, 3, 3, 3]
-    weights = torch.stack([found for _, found in seen])
+    weights = torch.stack([actual for _, actual in seen])
     assert weights.min() >= 0
     assert weights.max() <= 1
     assert (weights[-1] != weights[0]).any()
 
 
-def test_the_parts_of_co_boosting_meet(monkeypatch):
-    """Hard images by the current weights; then new weights; then lessons by those, perturbed."""
+def test_coboosting_stages_run_in_order(monkeypatch):
+    """Each epoch generates hard samples, reweights the ensemble, then distills with it."""
     made, weighed, lessons = [], [], []
     synthesise, reweighted, study = dense.synthesise, coboosting.reweighted, dense.study
 
@@ -297,8 +301,8 @@ def test_the_parts_of_co_boosting_meet(monkeypatch):
         made.append(synthesise(cnn, payload, weights, student, **options))
         return made[-1]
 
-    def weigh(every, labels, weights, epoch):
-        weighed.append(reweighted(every, labels, weights, epoch))
+    def weigh(client_logits, labels, weights, epoch):
+        weighed.append(reweighted(client_logits, labels, weights, epoch))
         return weighed[-1]
 
     def learn(cnn, student, moments, taught, **options):
@@ -337,13 +341,13 @@ def test_distillation_is_seeded_and_leaves_the_clients_alone(method):
 
 
 @METHODS
-def test_clients_without_samples_have_no_say(method):
+def test_empty_clients_are_excluded_from_the_ensemble(method):
     payload = clients(4)
     payload["head.bias"][1] = torch.nan
-    found = method.distil(CNN, payload, [3, 0, 3, 3], **TINY)
+    actual = method.distil(CNN, payload, [3, 0, 3, 3], **TINY)
     chosen = {name: value[[0, 2, 3]] for name, value in payload.items()}
-    right = method.distil(CNN, chosen, [1, 1, 1], **TINY)
-    assert all(torch.equal(found[name], right[name]) for name in right)
+    expected = method.distil(CNN, chosen, [1, 1, 1], **TINY)
+    assert all(torch.equal(actual[name], expected[name]) for name in expected)
 
 
 @METHODS
@@ -383,7 +387,7 @@ def digits():
 
 
 @METHODS
-def test_the_student_reads_digits_it_never_saw(method, digits):
+def test_student_learns_digits_without_real_data(method, digits):
     cnn, payload, test, answers = digits
     assert cnn.evaluate(payload, test, answers)[0].sum(1).min() > 0.9 * len(answers)
     student = method.distil(

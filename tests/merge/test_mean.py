@@ -11,7 +11,7 @@ from fedscale.payload import mean_merge
 
 @given(st.integers(1, 8), st.lists(st.integers(0, 4), max_size=3), st.integers(0, 1000))
 @settings(deadline=None, max_examples=40)
-def test_it_is_the_weighted_sum_over_clients(clients, shape, seed):
+def test_mean_merge_is_the_weighted_sum_over_clients(clients, shape, seed):
     rng = np.random.default_rng(seed)
     weights = rng.dirichlet(np.ones(clients), size=3)
     received = rng.normal(size=(clients, *shape))
@@ -46,7 +46,7 @@ def test_gossip_keeps_the_average_and_the_complete_graph_reaches_it():
     assert torch.allclose(merged, received.mean(0).expand(7, 4), atol=1e-14)
 
 
-def test_blocks_of_rows_are_rows_of_the_whole():
+def test_blockwise_aggregation_matches_the_full_result():
     weights = mixing.metropolis(nx.path_graph(12))
     received = torch.randn(12, 5)
     whole = mean_merge(weights, received)
@@ -54,7 +54,7 @@ def test_blocks_of_rows_are_rows_of_the_whole():
     assert torch.allclose(whole, parts, atol=1e-6)
 
 
-def test_bad_input_is_named():
+def test_invalid_weights_and_values_are_rejected():
     received = torch.zeros(3, 2)
     with pytest.raises(ValueError, match=r"weights \(2, 2\) and received \(3, 2\)"):
         mean_merge(np.eye(2), received)

@@ -22,35 +22,35 @@ NAMES = ("body.1.weight", "body.1.bias", "head.weight", "head.bias")
 
 
 def outputs(flat, shapes, x):
-    """Logits of one sample, of all weights in one vector."""
+    """Return the logits of one sample, given a flat parameter vector."""
     parts = flat.split([int(np.prod(shape)) for shape in shapes])
     w, b, v, c = (part.view(shape) for part, shape in zip(parts, shapes, strict=True))
     return v @ torch.clamp(w @ x + b, min=0) + c
 
 
 def exactly(kernel, outputs, ys, t):
-    """∫ (f − Y) of f' = −H (f − Y), by one linear system: r' = −H r and s' = r."""
+    """Integrate the squared-loss residual f − Y exactly, with a matrix exponential."""
     count = len(ys)
     system = torch.zeros(2 * count, 2 * count, dtype=torch.float64)
     system[:count, :count] = -kernel
     system[count:, :count] = torch.eye(count)
-    away = outputs - ys
-    return (torch.matrix_exp(system * t) @ torch.cat([away, 0 * away]))[count:]
+    residual = outputs - ys
+    return (torch.matrix_exp(system * t) @ torch.cat([residual, 0 * residual]))[count:]
 
 
 def by_steps(kernel, outputs, ys, t):
-    """∫ (softmax f − Y) of f' = −H (softmax f − Y), in many small steps."""
+    """Integrate the cross-entropy residual softmax(f) − Y with small Euler steps."""
     count = int(4 * t * float(kernel.trace())) + 1
     total = torch.zeros_like(outputs)
     for _ in range(count):
-        away = torch.exp(outputs) / torch.exp(outputs).sum(1, keepdim=True) - ys
-        total += t / count * away
-        outputs = outputs - t / count * kernel @ away
+        residual = torch.exp(outputs) / torch.exp(outputs).sum(1, keepdim=True) - ys
+        total += t / count * residual
+        outputs = outputs - t / count * kernel @ residual
     return total
 
 
 def evolved(flat, shapes, xs, ys, times, loss):
-    """w(t) of the lowest loss, from the whole Jacobian (N, K, P)."""
+    """Return the evolved weights w(t) with the lowest loss, using the full Jacobian."""
     count, classes = ys.shape
     jacobian = torch.stack(
         [torch.autograd.functional.jacobian(lambda w, x=x: outputs(w, shapes, x), flat) for x in xs]
@@ -81,13 +81,13 @@ def evolved(flat, shapes, xs, ys, times, loss):
     ("loss", "time", "near"),
     [("squared", 0.3, 1e-3), ("squared", 30.0, 1e-3), ("cross_entropy", 3.0, 0.05)],
 )
-def test_a_round_is_that_of_the_equations(loss, time, near):
-    """The cross-entropy is solved in steps, which leave an error."""
+def test_round_matches_the_equations(loss, time, near):
+    """Cross-entropy needs a looser tolerance because it is integrated numerically."""
     c = config("ntkdfl", **SMALL, **{"merge.time": time, "merge.loss": loss})
-    found = run(c)
-    before = found.payload()
-    found.advance()
-    after = found.payload()
+    session = run(c)
+    before = session.payload()
+    session.advance()
+    after = session.payload()
     train = load_problem(c).dataset.train
     pixels = train.images[0][..., 0].reshape(len(train), -1) / 127.5 - 1
     graph = c.graph.network(c, 1)
@@ -95,35 +95,35 @@ def test_a_round_is_that_of_the_equations(loss, time, near):
     shapes = [before[name].shape[1:] for name in NAMES]
     flat = np.concatenate([before[name].reshape(4, -1) for name in NAMES], axis=1)
     for client in (0, 3):
-        heard = [client, *graph.neighbors(client)]
-        mean = sum(weights[client, v] * flat[v].astype(np.float64) for v in heard)
-        rows = np.concatenate([found.parts[v] for v in heard])
+        neighbours = [client, *graph.neighbors(client)]
+        mean = sum(weights[client, v] * flat[v].astype(np.float64) for v in neighbours)
+        rows = np.concatenate([session.parts[v] for v in neighbours])
         xs = torch.tensor(pixels[rows])
         ys = torch.eye(10, dtype=torch.float64)[torch.tensor(train.labels[rows])]
         times = [time / 4, time / 2, time]
         expected = evolved(torch.tensor(mean), shapes, xs, ys, times, loss).numpy()
-        own = np.concatenate([after[name][client].ravel() for name in NAMES])
+        actual = np.concatenate([after[name][client].ravel() for name in NAMES])
         moved = np.linalg.norm(expected - mean)
         assert moved > 0.1
-        assert np.linalg.norm(own - expected) < near * moved
+        assert np.linalg.norm(actual - expected) < near * moved
 
 
 def test_bytes_are_those_of_the_protocol():
-    found = run(config("ntkdfl", **SMALL))
-    row = found.advance()
-    own = found.payload()
-    weights = sum(own[name][0].size for name in NAMES)
+    session = run(config("ntkdfl", **SMALL))
+    row = session.advance()
+    actual = session.payload()
+    weights = sum(actual[name][0].size for name in NAMES)
     numbers = 0
-    for samples in map(len, found.parts):
+    for samples in map(len, session.parts):
         numbers += 2 * (2 * weights + samples * (10 * weights + 10 + 1))  # to two neighbours
     assert row["bytes_sent"] == 4 * numbers
 
 
 def test_idle_clients_do_not_learn():
-    found = run(config("ntkdfl", **SMALL, **{"regime.participation": 0.5}))
-    before, step = found.payload(), next(found.steps)
-    found._submit(step)
-    after = found.payload()
+    session = run(config("ntkdfl", **SMALL, **{"regime.participation": 0.5}))
+    before, step = session.payload(), next(session.steps)
+    session._submit(step)
+    after = session.payload()
     for client in range(4):
         same = np.array_equal(before["head.weight"][client], after["head.weight"][client])
         assert same != step.active[client]
@@ -147,6 +147,6 @@ def test_the_same_network_can_be_trained_by_gradients():
         ({"local.lr": 0.1}, "has no use for local"),
     ],
 )
-def test_what_it_cannot_do_is_refused(keys, message):
+def test_unsupported_settings_are_rejected(keys, message):
     with pytest.raises(ConfigError, match=message):
         config("ntkdfl", **keys)

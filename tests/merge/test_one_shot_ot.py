@@ -1,4 +1,4 @@
-"""A server that merges by optimal transport what clients trained apart."""
+"""One-shot server aggregation of independently trained prompts by optimal transport."""
 
 import numpy as np
 import pytest
@@ -28,14 +28,14 @@ def prompts(**more):
 
 
 @pytest.mark.parametrize("restat", [False, True])
-def test_all_clients_get_the_merge_from_the_first_client_s_prompts(restat):
+def test_server_aggregation_starts_from_the_first_clients_prompts(restat):
     trained = torch.from_numpy(prompts(**{"regime.average": "none"}))
-    right = ot_merge(trained.flatten(0, 1), trained[0], epsilon=0.1, steps=7).phi
-    found = prompts(**OT, **{"regime.restat": restat})
-    assert (found == found[0]).all() and not np.allclose(found[0], trained[0], atol=1e-3)
-    np.testing.assert_allclose(found[0], right, atol=1e-6)
+    expected = ot_merge(trained.flatten(0, 1), trained[0], epsilon=0.1, steps=7).phi
+    actual = prompts(**OT, **{"regime.restat": restat})
+    assert (actual == actual[0]).all() and not np.allclose(actual[0], trained[0], atol=1e-3)
+    np.testing.assert_allclose(actual[0], expected, atol=1e-6)
 
 
-def test_a_start_that_clients_do_not_share_is_refused():
+def test_server_rejects_client_specific_initialization():
     with pytest.raises(ConfigError, match=r"merge\.start=previous: .*allowed in server: updated"):
         config("fedopal", KEYS, **{**OT, "merge.start": "previous"})

@@ -21,7 +21,7 @@ SEEDS = st.integers(0, 10**6)
 
 
 def problem(N=12, n=3, d=5, seed=0, scale=1.0, batch=()):
-    """A neighbourhood of clusters, and a start near it."""
+    """Return clustered prompts and initial representatives near them."""
     rng = np.random.default_rng(seed)
     centres = scale * rng.normal(size=(*batch, n, d))
     spread = scale * rng.choice([0.01, 0.3, 1.0]) * rng.normal(size=(*batch, N, d))
@@ -41,9 +41,9 @@ def relative(actual, expected):
 
 
 def last_step(omega, phi0, steps, **options):
-    """The reference's last step, from where `ot_merge` is before it.
+    """Run only the reference's final step, starting from the previous iterate of `ot_merge`.
 
-    Near a saddle each step multiplies the rounding of those before it, so whole walks may part.
+    Rounding errors grow near saddle points, so full trajectories may diverge.
     """
     if steps > 1:
         phi0 = ot_merge(omega, phi0, steps=steps - 1, **options).phi
@@ -139,7 +139,7 @@ def test_the_history_of_the_objective_starts_at_the_uniform_plan():
 
 @given(SEEDS, st.sampled_from([0.01, 0.5, 10.0]))
 @settings(deadline=None, max_examples=30)
-def test_order_of_the_neighbourhood_is_irrelevant_and_of_the_start_carries_over(seed, epsilon):
+def test_result_is_invariant_to_prompt_order_and_equivariant_to_start_order(seed, epsilon):
     # Started at prompts of the neighbourhood: two representatives without mass would meet at 0,
     # and from there only rounding decides which of them takes what.
     omega, _ = problem(seed=seed)
@@ -173,7 +173,7 @@ def test_balanced_clusters_shrink_by_0_990_at_the_defaults():
     assert merged.mass.tolist() == pytest.approx([0.1] * 10, rel=1e-12)
 
 
-def test_a_representative_without_mass_goes_to_zero_and_says_so():
+def test_massless_representative_goes_to_zero():
     # The prompts lie far from 0; near it, the representative at 0 would win some mass back.
     omega = torch.randn(8, 4, dtype=torch.float64) + 100
     phi0 = torch.stack([omega.mean(0), torch.full((4,), 1e4, dtype=torch.float64)])
@@ -213,7 +213,7 @@ def test_large_epsilon_gives_the_shrunken_mean(seed, n):
     assert torch.allclose(merged.phi, expected.expand(n, -1), rtol=1e-8, atol=1e-10)
 
 
-def test_with_one_neighbourhood_atom_each_it_is_pots_barycenter():
+def test_sharp_limit_matches_the_pot_barycenter():
     # Sharp epsilon and balanced clusters: the free-support barycenter, shrunk by λ alone.
     rng = np.random.default_rng(1)
     base = 10 * rng.normal(size=(4, 6))
@@ -248,7 +248,7 @@ def test_costs_of_any_size_are_finite(dtype, exponent, epsilon):
     assert torch.allclose(merged.mass.sum(-1), torch.ones(3, dtype=dtype), rtol=1e-5)
 
 
-def test_all_sizes_in_one_problem():
+def test_mixed_magnitudes_match_the_reference():
     sizes = torch.tensor(10.0).double() ** torch.arange(-15, 16)
     omega = sizes.unsqueeze(-1) * torch.eye(31, 40, dtype=torch.float64)
     merged = ot_merge(omega, omega[::3].clone())
@@ -318,7 +318,7 @@ def test_leading_axes_are_separate_problems(seed, b):
     SEEDS, st.integers(0, 9), st.sampled_from([math.nan, math.inf, 1e30, 0.0]), st.integers(1, 60)
 )
 @settings(deadline=None, max_examples=50)
-def test_padding_changes_nothing_whatever_it_holds(seed, padding, junk, d):
+def test_padding_values_are_ignored(seed, padding, junk, d):
     # Few steps: near a saddle each one multiplies the rounding, which padding may change.
     omega, phi0 = problem(d=d, seed=seed)
     plain = ot_merge(omega, phi0, epsilon=0.1, steps=3, objective=True)
@@ -411,7 +411,7 @@ NAN = torch.tensor([[0.0, 0.0, 0.0], [0.0, math.nan, 0.0]])
         ((Z + 1, F), {"epsilon": 1e-305}, "1e300 x epsilon"),
     ],
 )
-def test_bad_input_is_named_in_one_line(arguments, options, message):
+def test_invalid_input_raises_one_line_errors(arguments, options, message):
     with pytest.raises(ValueError, match=message) as error:
         ot_merge(*arguments, **options)
     assert "\n" not in str(error.value)
@@ -449,7 +449,7 @@ def test_ragged_neighbourhoods_equal_one_merge_per_client(seed, n, chunk):
         assert relative(mass[u], alone.mass) < 1e-7
 
 
-def test_a_block_of_clients_gets_its_rows_of_the_whole():
+def test_blockwise_aggregation_matches_the_full_result():
     support, updated, previous = neighbourhoods(dtype=torch.float32)
     whole, _ = merge_neighbourhoods(support, updated, previous, np.arange(7))
     rows = np.array([5, 2, 1])
@@ -469,7 +469,7 @@ def test_the_result_is_a_copy():
     assert torch.equal(updated, before)
 
 
-def test_a_diverged_client_is_named_unless_nobody_meets_it():
+def test_diverged_client_is_reported_unless_isolated():
     support, updated, previous = neighbourhoods()
     updated[2] = math.nan
     phi, _ = merge_neighbourhoods(support, updated, previous, np.arange(7))

@@ -13,7 +13,7 @@ KEYS = {"loops": 5, "limit": 100, "seed": 0, "round": 1}
 NETWORKS = {"seed": 0, "round": 1, "client": 0}
 
 
-def drawn(sizes, d=6, seed=0, scale=1.0):
+def random_prompts(sizes, d=6, seed=0, scale=1.0):
     """Return one float32 prompt set per size."""
     rng = np.random.default_rng(seed)
     return [torch.from_numpy(rng.normal(0, scale, (n, d)).astype(np.float32)) for n in sizes]
@@ -27,7 +27,7 @@ def padded(sets, fill=0.0, more=0):
     return prompts, counts
 
 
-def everyone(m):
+def complete_support(m):
     return torch.ones(m, m, dtype=torch.bool)
 
 
@@ -37,20 +37,20 @@ def sigmoid_network(x, layers):
 
 
 def dense_scores(part, candidates, scale, use, c):
-    """score[l, i] of the module's docstring by torch.distributions."""
+    """Compute PFPT's assignment scores with `torch.distributions`."""
     normal = Independent(Normal(candidates, sigmoid_network(candidates, scale)), 1)
     count = Bernoulli(sigmoid_network(candidates, use)[:, 0])
     return normal.log_prob(part[:, None]) + count.log_prob(c)
 
 
-def dense_assign(found):
-    """All one-to-one assignments tried; found: scores (n, I)."""
-    every = itertools.permutations(range(found.shape[1]), len(found))
-    return max(every, key=lambda chosen: found[np.arange(len(chosen)), chosen].sum())
+def dense_assign(actual):
+    """Return the best one-to-one assignment for a score matrix, by brute force."""
+    every = itertools.permutations(range(actual.shape[1]), len(actual))
+    return max(every, key=lambda chosen: actual[np.arange(len(chosen)), chosen].sum())
 
 
 def dense_merge(sets, loops):
-    """The merge without its shortcuts: brute force, distributions, Adam by hand."""
+    """Aggregate with a reference PFPT: brute-force assignment and explicit Adam steps."""
     parts = [part.double() for part in sets]
     phi = torch.cat(parts).requires_grad_()
     scale, use = pfpt.initial_networks(phi.shape[1], **NETWORKS)
@@ -65,21 +65,21 @@ def dense_merge(sets, loops):
     columns = [dense_assign(scores(part, ()).detach().numpy()) for part in parts]
     turns = [place for _ in range(loops) for place in range(len(parts))]
     for step, place in enumerate(turns, 1):
-        found = scores(parts[place], columns[place])
-        total = found[torch.arange(len(found)), list(columns[place])].sum()
+        actual = scores(parts[place], columns[place])
+        total = actual[torch.arange(len(actual)), list(columns[place])].sum()
         gradients = torch.autograd.grad(-total, weights)
         with torch.no_grad():
             for w, g, a, b in zip(weights, gradients, m, v, strict=True):
                 a.mul_(0.9).add_(0.1 * g)
                 b.mul_(0.999).add_(0.001 * g * g)
                 w -= 1e-3 * (a / (1 - 0.9**step)) / ((b / (1 - 0.999**step)).sqrt() + 1e-8)
-        columns[place] = dense_assign(found.detach().numpy())
+        columns[place] = dense_assign(actual.detach().numpy())
     return phi.detach()[sorted(set(itertools.chain(*columns)))]
 
 
 @pytest.mark.parametrize("offset", [0.0, 1e4])
 def test_the_density_is_the_normal_one(offset):
-    w, phi = (part.double() + offset for part in drawn([5, 7]))
+    w, phi = (part.double() + offset for part in random_prompts([5, 7]))
     s = torch.rand(7, 6, generator=torch.manual_seed(0)).double() + 0.01
     oracle = Independent(Normal(phi, s), 1).log_prob(w[:, None])
     torch.testing.assert_close(pfpt.log_densities(w, phi, s.log()), oracle, rtol=1e-9, atol=1e-7)
@@ -89,7 +89,7 @@ def test_the_density_is_the_normal_one(offset):
 @pytest.mark.parametrize("scale", [0.05, 1.0])
 def test_the_assignment_is_the_best_of_all(seed, scale):
     """With and without counts; near prompts compete for candidates, far ones keep their own."""
-    parts = [part.double() for part in drawn([2, 3, 1], seed=seed, scale=scale)]
+    parts = [part.double() for part in random_prompts([2, 3, 1], seed=seed, scale=scale)]
     candidates = torch.cat(parts)
     networks = pfpt.initial_networks(6, seed=seed, round=1, client=0)
     for before in (None, (4, 1), (0, 5, 2)):
@@ -97,10 +97,10 @@ def test_the_assignment_is_the_best_of_all(seed, scale):
         c[list(before or ())] = 1
         columns = None if before is None else torch.tensor(before)
         for part in parts:
-            right = dense_scores(part, candidates, *networks, c).detach()
-            found = pfpt.scores(part, candidates, columns, *networks).detach()
-            torch.testing.assert_close(found, right)
-            assert pfpt.assign(found).tolist() == list(dense_assign(right.numpy()))
+            reference = dense_scores(part, candidates, *networks, c).detach()
+            actual = pfpt.scores(part, candidates, columns, *networks).detach()
+            torch.testing.assert_close(actual, reference)
+            assert pfpt.assign(actual).tolist() == list(dense_assign(reference.numpy()))
 
 
 def test_counts_decide_between_candidates_that_fit_alike():
@@ -110,16 +110,16 @@ def test_counts_decide_between_candidates_that_fit_alike():
     scale, use = pfpt.initial_networks(3, **NETWORKS)
     for bias, expected in [(10.0, 1), (-10.0, 0)]:
         fixed = (*use[:3], torch.full((1,), bias, dtype=torch.float64))
-        found = pfpt.scores(part, candidates, torch.tensor([1]), scale, fixed).detach()
-        assert pfpt.assign(found).item() == expected
+        actual = pfpt.scores(part, candidates, torch.tensor([1]), scale, fixed).detach()
+        assert pfpt.assign(actual).item() == expected
 
 
 @pytest.mark.parametrize("loops", [0, 1, 3])
 @pytest.mark.parametrize(("scale", "seed"), [(0.02, 13), (0.02, 14), (0.1, 31), (1.0, 0)])
-def test_the_merge_is_its_dense_reference(loops, scale, seed):
-    sets = drawn([2, 1, 3], d=2, seed=seed, scale=scale)
-    found = pfpt.merge(sets, loops=loops, **NETWORKS)
-    torch.testing.assert_close(found.double(), dense_merge(sets, loops), rtol=0, atol=1e-6)
+def test_aggregation_matches_the_reference(loops, scale, seed):
+    sets = random_prompts([2, 1, 3], d=2, seed=seed, scale=scale)
+    actual = pfpt.merge(sets, loops=loops, **NETWORKS)
+    torch.testing.assert_close(actual.double(), dense_merge(sets, loops), rtol=0, atol=1e-6)
 
 
 @settings(max_examples=25, deadline=None)
@@ -130,54 +130,54 @@ def test_the_merge_is_its_dense_reference(loops, scale, seed):
     seed=st.integers(0, 1000),
 )
 def test_survivors_are_candidates_moved_by_adam_alone(sizes, scale, loops, seed):
-    sets = drawn(sizes, seed=seed, scale=scale)
-    found = pfpt.merge(sets, loops=loops, **NETWORKS)
-    assert max(sizes) <= len(found) <= sum(sizes)
-    gaps = (found[:, None] - torch.cat(sets)[None]).abs().amax(2)
+    sets = random_prompts(sizes, seed=seed, scale=scale)
+    actual = pfpt.merge(sets, loops=loops, **NETWORKS)
+    assert max(sizes) <= len(actual) <= sum(sizes)
+    gaps = (actual[:, None] - torch.cat(sets)[None]).abs().amax(2)
     # |m̂|/√v̂ is at most (1 − β1)/√(1 − β2) < 3.2 from one step to the next.
     assert float(gaps.amin(1).max()) <= 3.2e-3 * loops * len(sets) + 1e-6
     if loops == 0:
-        assert len({tuple(row.tolist()) for row in found}) == len(found)
+        assert len({tuple(row.tolist()) for row in actual}) == len(actual)
 
 
-def test_the_authors_50_loops_merge_what_5_leave():
-    """Five clients' versions of 10 prompts; far apart, all of them stay."""
-    shared = drawn([10], d=64, scale=0.03)[0]
+def test_more_iterations_merge_more_prompts():
+    """Similar prompts merge after 50 iterations but not after 5; distant prompts never merge."""
+    shared = random_prompts([10], d=64, scale=0.03)[0]
     for apart, after_5, after_50 in ((0.01, (20, 50), (10, 15)), (0.5, (50, 50), (50, 50))):
-        moved = drawn([10] * 5, d=64, seed=1, scale=apart)
+        moved = random_prompts([10] * 5, d=64, seed=1, scale=apart)
         sets = [shared + change for change in moved]
         for loops, (least, most) in ((5, after_5), (50, after_50)):
             assert least <= len(pfpt.merge(sets, loops=loops, **NETWORKS)) <= most
 
 
-def test_a_server_gives_everybody_the_merge_of_those_that_send():
+def test_server_aggregates_only_sampled_clients():
     """Clients 0 and 2 of four send; the reference has no other sets."""
-    sets = drawn([2, 4, 3, 1], d=2, seed=13, scale=0.02)
+    sets = random_prompts([2, 4, 3, 1], d=2, seed=13, scale=0.02)
     support = torch.tensor([[True, False, True, False]] * 4)
     prompts, counts = padded(sets)
     merged, sizes = pfpt.merge_neighbourhoods(support, prompts, counts, clients=[0] * 4, **KEYS)
-    right = dense_merge([sets[0], sets[2]], KEYS["loops"])
-    assert sizes.tolist() == [len(right)] * 4
+    reference = dense_merge([sets[0], sets[2]], KEYS["loops"])
+    assert sizes.tolist() == [len(reference)] * 4
     for each in merged:
-        torch.testing.assert_close(each.double(), right, rtol=0, atol=1e-6)
+        torch.testing.assert_close(each.double(), reference, rtol=0, atol=1e-6)
 
 
 @pytest.mark.parametrize("neighbours", [2, 5])
 @pytest.mark.parametrize("n", [1, 3, 10])
-def test_identical_neighbours_keep_hardly_more_than_one_of_them_has(neighbours, n):
+def test_identical_prompt_sets_collapse_to_about_one_set(neighbours, n):
     """Between two clients' turns candidates move, so that a second one may fit better."""
-    sets = drawn([n], d=33, seed=n) * neighbours
+    sets = random_prompts([n], d=33, seed=n) * neighbours
     assert len(pfpt.merge(sets, loops=0, **NETWORKS)) == n
     assert n <= len(pfpt.merge(sets, loops=50, **NETWORKS)) <= n + 1 + n // 5
 
 
-def test_counts_grow_round_on_round_where_clients_drift_until_the_guard():
-    """Figure 5: clients of a ring that drift apart between merges; then the guard."""
+def test_prompt_counts_grow_under_drift_until_the_limit():
+    """As in figure 5, prompt sets grow when the clients of a ring drift between rounds."""
     m = 8
     ring = torch.eye(m, dtype=torch.bool)
     for step in (-1, 1):
         ring |= torch.eye(m, dtype=torch.bool).roll(step, 0)
-    prompts, counts = padded(drawn([2] * m))
+    prompts, counts = padded(random_prompts([2] * m))
     means = [2.0]
     generator = torch.manual_seed(0)
     keys = {**KEYS, "limit": 60}
@@ -198,22 +198,22 @@ def test_counts_grow_round_on_round_where_clients_drift_until_the_guard():
     assert "round 4" in message and isinstance(caught.value, ValueError)
 
 
-def test_the_guard_allows_the_limit_itself():
-    sets = drawn([3, 4])
+def test_prompt_limit_is_inclusive():
+    sets = random_prompts([3, 4])
     prompts, counts = padded(sets)
     _, sizes = pfpt.merge_neighbourhoods(
-        everyone(2), prompts, counts, clients=range(2), **{**KEYS, "limit": 7}
+        complete_support(2), prompts, counts, clients=range(2), **{**KEYS, "limit": 7}
     )
     assert sizes.tolist() == [7, 7]
     with pytest.raises(pfpt.TooManyPrompts, match=r"limit=6: client 0 has 7 prompts .* round 1"):
         pfpt.merge_neighbourhoods(
-            everyone(2), prompts, counts, clients=range(2), **{**KEYS, "limit": 6}
+            complete_support(2), prompts, counts, clients=range(2), **{**KEYS, "limit": 6}
         )
 
 
 @pytest.mark.parametrize("fill", [7.0, torch.nan, torch.inf])
 def test_padding_never_counts(fill):
-    sets = drawn([3, 2, 4])
+    sets = random_prompts([3, 2, 4])
     support = torch.tensor([[True, True, False], [True, True, True], [False, True, True]])
     keys = {"clients": range(3), **KEYS}
     plain, sizes = pfpt.merge_neighbourhoods(support, *padded(sets), **keys)
@@ -225,7 +225,7 @@ def test_padding_never_counts(fill):
 
 
 def test_a_result_depends_on_its_key_and_its_neighbourhood_alone():
-    prompts, counts = padded(drawn([3, 2, 4, 5], scale=0.05))
+    prompts, counts = padded(random_prompts([3, 2, 4, 5], scale=0.05))
     support = torch.tensor([[1, 1, 0, 1], [1, 1, 1, 0], [0, 1, 1, 1], [1, 0, 1, 1]]).bool()
     keys = {"clients": range(4), **KEYS}
     whole, sizes = pfpt.merge_neighbourhoods(support, prompts, counts, **keys)
@@ -238,7 +238,7 @@ def test_a_result_depends_on_its_key_and_its_neighbourhood_alone():
         )
         assert torch.equal(alone[0], whole[client, : int(sizes[client])])
         assert size.tolist() == [alone.shape[1]]
-    sets = drawn([3, 3])
+    sets = random_prompts([3, 3])
     base = pfpt.merge(sets, loops=5, **NETWORKS)
     for change in ("seed", "round", "client"):
         other = pfpt.merge(sets, loops=5, **{**NETWORKS, change: 2})
@@ -246,7 +246,7 @@ def test_a_result_depends_on_its_key_and_its_neighbourhood_alone():
 
 
 def test_an_isolated_client_keeps_its_prompts_bit_for_bit():
-    sets = drawn([3, 2, 4, 1])
+    sets = random_prompts([3, 2, 4, 1])
     sets[0][1, 2], sets[0][2, 3] = torch.nan, -0.0
     prompts, counts = padded(sets)
     counts[3] = 0  # nobody's neighbour: what a worker pads with
@@ -258,11 +258,11 @@ def test_an_isolated_client_keeps_its_prompts_bit_for_bit():
     assert prompts[0, 0, 0] != 5.0
 
 
-def test_types_and_no_rows_at_all():
+def test_dtypes_are_preserved_and_empty_input_is_allowed():
     for dtype in (torch.float64, torch.bfloat16):
-        prompts, counts = padded(drawn([2, 2]))
+        prompts, counts = padded(random_prompts([2, 2]))
         merged, _ = pfpt.merge_neighbourhoods(
-            everyone(2), prompts.to(dtype), counts.int(), clients=range(2), **KEYS
+            complete_support(2), prompts.to(dtype), counts.int(), clients=range(2), **KEYS
         )
         assert merged.dtype == dtype
     none, sizes = pfpt.merge_neighbourhoods(
@@ -273,18 +273,18 @@ def test_types_and_no_rows_at_all():
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf])
 def test_a_diverged_neighbour_is_named(value):
-    prompts, counts = padded(drawn([3, 4]))
+    prompts, counts = padded(random_prompts([3, 4]))
     prompts[1, 3, 0] = value
     with pytest.raises(ValueError, match="client 1 in round 1 are not finite"):
-        pfpt.merge_neighbourhoods(everyone(2), prompts, counts, clients=range(2), **KEYS)
+        pfpt.merge_neighbourhoods(complete_support(2), prompts, counts, clients=range(2), **KEYS)
 
 
 def test_large_prompts_merge_or_are_refused_in_one_line():
     for size in 10.0 ** np.arange(-45, 39, 3):
-        prompts, counts = padded(drawn([3, 4], scale=float(size)))
+        prompts, counts = padded(random_prompts([3, 4], scale=float(size)))
         try:
             merged, sizes = pfpt.merge_neighbourhoods(
-                everyone(2), prompts, counts, clients=range(2), **KEYS
+                complete_support(2), prompts, counts, clients=range(2), **KEYS
             )
             assert merged.isfinite().all() and sizes.min() >= 4
         except ValueError as error:
@@ -310,9 +310,14 @@ BAD = {
 
 
 @pytest.mark.parametrize("message", BAD)
-def test_bad_input_is_one_line(message):
-    prompts, counts = padded(drawn([3, 4]))
-    keys = {"support": everyone(2), "prompts": prompts, "counts": counts, "clients": range(2)}
+def test_invalid_input_raises_one_line_errors(message):
+    prompts, counts = padded(random_prompts([3, 4]))
+    keys = {
+        "support": complete_support(2),
+        "prompts": prompts,
+        "counts": counts,
+        "clients": range(2),
+    }
     with pytest.raises(ValueError, match=message) as caught:
         pfpt.merge_neighbourhoods(**{**keys, **KEYS, **BAD[message]})
     assert "\n" not in str(caught.value)

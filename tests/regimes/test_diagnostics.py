@@ -1,4 +1,4 @@
-"""What theorems bound in a run in cycles: measured right, and below the bounds where they hold."""
+"""SSD-FL diagnostics: the measurements are correct and satisfy the paper's bounds."""
 
 import networkx as nx
 import numpy as np
@@ -23,7 +23,7 @@ class Barbell(fs.Graph):
 
 
 def quadratics(B=1.0, gamma=1.0, loss=0.0):
-    """A run in two clusters by plain SGD, its steps, and what is known of it before round 1."""
+    """Return the configuration, steps and client statistics of a two-cluster SGD run."""
     keys = {"tau_a": 3, "tau_r": 2, "lazy": True, "bound": B, "gamma": gamma}
     c = fs.preset(
         "ssdfl",
@@ -51,20 +51,20 @@ def test_the_step_is_the_effective_gradient():
     c, steps, facts = quadratics()
     step = next(steps)
     after = step.weights @ theta - ETA * gradient
-    found = Bounds(c, CLUSTERS, facts).watch(step, {"x": theta}, {"x": after})
+    actual = Bounds(c, CLUSTERS, facts).watch(step, {"x": theta}, {"x": after})
     effective = gradient + (np.eye(DEVICES) - step.weights) @ theta / ETA
     for index, group in enumerate(CLUSTERS):
-        assert found["squares"][index] == pytest.approx(np.square(effective[group]).sum())
-        own = step.weights[np.ix_(group, group)]
+        assert actual["squares"][index] == pytest.approx(np.square(effective[group]).sum())
+        block = step.weights[np.ix_(group, group)]
         pairs = sum(
-            own[i, j] * np.square(theta[group[i]] - theta[group[j]]).sum() / 2
+            block[i, j] * np.square(theta[group[i]] - theta[group[j]]).sum() / 2
             for i in range(3)
             for j in range(3)
         )
-        assert found["coupling"][index] == pytest.approx(pairs / (2 * ETA))
-        away = after[group] - after[group].mean(axis=0)
-        assert found["cluster_gaps"][index] == pytest.approx(np.linalg.norm(away))
-    assert found["gap"] == pytest.approx(np.linalg.norm(after - after.mean(axis=0)))
+        assert actual["coupling"][index] == pytest.approx(pairs / (2 * ETA))
+        deviation = after[group] - after[group].mean(axis=0)
+        assert actual["cluster_gaps"][index] == pytest.approx(np.linalg.norm(deviation))
+    assert actual["gap"] == pytest.approx(np.linalg.norm(after - after.mean(axis=0)))
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -99,7 +99,7 @@ def test_bounds_hold_on_quadratics(seed):
     assert checked == 4 * (3 + 3 + 2)
 
 
-def test_a_run_records_them_and_stays_what_it_is():
+def test_diagnostics_are_recorded_without_changing_the_run():
     keys = {"local.steps": 1, "local.lr": 0.01, "regime.tau_r": 2}
     watched = finish(run(config("ssdfl", diagnostics=True, **keys)))
     for row in watched.tables["rounds"]:
@@ -122,8 +122,8 @@ def test_a_run_records_them_and_stays_what_it_is():
 )
 def test_no_bound_is_claimed_where_its_premises_fail(method, keys):
     small = {"local.lr": 0.01, "local.batch_size": 2}
-    found = finish(run(config(method, diagnostics=True, **small, **keys)))
-    rows = [row for row in found.tables["rounds"] if row["phase"] == "intra"]
+    actual = finish(run(config(method, diagnostics=True, **small, **keys)))
+    rows = [row for row in actual.tables["rounds"] if row["phase"] == "intra"]
     assert all(row["stationarity"] > 0 for row in rows)
     assert all(row["stationarity_bound"] is None for row in rows), "an epoch is many steps"
     fixed = method == "ssdfl" and not keys

@@ -1,4 +1,4 @@
-"""SSD-FL's regimes: equations (11) and (18) on quadratics with a known optimum, in float64."""
+"""The SSD-FL protocol, checked against equations (11) and (18) on quadratics in float64."""
 
 from dataclasses import replace
 from functools import cache
@@ -26,7 +26,7 @@ MOMENTUM = 0.8
 
 
 class Quadratic:
-    """L_i(θ) = ½ (θ − c_i)' H_i (θ − c_i), a Learner; the label of an image is its device."""
+    """A learner with loss ½ (θ − c_i)' H_i (θ − c_i), where a sample's label is its client i."""
 
     device = torch.device("cpu")
 
@@ -45,8 +45,8 @@ class Quadratic:
         return {"theta": g}, (g * gap).sum(1) / 2
 
     def evaluate(self, payload, inputs, labels, *, chunk=None):
-        right = torch.zeros(len(payload["theta"]), len(labels), dtype=torch.bool)
-        return right, payload["theta"].sum(1)
+        correct = torch.zeros(len(payload["theta"]), len(labels), dtype=torch.bool)
+        return correct, payload["theta"].sum(1)
 
 
 class Quadratics(fs.Backbone):
@@ -80,7 +80,7 @@ class Halves(SDFL):
 
 
 class Watched(Halves):
-    """The same, measured after every step."""
+    """Two fixed clusters, with an evaluation after every step."""
 
     def steps(self, run, facts, start):
         for step in super().steps(run, facts, start):
@@ -112,13 +112,13 @@ def stream(start=1, **keys):
 
 @pytest.fixture
 def mixed(monkeypatch):
-    """Devices with the μ and ρ above."""
+    """Give the clients the proximal coefficients MU and the momenta RHO."""
     kinds = [("", float(mu), float(rho)) for mu, rho in zip(MU, RHO, strict=True)]
     monkeypatch.setattr(optimizers, "kinds", lambda seed, ids: [kinds[i] for i in ids])
 
 
-def walk(**keys):
-    """Everybody's parameters after every step of a run."""
+def trajectory(**keys):
+    """Return all clients' parameters after every step of a run."""
     run = config(regime=Watched, **keys)
     session = RoundOrchestrator(run, problem(), problem().dataset, InlinePool(1, "cpu"))
     trace = []
@@ -129,7 +129,7 @@ def walk(**keys):
 
 
 def dense(mu, rho, cycles=3, tau_a=4, tau_r=2, eta=0.05, carry=False):
-    """Equations (6)–(11), (18) written out."""
+    """Compute the reference trajectory from equations (6)–(11) and (18)."""
     model = Quadratic()
     H, c = model.H.numpy(), model.c.numpy()
     network = Bridge().draw(DEVICES, None)
@@ -156,29 +156,31 @@ def dense(mu, rho, cycles=3, tau_a=4, tau_r=2, eta=0.05, carry=False):
 
 
 @pytest.mark.parametrize(("tau_a", "tau_r"), [(1, 1), (4, 2), (3, 0)])
-def test_cycles_are_the_equations(tau_a, tau_r, mixed):
-    found = walk(tau_a=tau_a, tau_r=tau_r)
-    right = dense(MU, RHO, tau_a=tau_a, tau_r=tau_r)
-    np.testing.assert_allclose(found, right, rtol=0, atol=1e-10)
+def test_cycles_match_the_equations(tau_a, tau_r, mixed):
+    actual = trajectory(tau_a=tau_a, tau_r=tau_r)
+    expected = dense(MU, RHO, tau_a=tau_a, tau_r=tau_r)
+    np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-10)
 
 
 @pytest.mark.parametrize("carry", [False, True])
 @pytest.mark.parametrize(("tau_a", "tau_r"), [(1, 1), (4, 2), (3, 0)])
-def test_momentum_outlives_a_regime_where_it_is_carried(tau_a, tau_r, carry):
-    found = walk(tau_a=tau_a, tau_r=tau_r, optimizer=optimizers.SGD(momentum=MOMENTUM, carry=carry))
+def test_momentum_persists_across_cycles_only_with_carry(tau_a, tau_r, carry):
+    actual = trajectory(
+        tau_a=tau_a, tau_r=tau_r, optimizer=optimizers.SGD(momentum=MOMENTUM, carry=carry)
+    )
     same = np.full(DEVICES, MOMENTUM)
-    right = dense(np.zeros(DEVICES), same, tau_a=tau_a, tau_r=tau_r, carry=carry)
-    np.testing.assert_allclose(found, right, rtol=0, atol=1e-10)
+    expected = dense(np.zeros(DEVICES), same, tau_a=tau_a, tau_r=tau_r, carry=carry)
+    np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-10)
 
 
-def test_mixed_devices_start_anew():
+def test_mixed_optimizers_reject_carry():
     with pytest.raises(fs.ConfigError, match=r"optimizer\.carry=True: optimizer\.name=mixed"):
         config(optimizer=optimizers.Mixed(carry=True))
 
 
 def test_mixing_keeps_the_mean_and_its_bound_holds(mixed):
     """Equation (32): τ_r mixings leave at most λ₂^{τ_r − 1} of the gap (here even λ₂^{τ_r})."""
-    trace, taken = walk(tau_r=5), stream(tau_r=5)
+    trace, taken = trajectory(tau_r=5), stream(tau_r=5)
     A = mixing.metropolis(Bridge().draw(DEVICES, None))
     rate = np.abs(np.linalg.eigvalsh(A - 1 / DEVICES)).max()
     for index, step in enumerate(taken):
@@ -200,14 +202,14 @@ def test_devices_come_near_the_optimum(mixed):
 
 
 def test_steps_of_a_cycle():
-    found = stream(cycles=3, tau_a=2, tau_r=1, eval_every=2)
-    assert [s.phase for s in found[:3]] == ["intra", "intra", "inter"]
-    assert [s.remember for s in found[:4]] == [True, False, False, True]
-    assert [s.cycle for s in found] == [1, 1, 1, 2, 2, 2, 3, 3, 3]
-    assert [s.round for s in found if s.measure] == [6, 9]
-    inside = found[0].weights
-    assert not inside[:3, 3:].any() and found[2].weights[2, 3] > 0
-    for s in found:
+    actual = stream(cycles=3, tau_a=2, tau_r=1, eval_every=2)
+    assert [s.phase for s in actual[:3]] == ["intra", "intra", "inter"]
+    assert [s.remember for s in actual[:4]] == [True, False, False, True]
+    assert [s.cycle for s in actual] == [1, 1, 1, 2, 2, 2, 3, 3, 3]
+    assert [s.round for s in actual if s.measure] == [6, 9]
+    inside = actual[0].weights
+    assert not inside[:3, 3:].any() and actual[2].weights[2, 3] > 0
+    for s in actual:
         np.testing.assert_allclose(s.weights.sum(0), 1)
         np.testing.assert_allclose(s.weights.sum(1), 1)
 
@@ -226,10 +228,10 @@ def test_links_fail_within_clusters_and_across():
 @pytest.mark.parametrize("method", ["stc", "cstc"])
 def test_half_of_the_links_fail_while_devices_train_and_none_across(method):
     run = fs.preset(method, "offline", rounds=60)
-    found = list(steps.steps(run, {"cluster": np.zeros(10, dtype=int)}, 1))
+    actual = list(steps.steps(run, {"cluster": np.zeros(10, dtype=int)}, 1))
     full = run.graph.network(run).number_of_edges()
     links = {
-        phase: [np.count_nonzero(np.triu(s.weights, 1)) for s in found if s.phase == phase]
+        phase: [np.count_nonzero(np.triu(s.weights, 1)) for s in actual if s.phase == phase]
         for phase in ("intra", "inter")
     }
     assert set(links["inter"]) == {full}
@@ -237,7 +239,7 @@ def test_half_of_the_links_fail_while_devices_train_and_none_across(method):
     assert np.mean(links["intra"]) / full == pytest.approx(0.5, abs=0.05)
 
 
-def test_a_late_stream_is_the_tail_of_a_whole_one():
+def test_resumed_steps_match_an_uninterrupted_run():
     lossy = {"graph.link_drop": 0.4}
     whole, tail = stream(**lossy), stream(start=8, **lossy)
     assert [s.round for s in tail] == [s.round for s in whole[7:]]
@@ -251,7 +253,7 @@ def test_a_late_stream_is_the_tail_of_a_whole_one():
 @pytest.mark.parametrize(
     ("key", "value"), [("regime.tau_a", 0), ("regime.tau_r", -1), ("rounds", -1)]
 )
-def test_bad_input_is_named(key, value):
+def test_invalid_setting_error_names_the_key(key, value):
     with pytest.raises(fs.ConfigError, match=f"^{key}={value}"):
         fs.preset("sdfl", "offline", {key: value})
 
@@ -270,14 +272,14 @@ def test_random_clusters_cover_all_devices():
     sizes = set()
     for seed in range(30):
         run = fs.preset("cstc", "offline", {"data.clients": 7, "seed": seed})
-        found = run.regime.clusters(run)
-        assert sorted(d for c in found for d in c) == list(range(7))
-        sizes.add(len(found))
+        actual = run.regime.clusters(run)
+        assert sorted(d for c in actual for d in c) == list(range(7))
+        sizes.add(len(actual))
     assert len(sizes) > 3
 
 
 @pytest.mark.parametrize("method", ["ssdfl", "sdfl", "pdfl", "stc", "cstc", "tthf"])
-def test_devices_are_connected_unless_the_plain_draw_is_asked_for(method):
+def test_presets_bridge_disconnected_graphs(method):
     sparse = {"data.clients": 10, "graph.probability": 0.1}  # of 40 draws none is connected
     for seed in range(5):
         joined = fs.preset(method, seed=seed, **sparse)
@@ -286,10 +288,10 @@ def test_devices_are_connected_unless_the_plain_draw_is_asked_for(method):
         assert nx.is_connected(whole) and set(drawn.edges) < set(whole.edges)
         missing = nx.number_connected_components(drawn) - 1
         assert len(whole.edges) - len(drawn.edges) == missing > 0
-        assert joined.run_id != plain.run_id, "other results have another name"
+        assert joined.run_id != plain.run_id, "different results need different run IDs"
 
 
-def test_where_every_draw_is_connected_names_stay():
+def test_connect_does_not_change_run_ids_of_connected_families():
     for graph in ("ring", "grid", "complete", "barabasi_albert"):
         run = fs.preset("ssdfl", **{"graph.name": graph})
         assert run.run_id == run.replace({"graph.connect": "allow"}).run_id
@@ -297,8 +299,8 @@ def test_where_every_draw_is_connected_names_stay():
     assert run.run_id != run.replace({"graph.connect": "allow"}).run_id
 
 
-def test_devices_that_never_hear_of_each_other_are_told():
+def test_disconnected_graph_is_reported():
     small = {"rounds": 1, "data.train_size": 40, "data.test_size": 10, "graph.probability": 0.1}
-    found = fs.run(fs.preset("sdfl", **small, **{"graph.connect": "allow"}))
-    assert "parts without a link between them; graph.connect=bridge" in found.summary["warnings"]
-    assert "parts without" not in fs.run(fs.preset("sdfl", **small)).summary["warnings"]
+    actual = fs.run(fs.preset("sdfl", **small, **{"graph.connect": "allow"}))
+    assert "disconnected components; graph.connect=bridge" in actual.summary["warnings"]
+    assert "disconnected" not in fs.run(fs.preset("sdfl", **small)).summary["warnings"]

@@ -1,4 +1,4 @@
-"""Dense float64 references, written for clarity: what the fast code must agree with."""
+"""Straightforward float64 reference implementations for checking the optimized code."""
 
 import itertools
 import math
@@ -8,7 +8,7 @@ import numpy as np
 
 
 def ot_merge(omega, phi0, epsilon=0.01, lam=1e-3, sigma2=1.0, steps=50):
-    """Eq. (6), (8), (9) for one neighbourhood: omega (N, d), phi0 (n, d) → phi, plan."""
+    """Run D-FROST's equations (6), (8) and (9); return the representatives and transport plan."""
     z, phi = np.asarray(omega, dtype=np.float64), np.asarray(phi0, dtype=np.float64)
     plan = np.empty((len(z), len(phi)))
     for _ in range(steps):
@@ -21,7 +21,7 @@ def ot_merge(omega, phi0, epsilon=0.01, lam=1e-3, sigma2=1.0, steps=50):
 
 
 def objective(plan, phi, omega, epsilon=0.01, lam=1e-3, sigma2=1.0):
-    """Eq. (7) for one neighbourhood."""
+    """Return D-FROST's aggregation objective (equation 7) for one neighbourhood."""
     cost = np.square(omega[:, None] - phi[None]).sum(axis=2) / (2 * sigma2)
     logs = np.log(plan, out=np.zeros_like(plan), where=plan > 0)
     ridge = lam / (2 * sigma2) * np.square(phi).sum()
@@ -40,7 +40,7 @@ def metropolis(graph: nx.Graph) -> np.ndarray:
 
 
 def consensus_error(prompts) -> float:
-    """Eq. (2)–(3) with n atoms by trying every combination of permutations: tiny cases only."""
+    """Compute D-FROST's consensus error (equations 2–3) by brute force over permutations."""
     clients = np.asarray(prompts, dtype=np.float64)
     m, n, _ = clients.shape
     orders = [list(p) for p in itertools.permutations(range(n))]

@@ -108,7 +108,7 @@ def notmnist(folder: Path, per_class: int = 20) -> dict[str, np.ndarray]:
 
 
 def pictures(folder: Path, count: int, rng, size=(32, 32), gray=False, ending="png") -> list:
-    """Write noise pictures 0000.png, ...; return their pixels (PNG: as they will be read)."""
+    """Write random images 0000.png, ... and return their pixels (exact for PNG only)."""
     from PIL import Image
 
     folder.mkdir(parents=True, exist_ok=True)
@@ -183,7 +183,7 @@ def mnist_m(folder: Path, per_class: int = 3) -> dict:
 
 
 def mnist_m_tensors(folder: Path, per_class: int = 3, zipped: bool = True) -> dict:
-    """Write MNIST-M's pairs of tensors mnist_m_<split>.pt, as torch saves now or saved once."""
+    """Write MNIST-M's mnist_m_<split>.pt files in PyTorch's zip or legacy format."""
     import torch
 
     folder.mkdir(parents=True, exist_ok=True)

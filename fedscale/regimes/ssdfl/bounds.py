@@ -53,7 +53,8 @@ def watch(
         ‖∇F̃_s(θ)‖² by (14); coupling: (S,) θᵀ(I − Ã)θ/(2η) before, term (d) of (15).
     """
     old, new = _stacked(before), _stacked(after)
-    coupling = np.einsum("mp,mp->m", old, old - step.weights @ old) / (2 * eta)
+    weights = step.weights if step.mixing.matrix is None else step.mixing.matrix
+    coupling = np.einsum("mp,mp->m", old, old - weights @ old) / (2 * eta)
     squares = np.square((old - new) / eta).sum(axis=1)
     groups = [list(cluster) for cluster in clusters]
     return {

@@ -21,6 +21,7 @@ from fedscale.part import Clients, NotNegative, Positive, RunSettings, Step
 from fedscale.payload import Facts, Payload
 from fedscale.regimes.base import Groups, Regime
 from fedscale.regimes.ssdfl import formation
+from fedscale.steps.mixing import Mixing
 
 MAX_CLUSTERED_CLIENTS = 5_000
 """Client limit for spectral clustering and diagnostics, whose memory grows quadratically."""
@@ -113,7 +114,9 @@ class Cycles(Regime):
         """Yield the steps from `start` on; each step's randomness depends only on its number."""
         network, length = round_edges(run), self.tau_a + self.tau_r
         inside = _intra_cluster_edges(network, facts["cluster"])
-        intra, inter = (mixing.metropolis(each, self.lazy) for each in (inside, network))
+        intra, inter = (
+            Mixing.of(mixing.sparse_metropolis(each, self.lazy)) for each in (inside, network)
+        )
         drop = run.graph.link_drop
         for round in range(start, self.total(run) + 1):
             cycle, position = divmod(round - 1, length)
@@ -122,7 +125,9 @@ class Cycles(Regime):
             failure = 0.5 if self.half_links and training else drop
             if failure:
                 rng = run.stream("link_drop", round)
-                weights = mixing.metropolis(links.drop_links(failure, rng), self.lazy)
+                weights = Mixing.of(
+                    mixing.sparse_metropolis(links.drop_links(failure, rng), self.lazy)
+                )
             evaluate = (cycle + 1) % run.eval_every == 0 or cycle + 1 == run.rounds
             yield Step(
                 round=round,
