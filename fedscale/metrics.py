@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -97,6 +98,50 @@ def disagreement(payload: Mapping[str, np.ndarray]) -> float:
         )
     )
     return math.fsum(map(float, apart))
+
+
+@dataclass(frozen=True)
+class Moments:
+    """The mean and variance of a group of clients' payloads, which can be combined across groups.
+
+    Attributes:
+        count: the number of clients.
+        sums: the float64 sum of each entry over the clients, (1, …).
+        dtypes: the original dtype of each entry.
+        disagreement: the mean squared distance of the trained entries from their mean.
+    """
+
+    count: int
+    sums: dict[str, np.ndarray]
+    dtypes: dict[str, np.dtype]
+    disagreement: float
+
+    @classmethod
+    def of(cls, block: Mapping[str, np.ndarray], count: int) -> Moments:
+        """Summarize `count` clients; an entry with one row is shared by all of them."""
+        sums = {
+            name: value.sum(axis=0, keepdims=True, dtype=np.float64) * (count // len(value))
+            for name, value in block.items()
+        }
+        return cls(count, sums, {k: v.dtype for k, v in block.items()}, disagreement(block))
+
+    def combine(self, other: Moments) -> Moments:
+        """Return the moments of the union of two groups, by the law of total variance."""
+        count = self.count + other.count
+        share = self.count / count
+        between = math.fsum(
+            float(np.square(total / self.count - other.sums[name] / other.count).sum())
+            for name, total in self.sums.items()
+            if not name.startswith((SENT, KEPT))
+        )
+        within = share * self.disagreement + (1 - share) * other.disagreement
+        sums = other.sums | {k: total + other.sums.get(k, 0) for k, total in self.sums.items()}
+        variance = within + share * (1 - share) * between
+        return Moments(count, sums, self.dtypes | other.dtypes, variance)
+
+    def mean(self) -> dict[str, np.ndarray]:
+        """Return the average payload, with a leading axis of 1."""
+        return {k: (total / self.count).astype(self.dtypes[k]) for k, total in self.sums.items()}
 
 
 def spread(prompts: np.ndarray, counts: np.ndarray) -> float:

@@ -202,6 +202,7 @@ class Near(Clients, Protocol):
     before: Payload
     received: Payload
     weights: torch.Tensor
+    senders: torch.Tensor
 
     @property
     def loss(self) -> torch.Tensor:
@@ -277,6 +278,9 @@ class Part(BaseModel):
     """What the run's other parts must offer, in words: `{"server"}`."""
     batched: ClassVar[bool] = True
     """False: methods are called for one client at a time, which is slower."""
+    cohort_aware: ClassVar[bool] = False
+    """True declares that `merge` and `receive` index `near.received` and `near.weights` by position
+    in `near.senders`, and that with a server they compute one result for all clients."""
 
     @property
     def display_name(self) -> str:
@@ -396,6 +400,12 @@ def owner_of(kind: type[Part], setting: str) -> type | None:
     return next(
         (base for base in kind.__mro__ if setting in vars(base).get("__annotations__", ())), None
     )
+
+
+def has_custom_hook(part: Part, method: str) -> bool:
+    """Return whether a component's hook is implemented outside this package."""
+    hook = getattr(type(part), method)
+    return not getattr(hook, "__module__", "").startswith("fedscale.")
 
 
 def writes(part: Part, method: str) -> bool:

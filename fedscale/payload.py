@@ -20,6 +20,8 @@ DRAWS = "kept.draws"
 """(C,) int64 during a training loop: the key of a network's next random draw, of each client."""
 BATCH_NORM = "<BatchNorm>"
 """A name for `Part.not_sent` that matches all parameters and buffers of BatchNorm layers."""
+SPARSE_PRODUCT = 128
+"""Above this many senders and values per sender, mostly zero weights are multiplied sparsely."""
 
 Facts = Mapping[str, np.ndarray]
 """What is known of all M clients before round 1, by name; each array has a leading axis of M."""
@@ -154,11 +156,14 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
         row = int(error.argmax())
         raise ValueError(f"weights: row {row} sums to {float(matrix[row].sum()):g}, not to 1")
     flat = received.reshape(received.shape[0], -1)
-    finite = flat.isfinite().all(dim=1)
-    if not finite.all():
+    if not flat.sum().isfinite() and not (finite := flat.isfinite().all(dim=1)).all():
         raise ValueError(f"received: client {int((~finite).nonzero()[0])} is not finite")
     wide = torch.promote_types(received.dtype, torch.float32)
-    mixed = matrix.to(received.device, wide) @ flat.to(wide)
+    matrix = matrix.to(received.device, wide)
+    large = min(flat.shape) > SPARSE_PRODUCT
+    if large and 10 * int(matrix.count_nonzero()) < matrix.numel():
+        matrix = matrix.to_sparse()
+    mixed = matrix @ flat.to(wide)
     return mixed.to(received.dtype).reshape(matrix.shape[0], *received.shape[1:])
 
 
@@ -168,5 +173,4 @@ def distinct(payload: Mapping[str, torch.Tensor | np.ndarray]) -> tuple[np.ndarr
     values = [np.asarray(value) for value in payload.values()]
     keys = [b"".join(value[c].tobytes() for value in values) for c in range(len(values[0]))]
     where = np.array([seen.setdefault(key, len(seen)) for key in keys])
-    first = np.array([int(np.argmax(where == number)) for number in range(len(seen))])
-    return first, where
+    return np.unique(where, return_index=True)[1], where

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import json
+import tempfile
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, Any
 
 from fedscale.config import ConfigError, RunConfig, from_json
+from fedscale.config.recorded import changed_components
 from fedscale.data.catalogue import Dataset
 from fedscale.engine import pools
-from fedscale.engine.blocks import Block
 from fedscale.engine.orchestrator import ENDS, RoundOrchestrator, Sink
 from fedscale.engine.problems import check, check_data, load_problem
 from fedscale.identity import fingerprint
@@ -22,8 +22,10 @@ from fedscale.lazy import plain_floats
 from fedscale.payload import Facts
 from fedscale.placement import capacity, sessions
 from fedscale.records import checkpoint, files, packs, provenance, reading, schemas
+from fedscale.records.state import PopulationPayload
 
 if TYPE_CHECKING:
+    import numpy as np
     import pandas as pd
 
 
@@ -39,7 +41,7 @@ class Run:
     clients: pd.DataFrame
     clusters: pd.DataFrame
     """Partitions that a run in cycles chose from; empty for the others."""
-    payload: Block = field(repr=False)
+    payload: Mapping[str, np.ndarray] = field(repr=False)
     """Arrays with a leading axis of M clients."""
     summary: dict[str, Any]
     config: RunConfig = field(repr=False)
@@ -76,7 +78,7 @@ class _Session:
         }
         return Run(
             **frames,
-            payload=run.saved or run.payload(),
+            payload={} if run.config.total_steps else run.payload(),
             summary={**record, **run.last()},
             config=run.config,
             facts=run.shares,
@@ -132,16 +134,34 @@ def _run(config: RunConfig, place: str, share: float, results: str | None, on_me
             pool = pools.InlinePool(cpus, "cuda" if share else "cpu")
             try:
                 session = _Session(config, (problem,), problem.dataset, pool, sink)
-                return _walk(lambda method: getattr(session, method)(), on_measure)
+                result = _walk(lambda method: getattr(session, method)(), on_measure)
+                state = PopulationPayload.from_store(pool.workers[0].state)
+                return replace(result, payload=state.load())
             finally:
                 pool.close()
         else:
-            with sessions.session(place):
-                return _run_on_ray(config, problem, place, sink, on_measure)
+            with tempfile.TemporaryDirectory(prefix="fedscale-") as scratch:
+                sink = replace(sink, scratch=scratch)
+                with sessions.session(place):
+                    result = _run_on_ray(config, problem, place, sink, on_measure)
+                return _with_saved_payload(result, sink)
     finally:
         if sink.root:
             with suppress(files.StoreError):  # its records stay where they are, and are read there
                 packs.pack(sink.root, sink.sweep, [config.run_id], alone=True)
+
+
+def _with_saved_payload(result: Run, sink: Sink) -> Run:
+    """Read the final state from the checkpoint, so that the orchestrator never has to hold it."""
+    if not result.config.total_steps:
+        return result
+    folder = files.join(sink.root or sink.scratch, sink.sweep)
+    saved = checkpoint.read(folder, result.config.run_id)
+    if saved is None:
+        raise files.StoreError(
+            f"{files.shown(folder)}: the final checkpoint was deleted; run again"
+        )
+    return replace(result, payload=PopulationPayload.of(saved.payload).load())
 
 
 def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: Any) -> Run:
@@ -164,12 +184,11 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
         raise ConfigError(f"{files.shown(folder)}: has no model of a run {run_id!r}")
     record = tables["runs"].to_dict("records")[0]
     config = from_json(record["config"], **own)
-    if config.run_id != run_id:
-        then = json.loads(record["config"])
+    if config.run_id != run_id and (slots := changed_components(config, record["config"])):
         changed_parts = {
             part.slot: f"{part.slot}={part.display_name}"
             for part in config.own_parts
-            if then[part.slot].get("code") != config.code(part.slot)
+            if part.slot in slots
         }
         text = f"{run_id}: {' and '.join(changed_parts.values()) or 'fedscale'} changed since"
         # Another Python has other names for the same code.
@@ -194,7 +213,7 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
     known = [name for name in schemas.SCHEMAS["runs"].names if name not in ("config", "reason")]
     return Run(
         **frames,
-        payload=saved.payload,
+        payload=PopulationPayload.of(saved.payload).load(),
         summary={name: record[name] for name in known}
         | frames["rounds"].tail(1).to_dict("records")[0],
         config=config,
@@ -209,7 +228,7 @@ def _run_on_ray(config: RunConfig, problem: Any, place: str, sink: Sink, on_meas
 
     share = capacity.admit(config, place)
     here = None  # a folder of this machine needs the orchestrator on it
-    if sink.root and "://" not in sink.root:
+    if "://" not in sink.root:
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
     actor = ray.remote(_Session).options(num_cpus=0, scheduling_strategy=here)
     pool = pools.make(config, share, capacity.GROWTH_S)  # they start while the orchestrator does
@@ -221,7 +240,7 @@ def _run_on_ray(config: RunConfig, problem: Any, place: str, sink: Sink, on_meas
         try:
             return ray.get(getattr(session, method).remote())
         except ray.exceptions.RayTaskError as error:
-            if isinstance(error.cause, ENDS):
+            if isinstance(error.cause, (*ENDS, ConfigError)):
                 raise error.cause from None
             raise
         except ray.exceptions.RayError as error:  # the process of the run itself

@@ -1,56 +1,65 @@
-"""What ends a run: errors that name the round, the client and the cause."""
+"""Errors that end a run, with messages that name the round, the clients and the cause."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from fedscale.config.user_errors import where
+from fedscale.part import ConfigError
 from fedscale.records.files import cause
 
 
 class PartFailed(ValueError):
-    """A part raised, or returned what it may not; names the part, and a client if it can."""
+    """A component raised an exception or returned an invalid result."""
 
 
 class Diverged(RuntimeError):
-    """A client's loss or payload is no longer finite; names round and client."""
+    """A client's loss or parameters are no longer finite."""
 
 
 class ClientFailed(RuntimeError):
-    """Work on a block of clients raised; names round, clients and cause."""
+    """Training, aggregation or evaluation raised an exception."""
+
+
+class DenseLayoutError(ClientFailed):
+    """A custom hook cannot run on a chunk of clients; the run can continue with all clients."""
+
+
+WORKER_ERRORS = (Diverged, ClientFailed, ConfigError)
+"""Errors with a complete message for the user, which workers pass on unchanged."""
 
 
 @contextmanager
-def while_doing(doing: str, clients: range) -> Iterator[None]:
-    """Say of an error what was done and whose block it was.
+def while_doing(activity: str, clients: Any) -> Iterator[None]:
+    """Add the activity and the IDs of the clients to any exception raised in the block.
 
     Raises:
-        Diverged: a part of the package found numbers that are not finite.
-        ClientFailed: something else was raised inside.
+        Diverged: a built-in component found non-finite values.
+        ClientFailed: any other exception was raised.
     """
     try:
         yield
-    except (Diverged, ClientFailed):
+    except WORKER_ERRORS:
         raise
     except FloatingPointError as error:
         raise Diverged(str(error)) from error
     except Exception as error:
-        raise ClientFailed(failure_text(doing, clients, error)) from error
+        raise ClientFailed(failure_text(activity, clients, error)) from error
 
 
-def failure_text(doing: str, clients: range, error: Exception) -> str:
-    """Return what was done, whose clients it was for, and the cause."""
+def failure_text(activity: str, clients: Any, error: Exception) -> str:
+    """Format a one-line message from the activity, the sorted client IDs and the exception."""
     text = str(error) if isinstance(error, PartFailed) else cause(error)
     if error.__cause__ is not None and not isinstance(error, PartFailed):
         text += f": {reason(error.__cause__)}"
     if text.startswith("client "):
-        return f"{doing}, {text}"
-    many = f"clients {clients.start}–{clients.stop - 1}"
-    who = many if len(clients) > 1 else f"client {clients.start}"
-    return f"{doing}, {who}{', ' if isinstance(error, PartFailed) else ': '}{text}"
+        return f"{activity}, {text}"
+    who = f"clients {clients[0]}–{clients[-1]}" if len(clients) > 1 else f"client {clients[0]}"
+    return f"{activity}, {who}{', ' if isinstance(error, PartFailed) else ': '}{text}"
 
 
 def reason(error: BaseException) -> str:
-    """Return where in a user's file an error was made, and its text; or its type and text."""
+    """Describe an exception, with its location if it was raised in the user's code."""
     return where(error) or cause(error)

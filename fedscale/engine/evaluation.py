@@ -1,10 +1,11 @@
-"""How clients and the network are measured."""
+"""Evaluate the clients' models and their average without gathering all clients in one process."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import reduce
+from typing import Any
 
 import numpy as np
 import torch
@@ -13,30 +14,29 @@ from torch import Tensor
 from fedscale import metrics
 from fedscale.data.base import Natural
 from fedscale.engine import blocks
-from fedscale.engine.blocks import Block
+from fedscale.engine.context import RunContext
 from fedscale.engine.hooks import ask, blamed
 from fedscale.local.ondemand import OnDemand, evaluate, some
+from fedscale.local.personal import current_buffers
+from fedscale.metrics import Moments
 from fedscale.models.passes import TOGETHER
-from fedscale.part import writes
+from fedscale.part import has_custom_hook, writes
 from fedscale.payload import BUFFERS, ROWS, Payload, distinct
-
-if TYPE_CHECKING:
-    from fedscale.engine.worker import ClientWorker
-
+from fedscale.records.state import Block, ClientStore, Rows, as_rows, assemble, broadcast
 
 LOGITS = 2**26
-"""Logits that are kept at once for a metric."""
+"""The most logits that are held at once for a custom metric."""
 
 
 @dataclass(frozen=True)
 class Sample:
-    """The test images that a round scores: the same for all clients, so these are compared fairly.
+    """The test samples of one evaluation, which are the same for all clients.
 
     Attributes:
-        inputs: (B, …).
-        labels: (B, …), what is to be predicted.
-        classes: (B,) int64, as those of which clients have different shares.
-        clients: (B,) with whom they came; None = they are nobody's own.
+        inputs: (B, …), the model inputs.
+        labels: (B, …), the prediction targets.
+        classes: (B,), the classes by which the data was partitioned.
+        clients: (B,), the natural client of each sample, or None.
     """
 
     inputs: Tensor | OnDemand
@@ -45,132 +45,207 @@ class Sample:
     clients: np.ndarray | None
 
 
-def eval_sample(worker: ClientWorker, round: int) -> Sample:
-    """Return the images of a round: `data.eval_size` of the test set, all in the last round."""
-    run, total = worker.config, len(worker.test_labels)
-    test = worker.problem.dataset.test
-    size, clients, classes = run.data.eval_size, test.clients, test.labels
-    if clients is None or not isinstance(run.data, Natural) or clients.max() < 0:
-        clients = None
-    if not 0 < size < total or round == run.total_steps:
-        return Sample(worker.test_inputs, worker.test_labels, classes, clients)
-    rows = run.stream("evaluation", round).choice(total, size, replace=False)
-    index = torch.from_numpy(np.sort(rows))
-    mine = classes[index], None if clients is None else clients[index]
-    return Sample(some(worker.test_inputs, index), worker.test_labels[index], *mine)
+@dataclass
+class Summary:
+    """A worker's contribution to the metrics of the whole population.
 
-
-def measured(
-    worker: ClientWorker, round: int, own: Block, everyone: Sequence[Block]
-) -> dict[str, Any]:
-    """Measure a worker's clients, and the network where all blocks are given.
-
-    Args and result as of `ClientWorker.measure`.
+    Attributes:
+        moments: the mean and variance of the models of all of the worker's clients.
+        shared_score: the score of the shared model if all of those clients use it, otherwise None.
+        prompts: the prompts of the evaluated clients.
+        deployed: the evaluated clients' closed-form heads, if the head reports on them.
     """
-    run, clients, tests = worker.config, worker.clients, eval_sample(worker, round)
-    joined = blocks.join(run.blocks(), everyone) if everyone else own
-    mine = slice(clients.start, clients.stop) if everyone else slice(None)
-    whole = deployed(worker, joined, None if everyone else clients)
-    measures = evaluated(worker, tests, own | {key: value[mine] for key, value in whole.items()})
-    scores, model = measures.pop("scores")
-    origins = worker.problem.dataset.train.clients
-    if tests.clients is None or origins is None:
-        labels = worker.facts["labels"][clients.start : clients.stop]
-        classes = np.eye(labels.shape[1], dtype=np.float32)[tests.classes]
-        own_scores = on_own_labels((scores @ classes)[model], classes.sum(0), labels)
-    else:
-        whose = np.array([origins[rows[0]] if len(rows) else -1 for rows in worker.rows])
-        own_scores = on_own_samples(scores, model, tests.clients, whose)
-    measures["score_own"] = own_scores
-    measures["measure"] = run.task.main_measure.name
-    measures["images"] = len(worker.test_labels)
-    measures["prompts"] = blocks.prompt_counts(own)
-    measures["warnings"] = worker.noticed.remarks(run.parts)
-    if everyone:
-        measures |= metrics.network(joined)
-        measures |= {"head_error": None, "averaged": None}
-        if not blocks.ragged(joined):
-            mean = blocks.average(joined)
-            average = deployed(worker, mean)
-            measures |= run.head.measure(blocks.views(whole), blocks.views(average))
-            payload = blocks.tensors(model_entries(mean | average), worker.device)
-            of_mean, _ = evaluate(worker.learner, payload, tests.inputs, tests.labels)
-            scores = run.task.final_scores(of_mean.numpy(), worker.test_labels.numpy())
-            measures["averaged"] = float(scores.sum(dtype=np.float64)) / len(tests.labels)
-    return measures
 
-
-def deployed(worker: ClientWorker, block: Block, ids: range | None = None) -> Block:
-    """Return what parts evaluate in place of what clients hold; ids: as of `everyone`."""
-    parts = [part for part in worker.config.parts if writes(part, "deploy")]
-    if not parts:
-        return {}
-    me, entries = worker.everyone(block, "cpu", ids), Payload()
-    for part in parts:
-        entries |= ask(part, "deploy", me)
-    return blocks.arrays(entries)
+    moments: Moments | None = None
+    shared_score: float | None = None
+    prompts: list[Rows] = field(default_factory=list)
+    deployed: list[Rows] = field(default_factory=list)
 
 
 def model_entries(block: Block) -> Block:
-    """Return what decides a client's predictions."""
-    beside = {k: v for k, v in block.items() if k.startswith((ROWS, BUFFERS))}
-    return beside | blocks.trained(block)
+    """Return the entries that determine a client's predictions."""
+    untrained = {k: v for k, v in block.items() if k.startswith((ROWS, BUFFERS))}
+    return untrained | blocks.trained(block)
 
 
-def evaluated(worker: ClientWorker, tests: Sample, block: Block) -> dict[str, Any]:
-    """Score every client; clients that hold the same model are scored once."""
-    models = model_entries(block)
-    first, where = distinct(models)
-    payload = blocks.tensors({k: v[first] for k, v in models.items()}, worker.device)
-    raw, loss, noted = _scored(worker, payload, tests)
-    task, data = worker.config.task, worker.problem.dataset
-    scores = task.final_scores(raw.numpy(), worker.test_labels.numpy())
-    score, losses = scores.sum(1, dtype=np.float64) / len(tests.labels), loss.double().numpy()
-    noted |= task.extra_measures(score, losses, data)
-    return {
-        "score": score[where],
-        "scores": (scores, where),
-        "score_sum_per_image": np.bincount(where) @ scores,
-        "loss": losses[where],
-        "notes": {name: values[where] for name, values in noted.items()},
-    }
+class ModelReader:
+    """Reads from a store the models that clients are evaluated with.
+
+    Attributes:
+        names: the entries on which the models depend.
+        individual: whether a custom `deploy` hook may give clients with equal state different models.
+    """
+
+    def __init__(self, context: RunContext, store: ClientStore) -> None:
+        self.context, self.store = context, store
+        self.hooks = [part for part in context.run.parts if writes(part, "deploy")]
+        self.names = list(store.shared if self.hooks else model_entries(store.shared))
+        self.individual = any(has_custom_hook(part, "deploy") for part in self.hooks)
+
+    @property
+    def all_equal(self) -> bool:
+        """Whether all clients of the store use the shared model."""
+        return not self.individual and self.store.private.keys().isdisjoint(self.names)
+
+    def deploy(self, ids: np.ndarray, block: Block) -> Block:
+        """Return the entries that `deploy` hooks substitute for those of `block`."""
+        entries = Payload()
+        if self.hooks:
+            me = self.context.view(ids, blocks.tensors(block, "cpu", len(ids)))
+            for part in self.hooks:
+                entries |= ask(part, "deploy", me)
+            entries = current_buffers(me.payload) | entries
+        return blocks.arrays(entries)
+
+    def models(self, ids: np.ndarray) -> Block:
+        """Return the models of the given clients, (C, …)."""
+        block = self.store.read(ids, self.names)
+        return broadcast(model_entries(block | self.deploy(ids, block)), len(ids))
+
+    def moments(self) -> Moments:
+        """Return the mean and variance over all clients, reading only those with private state."""
+        store = self.store
+        stateful = store.stateful_clients(self.names)
+        chunks = self.context.chunks(stateful, store.row_bytes)
+        parts = (Moments.of(store.read(ids, self.names), len(ids)) for ids in chunks)
+        if others := len(store.clients) - len(stateful):
+            shared = Moments.of({name: store.shared[name] for name in self.names}, others)
+            return reduce(Moments.combine, parts, shared)
+        return reduce(Moments.combine, parts)
 
 
-def _scored(
-    worker: ClientWorker, payload: Payload, tests: Sample
-) -> tuple[Tensor, Tensor, dict[str, np.ndarray]]:
-    """Return what `evaluate` does of U models, and what `metric` makes of their logits, (U,)."""
-    learner, metric, task = worker.learner, worker.config.metric, worker.config.task
-    if metric is None:
-        return *evaluate(learner, payload, tests.inputs, tests.labels), {}
-    pairs, noted = [], []
-    count = len(next(iter(payload.values())))
-    classes = task.outputs(worker.problem.dataset)
-    # The logits of all may take more memory than the models do.
-    many = max(TOGETHER, LOGITS // (len(tests.labels) * classes))
-    for start in range(0, count, many):
-        part = slice(start, min(start + many, count))
-        logits = torch.empty(part.stop - start, len(tests.labels), classes)
-        pairs.append(evaluate(learner, payload.at(part), tests.inputs, tests.labels, logits))
-        with blamed(metric, "measure"):
-            unit = task.unit(worker.problem.dataset)
-            labels, outputs = (task.in_unit(each.numpy(), unit) for each in (tests.labels, logits))
-            noted += [metric.numbers(labels, own) for own in outputs]
-    scores, loss = (torch.cat(each) for each in zip(*pairs, strict=True))
-    return scores, loss, {name: np.array([n[name] for n in noted]) for name in metric.columns}
+class Evaluator:
+    """Evaluates a worker's clients on the test samples of one round."""
+
+    def __init__(
+        self, reader: ModelReader, inputs: Tensor | OnDemand, labels: Tensor, round: int
+    ) -> None:
+        """Take the whole test set; all rounds but the last use `data.eval_size` samples of it."""
+        self.reader, self.context, self.all_labels = reader, reader.context, labels
+        self.run, self.dataset = self.context.run, self.context.problem.dataset
+        clients, classes = self.dataset.test.clients, self.dataset.test.labels
+        if clients is None or not isinstance(self.run.data, Natural) or clients.max() < 0:
+            clients = None
+        size = self.run.data.eval_size
+        if 0 < size < len(labels) and round != self.run.total_steps:
+            rows = np.sort(self.run.stream("evaluation", round).choice(len(labels), size, False))
+            inputs, labels = some(inputs, torch.from_numpy(rows)), labels[torch.from_numpy(rows)]
+            classes, clients = classes[rows], None if clients is None else clients[rows]
+        self.tests = Sample(inputs, labels, classes, clients)
+
+    def clients(self, ids: np.ndarray) -> tuple[list[dict[str, Any]], Summary]:
+        """Evaluate the given clients; return one report per chunk and the worker's summary."""
+        reader, store, reports, summary = self.reader, self.reader.store, [], Summary()
+        ragged = blocks.ragged(store.shared)
+        equal = reader.all_equal and len(ids) > 0
+        for chunk in [ids] if equal else self.context.chunks(ids, store.row_bytes):
+            read = chunk[:1] if equal else chunk
+            block = store.read(read, reader.names)
+            deployed = reader.deploy(read, block)
+            reports.append(self._report(chunk, model_entries(block | deployed)))
+            names = model_entries(block) if ragged else block.keys() & {"prompts"}
+            summary.prompts.append(as_rows({name: block[name] for name in names}, chunk))
+            if writes(self.run.head, "measure"):
+                summary.deployed.append(as_rows(deployed, chunk))
+        if equal:
+            summary.shared_score = float(reports[0]["score"][0])
+        elif not ragged:
+            summary.moments = reader.moments()
+        return reports, summary
+
+    def population(self, ids: np.ndarray, summaries: Sequence[Summary]) -> dict[str, Any]:
+        """Combine the workers' summaries into consensus metrics and the average model's score."""
+        store = self.reader.store
+        equal = all(summary.shared_score is not None for summary in summaries)
+        prompts = _gather(ids, (summary.prompts for summary in summaries))
+        result: dict[str, Any] = metrics.network(prompts) | {"head_error": None, "averaged": None}
+        result |= {"measure": self.run.task.main_measure.name, "images": len(self.all_labels)}
+        if blocks.ragged(store.shared):
+            return result
+        mean, result["disagreement"] = {k: store.shared[k] for k in self.reader.names}, 0.0
+        if not equal:
+            pairs = zip(summaries, self.run.blocks(), strict=True)
+            parts = (summary.moments or Moments.of(mean, len(owned)) for summary, owned in pairs)
+            moments = reduce(Moments.combine, parts)
+            mean, result["disagreement"] = moments.mean(), moments.disagreement
+        average = self.reader.deploy(np.arange(1), mean)
+        deployed = _gather(ids, (summary.deployed for summary in summaries))
+        result |= self.run.head.measure(blocks.views(deployed), blocks.views(average))
+        if equal:
+            return result | {"averaged": summaries[0].shared_score}
+        payload = blocks.tensors(model_entries(mean | average), self.context.device)
+        raw, _ = evaluate(self.context.learner, payload, self.tests.inputs, self.tests.labels)
+        scores = self.run.task.final_scores(raw.numpy(), self.all_labels.numpy())
+        return result | {"averaged": float(scores.sum(dtype=np.float64)) / len(self.tests.labels)}
+
+    def _report(self, ids: np.ndarray, models: Block) -> dict[str, Any]:
+        """Score a chunk of clients, evaluating each distinct model once."""
+        private = {name: value for name, value in models.items() if len(value) > 1}
+        first, which = distinct(private) if private else (np.arange(1), np.zeros(len(ids), int))
+        models = broadcast(models, len(ids))
+        payload = blocks.views({k: v[first] for k, v in models.items()}, self.context.device)
+        raw, loss, notes = self._score(payload)
+        scores = self.run.task.final_scores(raw.numpy(), self.all_labels.numpy())
+        score = scores.sum(1, dtype=np.float64) / len(self.tests.labels)
+        losses = loss.double().numpy()
+        notes |= self.run.task.extra_measures(score, losses, self.dataset)
+        return {
+            "score": score[which],
+            "score_own": self._local_scores(ids, scores, which),
+            "score_sum_per_sample": np.bincount(which) @ scores,
+            "loss": losses[which],
+            "prompts": blocks.prompt_counts(models),
+            "notes": {name: values[which] for name, values in notes.items()},
+        }
+
+    def _local_scores(self, ids: np.ndarray, scores: np.ndarray, which: np.ndarray) -> np.ndarray:
+        """Return each client's score on its own test samples, or on its label distribution."""
+        origins = self.dataset.train.clients
+        if self.tests.clients is None or origins is None:
+            labels = self.context.facts["labels"][ids]
+            classes = np.eye(labels.shape[1], dtype=np.float32)[self.tests.classes]
+            return on_own_labels((scores @ classes)[which], classes.sum(0), labels)
+        natural = [origins[rows[0]] if len(rows) else -1 for rows in self.context.partition[ids]]
+        return on_own_samples(scores, which, self.tests.clients, np.array(natural))
+
+    def _score(self, payload: Payload) -> tuple[Tensor, Tensor, dict[str, np.ndarray]]:
+        """Return the per-sample scores, mean losses and custom metrics of U models."""
+        learner, metric, task, tests = (
+            self.context.learner,
+            self.run.metric,
+            self.run.task,
+            self.tests,
+        )
+        if metric is None:
+            return *evaluate(learner, payload, tests.inputs, tests.labels), {}
+        pairs, noted = [], []
+        count, classes = len(next(iter(payload.values()))), task.outputs(self.dataset)
+        size = max(TOGETHER, LOGITS // (len(tests.labels) * classes))
+        for start in range(0, count, size):
+            part = slice(start, min(start + size, count))
+            logits = torch.empty(part.stop - start, len(tests.labels), classes)
+            pairs.append(evaluate(learner, payload.at(part), tests.inputs, tests.labels, logits))
+            with blamed(metric, "measure"):
+                unit = task.unit(self.dataset)
+                labels, outputs = (task.in_unit(x.numpy(), unit) for x in (tests.labels, logits))
+                noted += [metric.numbers(labels, output) for output in outputs]
+        scores, loss = (torch.cat(each) for each in zip(*pairs, strict=True))
+        return scores, loss, {name: np.array([n[name] for n in noted]) for name in metric.columns}
+
+
+def _gather(ids: np.ndarray, per_worker: Iterable[list[Rows]]) -> Block:
+    return assemble({}, ids, [rows for chunks in per_worker for rows in chunks])
 
 
 def on_own_labels(scores: np.ndarray, tested: np.ndarray, owned: np.ndarray) -> np.ndarray:
-    """Return each client's score on test images that are distributed as its own labels, (C,).
+    """Return each client's per-class test scores weighted by its training label distribution.
 
-    The score on every class, weighted by the client's share of it: what a test set drawn from
-    the client's distribution of labels has on average. Classes without test images are left out;
-    NaN for a client that has no others.
+    Classes without test samples are ignored; a client that has no other class gets NaN.
 
     Args:
-        scores: (C, K) sum of the client's scores on the test images of each class.
-        tested: (K,) test images of each class.
-        owned: (C, K) training images of each class that the client has.
+        scores: (C, K), the sum of the client's scores on the test samples of each class.
+        tested: (K,), the number of test samples of each class.
+        owned: (C, K), the client's number of training samples of each class.
     """
     known = tested > 0
     shares = owned[:, known].astype(np.float64)
@@ -180,19 +255,19 @@ def on_own_labels(scores: np.ndarray, tested: np.ndarray, owned: np.ndarray) -> 
 
 
 def on_own_samples(
-    scores: np.ndarray, model: np.ndarray, came: np.ndarray, whose: np.ndarray
+    scores: np.ndarray, model: np.ndarray, sample_clients: np.ndarray, clients: np.ndarray
 ) -> np.ndarray:
-    """Return each client's score on the test samples that came with it, (C,); NaN without any.
+    """Return each natural client's mean score on its own test samples, or NaN if it has none.
 
     Args:
-        scores: (U, B) of each of U models on the test samples.
-        model: (C,) which of these each client has.
-        came: (B,) with whom each sample came.
-        whose: (C,) as whom each client came; −1 = not known.
+        scores: (U, B), the scores of U models on the test samples.
+        model: (C,), the index of each client's model.
+        sample_clients: (B,), the natural client of each test sample.
+        clients: (C,), the natural ID of each client; −1 if it is unknown.
     """
-    order = np.argsort(came, kind="stable")
-    first, last = (np.searchsorted(came[order], whose + more) for more in (0, 1))
-    means = np.full(len(whose), np.nan)
-    for client in np.flatnonzero((whose >= 0) & (first < last)):
+    order = np.argsort(sample_clients, kind="stable")
+    first, last = (np.searchsorted(sample_clients[order], clients + more) for more in (0, 1))
+    means = np.full(len(clients), np.nan)
+    for client in np.flatnonzero((clients >= 0) & (first < last)):
         means[client] = scores[model[client], order[first[client] : last[client]]].mean()
     return means

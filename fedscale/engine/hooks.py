@@ -1,13 +1,9 @@
-"""How a worker asks a part: client by client where the part wants it, and with what it may return.
-
-Whatever a part returns is checked here, so that a fault in it is told at the step where it happens,
-with the part, the entry and the client.
-"""
+"""Call the hooks of components with seeded random generators, and validate what they return."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Literal
@@ -16,9 +12,10 @@ import numpy as np
 import torch
 
 from fedscale import seeds
-from fedscale.engine.errors import PartFailed, reason
+from fedscale.engine.errors import DenseLayoutError, PartFailed, reason
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import Fit
+from fedscale.local.personal import personal_buffers
 from fedscale.models.full.dropout import own_draws
 from fedscale.part import Part
 from fedscale.payload import KEPT, ROWS, SENT, Payload
@@ -26,18 +23,18 @@ from fedscale.payload import KEPT, ROWS, SENT, Payload
 
 @contextmanager
 def turn(part: Part, method: str, me: Clients) -> Iterator[None]:
-    """Give a part its turn: `me.rng` is its own, and so are torch's, NumPy's and Python's draws.
+    """Seed `me.rng` and the global generators of torch, NumPy and Python for one hook call.
 
-    These begin anew for every turn and are left as they were, so a part that calls `torch.randn`
-    is repeated bit for bit, too, with the same workers.
+    The global generators are restored afterwards. A hook that calls `torch.randn` is therefore
+    reproducible for a given number of workers.
     """
     me.part = part
     me.noticed.look(part)
     name = f"{type(part).__name__}.{method}"
-    drawn = seeds.own_stream(me.run.seed, name, me.step.round, me.ids[0])
-    key, before = int(drawn.integers(2**32)), (random.getstate(), np.random.get_state())
+    stream = seeds.own_stream(me.run.seed, name, me.step.round, me.ids[0])
+    key, before = int(stream.integers(2**32)), (random.getstate(), np.random.get_state())
     with own_draws(me.model.device):
-        torch.default_generator.manual_seed(key)  # torch.manual_seed looks for GPUs each time
+        torch.default_generator.manual_seed(key)  # torch.manual_seed looks for GPUs each time.
         if me.model.device.type == "cuda":
             torch.cuda.manual_seed(key)
         random.seed(key)
@@ -50,45 +47,54 @@ def turn(part: Part, method: str, me: Clients) -> Iterator[None]:
 
 
 Adds = Literal["nothing", "beside", "any"]
-"""Which new entries a method may return: those beside what is trained are `sent.*` or `kept.*`."""
+"""Which new entries a hook may return; "beside" allows only `sent.*` and `kept.*`."""
+Guard = Callable[[Any], Any] | None
 
 
 def ask(
-    part: Part, method: str, me: Clients, *arguments: Payload, adds: Adds = "nothing"
+    part: Part,
+    method: str,
+    me: Clients,
+    *arguments: Payload,
+    adds: Adds = "nothing",
+    guard: Guard = None,
 ) -> Payload:
-    """Call a method of a part that returns entries of the clients.
+    """Call a hook that returns payload entries, and validate them.
 
     Args:
-        part: whose method.
-        method: its name.
+        part: the component.
+        method: the name of the hook.
         me: the clients.
-        arguments: further ones, payloads of the same clients.
-        adds: which entries it may return that the clients do not hold yet.
+        arguments: further payloads of the same clients.
+        adds: which new entries the hook may return.
+        guard: wraps `me` in a restricted view.
 
     Raises:
-        PartFailed: it raised, or returned an unknown entry, another shape or numbers that are not
-            finite.
+        PartFailed: the hook raised, or returned an unknown entry, a wrong shape or NaN.
+        DenseLayoutError: a custom hook failed on a chunk and may work with all clients.
     """
-    with blamed(part, method, me):
-        if part.batched:
-            with turn(part, method, me):
-                entries = getattr(part, method)(me, *arguments)
-        else:
-            entries = _each(part, method, me, arguments)
-    return _checked(part, method, me, entries, adds)
+    call = _call_batched if part.batched else _call_per_client
+    try:
+        with blamed(part, method, me):
+            entries = call(part, method, me, arguments, guard)
+        return _validate(part, method, me, entries, adds)
+    except PartFailed as error:
+        if part.origin and me.chunked and not type(part).cohort_aware:
+            raise DenseLayoutError(f"round {me.step.round}, {error}") from error
+        raise
 
 
 @contextmanager
 def blamed(part: Part, method: str, me: Clients | None = None) -> Iterator[None]:
-    """Say of an error inside that a part from outside of the package made it.
+    """Attribute an exception raised in the block to a custom component's hook.
 
     Raises:
-        PartFailed: names the part, the method, and the client if one was busy.
+        PartFailed: names the component, the hook and, if known, the client.
     """
     try:
         yield
     except Exception as error:
-        if part.origin is None:
+        if part.origin is None or isinstance(error, DenseLayoutError):
             raise
         client = f"client {me.busy}, " if me and me.busy >= 0 else ""
         raise PartFailed(f"{client}{_name(part, method)}: {reason(error)}") from error
@@ -98,47 +104,53 @@ def _name(part: Part, method: str) -> str:
     return f"{part.as_setting}, {method}"
 
 
-def _each(part: Part, method: str, me: Clients, arguments: tuple[Payload, ...]) -> Payload:
-    rows: list[Any] = []
+def _call_batched(
+    part: Part, method: str, me: Clients, arguments: tuple[Payload, ...], guard: Guard
+) -> Any:
+    with turn(part, method, me):
+        entries = getattr(part, method)(guard(me) if guard else me, *arguments)
+    if me.fits and isinstance(entries, Mapping):
+        me.buffers = personal_buffers(me.payload, me.fits, entries, me.personalizes)
+    return entries
+
+
+def _call_per_client(
+    part: Part, method: str, me: Clients, arguments: tuple[Payload, ...], guard: Guard
+) -> Payload:
+    results: list[Any] = []
     clients = [me.one(place) for place in range(len(me.ids))]
     for place, client in enumerate(clients):
         me.busy = me.ids[place]
-        mine = slice(place, place + 1)
-        with turn(part, method, client):
-            entries = getattr(part, method)(client, *(argument.at(mine) for argument in arguments))
+        rows = tuple(argument.at(slice(place, place + 1)) for argument in arguments)
+        entries = _call_batched(part, method, client, rows, guard)
         if not isinstance(entries, Mapping):
             raise TypeError(f"returned {type(entries).__name__}, not a payload")
-        rows.append(entries)
+        results.append(entries)
     me.busy = -1
-    me.fits += [
-        _joined(list(fits)) for fits in zip(*(client.fits for client in clients), strict=True)
-    ]
+    me.fits += map(_concatenate_fits, zip(*(client.fits for client in clients), strict=True))
+    me.buffers = _concatenate([client.buffers for client in clients])
     for column in clients[0].notes:
-        me.notes[column] = torch.cat(
-            [torch.as_tensor(client.notes[column]) for client in clients]
-        ).numpy()
-    return Payload({name: torch.cat([row[name] for row in rows]) for name in rows[0]})
+        me.notes[column] = np.concatenate([client.notes[column] for client in clients])
+    return _concatenate(results)
 
 
-def _joined(fits: list[Fit]) -> Fit:
-    def cat(name: str) -> Payload:
-        payloads = [getattr(fit, name) for fit in fits]
-        return Payload(
-            {key: torch.cat([payload[key] for payload in payloads]) for key in payloads[0]}
-        )
+def _concatenate(payloads: list[Payload]) -> Payload:
+    return Payload({name: torch.cat([each[name] for each in payloads]) for name in payloads[0]})
 
+
+def _concatenate_fits(fits: tuple[Fit, ...]) -> Fit:
     return replace(
         fits[0],
-        params=cat("params"),
-        start=cat("start"),
-        moments=cat("moments"),
-        buffers=cat("buffers"),
+        params=_concatenate([fit.params for fit in fits]),
+        start=_concatenate([fit.start for fit in fits]),
+        moments=_concatenate([fit.moments for fit in fits]),
+        buffers=_concatenate([fit.buffers for fit in fits]),
         loss=torch.cat([fit.loss for fit in fits]),
         steps=torch.cat([fit.steps for fit in fits]),
     )
 
 
-def _checked(part: Part, method: str, me: Clients, entries: Any, adds: Adds) -> Payload:
+def _validate(part: Part, method: str, me: Clients, entries: Any, adds: Adds) -> Payload:
     name, payload = _name(part, method), me.payload
     if not isinstance(entries, Mapping):
         raise PartFailed(f"{name}: returned {type(entries).__name__}, not a payload")
@@ -146,24 +158,23 @@ def _checked(part: Part, method: str, me: Clients, entries: Any, adds: Adds) -> 
         if not isinstance(value, torch.Tensor):
             raise PartFailed(f"{name}: {key} is {type(value).__name__}, not a tensor")
         if key not in payload and adds == "nothing":
-            near = ", ".join(payload) or "none"
-            raise PartFailed(f"{name}: returned the unknown entry {key}; there are {near}")
-        shape = (len(me.ids), *payload[key].shape[1:]) if key in payload else (len(me.ids),)
-        same = value.shape == shape if key in payload else value.shape[:1] == shape
-        if not same and ROWS + key not in payload:
-            raise PartFailed(
-                f"{name}: {key} has the shape {tuple(value.shape)}, not {tuple(shape)}"
-                + ("" if key in payload else " and what follows")
-            )
-        # A client whose training diverges is another matter: the worker tells it.
+            known = ", ".join(payload) or "none"
+            raise PartFailed(f"{name}: returned the unknown entry {key}; there are {known}")
+        shape = (len(me.ids), *payload.get(key, value).shape[1:])
+        if value.shape != shape and ROWS + key not in payload:
+            raise PartFailed(f"{name}: {key} has the shape {tuple(value.shape)}, not {shape}")
+        # Non-finite results of training are reported separately, as divergence.
         if part.origin is not None and method != "train" and value.is_floating_point():
             broken = ~value.isfinite().reshape(len(value), -1).all(dim=1)
             if broken.any():
                 client = me.ids[int(broken.nonzero()[0])]
                 raise PartFailed(f"client {client}, {name}: {key} is not finite")
         if key in payload and value.is_floating_point() and not payload[key].is_floating_point():
-            raise PartFailed(f"{name}: {key} began as {payload[key].dtype}; begin with 1.0, not 1")
+            raise PartFailed(
+                f"{name}: {key} was initialized as {payload[key].dtype} but is now a float; "
+                "initialize it with 1.0, not 1"
+            )
         if adds == "beside" and not key.startswith((SENT, KEPT)):
             raise PartFailed(f"{name}: {key} must be named kept.* or sent.*: it is not trained")
-    # Numbers of another type or device than they had would fail later.
+    # Entries keep their dtype and device.
     return Payload({k: v.to(payload[k]) if k in payload else v for k, v in entries.items()})

@@ -1,17 +1,17 @@
-"""RoundOrchestrator: walks a regime's Steps over the workers and commits what they measured.
+"""The orchestrator, which runs a protocol's steps on the workers and commits the results.
 
-It holds references to blocks, not tensors: `train` answers with a reference that `mix` passes
-on, so Ray runs the graph as blocks become ready. A commit follows each measured round: records
-first, then the state from which a new process would go on.
+It passes references between workers and never holds the state of all clients. After each evaluated
+round it commits: it writes the results first and then the checkpoint.
 """
 
 from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import islice
 from threading import Thread
 from typing import Any
 
@@ -20,37 +20,50 @@ import numpy as np
 from fedscale.config import RunConfig
 from fedscale.data import partitioning, show
 from fedscale.data.catalogue import Dataset
-from fedscale.engine import blocks, problems, rows
-from fedscale.engine.blocks import Block
-from fedscale.engine.errors import ClientFailed, Diverged
+from fedscale.engine import blocks, problems, rows, scheduling
+from fedscale.engine.checkpointing import Checkpointer
+from fedscale.engine.errors import ClientFailed, DenseLayoutError, Diverged
+from fedscale.engine.execution import PendingStep, StepExecutor
+from fedscale.engine.footprint import dense_reason, footprint
 from fedscale.engine.pools import NotStarted, Pool, WorkerLost
 from fedscale.engine.steps import regime_asked, steps
 from fedscale.engine.worker_group import Crew
 from fedscale.graphs.topology import NotConnected
 from fedscale.lazy import nx
-from fedscale.part import Step
 from fedscale.records import checkpoint, files, provenance, reading, schemas, store
 from fedscale.records.files import StoreError
 from fedscale.records.keys import RUNS
+from fedscale.records.state import PopulationPayload
+from fedscale.steps.step import Step
 
 WINDOW = 4
-"""Rounds in flight before the orchestrator waits for the oldest."""
+"""The number of submitted rounds after which the orchestrator waits for the oldest."""
+DENSE_WARNING_BYTES = 2**27
+"""The dense layout gets a warning when the state and mixing weights of all clients exceed this."""
 
 ENDS = (Diverged, ClientFailed, WorkerLost, NotStarted, StoreError, NotConnected)
-"""What ends a run with a reason that its user can act on."""
+"""The errors that end a run with a message that the user can act on."""
 
 
 @dataclass(frozen=True)
 class Sink:
-    """Where a run's records go: `<root>/<sweep>/…`; root "" keeps them in memory only."""
+    """Where a run writes its results.
+
+    Attributes:
+        root: the results folder; "" keeps the results in memory only.
+        sweep: the subfolder.
+        label: the run's name in tables and figures.
+        scratch: a temporary folder for checkpoints if there is no `root`.
+    """
 
     root: str = ""
     sweep: str = RUNS
     label: str = ""
+    scratch: str = ""
 
 
 class RoundOrchestrator:
-    """One run, round by round; a plain class, made a Ray actor by `run` and by Tune's trial."""
+    """Executes one run. It lives in a Ray actor in sweeps and in runs with workers."""
 
     def __init__(
         self,
@@ -61,68 +74,60 @@ class RoundOrchestrator:
         sink: Sink = Sink(),
         resume: bool = False,
     ) -> None:
-        """Prepare a run.
+        """Partition the data, set up the workers and initialize or restore their state.
 
         Args:
-            run: the run.
-            problem: the Problem, or a reference to it, handed to the workers as it is.
-            dataset: the Problem's dataset (its labels decide the partition).
-            pool: the workers, one per block of `run.blocks()`.
-            sink: where records go.
-            resume: go on from the last committed round if there is one.
+            run: the configuration.
+            problem: the `Problem` or a Ray reference to it, which is passed on to the workers.
+            dataset: the problem's dataset; only its labels are used.
+            pool: one worker for each range in `run.blocks()`.
+            sink: where to write the results.
+            resume: whether to continue from an existing checkpoint.
 
         Raises:
-            Diverged, ClientFailed: as `advance`.
+            ConfigError: the run does not fit into the workers' memory.
+            Diverged, ClientFailed: as in `advance`.
         """
-        self.config, self.pool, self.sink = run, pool, sink
-        self.layout = run.blocks()
+        self.config, self.pool, self.sink, self.layout = run, pool, sink, run.blocks()
         self.machine: dict[str, Any] = dict.fromkeys(("device", "threads", "precision"))
         self.past: dict[str, Any] = {"start": provenance.now(), "seconds": 0.0, "notes": []}
+        self.past["dense"] = dense_reason(run)
         self.since = time.perf_counter()
         self.tables: dict[str, list[dict[str, Any]]] = {
             table: [] for table in schemas.SCHEMAS if table != "runs"
         }
         self.committed = 0
-        self.saved: Block | None = None
-        """All clients' payload at the last commit; None before the first."""
-        self.observer: Any = None
         self.warnings: list[str] = []
+        self.location = sink.root or sink.scratch, sink.sweep, run.run_id
+        self.checkpoints = Checkpointer(pool, self.layout, self.location)
         if run.graph is not None:
-            Thread(target=getattr, args=(nx, "Graph")).start()  # loads it as images are prepared
-        with self._recorded():
-            self._divide(problem, dataset)
-            setups = self.crew.guarded(lambda: self.crew.all("setup", self.crew.setups))
-            self.machine = setups[0]
-            self.warnings += rows.warned(setups, self.warnings)
-            if len({setup["precision"] for setup in setups}) > 1:
-                text = "workers compute at different precisions: set precision=float32 or bfloat16"
-                self.warnings.append(text)
-            if resume:
-                self._go_on()
-            self.crew.guarded(self._plan)
-            self._rewind()
+            Thread(target=getattr, args=(nx, "Graph")).start()  # Import it while workers set up.
+        with self._record_failure():
+            self._partition(dataset)
+            self._set_up_workers(problem)
+            self._with_recovery(lambda: self._start(resume), lambda: self._start(resume))
         self._tick()
         self._record("running")
         if sink.root and self.tables["clusters"]:
-            where = (sink.root, sink.sweep, run.run_id)
-            store.write_rows(*where, "clusters", self.tables["clusters"])
+            store.write_rows(*self.location, "clusters", self.tables["clusters"])
         if self.done:
             self._record("completed")
 
-    def _divide(self, problem: Any, dataset: Dataset) -> None:
-        """Give every client its share of the training images."""
-        run, train = self.config, dataset.train
+    def _partition(self, dataset: Dataset) -> None:
+        """Partition the training data and choose the clients to evaluate."""
+        run = self.config
         self.parts, self.facts = problems.shared_out(run, dataset)
-        homes = partitioning.home_domains(self.parts, train.domains)
-        self.homes = [dataset.domains[home] if home >= 0 else "" for home in homes]
         self.shares = dict(self.facts)
-        self.crew = Crew(
-            self.pool,
-            [
-                (run, problem, clients, [self.parts[c] for c in clients], self.shares)
-                for clients in self.layout
-            ],
-        )
+        self.evaluated = problems.evaluated_clients(run)
+        domains = partitioning.home_domains(self.parts[self.evaluated], dataset.train.domains)
+        self.client_columns = [
+            {
+                "client": client,
+                "domain": dataset.domains[domain] if domain >= 0 else "",
+                "samples": int(self.facts["samples"][client]),
+            }
+            for client, domain in zip(self.evaluated.tolist(), domains, strict=True)
+        ]
         self.warnings += [
             f"{part.as_setting}: called for one client at a time, which is slower"
             for part in run.parts
@@ -130,97 +135,172 @@ class RoundOrchestrator:
         ]
         self.warnings += show.remarks(run.data, dataset, self.facts["samples"])
 
-    def _go_on(self) -> None:
-        """Take up an earlier process's state, if there is one and it was computed as here."""
-        saved = checkpoint.resumable(self.sink.root, self.sink.sweep, self.config.run_id)
-        if saved is None:
-            return
+    def _set_up_workers(self, problem: Any) -> None:
+        setups = [(self.config, problem, owned, self.parts, self.shares) for owned in self.layout]
+        self.workers = Crew(self.pool, setups)
+        self.machines = self.workers.guarded(lambda: self.workers.all("setup", setups))
+        self.machine = self.machines[0]
+        self.warnings += rows.warned(self.machines, self.warnings)
+        if len({machine["precision"] for machine in self.machines}) > 1:
+            self._warn("workers compute at different precisions; set precision=float32 or bfloat16")
+
+    def _warn(self, *texts: str) -> None:
+        self.warnings += [text for text in texts if text not in self.warnings]
+
+    def _with_recovery(self, work: Callable[[], Any], retry: Callable[[], Any]) -> Any:
+        """Call `work`, and `retry` after a lost worker or a switch to the dense layout."""
+        try:
+            return self.workers.guarded(work, retry)
+        except DenseLayoutError as error:
+            self.past["dense"] = str(error)
+        return self.workers.guarded(retry)
+
+    def _start(self, resume: bool) -> None:
+        run, sink = self.config, self.sink
+        saved = checkpoint.resumable(sink.root, sink.sweep, run.run_id) if resume else None
+        if saved and saved.past.get("dense"):
+            self.past["dense"] = saved.past["dense"]
+        self._choose_layout()
+        saved = self._accept(saved) if saved else None
+        self._form_clusters()
+        self._restore(saved)
+
+    def _choose_layout(self) -> None:
+        """Measure a client's payload, check that the run fits, and derive the chunk size."""
+        run, reason = self.config, self.past["dense"]
+        self.sizes = self.workers.all("probe", [(bool(reason),)] * len(self.layout))[0]
+        needs = footprint(run, self.sizes, bool(reason))
+        if reason:
+            text = f"{reason}, so every round processes all {run.data.clients:,} clients at once"
+            needs = replace(needs, advice=f"{text}; {needs.advice}")
+            if run.data.clients * (self.sizes.total + 8 * run.data.clients) > DENSE_WARNING_BYTES:
+                self._warn(f"{text}; see cohort_aware in docs/scaling.md")
+        needs.check_machines(self.machines)
+        chunk = scheduling.chunk_size(self.sizes.total)
+        self.executor = StepExecutor(run, self.pool, self.shares["samples"], chunk, bool(reason))
+
+    def _accept(self, saved: checkpoint.Saved) -> checkpoint.Saved | None:
+        """Adopt the history of a checkpoint, or discard it if it does not fit this process.
+
+        Installed packages and files that custom code reads are not part of the run ID.
+        """
+        before, now = saved.past["precision"], self.machine["precision"]
+        saved = replace(saved, payload=(payload := PopulationPayload.of(saved.payload)))
+        shapes = {name: value.shape[1:] for name, value in payload.shared.items()}
+        conflict = ""
         if saved.round >= self.config.total_steps:
-            self.machine["precision"] = saved.past["precision"]
-        elif other := self.crew.differs(saved, self.machine["precision"]):
-            self.warnings.append(other)
-            store.forget(self.sink.root, self.sink.sweep, self.config.run_id)
-            return
-        self.committed, self.saved = saved.round, saved.payload
-        self.past |= saved.past
+            self.machine["precision"] = before
+        elif before != now:
+            conflict = (
+                f"the checkpoint used {before}, so the run restarted in {now} (precision=auto)"
+            )
+        elif mismatch := blocks.misfits(self.sizes.shapes, shapes):
+            conflict = f"the checkpoint has a different model, so the run restarted ({mismatch})"
+        if conflict:
+            self._warn(conflict)
+            store.forget(*self.location)
+            return None
+        self.committed = saved.round
+        self.past |= {**saved.past, "dense": self.past["dense"]}
         if changed := provenance.changed(saved.past.get("versions", provenance.versions())):
-            self.past["notes"] = [*self.past["notes"], f"begun by other versions: {changed}"]
-        self.warnings += self.past["notes"]
+            self.past["notes"] = [*self.past["notes"], f"started with other versions: {changed}"]
+        self._warn(*self.past["notes"])
+        return saved
 
-    def _rewind(self) -> None:
-        """Go to the state after the last commit."""
-        if self.saved is None:
-            self.blocks = self.crew.ask("initial", [() for _ in self.layout])
-        else:
-            self.blocks = [
-                {key: value[c.start : c.stop] for key, value in self.saved.items()}
-                for c in self.layout
-            ]
-        self.watched: dict[int, tuple[Any, list[Any]]] = {}
-        look = self._look if self.config.regime.survey_each_step else None
-        self.steps = steps(self.config, self.facts, self.committed + 1, look)
-
-    def _look(self) -> dict[str, np.ndarray]:
-        return self._surveyed(self.crew.ask("survey", [(block,) for block in self.blocks]))
-
-    def _again(self) -> dict[str, Any]:
-        """Advance from the last commit, whatever was in flight before."""
-        self._rewind()
-        return self._advance()
-
-    def _plan(self) -> None:
-        """Let the regime see the clients before round 1, and group them."""
-        run, regime = self.config, self.config.regime
-        facts = dict(self.facts)
+    def _form_clusters(self) -> None:
+        """Let the protocol survey the clients' initial state and group the clients."""
+        run, regime, facts = self.config, self.config.regime, dict(self.shares)
         if regime.needs_survey(run):
-            first = self.crew.ask("initial", [() for _ in self.layout])
-            facts |= self._surveyed(self.crew.ask("survey", [(block,) for block in first]))
+            self.checkpoints.restore(None)
+            facts |= self.executor.survey()
         with regime_asked(run, "before round 1"):
             groups = regime.groups(run, facts)
             if groups is not None:
                 facts["cluster"] = groups.places(run.data.clients)
         if groups is not None:
             self.tables["clusters"] = groups.rows
-            self.warnings += groups.warnings
+            self._warn(*groups.warnings)
         self.facts = facts
-        if run.diagnostics:
-            self.observer = regime.observer(run, facts, groups)
+        self.observer = regime.observer(run, facts, groups) if run.diagnostics else None
 
-    def _surveyed(self, answers: list[Any]) -> dict[str, np.ndarray]:
-        surveys = [self.pool.get(answer) for answer in answers]
-        return {key: np.concatenate([survey[key] for survey in surveys]) for key in surveys[0]}
+    def _restore(self, saved: checkpoint.Saved | None) -> None:
+        """Bring the workers to the last committed round, replaying rounds that `saved` lacks."""
+        saved = saved if saved and saved.round <= self.committed else None
+        self.checkpoints.restore(saved)
+        self.executor.observer = self.observer
+        restored = saved.round if saved else 0
+        survey = self.executor.survey if self.config.regime.survey_each_step else None
+        self.steps = steps(self.config, self.facts, restored + 1, survey)
+        for step in islice(self.steps, self.committed - restored):
+            self.executor.collect(self.executor.submit(step))
 
     @property
     def done(self) -> bool:
-        """Whether the last round is committed."""
+        """Whether the last round has been committed."""
         return self.committed >= self.config.total_steps
 
     def advance(self) -> dict[str, Any]:
-        """Run up to the next measured round, commit it and return its `rounds` record.
+        """Run up to the next evaluation, commit it and return its row of the `rounds` table.
 
         Raises:
-            Diverged: a client's loss or payload is no longer finite; recorded as `diverged`.
-            ClientFailed: a client's work raised; recorded as `failed` with its reason.
+            Diverged: a client's loss or payload is not finite; the status becomes `diverged`.
+            ClientFailed: a stage raised an exception; the status becomes `failed`.
         """
         self.since = time.perf_counter()
-        with self._recorded():
-            if self.done:
-                raise RuntimeError(f"the run is over: round {self.committed}")
-            record = self.crew.guarded(self._advance, self._again)
+        with self._record_failure():
+            record: dict[str, Any] = self._with_recovery(self._advance, self._restore_and_advance)
         self._tick()
         if self.done:
             self._record("completed")
         return record
 
+    def _restore_and_advance(self) -> dict[str, Any]:
+        self._choose_layout()
+        self._restore(self.checkpoints.latest() if self.committed else None)
+        return self._advance()
+
+    def _advance(self) -> dict[str, Any]:
+        in_flight: deque[PendingStep] = deque()
+        records: list[dict[str, Any]] = []
+        window = 0 if self.config.regime.survey_each_step else WINDOW
+        for step in self.steps:
+            in_flight.append(self.executor.submit(step))
+            while len(in_flight) > (0 if step.measure else window):
+                records.append(self.executor.collect(in_flight.popleft()))
+            if step.measure:
+                return self._commit(step, records)
+        raise RuntimeError(f"the run has already ended at round {self.committed}")
+
+    def _commit(self, step: Step, records: list[dict[str, Any]]) -> dict[str, Any]:
+        """Evaluate, write the results since the last commit, and then write the checkpoint."""
+        reports, population = self.executor.evaluate(step.round, self.evaluated)
+        self.warnings += rows.warned(reports, self.warnings, records)
+        records[-1] |= rows.measured(reports, population)
+        clients = rows.of_clients(step.round, reports, population["measure"], self.client_columns)
+        tables = {"rounds": records, "clients": clients}
+        if self.sink.root:
+            for table, new in tables.items():
+                store.write_rows(*self.location, table, new)
+        if self.sink.root or self.sink.scratch:
+            self._tick()
+            here = {"precision": self.machine["precision"], "versions": provenance.versions()}
+            self.checkpoints.save(
+                step.round, self.past | here, self.machine["samples"], self.shares
+            )
+        for table, new in tables.items():
+            self.tables[table] += new
+        self.committed, self.workers.losses = step.round, 0
+        return records[-1]
+
     def _tick(self) -> None:
-        """Count the seconds that the run took so far, in all processes."""
+        """Add the time since the last call to the run's total duration."""
         now = time.perf_counter()
         self.past["seconds"] += now - self.since
         self.since = now
 
     @contextmanager
-    def _recorded(self) -> Iterator[None]:
-        """Record what ends the run before it is raised; without workers it can only wait."""
+    def _record_failure(self) -> Iterator[None]:
+        """Store the status of a run that ends with an error. A run without workers stays open."""
         try:
             yield
         except NotStarted:
@@ -232,88 +312,8 @@ class RoundOrchestrator:
             self._record("failed", f"{type(error).__name__}: {error}")
             raise
 
-    def _advance(self) -> dict[str, Any]:
-        in_flight: deque[tuple[Step, list[Any], list[Any]]] = deque()
-        records: list[dict[str, Any]] = []
-        for step in self.steps:
-            in_flight.append((step, *self._submit(step)))
-            while len(in_flight) > (0 if step.measure else WINDOW):
-                records.append(self._collect(*in_flight.popleft()))
-            if step.measure:
-                return self._commit(step, records)
-        raise RuntimeError(f"the run is over: round {self.committed} of {self.config.total_steps}")
-
-    def _submit(self, step: Step) -> tuple[list[Any], list[Any]]:
-        """Start a round's training and mixing; return the references of their statistics."""
-        previous = self.blocks
-        trained, train_stats = previous, [None for _ in self.layout]
-        if step.train or step.describe:
-            answers = self.crew.ask("train", [(step, b) for b in previous], returns=2)
-            trained = [block for block, _ in answers]
-            train_stats = [stats for _, stats in answers]
-        needed = [
-            [
-                bool(step.weights[mine.start : mine.stop, c.start : c.stop].any())
-                for c in self.layout
-            ]
-            for mine in self.layout
-        ]
-        sent = previous if step.order == "combine" else trained
-        arguments = [
-            (step, *own, *(block if use else None for block, use in zip(sent, row, strict=True)))
-            for *own, row in zip(previous, trained, needed, strict=True)
-        ]
-        answers = self.crew.ask("mix", arguments, returns=2)
-        self.blocks = [block for block, _ in answers]
-        if self.observer is not None:
-            everyone = (*previous, *self.blocks)
-            watched = self.pool.call(0, "watch", self.observer.watch, step, *everyone)
-            asked = [(block,) for block in previous] if self.observer.surveys(step) else []
-            self.watched[step.round] = watched, self.crew.ask("survey", asked)
-        if self.config.serves and step.round == self.config.total_steps:
-            served = self.pool.call(0, "serve", step, *trained)
-            self.blocks = self.crew.ask("adopt", [(block, served) for block in self.blocks])
-        return train_stats, [stats for _, stats in answers]
-
-    def _collect(self, step: Step, train_stats: list[Any], mix_stats: list[Any]) -> dict[str, Any]:
-        """Wait for a round and return its record, not yet measured."""
-        trained = [self.pool.get(s) for s in train_stats if s is not None]
-        row = rows.of_step(step, trained, [self.pool.get(s) for s in mix_stats])
-        if self.observer is not None:
-            watched, surveyed = self.watched.pop(step.round)
-            facts = self._surveyed(surveyed) if surveyed else None
-            row |= self.observer.columns(step, self.pool.get(watched), row["rho"], facts)
-        return row
-
-    def _commit(self, step: Step, records: list[dict[str, Any]]) -> dict[str, Any]:
-        """Measure, write the records since the last commit, then the state."""
-        everyone = [tuple(self.blocks) if i == 0 else () for i in range(len(self.layout))]
-        reports = self.crew.all(
-            "measure",
-            [(step.round, b, *rest) for b, rest in zip(self.blocks, everyone, strict=True)],
-        )
-        self.warnings += rows.warned(reports, self.warnings, records)
-        tables = rows.of_commit(step, records, reports, self.homes, self.parts)
-        safe = self.payload()
-        for table, new in tables.items():
-            self.tables[table] += new
-        if self.sink.root:
-            where = (self.sink.root, self.sink.sweep, self.config.run_id)
-            for table, new in tables.items():
-                store.write_rows(*where, table, new)
-            self._tick()
-            here = {"precision": self.machine["precision"], "versions": provenance.versions()}
-            past = self.past | here
-            about = self.machine["samples"], self.shares
-            checkpoint.write(*where, checkpoint.Saved(step.round, safe, past, *about))
-        self.committed, self.saved, self.crew.losses = step.round, safe, 0
-        return records[-1]
-
     def last(self) -> dict[str, Any]:
-        """Return the `rounds` record of the last committed round (of an earlier process, maybe).
-
-        A run of no rounds gives its chosen partition's `clusters` record.
-        """
+        """Return the last committed row of `rounds`, or the chosen clusters if `rounds=0`."""
         if not self.config.total_steps:
             return next(row for row in self.tables["clusters"] if row["chosen"])
         if self.tables["rounds"]:
@@ -322,9 +322,9 @@ class RoundOrchestrator:
         table = reading.load(folder, "rounds", {"run_id": self.config.run_id})
         return dict(table.iloc[-1])
 
-    def payload(self) -> Block:
-        """Return the payload of all M clients, each array with a leading axis of length M."""
-        return blocks.join(self.layout, [self.pool.get(block) for block in self.blocks])
+    def payload(self) -> Mapping[str, np.ndarray]:
+        """Return a copy of the current state, as arrays with a leading axis of M clients."""
+        return self.checkpoints.payload().load()
 
     def _record(self, status: str, reason: str = "") -> None:
         self.run_record = {

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from fedscale.config import RunConfig
-from fedscale.engine.errors import ClientFailed, Diverged
+from fedscale.engine.errors import WORKER_ERRORS, ClientFailed
 from fedscale.lazy import quick_imports
 from fedscale.machine import full_memory
 from fedscale.placement import output
@@ -79,6 +79,9 @@ class ClientWorkerActor:
         output.settle()
         self.worker = load()(threads, device)
 
+    def ready(self) -> None:
+        """Return once the actor has started."""
+
     def call(self, method: str, *args: Any) -> Any:
         """Call a method of the worker."""
         return getattr(self.worker, method)(*args)
@@ -116,7 +119,7 @@ class RayPool:
     def _wait(self, indices: Iterable[int], timeout_s: float) -> None:
         import ray
 
-        ready = [self.workers[index].__ray_ready__.remote() for index in indices]
+        ready = [self.workers[index].ready.remote() for index in indices]
         _, waiting = ray.wait(ready, num_returns=len(ready), timeout=timeout_s)
         if waiting:
             count = len(self.workers)
@@ -145,7 +148,7 @@ class RayPool:
             return ray.get(answer)
         except ray.exceptions.RayTaskError as error:
             cause = error.cause
-            if isinstance(cause, Diverged | ClientFailed):
+            if isinstance(cause, WORKER_ERRORS):
                 raise cause from None
             if isinstance(cause, _losses()):
                 raise WorkerLost(first_line(cause)) from None
@@ -157,7 +160,7 @@ class RayPool:
         """Make lost workers anew; return their numbers.
 
         A worker that lives still works through calls that nobody waits for any more; they change
-        nothing, because blocks are arguments and answers.
+        nothing, because its state is then restored from the checkpoint.
 
         Raises:
             NotStarted: the new ones find no room in time.
@@ -168,7 +171,7 @@ class RayPool:
         gone: tuple[type[BaseException], ...] = (*_losses(), ray.exceptions.GetTimeoutError)
         for index, worker in enumerate(self.workers):
             try:
-                ray.get(worker.__ray_ready__.remote(), timeout=self.timeout_s)
+                ray.get(worker.ready.remote(), timeout=self.timeout_s)
             except gone:
                 ray.kill(worker)
                 self.workers[index] = self._worker()

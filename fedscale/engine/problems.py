@@ -15,6 +15,9 @@ from fedscale.models.problem import Problem
 from fedscale.payload import Facts
 from fedscale.records import files
 
+EVALUATED_CLIENTS = 1000
+"""The size of the evaluated sample of clients unless `data.eval_clients` is set."""
+
 
 def load_problem(run: RunConfig) -> Problem:
     """Load a run's data and backbone weights.
@@ -65,9 +68,28 @@ def problem_key(run: RunConfig) -> tuple[Any, ...]:
     return data.sha256 or data.name, *read, *size, *network, *backbone.reading_key(run)
 
 
-def shared_out(run: RunConfig, dataset: Dataset) -> tuple[list[np.ndarray], Facts]:
+def learner_key(run: RunConfig, precision: str) -> tuple[Any, ...]:
+    """Return a key that is equal for runs that can share a learner."""
+    codes = run.code("backbone"), run.code("task")
+    return problem_key(run), run.backbone.learner_key(run), run.task, *codes, precision
+
+
+def precomputes_features(run: RunConfig) -> bool:
+    """Return whether preprocessing runs a frozen backbone, and so costs more than training."""
+    return run.backbone.frozen and not (run.prompts and run.prompts.count)
+
+
+def evaluated_clients(run: RunConfig) -> np.ndarray:
+    """Return the sorted IDs of the clients that get per-client metrics in every evaluation."""
+    size = run.data.eval_clients or EVALUATED_CLIENTS
+    if size >= run.data.clients:
+        return np.arange(run.data.clients)
+    return np.sort(run.stream("evaluation_clients").choice(run.data.clients, size, replace=False))
+
+
+def shared_out(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Partition, Facts]:
     """Return every client's rows of the training images, and the facts samples and labels."""
-    rows = run.data.of(dataset.train, run.seed)
+    rows = run.data.partition_of(dataset.train, run.seed)
     labels = partitioning.counts(dataset.train.labels, rows, dataset.num_classes)
     return rows, {"samples": labels.sum(axis=1), "labels": labels}
 

@@ -1,16 +1,19 @@
-"""From what workers report to rows of the records."""
+"""Build the rows of the result tables from the workers' reports."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
 from fedscale import metrics
 from fedscale.graphs import mixing
-from fedscale.part import Step
 from fedscale.records.schemas import SCHEMAS
+from fedscale.steps.step import Step
 
 COLUMNS, OF_CLIENTS = (
     tuple(name for name in SCHEMAS[table].names if name != "run_id")
@@ -18,139 +21,131 @@ COLUMNS, OF_CLIENTS = (
 )
 
 EXPLODED = 10_000
-"""Mean loss per sample above which a run diverges, though its numbers are still finite."""
+"""The mean training loss above which a run gets a divergence warning."""
+RHO_EVERY_ROUND = 512
+"""Above this many clients, the mixing factor ρ is computed only in evaluated rounds."""
 
 
-def of_step(
-    step: Step, trained: Sequence[dict[str, Any]], mixed: Sequence[dict[str, Any]]
-) -> dict[str, Any]:
-    """Return a round's row, not yet measured.
+@dataclass
+class StageReport:
+    """The statistics of one call on a worker.
 
-    Args:
-        step: the round.
-        trained: what `ClientWorker.train` reported, per worker; empty without training.
-        mixed: what `ClientWorker.mix` reported, per worker.
+    Attributes:
+        losses: the clients' mean training losses, one array per chunk.
+        notes: the values that components recorded, one dict per chunk.
+        extra_scalars: the number of scalars, such as the loss, that the aggregation rule read.
     """
-    loss = np.concatenate([s["loss"] for s in trained]) if trained else np.array([np.nan])
-    links = metrics.receivers(step.weights) if step.messages is None else step.messages
+
+    losses: list[np.ndarray] = field(default_factory=list)
+    notes: list[dict[str, np.ndarray]] = field(default_factory=list)
+    bytes_sent: float = 0.0
+    bytes_prompts: float = 0.0
+    extra_scalars: int = 0
+    train_seconds: float = 0.0
+    merge_seconds: float = 0.0
+
+    @contextmanager
+    def merging(self) -> Iterator[None]:
+        """Count the duration of the block as aggregation time."""
+        started = time.perf_counter()
+        yield
+        self.merge_seconds += time.perf_counter() - started
+
+
+def of_step(step: Step, reports: Sequence[StageReport], always_rho: bool = False) -> dict[str, Any]:
+    """Return a step's row of the `rounds` table, without evaluation results."""
+    loss = np.concatenate([losses for report in reports for losses in report.losses])
+    scalars = max(report.extra_scalars for report in reports) * step.message_counts.values.sum()
+    rho = None
+    if step.mixing.row is not None:
+        rho = 0.0
+    elif always_rho or step.measure or step.mixing.shape[0] <= RHO_EVERY_ROUND:
+        rho = mixing.mixing_factor(step.mixing.matrix)
     return {
         **dict.fromkeys(COLUMNS),
         "round": step.round,
         "phase": step.phase,
         "cycle": step.cycle,
         "loss": float(np.nanmean(loss)) if np.isfinite(loss).any() else None,
-        "rho": mixing.mixing_factor(step.weights),
-        "bytes_sent": round(float(links @ np.concatenate([s["bytes"] for s in mixed]))),
-        "bytes_prompts": round(float(links @ np.concatenate([s["bytes_prompts"] for s in mixed]))),
-        "train_seconds": sum(s["seconds"] for s in trained),
-        "merge_seconds": sum(s["seconds"] for s in mixed),
-        **_noted([s["notes"] for s in trained]),
-        **_noted([s["notes"] for s in mixed]),
+        "rho": rho,
+        "bytes_sent": round(sum(report.bytes_sent for report in reports) + 4 * float(scalars)),
+        "bytes_prompts": round(sum(report.bytes_prompts for report in reports)),
+        "train_seconds": sum(report.train_seconds for report in reports),
+        "merge_seconds": sum(report.merge_seconds for report in reports),
+        **_mean_notes([notes for report in reports for notes in report.notes]),
         **step.notes,
-        "active_clients": int(step.active.sum()),
+        "active_clients": len(step.cohort.ids),
     }
 
 
-def _noted(notes: Sequence[dict[str, np.ndarray]]) -> dict[str, float | None]:
-    """Return the mean over clients of every column that parts recorded, NaN left out."""
+def _mean_notes(notes: Sequence[dict[str, np.ndarray]]) -> dict[str, float | None]:
+    """Return the mean over clients of every column that components recorded, ignoring NaN."""
     means: dict[str, float | None] = {}
-    for column in notes[0] if notes else ():
-        values = np.concatenate([note[column] for note in notes])
+    for column in dict.fromkeys(column for note in notes for column in note):
+        values = np.concatenate([note[column] for note in notes if column in note])
         known = values[~np.isnan(values)]
         means[column] = float(known.mean()) if len(known) else None
     return means
 
 
-def of_commit(
-    step: Step,
-    rounds: list[dict[str, Any]],
-    reports: Sequence[dict[str, Any]],
-    homes: Sequence[str],
-    parts: Sequence[np.ndarray],
-) -> dict[str, list[dict[str, Any]]]:
-    """Return the new rows of each table after a measured round, in the order of writing.
-
-    Args:
-        step: the round.
-        rounds: rows of the rounds since the last measured one; the last gets what was measured.
-        reports, homes, parts: as of `of_clients`.
-    """
-    rounds[-1] |= measured(reports)
-    return {"rounds": rounds, "clients": of_clients(step, reports, homes, parts)}
-
-
-def measured(reports: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Return the columns of a measured round; reports: `ClientWorker.measure` of each worker."""
-    scores = np.concatenate([report["score"] for report in reports])
-    own = np.concatenate([report["score_own"] for report in reports])
-    prompts = np.concatenate([report["prompts"] for report in reports])
-    network = reports[0]
-    together = sum(report["score_sum_per_image"] for report in reports) / len(scores)
-    name = network["measure"]
+def measured(reports: Sequence[dict[str, Any]], population: dict[str, Any]) -> dict[str, Any]:
+    """Return the evaluation columns of the `rounds` table from `StepExecutor.evaluate`'s result."""
+    chunks = [chunk for report in reports for chunk in report["chunks"]]
+    scores, local, prompts = (
+        np.concatenate([chunk[key] for chunk in chunks])
+        for key in ("score", "score_own", "prompts")
+    )
+    per_sample = sum(chunk["score_sum_per_sample"] for chunk in chunks) / len(scores)
+    name = population["measure"]
+    copied = "consensus_error", "disagreement", "prompt_norm", "prompt_spread", "head_error"
     return {
         f"{name}_mean": float(scores.mean()),
         f"{name}_min": float(scores.min()),
         f"{name}_max": float(scores.max()),
         f"{name}_std": float(scores.std()),
-        f"{name}_own_mean": None if np.isnan(own).all() else float(np.nanmean(own)),
-        f"{name}_averaged": network["averaged"],
-        f"{name}_ci": metrics.interval(together, network["images"]),
-        "consensus_error": network["consensus_error"],
-        "disagreement": network["disagreement"],
-        "prompt_norm": network["prompt_norm"],
-        "prompt_spread": network["prompt_spread"],
+        f"{name}_own_mean": None if np.isnan(local).all() else float(np.nanmean(local)),
+        f"{name}_averaged": population["averaged"],
+        f"{name}_ci": metrics.interval(per_sample, population["images"]),
+        **{column: population[column] for column in copied},
         "prompts_mean": float(prompts.mean()),
-        "head_error": network["head_error"],
-        "measure_seconds": sum(report["seconds"] for report in reports),
-        **_noted([report["notes"] for report in reports]),
+        "evaluated_clients": len(scores),
+        "measure_seconds": population["seconds"] + sum(report["seconds"] for report in reports),
+        **_mean_notes([chunk["notes"] for chunk in chunks]),
     }
 
 
 def warned(
     reports: Sequence[dict[str, Any]], known: Sequence[str], rounds: Sequence[dict[str, Any]] = ()
 ) -> list[str]:
-    """Return what workers warn of and is not known yet, and whether rounds made since diverge."""
+    """Return the workers' new warnings, and a warning if the loss exploded in any of `rounds`."""
     texts = [text for report in reports for text in report["warnings"]]
     if any((row["loss"] or 0) > EXPLODED for row in rounds):
-        texts.append(f"the training loss rose above {EXPLODED:,}: take a smaller local.lr")
+        texts.append(f"the training loss rose above {EXPLODED:,}; use a smaller local.lr")
     return [text for text in dict.fromkeys(texts) if text not in known]
 
 
 def of_clients(
-    step: Step,
-    reports: Sequence[dict[str, Any]],
-    homes: Sequence[str],
-    parts: Sequence[np.ndarray],
+    round: int, reports: Sequence[dict[str, Any]], name: str, clients: Sequence[dict[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Return the rows of `clients` of a measured round.
+    """Return the rows of the `clients` table for one evaluation.
 
     Args:
-        step: the round.
-        reports: what `ClientWorker.measure` reported, per worker.
-        homes: domain of every client.
-        parts: training samples of every client.
+        round: the evaluated round.
+        reports: each worker's evaluation report.
+        name: the name of the task's main metric.
+        clients: the columns `client`, `domain` and `samples` of each evaluated client.
     """
-    scores, own, loss, prompts = (
-        np.concatenate([report[key] for report in reports])
-        for key in ("score", "score_own", "loss", "prompts")
-    )
-    name = reports[0]["measure"]
-    noted = {
-        name: np.concatenate([report["notes"][name] for report in reports])
-        for name in reports[0]["notes"]
-    }
+    chunks = [chunk for report in reports for chunk in report["chunks"]]
+    keys = {name: "score", f"{name}_own": "score_own", "loss": "loss", "prompts": "prompts"}
+    columns = {column: np.concatenate([c[key] for c in chunks]) for column, key in keys.items()}
+    for column in chunks[0]["notes"]:
+        columns[column] = np.concatenate([c["notes"][column] for c in chunks]).astype(float)
     return [
         {
             **dict.fromkeys(OF_CLIENTS),
-            "round": step.round,
-            "client": client,
-            "domain": home,
-            "samples": len(part),
-            name: float(scores[client]),
-            f"{name}_own": float(own[client]),
-            "loss": float(loss[client]),
-            "prompts": int(prompts[client]),
-            **{name: float(values[client]) for name, values in noted.items()},
+            "round": round,
+            **client,
+            **{column: values[index].item() for column, values in columns.items()},
         }
-        for client, (home, part) in enumerate(zip(homes, parts, strict=True))
+        for index, client in enumerate(clients)
     ]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 
 import numpy as np
 
@@ -54,12 +53,14 @@ def steps(
         with regime_asked(run, f"round {round}"):
             stream = run.regime.steps(run, known, start) if round == start else stream
             step = next(stream, None)
+        step = step.replace() if isinstance(step, Step) else step  # Drop cached sparse views.
         if fault := _fault(step, round, run.data.clients, run.regime.columns):
             raise ClientFailed(f"round {round}, {name}: steps yielded {fault}")
         assert step is not None
+        step = step.replace(weights=step.mixing, active=step.cohort)
         if step.measure is None:
             due = round % run.eval_every == 0 or round == total
-            step = replace(step, measure=due)
+            step = step.replace(measure=due)
         elif round == total and not step.measure:
             raise ClientFailed(f"round {round}, {name}: the last step must be measured")
         described = described or step.describe
@@ -68,7 +69,7 @@ def steps(
                 f"round {round}, {name}: {run.head.as_setting} needs statistics before it is "
                 "measured: yield a step with describe=True"
             )
-        yield step if run.trains else replace(step, train=False)
+        yield step if run.trains else step.replace(train=False)
 
 
 def _fault(step: object, round: int, clients: int, columns: tuple[str, ...]) -> str:
@@ -81,16 +82,16 @@ def _fault(step: object, round: int, clients: int, columns: tuple[str, ...]) -> 
         return f"round {step.round}; rounds follow each other from `start`"
     if odd := sorted({*step.notes} - {*columns}):
         return f"notes {odd[0]!r}, which is not among the columns {columns}"
-    weights, active = np.asarray(step.weights), np.asarray(step.active)
-    if weights.shape != (clients, clients):
-        return f"weights {weights.shape}, not ({clients}, {clients})"
+    shape, active = np.shape(vars(step)["weights"]), vars(step)["active"]
+    if shape not in ((clients, clients), (clients,)):
+        return f"weights {shape}, not ({clients}, {clients})"
+    active = active if hasattr(active, "toarray") else np.asarray(active)
     if active.shape != (clients,) or active.dtype != bool:
         return f"active {active.dtype} {active.shape}, not bool ({clients},)"
-    off = np.abs(weights.sum(axis=1) - 1)
-    if not np.isfinite(weights).all() or off.max() > 1e-6:
-        row = int(np.argmax(np.nan_to_num(off, nan=np.inf)))
-        return f"weights whose row {row} sums to {weights[row].sum():g}, not to 1"
-    heard = (weights * ~np.eye(clients, dtype=bool)).any(axis=0) & ~active
-    if heard.any():
-        return f"a weight on client {int(np.argmax(heard))}, which is not active"
-    return ""
+    sums = step.mixing.row_sums()
+    errors = np.nan_to_num(np.abs(sums - 1), nan=np.inf)
+    if errors.max() > 1e-6:
+        return f"weights whose row {errors.argmax()} sums to {sums[errors.argmax()]:g}, not to 1"
+    degrees = step.mixing.out_degrees
+    inactive = degrees.ids[(degrees.values > 0) & ~step.cohort.at(degrees.ids)]
+    return f"a weight on client {inactive[0]}, which is not active" if len(inactive) else ""

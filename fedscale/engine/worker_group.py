@@ -1,4 +1,4 @@
-"""Crew: the workers of a run, with new ones in the places of those that are lost."""
+"""The workers of a run, with automatic replacement of those that are lost."""
 
 from __future__ import annotations
 
@@ -6,71 +6,48 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from fedscale.engine import blocks
 from fedscale.engine.pools import Pool, WorkerLost
-from fedscale.records.checkpoint import Saved
 
 log = logging.getLogger(__name__)
 
 LOSSES = 5
-"""Losses of workers in a row, without a commit between them, after which a run fails."""
+"""A run fails when it loses workers more often than this without reaching a checkpoint."""
 
 
 class Crew:
-    """Asks workers by number; answers may be references until `get`."""
+    """Calls all workers of a run, and retries work during which one of them was lost."""
 
     def __init__(self, pool: Pool, setups: Sequence[tuple[Any, ...]]) -> None:
-        """Take the workers; setups: what each is given before it can work for the run."""
+        """Wait for the workers to start; `setups` has the arguments of each worker's `setup`."""
         pool.wait()
         self.pool, self.setups = pool, setups
         self.losses = 0
-        """Losses since the last commit."""
-
-    def ask(self, method: str, arguments: Sequence[tuple[Any, ...]], returns: int = 1) -> list[Any]:
-        """Call a method of every worker, each with its own arguments."""
-        return [
-            self.pool.call(index, method, *args, returns=returns)
-            for index, args in enumerate(arguments)
-        ]
+        """The number of worker losses since the last checkpoint."""
 
     def all(self, method: str, arguments: Sequence[tuple[Any, ...]]) -> list[Any]:
-        """Call a method of every worker and wait for the values."""
-        return [self.pool.get(answer) for answer in self.ask(method, arguments)]
+        """Call a method of every worker, each with its own arguments, and wait for the results."""
+        answers = [self.pool.call(index, method, *args) for index, args in enumerate(arguments)]
+        return [self.pool.get(answer) for answer in answers]
 
     def guarded(self, work: Callable[[], Any], again: Callable[[], Any] | None = None) -> Any:
-        """Do work until no worker is lost in it; it starts over with new workers in their places.
+        """Call `work`; after each worker loss, replace the worker and call `again` (or `work`).
 
-        Every random draw is keyed, so what comes out does not depend on how often it started.
-
-        Args:
-            work: what is done.
-            again: what is done instead after a loss; None = the same.
+        Every random draw is seeded by round and client, so retries do not change the result.
 
         Raises:
-            WorkerLost: the last of too many losses in a row.
+            WorkerLost: too many workers were lost in a row.
         """
         while True:
             try:
                 return work()
             except WorkerLost as error:
                 self._count(error)
-                log.warning("%s; starting again from the last commit", error)
+                log.warning("%s; resuming from the last checkpoint", error)
                 self._replace()
                 work = again or work
 
-    def differs(self, saved: Saved, precision: str) -> str:
-        """Say why a run cannot go on from a state: it was computed otherwise, or by others.
-
-        Installed packages and files that a user's code reads are in no run's name.
-        """
-        if (before := saved.past["precision"]) != precision:
-            return f"begun in {before}, computed anew in {precision} (precision=auto)"
-        own = self.guarded(lambda: self.pool.get(self.pool.call(0, "initial")))
-        wrong = blocks.misfits(own, saved.payload)
-        return f"begun with another network, computed anew ({wrong})" if wrong else ""
-
     def _replace(self) -> None:
-        """Put new workers in the places of lost ones, ready for this run."""
+        """Start and set up a new worker for each one that was lost."""
         while True:
             try:
                 answers = [
@@ -80,15 +57,11 @@ class Crew:
                 for answer in answers:
                     self.pool.get(answer)
                 return
-            except WorkerLost as error:  # of a worker that was just put there
+            except WorkerLost as error:  # A replacement was lost too.
                 self._count(error)
 
     def _count(self, error: WorkerLost) -> None:
-        """Count a loss since the last commit.
-
-        Raises:
-            WorkerLost: it is one too many.
-        """
+        """Count a worker loss, and raise WorkerLost if it exceeds the limit."""
         self.losses += 1
         if self.losses > LOSSES:
-            raise WorkerLost(f"{self.losses} losses in a row, the last: {error}") from None
+            raise WorkerLost(f"{self.losses} worker losses in a row, the last: {error}") from None

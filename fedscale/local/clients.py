@@ -12,11 +12,11 @@ from torch import Tensor
 
 from fedscale import part as protocols
 from fedscale import seeds
-from fedscale.local import cohort
+from fedscale.local import cohort, personal
 from fedscale.local.custom_loss import Loss, OwnLoss
 from fedscale.local.ondemand import PART, OnDemand
 from fedscale.models.side_effects import Watch
-from fedscale.part import Part, RunSettings, Step
+from fedscale.part import Part, RunSettings, Step, writes
 from fedscale.payload import BUFFERS, KEPT, ROWS, Facts, Payload, mean_merge
 
 MOMENTS = f"{KEPT}moments"
@@ -33,12 +33,14 @@ class Clients(protocols.Clients):
         busy: number of the client for which a function of the part is called; -1 = for all.
         trains: whether they may be trained now.
         noticed: notes what a user's parts keep outside of the payload.
+        chunked: whether these are only some of the clients that the dense layout would show.
+        buffers: the model buffers that this step's training updated.
     """
 
     run: RunSettings
     part: Part
     step: Step
-    ids: range
+    ids: Sequence[int]
     payload: Payload
     facts: Facts
     model: Any
@@ -50,6 +52,8 @@ class Clients(protocols.Clients):
     busy: int = -1
     trains: bool = False
     noticed: Watch = field(default_factory=Watch)
+    chunked: bool = False
+    buffers: Payload = field(default_factory=Payload)
 
     def one(self, place: int) -> Clients:
         """Return one of the clients by itself."""
@@ -73,12 +77,12 @@ class Clients(protocols.Clients):
     @property
     def active(self) -> np.ndarray:
         """(C,) bool: who takes part in this step."""
-        return self.step.active[self.ids.start : self.ids.stop]
+        return self.step.cohort.at(self.ids)
 
     @property
     def share(self) -> Tensor:
         """Return 1 / (column sum of W)."""
-        sums = self.step.weights.sum(axis=0)[self.ids.start : self.ids.stop]
+        sums = self.step.mixing.column_sums.at(self.ids)
         return torch.from_numpy(np.divide(1, sums, out=np.zeros(len(sums)), where=sums > 0))
 
     def fit(
@@ -100,10 +104,8 @@ class Clients(protocols.Clients):
         if not start:
             raise ValueError(f"fit: nothing to train; the clients hold {', '.join(self.trained)}")
         beside = {k: value for k, value in self.payload.items() if k.startswith((ROWS, BUFFERS))}
-        memory = None
-        place = f"{MOMENTS}.{len(self.fits)}"
-        if any(key.startswith(f"{place}.") for key in self.payload):
-            memory = self.payload.inside(place)
+        if self.personalizes and personal.is_personal(start, self.payload):
+            beside |= personal.current_buffers(self.payload)
         fitted = cohort.train(
             self.model,
             self.trained | fixed | start | beside,
@@ -118,11 +120,28 @@ class Clients(protocols.Clients):
             correct=correct,
             aligned=aligned,
             loss=self._own_loss(loss, models or {}, beside),
-            memory=memory,
+            memory=self._carried_moments(start),
             me=self,
         )
         self.fits.append(fitted)
         return fitted
+
+    @property
+    def personalizes(self) -> bool:
+        """Whether the local update evaluates a personal model in place of the shared one."""
+        return writes(self.run.local, "deploy")
+
+    def _carried_moments(self, start: Payload) -> Payload | None:
+        """Return the stored optimizer state, initializing it for clients that never trained."""
+        prefix = f"{MOMENTS}.{len(self.fits)}"
+        if f"{prefix}.steps" not in self.payload:
+            return None
+        moments = self.payload.inside(prefix)
+        if (new := moments["steps"] == 0).any():
+            for name, value in self.run.optimizer.init(start, self).items():
+                mask = new.view(-1, *[1] * (value.ndim - 1))
+                moments[name] = torch.where(mask, value.to(moments[name]), moments[name])
+        return moments
 
     def _own_loss(
         self, loss: Loss | None, models: Mapping[str, Payload], beside: Mapping[str, Tensor]
@@ -212,6 +231,9 @@ class Near(Clients, protocols.Near):
     before: Payload = field(default_factory=Payload)
     received: Payload = field(default_factory=Payload)
     weights: Tensor = field(default_factory=lambda: torch.empty(0))
+    senders: Tensor = field(default_factory=lambda: torch.empty(0))
+    on_server: bool = False
+    """Whether the single receiver stands for a server, whose result all clients adopt."""
     reported: Tensor | None = None
     """(M,) training losses, if there are any; NaN = did not train."""
     asked: set[str] = field(default_factory=set)
@@ -237,7 +259,7 @@ class Near(Clients, protocols.Near):
         row = self.weights[place].nonzero()[:, 0]
         if self.step.alike:
             return row
-        own = row == self.ids[place]
+        own = self.senders[row] == self.ids[place]
         return torch.cat([row[own], row[~own]])
 
     def mean(self, values: Payload | None = None, by: Tensor | None = None) -> Payload:
@@ -252,8 +274,8 @@ class Near(Clients, protocols.Near):
         wrong = ~(weights.isfinite() & (weights >= 0))
         if wrong.any():
             place, other = wrong.nonzero()[0].tolist()
-            self.busy = self.ids[place]
-            raise ValueError(f"mean: the weight of client {other} is {weights[place, other]:g}")
+            self.busy, sender = self.ids[place], int(self.senders[other])
+            raise ValueError(f"mean: the weight of client {sender} is {weights[place, other]:g}")
         sums = weights.sum(1, keepdim=True)
         return torch.where(sums > 0, weights / sums, self.weights)
 
@@ -262,9 +284,9 @@ class Near(Clients, protocols.Near):
         trained = self.received.trained
         merged: dict[str, list[Tensor]] = {name: [] for name in trained}
         for client, heard in self._neighbourhoods():
+            alone = not self.on_server and self.senders[heard].tolist() == [client]
             for name, values in trained.items():
-                alone = len(heard) == 1 and int(heard[0]) == client
-                value = values[client] if alone else merge(values[heard])
+                value = values[heard[0]] if alone else merge(values[heard])
                 if not isinstance(value, Tensor):
                     called = getattr(merge, "__name__", "merge")
                     raise TypeError(f"{called} returned {type(value).__name__}, not a tensor")

@@ -40,7 +40,8 @@ class FedDyn(Local):
         """Do the server's step; all clients compute the same."""
         if not near.step.train:
             return Payload()
-        share, mean = float(near.step.active.mean()), merged.trained  # a head may stay at home
+        share = len(near.step.cohort.ids) / near.run.data.clients
+        mean = merged.trained  # Personalized heads are not aggregated.
         moved = mean - near.before.only(*mean)
         h = near.payload.inside("kept.h").only(*mean) - self.alpha * share * moved
         return (mean - h * (1 / self.alpha)) | h.under("kept.h")

@@ -73,7 +73,7 @@ class NTK(Merge):
         """Count the bytes of w̄, of the Jacobian, of outputs and labels, 4 for each number."""
         samples, (_, classes) = me.facts["samples"], me.facts["labels"].shape
         weights = sum(value[0].numel() for value in me.trained.values())
-        own = torch.as_tensor(samples[me.ids.start : me.ids.stop], dtype=torch.int64)
+        own = torch.as_tensor(samples[list(me.ids)], dtype=torch.int64)
         return Payload({SENT: 4 * (weights + own * (classes * weights + classes + 1))})
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
@@ -86,9 +86,10 @@ class NTK(Merge):
 
         device, mean = near.model.device, near.mean()
         train = near.dataset.train
-        shares = near.run.data.of(train, near.run.seed)
+        shares = near.run.data.partition_of(train, near.run.seed)
         for place in np.flatnonzero(near.active).tolist():
-            rows = np.concatenate([shares[client] for client in near.heard(place).tolist()])
+            neighbours = near.senders[near.heard(place)].tolist()
+            rows = np.concatenate([shares[client] for client in neighbours])
             if not len(rows):
                 continue
             x = near.model.view.ready(prepared(train, rows, near.model.inputs)).flatten(1)

@@ -76,7 +76,8 @@ class OT(Merge):
         if server and not near.step.train:
             return Payload(prompts=near.before["prompts"])  # all hold the merged ones already
         support, updated = near.weights != 0, near.received["prompts"]
-        own = np.asarray(near.ids)
+        senders = near.senders.numpy()
+        own = np.searchsorted(senders, near.ids).clip(max=len(senders) - 1)
         # Who does not hear itself begins with the first that it hears.
         heard = support[torch.arange(len(own)), torch.as_tensor(own)].cpu().numpy()
         own = np.where(heard, own, support.int().argmax(1).cpu().numpy())
@@ -87,7 +88,7 @@ class OT(Merge):
             start = updated[torch.as_tensor(first)]
         else:
             seed, round = near.run.seed, near.step.round
-            start = sample_starts(support, updated, first, seed=seed, round=round)
+            start = sample_starts(support, updated, first, seed=seed, round=round, senders=senders)
         bounds = torch.full((len(own), 3), torch.nan, dtype=torch.float64)
 
         def watch(rows: torch.Tensor, merged: OTMerge) -> None:
@@ -204,12 +205,14 @@ def sample_starts(
     *,
     seed: int,
     round: int,
+    senders: np.ndarray | None = None,
 ) -> torch.Tensor:
     """Draw each client's Φ(0) from its neighbourhood, n prompts without replacement.
 
     Args:
         support, updated, own: as `merge_neighbourhoods`; `own` holds the global client numbers
             and so keys the draws, which do not depend on who else is in the call.
+        senders: the client ID of each row of `updated`, if the rows are not all M clients.
 
     Returns:
         (C, n, d).
@@ -219,6 +222,7 @@ def sample_starts(
     starts = []
     for row, client in zip(reach, torch.as_tensor(own).tolist(), strict=True):
         pool = np.flatnonzero(row)
+        client = client if senders is None else int(senders[client])
         rng = seeds.stream(seed, "merge_start", round, client)
         pick = rng.choice(len(pool) * n, n, replace=False)
         starts.append(updated[torch.from_numpy(pool[pick // n]), torch.from_numpy(pick % n)])

@@ -71,7 +71,8 @@ class PFPT(Merge):
 
     def merge(self, near: Near) -> Payload:
         """Merge the prompts."""
-        server, support, clients = near.run.regime.server, near.weights != 0, [*near.ids]
+        server, support = near.run.regime.server, near.weights != 0
+        clients = torch.searchsorted(near.senders, torch.tensor(near.ids)).tolist()
         if server and not near.step.train:  # all hold the merged ones already
             return Payload({name: near.before[name] for name in ("prompts", PROMPT_COUNTS)})
         once = server and bool((support == support[0]).all())
@@ -86,6 +87,7 @@ class PFPT(Merge):
             seed=near.run.seed,
             round=near.step.round,
             clients=clients,
+            senders=near.senders.tolist(),
         )
         found = Payload({"prompts": prompts, PROMPT_COUNTS: counts})
         return found.at([0] * len(near.ids)) if once else found
@@ -105,6 +107,7 @@ def merge_neighbourhoods(
     seed: int,
     round: int,
     clients: Sequence[int],
+    senders: Sequence[int] | None = None,
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Merge every client's closed neighbourhood; no result depends on who shares the call.
 
@@ -117,7 +120,8 @@ def merge_neighbourhoods(
         limit: the largest number of prompts that a client may hold after the merge.
         seed: the run's seed, at least 0.
         round: communication round, at least 0.
-        clients: C global client numbers, each row's own; they are also rows of `prompts`.
+        clients: each receiver's own row of `prompts`.
+        senders: the client ID of each row of `prompts`, if the rows are not all M clients.
 
     Returns:
         Prompts (C, n', d) in the dtype and on the device of `prompts`, padded with zeros to n' =
@@ -133,12 +137,14 @@ def merge_neighbourhoods(
     _check(support, prompts, counts, clients, loops, limit)
     sizes = counts.tolist()
     found = []
-    for row, client in zip(support.cpu(), clients, strict=True):
+    ids = senders or range(len(prompts))
+    for row, position in zip(support.cpu(), clients, strict=True):
+        client = ids[position]
         members = row.nonzero()[:, 0].tolist()
         if len(members) == 1:
-            merged = prompts[client, : sizes[client]]
+            merged = prompts[position, : sizes[position]]
         else:
-            sets = {v: prompts[v, : sizes[v]] for v in members}
+            sets = {ids[v]: prompts[v, : sizes[v]] for v in members}
             _check_finite(sets, round)
             merged = merge([*sets.values()], loops=loops, seed=seed, round=round, client=client)
         if len(merged) > limit:

@@ -1,13 +1,17 @@
-"""The state from which an unfinished run goes on: one safetensors file per run.
+"""Checkpoints as safetensors files, which hold arrays and text but never code.
 
-It is written beside and renamed after the records of the same round, so a run resumes from the
-last round whose records are complete. Safetensors holds arrays and text, never code.
+`_state/RUN_ID.safetensors` has the shared entries (`shared.NAME`), and for a small run also the
+private rows (`rows.INDEX.NAME`, `ids.INDEX.NAME`) and the partition statistics (`facts.NAME`). A
+large run keeps the latter two in immutable files under `_state/RUN_ID.shards/`, which the main file
+lists. The main file is replaced atomically after the shards and the results of the same round, so a
+crash leaves a complete checkpoint. Formats 1 to 3 store every entry as `NAME` with M rows.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import uuid
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -16,96 +20,201 @@ from pyarrow import fs
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
-from fedscale.records import files, reading
+from fedscale.records import files, reading, state
+from fedscale.records.state import PopulationPayload, Rows
 
 State = dict[str, np.ndarray]
 ENDING = ".safetensors"
 FACTS = "facts."
+FORMAT = 4
+
+
+@dataclass(frozen=True)
+class Shards:
+    """The shard files of a checkpoint, as file name → size in bytes, oldest first."""
+
+    rows: dict[str, int] = field(default_factory=dict)
+    facts: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class Saved:
-    """What an unfinished run goes on from.
+    """The content of a checkpoint.
 
     Attributes:
-        round: the last committed one.
-        payload: of all clients after it, in the order in which it was written.
-        past: what the run's record says of the processes before: start, seconds, precision, notes.
-        samples: what a network must know of the data; see `problems.described`.
-        facts: of all clients; see `problems.shared_out`.
+        round: the last committed round.
+        payload: the state of all clients after that round, as (M, …) arrays.
+        past: the run's history: start time, seconds, precision, versions and notes.
+        samples: the description of the data that is needed to rebuild the model.
+        facts: the number of samples and labels of every client.
+        shards: the files that the checkpoint was read from, besides the main file.
     """
 
     round: int
-    payload: State
+    payload: Mapping[str, np.ndarray]
     past: Mapping[str, Any]
     samples: Mapping[str, Any] = field(default_factory=dict)
     facts: State = field(default_factory=dict)
+    shards: Shards = field(default_factory=Shards)
 
 
 def _name(run_id: str) -> str:
     return f"_state/{run_id}{ENDING}"
 
 
-def write(root: str, sweep: str, run_id: str, saved: Saved) -> None:
-    """Write a run's state; it replaces the one before at once.
+def _shard_folder(folder: files.Place, run_id: str) -> str:
+    return files.join(folder, f"_state/{run_id}.shards")
+
+
+def write(root: str, sweep: str, run_id: str, saved: Saved, base: Shards | None = None) -> Shards:
+    """Replace a run's checkpoint atomically and return its shard files.
+
+    Args:
+        root, sweep, run_id: identify the run.
+        saved: the content.
+        base: existing shard files to keep. If it lists rows, the payload needs to contain only the
+            private rows that changed since.
 
     Raises:
-        StoreError: the file cannot be written.
+        StoreError: a file cannot be written.
     """
-    notes = {"order": [*saved.payload], "past": {**saved.past}, "samples": {**saved.samples}}
-    arrays = {**saved.payload, **{f"{FACTS}{name}": v for name, v in saved.facts.items()}}
-    texts = {key: json.dumps(value) for key, value in notes.items()}
-    content = save({**arrays, "round": np.array(saved.round)}, texts)
-    files.write_bytes(files.join(root, sweep), _name(run_id), content)
+    folder, base = files.join(root, sweep), base or Shards()
+    shard_folder, payload = _shard_folder(folder, run_id), PopulationPayload.of(saved.payload)
+    shards = Shards(dict(base.rows), dict(base.facts))
+    pending: State = {}
+    for index, rows in enumerate(payload.shards()):
+        for name, (ids, values) in rows.items():
+            pending |= {f"ids.{index}.{name}": ids, f"rows.{index}.{name}": values}
+        if _is_large(pending):
+            shards.rows.update(_write_shard(shard_folder, pending))
+            pending = {}
+    if pending and shards.rows:
+        shards.rows.update(_write_shard(shard_folder, pending))
+        pending = {}
+    facts = {f"{FACTS}{name}": value for name, value in saved.facts.items()}
+    if _is_large(facts) and not shards.facts:
+        shards.facts.update(_write_shard(shard_folder, facts))
+    arrays = {f"shared.{name}": value for name, value in payload.shared.items()} | pending
+    arrays |= {"round": np.array(saved.round)} | ({} if shards.facts else facts)
+    metadata = {
+        "format": FORMAT,
+        "clients": payload.clients,
+        "order": [*payload],  # Sums over entries depend on their order; safetensors sorts them.
+        "past": {**saved.past},
+        "samples": {**saved.samples},
+        "shards": vars(shards),
+    }
+    files.write_bytes(folder, _name(run_id), _encode(arrays, metadata))
+    _remove_shards(shard_folder, keep=shards.rows | shards.facts)
+    return shards
+
+
+def _is_large(arrays: State) -> bool:
+    return sum(value.nbytes for value in arrays.values()) > state.SHARD_BYTES // 2
+
+
+def _encode(arrays: State, metadata: Mapping[str, Any]) -> bytes:
+    contiguous = {name: np.require(value, requirements="C") for name, value in arrays.items()}
+    return save(contiguous, {key: json.dumps(value) for key, value in metadata.items()})
+
+
+def _write_shard(folder: str, arrays: State) -> dict[str, int]:
+    name, content = f"{uuid.uuid4().hex}{ENDING}", _encode(arrays, {"format": FORMAT})
+    files.write_bytes(folder, name, content)
+    return {name: len(content)}
+
+
+def _read_shard(folder: str, name: str) -> State:
+    try:
+        return load(files.read_bytes(folder, name) or b"")
+    except SafetensorError:
+        raise files.StoreError(
+            f"{files.shown(folder)}: a checkpoint shard is damaged or was just replaced; "
+            "try again, or delete this folder to restart the run"
+        ) from None
+
+
+def _remove_shards(folder: str, keep: Iterable[str] = ()) -> None:
+    for name in _file_sizes(folder).keys() - keep:
+        files.remove(folder, name)
+
+
+def _file_sizes(place: str) -> dict[str, int]:
+    system, folder = files.locate(place)
+    with files.named(folder):
+        infos = system.get_file_info(fs.FileSelector(folder, allow_not_found=True))
+    return {info.base_name: info.size for info in infos if info.is_file}
 
 
 def read(folder: files.Place, run_id: str) -> Saved | None:
-    """Return the state after the last committed round, or None; folder: of the sweep.
+    """Return a run's checkpoint from a sweep's folder, or None if it is missing or damaged.
 
-    A file that is no valid state (damaged by someone else) counts as none: the run starts over.
+    Shards with private rows are read only when the payload is used.
 
     Raises:
-        StoreError: there may be one, but it cannot be read now.
+        StoreError: the storage cannot be read at the moment.
     """
     content = files.read_bytes(folder, _name(run_id))
     if content is None:
         return None
     try:
-        state = load(content)
-        notes = _notes(content)
-        # Sums over a payload's arrays go in its order, which the format does not keep.
-        payload = {name: state[name] for name in notes["order"]}
-        facts = {k.removeprefix(FACTS): v for k, v in state.items() if k.startswith(FACTS)}
-        return Saved(int(state["round"]), payload, notes["past"], notes.get("samples", {}), facts)
+        return _decode(content, _shard_folder(folder, run_id))
     except (SafetensorError, KeyError, ValueError):
         return None
 
 
-def resumable(root: str, sweep: str, run_id: str) -> Saved | None:
-    """Return the state from which a run can go on, or None where it starts over.
+def _decode(content: bytes, shard_folder: str) -> Saved | None:
+    arrays = load(content)
+    header = json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])
+    metadata = {key: json.loads(text) for key, text in header["__metadata__"].items()}
+    shards = Shards(**metadata.get("shards", {}))
+    listed = shards.rows | shards.facts
+    if listed and not listed.items() <= _file_sizes(shard_folder).items():
+        return None
+    for name in shards.facts:
+        arrays |= _read_shard(shard_folder, name)
 
-    None too if records of rounds before are missing: someone removed them, or they were removed
-    while a process that nobody knew of went on.
+    def private_rows() -> Iterator[Rows]:
+        for name in shards.rows:
+            yield from _rows_in(_read_shard(shard_folder, name))
+        yield from _rows_in(arrays)
+
+    payload: Mapping[str, np.ndarray]
+    if "format" in metadata:
+        shared = {name: arrays[f"shared.{name}"] for name in metadata["order"]}
+        payload = PopulationPayload(metadata["clients"], shared, private_rows)
+    else:
+        payload = {name: arrays[name] for name in metadata["order"]}
+    facts = {k.removeprefix(FACTS): v for k, v in arrays.items() if k.startswith(FACTS)}
+    samples = metadata.get("samples", {})
+    return Saved(int(arrays["round"]), payload, metadata["past"], samples, facts, shards)
+
+
+def _rows_in(arrays: State) -> list[Rows]:
+    """Return the groups of private rows in a file, in the order in which they were written."""
+    groups: dict[int, Rows] = {}
+    for key, values in arrays.items():
+        if key.startswith("rows."):
+            _, index, name = key.split(".", 2)
+            groups.setdefault(int(index), {})[name] = arrays[f"ids.{index}.{name}"], values
+    return [groups[index] for index in sorted(groups)]
+
+
+def resumable(root: str, sweep: str, run_id: str) -> Saved | None:
+    """Return the checkpoint to resume from, or None if it or any earlier results are missing.
 
     Raises:
-        StoreError: as `read`; or a file among the records that is not of the store.
+        StoreError: the checkpoint or the results cannot be read.
     """
     saved = read(files.join(root, sweep), run_id) if root else None
     return saved if saved and reading.reaches(root, sweep, run_id, saved.round) else None
 
 
-def _notes(content: bytes) -> dict[str, Any]:
-    """Return what was written beside a state's arrays."""
-    length = int.from_bytes(content[:8], "little")
-    header = json.loads(content[8 : 8 + length])
-    return {key: json.loads(text) for key, text in header["__metadata__"].items()}
-
-
 def branch(root: str, sweep: str, run_id: str, new: str) -> None:
-    """Give a new run another's state; its record will say so.
+    """Copy a run's checkpoint to the run ID `new`, with a note about its origin.
 
     Raises:
-        StoreError: the state cannot be read or written.
+        StoreError: the checkpoint cannot be read or written.
     """
     saved = read(files.join(root, sweep), run_id)
     if saved:
@@ -114,34 +223,32 @@ def branch(root: str, sweep: str, run_id: str, new: str) -> None:
 
 
 def copy(root: str, source: str, sweep: str, run_id: str) -> None:
-    """Give a sweep the state that a run has in another one, or none if it has none there.
+    """Copy a run's checkpoint from the sweep `source`; remove the target's if there is none.
 
     Raises:
-        StoreError: the state cannot be read or written.
+        StoreError: the checkpoint cannot be read or written.
     """
-    content = files.read_bytes(files.join(root, source), _name(run_id))
-    if content is None:
-        remove(root, sweep, run_id)
+    if saved := read(files.join(root, source), run_id):
+        write(root, sweep, run_id, saved)
     else:
-        files.write_bytes(files.join(root, sweep), _name(run_id), content)
+        remove(root, sweep, run_id)
 
 
 def saved_runs(root: str, sweep: str) -> set[str]:
-    """Return the runs that have a state.
+    """Return the IDs of the runs that have a checkpoint.
 
     Raises:
         StoreError: the folder cannot be listed.
     """
-    system, folder = files.locate(files.join(root, f"{sweep}/_state"))
-    with files.named(folder):
-        infos = system.get_file_info(fs.FileSelector(folder, allow_not_found=True))
-    return {info.base_name.removesuffix(ENDING) for info in infos if info.base_name[0] != "."}
+    names = _file_sizes(files.join(root, f"{sweep}/_state"))
+    return {name.removesuffix(ENDING) for name in names if name[0] != "."}
 
 
 def remove(root: str, sweep: str, run_id: str) -> None:
-    """Forget a run's state, so that it starts over.
+    """Delete a run's checkpoint, so that the run restarts from round 1.
 
     Raises:
-        StoreError: it cannot be removed.
+        StoreError: a file cannot be removed.
     """
     files.remove(files.join(root, sweep), _name(run_id))
+    _remove_shards(_shard_folder(files.join(root, sweep), run_id))

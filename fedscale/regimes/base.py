@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Set
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import numpy as np
+from pydantic import Field
 
 from fedscale.part import Clients, Part, RunSettings, Step
 from fedscale.payload import Facts, Payload
+from fedscale.steps.mixing import SparseVector
 
 
 @dataclass(frozen=True)
@@ -94,13 +96,59 @@ class Regime(Part):
         return None
 
 
+ClientsPerRound = Annotated[int, Field(ge=0, le=10**9)]
+
+
+class SamplingRegime(Regime):
+    """The base of protocols that sample a cohort uniformly without replacement in every round."""
+
+    if TYPE_CHECKING:  # Each subclass declares these, so a change of protocol resets them.
+        participation: float
+        clients_per_round: int
+
+    @property
+    def samples_clients(self) -> bool:
+        """Whether client sampling is turned on."""
+        return self.participation < 1 or self.clients_per_round > 0
+
+    def ignored_settings(self, run: RunSettings) -> dict[str, str]:
+        """A fixed cohort size overrides the participation rate."""
+        reason = f"regime.clients_per_round={self.clients_per_round} sets the cohort size"
+        return {"participation": reason} if self.clients_per_round else {}
+
+    def check(self, run: RunSettings) -> None:
+        """Reject a cohort that is larger than the population."""
+        if self.clients_per_round > run.data.clients:
+            raise ValueError(
+                f"regime.clients_per_round={self.clients_per_round}: there are only "
+                f"{run.data.clients} clients; lower it or raise data.clients"
+            )
+
+    def sample_cohort(self, run: RunSettings, round: int) -> SparseVector:
+        """Return the mask of the clients that train in a round."""
+        return _sample(run, self.clients_per_round or _rounded(run, self.participation), round)
+
+
+def cohort_size(run: RunSettings) -> int:
+    """Return the number of clients that train per round; all, if the protocol does not say."""
+    if not isinstance(run.regime, SamplingRegime):
+        return run.data.clients
+    return run.regime.clients_per_round or _rounded(run, run.regime.participation)
+
+
 def sampled(run: RunSettings, participation: float, round: int) -> np.ndarray:
-    """Draw who takes part in a round: max(1, participation · M rounded half up) clients, (M,)."""
+    """Sample a fraction of the clients for a round and return their (M,) mask."""
+    return _sample(run, _rounded(run, participation), round).toarray()
+
+
+def _rounded(run: RunSettings, participation: float) -> int:
+    return max(1, int(np.floor(participation * run.data.clients + 0.5)))
+
+
+def _sample(run: RunSettings, count: int, round: int) -> SparseVector:
     clients = run.data.clients
-    count = max(1, int(np.floor(participation * clients + 0.5)))
-    active = np.ones(clients, dtype=bool)
     if count < clients:
-        rng = run.stream("participation", round)
-        active[:] = False
-        active[rng.choice(clients, count, replace=False)] = True
-    return active
+        ids = np.sort(run.stream("participation", round).choice(clients, count, replace=False))
+    else:
+        ids = np.arange(clients)
+    return SparseVector(clients, ids, np.ones(len(ids), bool))

@@ -12,16 +12,18 @@ from fedscale.graphs import mixing, topology
 from fedscale.lazy import nx
 from fedscale.part import Fraction, RunSettings, Step
 from fedscale.payload import Facts
-from fedscale.regimes.base import Regime, sampled
+from fedscale.regimes.base import ClientsPerRound, SamplingRegime
 
 
-class Gossip(Regime):
+class Gossip(SamplingRegime):
     """Metropolis weights on the round's graph, which the clients that take part have among them."""
 
     key: ClassVar[str] = "gossip"
 
     participation: Fraction = 1.0
     """Share of the clients that take part in a round."""
+    clients_per_round: ClientsPerRound = 0
+    """Number of clients sampled per round; 0 uses `participation` instead."""
     train_rounds: Annotated[int, Field(ge=0, le=99_999)] = 0
     """Rounds in which clients train before they only mix; 0 = all."""
     lazy: bool = False
@@ -31,7 +33,7 @@ class Gossip(Regime):
     def offers(self) -> Set[str]:
         """What holds under these settings."""
         lacks = {
-            "all clients": self.participation < 1,
+            "all clients": self.samples_clients,
             "training in every round": self.train_rounds > 0,
         }
         found = super().offers - {word for word, is_lacking in lacks.items() if is_lacking}
@@ -44,6 +46,7 @@ class Gossip(Regime):
 
     def check(self, run: RunSettings) -> None:
         """Refuse statistics that would be taken in a round after which training goes on."""
+        super().check(run)
         if run.head.from_statistics and run.trains and self.train_rounds != 1:
             raise ValueError(
                 f"regime.train_rounds={self.train_rounds}: must be 1 when "
@@ -54,13 +57,13 @@ class Gossip(Regime):
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
         """Yield the rounds."""
         for round in range(start, self.total(run) + 1):
-            active = sampled(run, self.participation, round)
+            active = self.sample_cohort(run, round).toarray()
             yield Step(
                 round=round,
                 phase="gossip",
                 active=active,
                 train=not self.train_rounds or round <= self.train_rounds,
-                weights=mixing.metropolis(network(run, active, round), self.lazy),
+                weights=mixing.sparse_metropolis(network(run, active, round), self.lazy),
                 describe=run.head.from_statistics and round == 1,
             )
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import ClassVar
 
 import numpy as np
@@ -11,6 +10,7 @@ import numpy as np
 from fedscale.part import Count, RunSettings, Step
 from fedscale.payload import Facts
 from fedscale.regimes.ssdfl.cycles import SSDFL
+from fedscale.steps.mixing import Mixing
 
 
 class TTHF(SSDFL):
@@ -45,16 +45,16 @@ class TTHF(SSDFL):
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
         """Yield SSD-FL's steps, those across clusters with the server's weights."""
-        cluster, alone = facts["cluster"], np.eye(run.data.clients)
+        cluster, alone = facts["cluster"], Mixing.identity(run.data.clients)
         for step in super().steps(run, facts, start):
             if step.train:
                 instance = (step.round - 1) % (self.tau_a + 1) + 1
-                weights = alone if instance % self.mix_every else step.weights
-                yield replace(step, order="adapt", weights=weights)
+                weights = alone if instance % self.mix_every else step.mixing
+                yield step.replace(order="adapt", weights=weights)
                 continue
             rng, share = run.rng(self, step.round), np.zeros(run.data.clients)
             for number in np.unique(cluster):
                 members = np.flatnonzero(cluster == number)
                 share[rng.choice(members)] = len(members) / len(cluster)
-            weights = np.tile(share, (len(share), 1))
-            yield replace(step, phase="server", weights=weights, messages=(share > 0) * 1)
+            weights = Mixing.of(share)
+            yield step.replace(phase="server", weights=weights, messages=(share > 0) * 1)

@@ -1,0 +1,133 @@
+"""The aggregation stage of a round, for a server or for a chunk of gossip clients."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import numpy as np
+import torch
+
+from fedscale.engine import blocks
+from fedscale.engine.context import RunContext
+from fedscale.engine.guards import GuardedNear
+from fedscale.engine.hooks import ask
+from fedscale.engine.rows import StageReport
+from fedscale.local.clients import Near
+from fedscale.part import Part, has_custom_hook, writes
+from fedscale.payload import BUFFERS, SENT, Payload, mean_merge
+from fedscale.records.state import Block, Rows
+from fedscale.steps.step import Step
+
+SEQUENTIAL_SUM = 128
+"""Up to this many clients are added one by one, which makes the sum independent of chunking."""
+
+
+@dataclass
+class Upload:
+    """What a worker's share of the cohort sends to the server.
+
+    Attributes:
+        sums: the weighted sum of the clients' entries, if the rule is the mean.
+        rows: the individual entries, if the rule needs all of them, and the training losses.
+    """
+
+    sums: Block = field(default_factory=dict)
+    rows: list[Rows] = field(default_factory=list)
+
+    def accumulate(self, block: Mapping[str, np.ndarray], weights: np.ndarray) -> None:
+        """Add the weighted rows of a chunk to `sums`, in at least single precision."""
+        for name, values in blocks.views(block, "cpu", len(weights)).items():
+            _check_averageable(name, values)
+            values = values.to(torch.promote_types(values.dtype, torch.float32))
+            if name not in self.sums:
+                self.sums[name] = torch.zeros_like(values[:1]).numpy()
+            total = torch.from_numpy(self.sums[name])[0]
+            if len(weights) > SEQUENTIAL_SUM:
+                total += torch.tensordot(torch.from_numpy(weights).to(values), values, 1)
+            else:
+                for row, weight in zip(values, weights.tolist(), strict=True):
+                    total.add_(row, alpha=weight)
+
+
+def _check_averageable(name: str, values: torch.Tensor) -> None:
+    if name.startswith(SENT) and not values.is_floating_point():
+        raise TypeError(f"{name} is {values.dtype} and is averaged; initialize it with 1.0, not 1")
+
+
+@dataclass(frozen=True)
+class Exchange:
+    """The inputs of one aggregation.
+
+    Attributes:
+        receivers: the C clients that aggregate. A server is represented by client 0.
+        senders: the sorted IDs of the S clients whose messages are available.
+        before, after: the receivers' payload before and after local training.
+        received: (S, …), the senders' entries and, after training, their losses.
+        means: on a server, the entries that the workers have already averaged; otherwise None.
+    """
+
+    receivers: range
+    senders: np.ndarray
+    before: Block
+    after: Block
+    received: Block
+    means: Block | None = None
+
+
+def aggregate(context: RunContext, step: Step, exchange: Exchange, report: StageReport) -> Block:
+    """Apply the aggregation rule, the `receive` hook and the server optimizer, in this order.
+
+    Returns:
+        The receivers' new entries. The statistics of the stage are added to `report`.
+    """
+    run, near = context.run, _near(context, step, exchange)
+    merged = _call(run.merge, "merge", near) if writes(run.merge, "merge") else Payload()
+    by_rule = {*merged}
+    merged |= blocks.views(exchange.means or {})
+    for name, value in near.received.items():
+        if name not in merged:
+            _check_averageable(name, value)
+            merged[name] = mean_merge(near.weights, value)
+    if step.order == "combine":
+        for name in near.received:
+            if not name.startswith(BUFFERS):
+                merged[name] = merged[name] + (near.payload[name] - near.before[name])
+            elif step.train and name not in by_rule:
+                # Keep the local estimate: a change added to the mean could make a variance negative.
+                merged[name] = near.payload[name]
+    if run.local is not None and writes(run.local, "receive"):
+        merged |= _call(run.local, "receive", near, merged)
+    if run.server is not None and step.train:
+        near.chunked = False  # A server optimizer never depends on the layout.
+        merged |= ask(run.server, "apply", near, near.before, merged)
+    report.notes.append(near.notes)
+    report.extra_scalars = len(near.asked)
+    return blocks.arrays(merged)
+
+
+def _near(context: RunContext, step: Step, exchange: Exchange) -> Near:
+    count, senders, on_server = (
+        len(exchange.receivers),
+        exchange.senders,
+        exchange.means is not None,
+    )
+    custom = any(part.slot in ("merge", "local") for part in context.run.own_parts)
+    convert = blocks.tensors if custom else blocks.views  # Custom hooks may write in place.
+    me = context.view(np.asarray(exchange.receivers), convert(exchange.after, "cpu", count), step)
+    me.chunked |= on_server or len(senders) < context.run.data.clients
+    received = blocks.views(exchange.received, "cpu", len(senders))
+    return Near(
+        **vars(me),
+        reported=received.pop(blocks.LOSS, None),
+        before=convert(exchange.before, "cpu", count),
+        received=received,
+        weights=torch.from_numpy(step.mixing.submatrix(exchange.receivers, senders)),
+        senders=torch.tensor(senders),
+        on_server=on_server,
+    )
+
+
+def _call(part: Part, method: str, near: Near, *arguments: Payload) -> Payload:
+    guarded = near.chunked and has_custom_hook(part, method) and not type(part).cohort_aware
+    return ask(part, method, near, *arguments, guard=GuardedNear if guarded else None)

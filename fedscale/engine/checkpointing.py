@@ -1,0 +1,121 @@
+"""Stream client state between the workers and a checkpoint, one shard at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+import numpy as np
+
+from fedscale.records import checkpoint, files
+from fedscale.records.checkpoint import Saved, Shards
+from fedscale.records.state import (
+    Block,
+    ClientStore,
+    PopulationPayload,
+    Rows,
+    select,
+    split_into_shards,
+)
+
+
+class Workers(Protocol):
+    """The part of a worker pool's interface that checkpointing uses."""
+
+    def call(self, index: int, method: str, *args: Any) -> Any:
+        """Call a method of one worker and return a reference to its result."""
+
+    def get(self, answer: Any) -> Any:
+        """Wait for the result of a call."""
+
+
+@dataclass(frozen=True)
+class Inventory:
+    """A description of one worker's state.
+
+    Attributes:
+        names: all payload entries, in order.
+        stateful: the clients that have private rows.
+        changed: the clients whose rows changed since the last checkpoint.
+        row_bytes: the size of one client's private rows.
+        dropped: whether the last checkpoint has private rows that no longer exist.
+    """
+
+    names: list[str]
+    stateful: np.ndarray
+    changed: np.ndarray
+    row_bytes: int
+    dropped: bool
+
+    @classmethod
+    def of(cls, store: ClientStore) -> Inventory:
+        """Describe a store."""
+        clients = store.stateful_clients(), store.changed_clients()
+        return cls(list(store.shared), *clients, store.private_row_bytes, store.dropped)
+
+
+class Checkpointer:
+    """Saves and restores the state of a run's workers."""
+
+    def __init__(
+        self, pool: Workers, layout: Sequence[range], location: tuple[str, str, str]
+    ) -> None:
+        """Take the workers, their clients, and the results root, sweep name and run ID."""
+        self.pool, self.layout, self.location = pool, layout, location
+        self.shards = Shards()
+
+    def _call_all(self, method: str, *args: Any) -> list[Any]:
+        answers = [self.pool.call(index, method, *args) for index in range(len(self.layout))]
+        return [self.pool.get(answer) for answer in answers]
+
+    def payload(self) -> PopulationPayload:
+        """Return the current state; its private rows are fetched when they are used."""
+        return self._payload(self._call_all("inventory", False), only_changed=False)
+
+    def _payload(self, inventories: Sequence[Inventory], only_changed: bool) -> PopulationPayload:
+        pool = self.pool
+        shared: Block = {}
+        for index, inventory in enumerate(inventories):
+            if names := [name for name in inventory.names if name not in shared]:
+                shared |= pool.get(pool.call(index, "shared", names))
+
+        def shards() -> Iterator[Rows]:
+            for index, inventory in enumerate(inventories):
+                clients = inventory.changed if only_changed else inventory.stateful
+                for ids in split_into_shards(clients, inventory.row_bytes):
+                    yield pool.get(pool.call(index, "read", ids))
+
+        return PopulationPayload(self.layout[-1].stop, shared, shards)
+
+    def save(
+        self, round: int, past: Mapping[str, Any], samples: Mapping[str, Any], facts: Block
+    ) -> None:
+        """Append the changed clients to the checkpoint, or rewrite it if half would be outdated."""
+        inventories = self._call_all("inventory", True)
+        live = sum(len(each.stateful) * each.row_bytes for each in inventories)
+        changed = sum(len(each.changed) * each.row_bytes for each in inventories)
+        stored = sum(self.shards.rows.values())
+        append = 0 < stored < 2 * live - changed and not any(each.dropped for each in inventories)
+        saved = Saved(round, self._payload(inventories, append), past, samples, facts)
+        base = self.shards if append else replace(self.shards, rows={})
+        self.shards = checkpoint.write(*self.location, saved, base)
+
+    def latest(self) -> Saved | None:
+        """Read the run's checkpoint, if it has one."""
+        root, sweep, run_id = self.location
+        return checkpoint.read(files.join(root, sweep), run_id) if root else None
+
+    def restore(self, saved: Saved | None) -> None:
+        """Reset the workers to a checkpoint, or to the initial state if `saved` is None."""
+        self.shards = saved.shards if saved else Shards()
+        if saved is None:
+            self._call_all("reset", None)
+            return
+        payload = PopulationPayload.of(saved.payload)
+        self._call_all("reset", payload.shared)
+        for rows in payload.shards():
+            for index, clients in enumerate(self.layout):
+                if owned := select(rows, clients):
+                    self.pool.get(self.pool.call(index, "write", owned))
+        self._call_all("inventory", True)

@@ -1,0 +1,108 @@
+"""The model and data of a run on one worker, from which the clients given to hooks are built."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import torch
+
+from fedscale.config import RunConfig
+from fedscale.data.partitioning import Partition
+from fedscale.engine import scheduling
+from fedscale.engine.problems import Problem, precomputes_features
+from fedscale.local.clients import Clients
+from fedscale.local.cohort import CohortData
+from fedscale.local.ondemand import OnDemand, inputs_of
+from fedscale.models.side_effects import Watch
+from fedscale.payload import Facts, Payload
+from fedscale.steps.step import Step
+
+CACHED_SAMPLES = 2**17
+"""With client sampling, a worker preprocesses its data in advance only up to this many samples."""
+NO_STEP = Step(round=0, weights=np.eye(1))
+"""The placeholder step that hooks see before round 1 and during evaluation."""
+
+
+@dataclass
+class RunContext:
+    """Everything on a worker that stays constant during a run.
+
+    Attributes:
+        clients: the clients whose private state this worker stores.
+        partition: the training samples of all M clients.
+        dense: whether hooks get all of the worker's clients at once instead of chunks.
+    """
+
+    run: RunConfig
+    problem: Problem
+    learner: Any
+    device: str
+    clients: range
+    partition: Partition
+    facts: Facts
+    dense: bool = False
+    side_effects: Watch = field(default_factory=Watch)
+
+    @property
+    def ids(self) -> np.ndarray:
+        """The IDs of this worker's clients."""
+        return np.arange(self.clients.start, self.clients.stop)
+
+    def chunks(self, ids: np.ndarray, row_bytes: int) -> list[np.ndarray]:
+        """Split clients with payloads of `row_bytes` each into the chunks that hooks get."""
+        size = len(self.clients) if self.dense else scheduling.chunk_size(row_bytes, self.device)
+        return scheduling.chunks(ids, size)
+
+    @cached_property
+    def _targets(self) -> np.ndarray:
+        return self.run.task.targets(self.problem.dataset.train, self.problem.dataset)
+
+    @cached_property
+    def cached_data(self) -> CohortData | None:
+        """The preprocessed samples of this worker's clients, unless most would never be used."""
+        rows = self.partition[self.clients.start : self.clients.stop]
+        reused = "all clients" in self.run.regime.offers or precomputes_features(self.run)
+        return self._load(rows, True) if reused or len(rows.indices) <= CACHED_SAMPLES else None
+
+    def _load(self, rows: Partition, preprocess: bool) -> CohortData:
+        # If no client has data, one unused sample gives the inputs their shape.
+        samples = rows.indices if len(rows.indices) else np.zeros(1, dtype=np.int64)
+        load = inputs_of if preprocess else OnDemand
+        return CohortData(
+            inputs=load(self.problem.dataset.train, samples, self.learner.inputs),
+            labels=torch.as_tensor(self._targets[rows.indices]).to(self.device),
+            rows=Partition(np.arange(len(rows.indices)), rows.offsets),
+        )
+
+    def view(
+        self, ids: np.ndarray, payload: Payload, step: Step = NO_STEP, uses_data: bool = False
+    ) -> Clients:
+        """Return the `me` argument of hooks for sorted client IDs.
+
+        Unless `uses_data` is set, samples that are not cached are preprocessed only on access.
+        """
+        rows, first, last = self.partition[ids], int(ids[0]), int(ids[-1])
+        cached = self.cached_data if uses_data or "cached_data" in vars(self) else None
+        if cached is not None and first in self.clients and last in self.clients:
+            positions = Partition.of(cached.rows)[ids - self.clients.start]
+            data = CohortData(cached.inputs, cached.labels, positions)
+        else:
+            data = self._load(rows, uses_data)
+        span = range(first, last + 1)
+        return Clients(
+            run=self.run,
+            part=self.run.head,  # Replaced by each component whose hook is called.
+            step=step,
+            ids=span if len(span) == len(ids) else ids.tolist(),
+            payload=payload,
+            facts=self.facts,
+            model=self.learner,
+            data=data,
+            dataset=self.problem.dataset,
+            rows=rows,
+            noticed=self.side_effects,
+            chunked=not self.dense and (span != self.clients or len(span) != len(ids)),
+        )

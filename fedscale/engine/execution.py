@@ -1,0 +1,162 @@
+"""Translate a step into calls on the workers, passing references instead of client state."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from typing import Any
+
+import numpy as np
+
+from fedscale.config import RunConfig
+from fedscale.engine import rows, scheduling
+from fedscale.engine.pools import Pool
+from fedscale.engine.problems import precomputes_features
+from fedscale.part import writes
+from fedscale.steps.step import Step
+
+MOVED_CHUNKS = 4
+"""Load balancing moves at most this many chunks of clients per worker and round."""
+
+
+@dataclass
+class PendingStep:
+    """References to the results of a submitted step.
+
+    Attributes:
+        reports: the statistics of each call, in the order of submission.
+        diagnostics, survey: the inputs of the protocol's observer, if the run has one.
+    """
+
+    step: Step
+    reports: list[Any] = field(default_factory=list)
+    diagnostics: Any = None
+    survey: list[Any] = field(default_factory=list)
+
+
+@dataclass
+class StepExecutor:
+    """Submits the steps of a run.
+
+    Attributes:
+        samples: (M,), the number of training samples of every client.
+        chunk: the number of clients per chunk.
+        dense: whether custom hooks need all clients at once.
+        observer: computes the protocol's diagnostics, or None.
+    """
+
+    run: RunConfig
+    pool: Pool
+    samples: np.ndarray
+    chunk: int
+    dense: bool
+    observer: Any = None
+
+    def __post_init__(self) -> None:
+        self.layout = self.run.blocks()
+
+    def _call_all(self, method: str, *args: Any) -> list[Any]:
+        return [self.pool.call(index, method, *args) for index in range(len(self.layout))]
+
+    def submit(self, step: Step) -> PendingStep:
+        """Start a step without waiting for it."""
+        pending, before = PendingStep(step), []
+        if self.observer is not None:
+            before = self._call_all("snapshot")
+            pending.survey = self._call_all("survey") if self.observer.surveys(step) else []
+        stages = self._submit_to_server if self._has_one_receiver(step) else self._submit_to_peers
+        updates = stages(step, pending.reports)
+        keep = step.remember or self.run.optimizer.carry if step.train else not step.describe
+        pending.reports += self._call_all("finish_step", not keep, *updates)
+        if self.observer is not None:
+            after = self._call_all("snapshot")
+            pending.diagnostics = self.pool.call(
+                0, "watch", self.observer.watch, step, *before, *after
+            )
+        return pending
+
+    def _serves(self, step: Step) -> bool:
+        return self.run.serves and step.round == self.run.total_steps
+
+    def _has_one_receiver(self, step: Step) -> bool:
+        """Return whether one aggregation of the cohort gives the result of every client."""
+        run, cohort = self.run, len(step.cohort.ids)
+        if self.dense or step.mixing.row is None or step.order != "adapt" or self._serves(step):
+            return False
+        if not cohort or (step.describe and cohort < run.data.clients):
+            return False
+        hooks = writes(run.merge, "merge") or (run.trains and writes(run.local, "receive"))
+        return run.regime.server or not hooks
+
+    def _submit_to_server(self, step: Step, reports: list[Any]) -> list[Any]:
+        """Train the cohort and aggregate it once; return the arguments of `finish_step`."""
+        movable = step.train and not precomputes_features(self.run)
+        moves = MOVED_CHUNKS * self.chunk * len(self.layout) * movable
+        shares = scheduling.balance(step.cohort.ids, self.samples, self.layout, moves)
+        borrowed = [self._fetch("read", ids, index) for index, ids in enumerate(shares)]
+        results = [
+            self.pool.call(index, "train_cohort", step, ids, *borrowed[index], returns=3)
+            for index, ids in enumerate(shares)
+            if len(ids)
+        ]
+        uploads, returned, statistics = zip(*results, strict=True)
+        shared, report = self.pool.call(0, "aggregate", step, *uploads, returns=2)
+        reports += [*statistics, report]
+        return [shared, *returned]
+
+    def _submit_to_peers(self, step: Step, reports: list[Any]) -> list[Any]:
+        """Train and aggregate every client; return the arguments of `finish_step`.
+
+        Messages travel in waves of one chunk per worker, so that a worker never holds the rows of
+        all of its clients' neighbours.
+        """
+        reports += self._call_all("train_all", step)
+        served = {}
+        if self._serves(step):
+            served = self.pool.call(0, "serve", *self._call_all("snapshot"))
+        population = self.run.data.clients
+        size = population if self.dense else min(self.chunk, scheduling.MAX_RECEIVERS)
+        for wave in zip_longest(*(scheduling.chunks(clients, size) for clients in self.layout)):
+            calls = []
+            for index, receivers in enumerate(wave):
+                if receivers is not None:
+                    needed = range(population) if self.dense else receivers
+                    senders = step.mixing.neighbourhood(needed)
+                    calls.append((index, receivers, senders, *self._fetch("send", senders, index)))
+            reports += [self.pool.call(index, "mix", *arguments) for index, *arguments in calls]
+        return [served]
+
+    def _fetch(self, method: str, ids: np.ndarray, recipient: int) -> list[Any]:
+        """Request the rows of `ids` from every worker but `recipient` that stores some of them."""
+        return [
+            self.pool.call(index, method, owned)
+            for index, owned in enumerate(scheduling.by_owner(ids, self.layout))
+            if index != recipient and len(owned)
+        ]
+
+    def collect(self, pending: PendingStep) -> dict[str, Any]:
+        """Wait for a step and return its row of the `rounds` table, without evaluation results."""
+        # Waiting in the order of submission raises the first error, not one that follows from it.
+        facts = self.survey(pending.survey) if pending.survey else None
+        reports = [report for report in map(self.pool.get, pending.reports) if report is not None]
+        row = rows.of_step(pending.step, reports, always_rho=self.observer is not None)
+        if self.observer is not None:
+            watched = self.pool.get(pending.diagnostics)
+            row |= self.observer.columns(pending.step, watched, row["rho"], facts)
+        return row
+
+    def survey(self, submitted: list[Any] | None = None) -> dict[str, np.ndarray]:
+        """Return the result of the protocol's `survey` hook for all M clients."""
+        answers = submitted or self._call_all("survey")
+        chunks = [chunk for answer in answers for chunk in self.pool.get(answer)]
+        return {key: np.concatenate([chunk[key] for chunk in chunks]) for key in chunks[0]}
+
+    def evaluate(self, round: int, ids: np.ndarray) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+        """Evaluate the given clients; return each worker's report and the population's metrics."""
+        results = [
+            self.pool.call(index, "evaluate", round, owned, returns=2)
+            for index, owned in enumerate(scheduling.by_owner(ids, self.layout))
+        ]
+        reports, summaries = zip(*results, strict=True)
+        population = self.pool.call(0, "summarize", round, ids, *summaries)
+        return [self.pool.get(report) for report in reports], self.pool.get(population)

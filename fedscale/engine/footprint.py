@@ -1,0 +1,138 @@
+"""A model of the memory and temporary disk space that a run needs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from fedscale.config import ConfigError, RunConfig
+from fedscale.engine import blocks, scheduling
+from fedscale.part import has_custom_hook, writes
+from fedscale.records import state
+from fedscale.records.state import Block
+from fedscale.regimes.base import cohort_size
+from fedscale.server_optimizers.base import SERVER_STATE
+
+PROCESS_BYTES = 700 * 2**20
+"""A Python process with torch loaded, and the activations of one forward and backward pass."""
+CHUNK_COPIES = 4
+"""Copies of a chunk's payload during training: parameters, gradients and optimizer state."""
+
+
+@dataclass(frozen=True)
+class PayloadSizes:
+    """The size of one client's payload.
+
+    Attributes:
+        shapes: the shape of every initial entry, without the client axis.
+        total: the bytes of all entries.
+        sent: the bytes that the client sends.
+        private: the bytes that a server's client keeps for itself between rounds.
+    """
+
+    shapes: dict[str, tuple[int, ...]]
+    total: int
+    sent: int
+    private: int
+
+    @classmethod
+    def of(cls, run: RunConfig, initial: Block, sent: Sequence[str], learner: Any) -> PayloadSizes:
+        """Measure a client's initial payload and add the entries that appear during the run."""
+        sizes = {name: value.nbytes for name, value in initial.items()}
+        statistics = 4 * getattr(learner, "width", 0) ** 2 if run.head.from_statistics else 0
+        carried = run.trains and (run.optimizer.carry or run.regime.cycles)
+        moments = 2 * sum(sizes[name] for name in blocks.trained(initial)) * carried
+        server = sum(size for name, size in sizes.items() if name.startswith(SERVER_STATE))
+        total = sum(sizes.values()) + statistics + moments
+        message = sum(sizes[name] for name in sent) + statistics
+        shapes = {name: value.shape[1:] for name, value in initial.items()}
+        return cls(shapes, total, message, total - message - server)
+
+
+@dataclass(frozen=True)
+class MemoryEstimate:
+    """The estimated peak resource use of a run.
+
+    Attributes:
+        worker_bytes: the main memory of one worker.
+        total_bytes: the main memory of all workers and the data.
+        disk_bytes: the private client state that is kept in temporary files.
+        advice: the settings that reduce the largest contribution.
+    """
+
+    worker_bytes: int
+    total_bytes: int
+    disk_bytes: int
+    advice: str
+
+    def require(self, needed: int, available: int, resource: str = "memory") -> None:
+        """Raise a ConfigError with the advice if `needed` bytes exceed the available ones."""
+        if needed > available:
+            raise ConfigError(
+                f"the run needs about {needed / 1e9:,.1f} GB of {resource}, but only "
+                f"{available / 1e9:,.1f} GB are available; {self.advice}"
+            )
+
+    def check_machines(self, workers: Sequence[dict[str, Any]]) -> None:
+        """Raise a ConfigError if the workers' hosts lack the memory or temporary disk space."""
+        disk = replace(self, advice="set TMPDIR to a larger disk, or lower data.clients or rounds")
+        hosts = Counter(worker["host"] for worker in workers)
+        for worker in workers:
+            share = hosts[worker["host"]] / len(workers)
+            self.require(max(self.worker_bytes, int(share * self.total_bytes)), worker["memory"])
+            disk.require(int(share * self.disk_bytes), worker["disk"], "temporary disk space")
+
+
+def dense_reason(run: RunConfig) -> str:
+    """Return why a server must update every client separately, or "" if it need not."""
+    if not (run.regime.server and run.trains and writes(run.local, "receive")):
+        return ""
+    if getattr(run.prompts or run.backbone, "init", "") == "per_client":
+        return f"{run.local.as_setting} starts from a different model on every client"
+    custom = has_custom_hook(run.local, "receive") and not type(run.local).cohort_aware
+    return f"{run.local.as_setting} has a receive hook" if custom else ""
+
+
+def spills(run: RunConfig, dense: bool) -> bool:
+    """Return whether a round touches only its cohort, so that private state can stay on disk."""
+    isolated = getattr(run.regime, "average", "") == "none"
+    return run.regime.server and not (dense or isolated or run.serves)
+
+
+def footprint(
+    run: RunConfig, sizes: PayloadSizes, dense: bool, data: int = 0, weights: int = 0
+) -> MemoryEstimate:
+    """Estimate a run's needs from its payload and the bytes of its data and frozen weights."""
+    population, workers = run.data.clients, len(run.blocks())
+    owned, cohort = -(-population // workers), cohort_size(run)
+    chunk, disk = min(scheduling.chunk_size(sizes.total), owned), 0
+    smaller_model = "choose a smaller model, or set backbone.train=lora or head"
+    fewer_clients = "lower data.clients, or spread more workers over more machines"
+    gathered = (
+        2 * population * sizes.total * (run.serves or (run.diagnostics and run.regime.cycles))
+    )
+    if dense:
+        fewer_clients = "lower data.clients, or make the custom component cohort_aware"
+        clients = (CHUNK_COPIES + 2) * owned * sizes.total + population * (sizes.sent + 12 * owned)
+    elif spills(run, dense):
+        chunk = min(chunk, cohort)
+        private = min(population, cohort * run.rounds) * sizes.private
+        disk = private if owned * sizes.private > state.MEMORY_BUDGET else 0
+        clients = min(private // workers, state.MEMORY_BUDGET)
+        gathered = 3 * cohort * sizes.sent * writes(run.merge, "merge")
+        fewer_clients = "lower regime.clients_per_round"
+    else:
+        neighbours = min(population, chunk * (1 + getattr(run.graph, "degree", 4)))
+        clients = 2 * owned * sizes.total + neighbours * sizes.sent
+    model = (CHUNK_COPIES * chunk + 4) * sizes.total + weights
+    worker = PROCESS_BYTES + model + clients
+    costs = {
+        smaller_model: model * workers,
+        fewer_clients: clients * workers + gathered,
+        "lower data.train_size": data,
+        "lower workers": PROCESS_BYTES * (workers - 1),
+    }
+    advice = max(costs, key=costs.__getitem__)
+    return MemoryEstimate(worker + gathered, worker * workers + gathered + data, disk, advice)

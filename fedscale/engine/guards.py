@@ -1,0 +1,78 @@
+"""Restricted views of `me` and `near` that detect when a hook depends on the whole population.
+
+Custom hooks may index `near.received` and `near.weights` by client ID, or compute a different result
+for every client of a server. The engine gives them only a chunk, so these views raise
+`DenseLayoutError` on any access that could tell the difference.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from typing import Any
+
+import torch
+
+from fedscale.engine.errors import DenseLayoutError
+from fedscale.local.clients import Clients, Near
+from fedscale.payload import Payload
+
+_SENDER_AXIS = frozenset({"received", "weights", "heard", "reported", "senders", "one"})
+_CLIENT_DATA = frozenset({"data", "rows", "features", "losses", "active", "share", "note", "one"})
+_CLIENT_STATE = frozenset({"ids", "payload", "trained", "before"})
+
+
+class _Guard:
+    """Forwards attribute access to the clients, except for the hidden attributes."""
+
+    def __init__(self, clients: Any, hidden: Set[str]) -> None:
+        self._clients, self._hidden = clients, hidden
+
+    def __getattr__(self, name: str) -> Any:
+        if name in self._hidden:
+            raise DenseLayoutError(f"{self._clients.part.as_setting} reads near.{name}")
+        return getattr(self._clients, name)
+
+
+class AnonymousClients(_Guard):
+    """Clients without identity or data: what a hook computes from them holds for every client."""
+
+    def __init__(self, me: Clients) -> None:
+        super().__init__(me, _CLIENT_DATA | {"rng", "facts"})
+        self.ids = _Count(len(me.ids))
+
+
+class _Count:
+    """Stands in for `me.ids` and supports only `len`."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+
+    def __len__(self) -> int:
+        return self._count
+
+
+class GuardedNear(_Guard):
+    """`near` for a chunk of receivers, accepting and returning tensors with one row per client."""
+
+    def __init__(self, near: Near) -> None:
+        hidden = _CLIENT_DATA | _CLIENT_STATE if near.on_server else {"loss"}
+        super().__init__(near, _SENDER_AXIS | hidden)
+
+    @property
+    def loss(self) -> torch.Tensor:
+        """The training loss of all M clients; only a server receives all of them."""
+        received = self.__getattr__("loss")
+        losses = received.new_zeros(self.run.data.clients)
+        losses[self._clients.senders] = received
+        return losses
+
+    def mean(self, values: Payload | None = None, by: torch.Tensor | None = None) -> Payload:
+        """Return the weighted mean, selecting the senders' rows of `values` and `by`."""
+        senders, population = self._clients.senders, self.run.data.clients
+        if values is not None:
+            if any(len(value) != population for value in values.values()):
+                raise ValueError(f"mean: values must have one row for each of {population} clients")
+            values = Payload(values).at(senders)
+        if by is not None:
+            by = torch.as_tensor(by).expand(len(self._clients.ids), population)[:, senders]
+        return Payload(self._clients.mean(values, by))

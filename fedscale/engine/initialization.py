@@ -1,0 +1,92 @@
+"""Compute the state before round 1, storing entries that all clients share only once."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from fedscale.engine import blocks
+from fedscale.engine.context import RunContext
+from fedscale.engine.errors import PartFailed
+from fedscale.engine.guards import AnonymousClients
+from fedscale.engine.hooks import Guard, ask
+from fedscale.local.clients import Clients
+from fedscale.part import Part, has_custom_hook, writes
+from fedscale.payload import Payload
+from fedscale.records.state import Block, ClientStore, as_rows
+
+
+@dataclass(frozen=True)
+class InitialState:
+    """A recipe for the payload of any number of clients.
+
+    Attributes:
+        shared: the payload of client 0.
+        individual: the components whose `initial` hook must be called for every client.
+        private: the entries that those hooks return.
+    """
+
+    shared: Block
+    individual: list[Part]
+    private: list[str]
+
+    @classmethod
+    def probe(cls, context: RunContext) -> InitialState:
+        """Call the `initial` hooks on two clients to find out which results are shared."""
+        try:
+            return cls._probe(context, np.arange(min(2, len(context.partition))))
+        except PartFailed:
+            if not context.dense:
+                raise
+            return cls._probe(context, context.ids)  # A hook may insist on all clients.
+
+    @classmethod
+    def _probe(cls, context: RunContext, ids: np.ndarray) -> InitialState:
+        me = context.view(ids, Payload())
+        individual: list[Part] = []
+        private: list[str] = []
+        for part in sorted(context.run.parts, key=lambda part: part.slot != "backbone"):
+            if part.slot in ("backbone", "server") or writes(part, "initial"):
+                entries = None if individual or context.dense else _shared_entries(part, me)
+                if entries is None:
+                    entries = _call_initial(part, me)
+                    individual.append(part)
+                    private += entries
+                me.payload |= entries
+        shared = {name: value[:1].copy() for name, value in blocks.arrays(me.payload).items()}
+        return cls(shared, individual, private)
+
+    def fill(self, context: RunContext, store: ClientStore) -> None:
+        """Write the initial payload of the worker's clients into an empty store."""
+        store.share(self.shared)
+        if not self.individual:
+            return
+        common = {name: value for name, value in self.shared.items() if name not in self.private}
+        for ids in context.chunks(context.ids, store.row_bytes):
+            me = context.view(ids, blocks.tensors(common, context.device, len(ids)))
+            for part in self.individual:
+                me.payload |= _call_initial(part, me)
+            block = blocks.arrays(me.payload)
+            differing = [
+                k for k in self.private if context.dense or (block[k] != self.shared[k]).any()
+            ]
+            store.write(as_rows({name: block[name] for name in differing}, ids))
+
+
+def _call_initial(part: Part, me: Clients, guard: Guard = None) -> Payload:
+    return ask(
+        part, "initial", me, adds="any" if part.slot == "backbone" else "beside", guard=guard
+    )
+
+
+def _shared_entries(part: Part, me: Clients) -> Payload | None:
+    """Return a component's initial entries, or None if they may differ between clients."""
+    if part.slot == "backbone" and not has_custom_hook(part, "initial"):
+        entries = _call_initial(part, me)
+    else:
+        try:
+            entries = _call_initial(part, replace(me), AnonymousClients)
+        except Exception:  # The hook needs to know its clients; a real error is raised again.
+            return None
+    return entries if all(bool((value == value[:1]).all()) for value in entries.values()) else None

@@ -1,0 +1,55 @@
+"""Estimate a run's memory before any worker starts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from fedscale.config import RunConfig
+from fedscale.engine import pools
+from fedscale.engine.errors import ClientFailed
+from fedscale.engine.footprint import MemoryEstimate, PayloadSizes, dense_reason, footprint
+from fedscale.engine.problems import Problem, learner_key, shared_out
+from fedscale.lazy import plain_floats
+
+_sizes: dict[tuple[Any, ...], PayloadSizes] = {}
+
+
+def estimate(run: RunConfig, problem: Problem) -> MemoryEstimate:
+    """Return the peak memory of a run. The model is built once for runs with equal payloads.
+
+    Raises:
+        ConfigError: a `not_sent` name matches no entry of the model.
+    """
+    # Real-valued hyperparameters, which sweeps vary most, do not change the payload's size.
+    structure = [
+        (key, value)
+        for key, value in run.flat().items()
+        if "." in key and not isinstance(value, float) and not key.startswith(("data.", "graph."))
+    ]
+    key = (learner_key(run.model_copy(update={"seed": 0}), ""), *structure)
+    if key not in _sizes:
+        _sizes[key] = _measure_payload(run, problem)
+    splits = problem.dataset.train, problem.dataset.test
+    arrays = {id(array): array for split in splits for array in split.images}
+    data = sum(array.nbytes for array in arrays.values() if not isinstance(array, np.memmap))
+    data += 8 * (4 * len(splits[0]) + run.data.clients * problem.dataset.num_classes)
+    weights = sum(array.nbytes for array in problem.weights.values())
+    return footprint(run, _sizes[key], bool(dense_reason(run)), data + weights, weights)
+
+
+@plain_floats
+def _measure_payload(run: RunConfig, problem: Problem) -> PayloadSizes:
+    worker = pools.load()(0, "cpu")
+    try:
+        worker.setup(run, problem, range(run.data.clients), *shared_out(run, problem.dataset))
+        return worker.probe(dense=False)
+    except ClientFailed:  # The run itself reports and records the errors of custom code.
+        return PayloadSizes({}, 0, 0, 0)
+
+
+def check(run: RunConfig, problem: Problem, available_bytes: int) -> None:
+    """Raise a ConfigError that names the setting to change if a run does not fit in memory."""
+    needs = estimate(run, problem)
+    needs.require(needs.total_bytes, available_bytes)

@@ -1,0 +1,86 @@
+"""Decide which payload entries clients send, from the names that `not_sent` hooks return."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from fedscale.config import RunConfig
+from fedscale.engine.hooks import blamed
+from fedscale.part import ConfigError, Part, has_custom_hook
+from fedscale.payload import BATCH_NORM, BUFFERS, KEPT, SENT
+from fedscale.steps.step import Step
+
+
+def sent_entries(run: RunConfig, learner: Any, step: Step, entries: Iterable[str]) -> list[str]:
+    """Return the entries that clients send in a step.
+
+    A layer whose parameters are all personal also keeps its buffers.
+
+    Raises:
+        ConfigError: a `not_sent` name matches nothing.
+    """
+    names = list(entries)
+    paths = _module_paths(learner, names)
+    personal: set[str] = set()
+    for part in run.parts:
+        with blamed(part, "not_sent"):
+            patterns = part.not_sent(step)
+        for pattern in [patterns] if isinstance(patterns, str) else patterns:
+            if pattern == BATCH_NORM:
+                personal.update(_batch_norm_entries(part, learner))
+            elif matches := [name for name in names if name.startswith(pattern)]:
+                personal.update(matches)
+            elif _must_match(run, part, step, pattern):
+                personal.update(_layer_entries(part, pattern, paths))
+    layers = {name: path.rpartition(".")[0] for name, path in paths.items()}
+    parameters = {name for name in layers if not name.startswith(BUFFERS)}
+    private = {layers[name] for name in parameters & personal}
+    private -= {layers[name] for name in parameters - personal}
+    personal.update(name for name, layer in layers.items() if layer in private)
+    return [name for name in names if name not in personal and not name.startswith(KEPT)]
+
+
+def _module_paths(learner: Any, names: Sequence[str]) -> dict[str, str]:
+    """Map the model's entries to their names in its `state_dict`."""
+    known = getattr(getattr(learner, "network", None), "entries", {})
+    return {
+        name: known.get(name, name.removeprefix(f"{BUFFERS}."))
+        for name in names
+        if name.startswith(BUFFERS) or not name.startswith((SENT, KEPT))
+    }
+
+
+def _must_match(run: RunConfig, part: Part, step: Step, pattern: str) -> bool:
+    """Return whether the user wrote a name, and it cannot refer to an entry that appears later."""
+    if not has_custom_hook(part, "not_sent") or pattern.startswith(KEPT):
+        return False
+    if run.head.from_statistics and pattern.startswith(SENT):
+        return False
+    built_in: Any = next(k for k in type(part).__mro__ if k.__module__.startswith("fedscale."))
+    return pattern not in built_in.not_sent(part, step)
+
+
+def _layer_entries(part: Part, pattern: str, paths: dict[str, str]) -> list[str]:
+    """Match a name from the model's root if it is a complete path there, otherwise at any depth."""
+    exact = [
+        name for name, path in paths.items() if f"{path}.".startswith(f"{pattern.rstrip('.')}.")
+    ]
+    nested = [name for name, path in paths.items() if f".{pattern}" in f".{path}"]
+    if not nested:
+        examples = ", ".join(list(paths)[:8]) + ", …" * (len(paths) > 8)
+        raise ConfigError(
+            f"{part.as_setting}: not_sent returned {pattern!r}, which matches no parameter or "
+            f"buffer; use the start of a layer or entry name ({examples})"
+        )
+    return exact if exact and not pattern.isalpha() else nested
+
+
+def _batch_norm_entries(part: Part, learner: Any) -> tuple[str, ...]:
+    entries: tuple[str, ...] = learner.normalization_entries()
+    if not entries:
+        raise ConfigError(
+            f"{part.as_setting}: the model trains no BatchNorm layer; choose one that does, such "
+            "as backbone.name=mlp backbone.batch_norm=true"
+        )
+    return entries

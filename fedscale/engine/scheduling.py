@@ -1,0 +1,69 @@
+"""Split a cohort into memory-bounded chunks and balance it over the workers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeVar
+
+import numpy as np
+
+CHUNK_BYTES = {"cpu": 2**24, "cuda": 2**29}
+"""The payload size of the clients that train together."""
+LARGE_MODEL_BYTES = 192 * 2**20
+MIN_CLIENTS = 8
+"""A chunk grows to this many clients, within `LARGE_MODEL_BYTES`, to keep several threads busy."""
+MAX_CLIENTS = 1024
+MAX_RECEIVERS = 256
+"""The most clients that aggregate together; it bounds their dense block of mixing weights."""
+
+Ids = TypeVar("Ids", range, np.ndarray)
+
+
+def chunk_size(row_bytes: int, device: str = "cpu") -> int:
+    """Return the number of clients per chunk.
+
+    It does not depend on free memory or on the thread count, so results do not either.
+    """
+    row_bytes = max(1, row_bytes)
+    fitting = CHUNK_BYTES["cpu" if device == "cpu" else "cuda"] // row_bytes
+    return min(MAX_CLIENTS, max(1, fitting, min(MIN_CLIENTS, LARGE_MODEL_BYTES // row_bytes)))
+
+
+def chunks(ids: Ids, size: int) -> list[Ids]:
+    """Split client IDs into consecutive chunks of at most `size`."""
+    return [ids[start : start + size] for start in range(0, len(ids), size)]
+
+
+def by_owner(ids: np.ndarray, layout: Sequence[range]) -> list[np.ndarray]:
+    """Split sorted client IDs by the worker that stores their private state."""
+    return np.split(ids, np.searchsorted(ids, [clients.start for clients in layout[1:]]))
+
+
+def balance(
+    cohort: np.ndarray, samples: np.ndarray, layout: Sequence[range], max_moves: int
+) -> list[np.ndarray]:
+    """Assign a cohort to the workers so that they train on similar numbers of samples.
+
+    Clients start at the worker that stores their state. They move from the busiest worker to the
+    least busy one as long as that narrows the gap between the two.
+
+    Args:
+        cohort: sorted client IDs.
+        samples: (M,), the number of training samples of every client.
+        layout: the clients whose state each worker stores.
+        max_moves: the most clients to move, which bounds the state in transit.
+    """
+    shares = by_owner(cohort, layout)
+    loads = np.array([samples[ids].sum() for ids in shares])
+    for _ in range(max_moves):
+        busiest, idlest = int(loads.argmax()), int(loads.argmin())
+        gap, sizes = loads[busiest] - loads[idlest], samples[shares[busiest]]
+        new_gaps = np.abs(gap - 2 * sizes)
+        if new_gaps.min(initial=gap) >= gap:
+            break
+        best = int(new_gaps.argmin())
+        shares[idlest] = np.append(shares[idlest], shares[busiest][best])
+        shares[busiest] = np.delete(shares[busiest], best)
+        loads[busiest] -= sizes[best]
+        loads[idlest] += sizes[best]
+    return [np.sort(ids) for ids in shares]

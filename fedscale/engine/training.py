@@ -1,0 +1,145 @@
+"""The local stage of a round: train one chunk of clients and build their messages."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, field
+
+import numpy as np
+import torch
+
+from fedscale.engine import blocks, devices
+from fedscale.engine.context import RunContext
+from fedscale.engine.errors import WORKER_ERRORS, ClientFailed, Diverged, failure_text
+from fedscale.engine.hooks import ask
+from fedscale.engine.messages import sent_entries
+from fedscale.engine.rows import StageReport
+from fedscale.local.clients import MOMENTS
+from fedscale.payload import Payload
+from fedscale.records.state import Block, broadcast
+from fedscale.steps.mixing import SparseVector
+from fedscale.steps.step import Step
+
+
+@dataclass
+class LocalResult:
+    """The outcome of the local stage for a chunk of C clients.
+
+    Attributes:
+        changed: the entries that training changed or added, (C, …).
+        loss: (C,), the mean training loss; NaN for a client that took no step.
+        notes: the values that components recorded, by result column.
+        sent: the names of the entries that the clients send.
+    """
+
+    changed: Block
+    loss: np.ndarray
+    notes: dict[str, np.ndarray] = field(default_factory=dict)
+    sent: list[str] = field(default_factory=list)
+
+
+class LocalTrainer:
+    """Runs the local stage of one step chunk by chunk, and collects its statistics in `report`."""
+
+    def __init__(self, context: RunContext, step: Step) -> None:
+        self.context, self.step, self.report = context, step, StageReport()
+
+    def run(self, ids: np.ndarray, block: Block) -> LocalResult:
+        """Train the active clients among `ids`, starting from their payload `block`.
+
+        Raises:
+            Diverged: a client's loss or payload is not finite.
+            ClientFailed: training raised an exception.
+        """
+        context, step, started = self.context, self.step, time.perf_counter()
+        result = LocalResult({}, np.full(len(ids), np.nan, np.float32))
+        try:
+            if step.train:
+                result = self._train(step, ids, block)
+            if step.describe:
+                payload = blocks.tensors(block | result.changed, context.device, len(ids))
+                me = context.view(ids, payload, step, uses_data=True)
+                result.changed |= blocks.arrays(
+                    ask(context.run.head, "describe", me, adds="beside")
+                )
+            result.sent = sent_entries(context.run, context.learner, step, block | result.changed)
+            self._record(ids, block, result)
+        except WORKER_ERRORS:
+            raise
+        except Exception as error:
+            culprit = self._find_culprit(ids, block)
+            raise ClientFailed(failure_text(f"round {step.round}", culprit, error)) from error
+        if step.train or step.describe:
+            self.report.train_seconds += time.perf_counter() - started
+        return result
+
+    def _record(self, ids: np.ndarray, block: Block, result: LocalResult) -> None:
+        after, parts = broadcast(block | result.changed, len(ids)), self.context.run.parts
+        copies, report = self.step.message_counts.at(ids), self.report
+        prompts = [name for name in result.sent if name == "prompts"]
+        report.bytes_sent += float(copies @ blocks.message_bytes(after, result.sent, parts))
+        report.bytes_prompts += float(copies @ blocks.message_bytes(after, prompts, parts))
+        report.losses.append(result.loss)
+        report.notes.append(result.notes)
+
+    def _find_culprit(self, ids: np.ndarray, block: Block) -> np.ndarray:
+        """Return the first client whose training fails on its own, or all of `ids`."""
+        if not self.step.train or not devices.answers(self.context.device):
+            return ids
+        for client in ids[self.step.cohort.at(ids), None]:
+            alone = SparseVector(self.step.cohort.size, client, np.ones(1, bool))
+            try:
+                self._train(self.step.replace(active=alone), ids, block)
+            except Diverged:
+                continue
+            except Exception:
+                return client
+        return ids
+
+    def _train(self, step: Step, ids: np.ndarray, block: Block) -> LocalResult:
+        context, run = self.context, self.context.run
+        custom = bool(
+            run.local.origin or run.optimizer.origin
+        )  # These may modify tensors in place.
+        payload = (blocks.tensors if custom else blocks.views)(block, context.device, len(ids))
+        me = context.view(ids, payload, step, uses_data=True)
+        me.trains = True
+        returned = ask(run.local, "train", me)
+        changed = me.buffers | returned
+        if not me.active.all():
+            active = torch.from_numpy(me.active).to(context.device)
+            for name in changed.keys() & payload.keys():
+                mask = active.view(-1, *[1] * (changed[name].ndim - 1))
+                changed[name] = torch.where(mask, changed[name], payload[name])
+        arrays = blocks.arrays(changed)
+        if custom:
+            arrays |= _modified_in_place(me.payload, block, changed)
+        loss = me.fits[-1].loss.numpy() if me.fits else np.full(len(ids), np.nan, np.float32)
+        idle = me.fits[-1].steps.numpy() == 0 if me.fits else np.ones(len(ids), bool)
+        _check_finite(step, ids, loss, idle, arrays)
+        if step.remember or run.optimizer.carry:
+            arrays |= blocks.arrays(me.moments)
+        return LocalResult(arrays, loss, me.notes)
+
+
+def _modified_in_place(payload: Payload, block: Block, returned: Payload) -> Block:
+    """Return the entries that a hook changed in `me.payload` without returning them."""
+    others = {k: v for k, v in payload.items() if k not in returned and not k.startswith(MOMENTS)}
+    return {
+        k: v for k, v in blocks.arrays(others).items() if k not in block or (v != block[k]).any()
+    }
+
+
+def _check_finite(
+    step: Step, ids: np.ndarray, loss: np.ndarray, idle: np.ndarray, changed: Block
+) -> None:
+    finite = idle | np.isfinite(loss)
+    for array in changed.values():
+        if not np.isfinite(array).all():
+            finite &= np.isfinite(array).reshape(len(array), -1).all(axis=1)
+    if not finite.all():
+        first = int(np.argmin(finite))
+        raise Diverged(
+            f"round {step.round}, client {ids[first]}: loss {loss[first]:.4g}"
+            + ", payload not finite" * bool(np.isfinite(loss[first]))
+        )

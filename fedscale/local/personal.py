@@ -1,0 +1,62 @@
+"""Give a personal model its own buffers, such as BatchNorm running statistics.
+
+A local update such as Ditto trains a second model, stores it under `kept.*` and evaluates it through
+`deploy`. The shared model's running statistics do not describe that model's activations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from fedscale.local.cohort import Fit
+from fedscale.payload import BUFFERS, KEPT, Payload, per_client
+
+PERSONAL = f"{KEPT}<personal>"
+TRAINED = f"{PERSONAL}.trained"
+"""(C,), non-zero for the clients whose personal buffers have been estimated."""
+
+
+def is_personal(params: Mapping[str, Tensor], entries: Mapping[str, Tensor]) -> bool:
+    """Return whether `entries` holds the body of a model under `kept.*` and nowhere else."""
+    body = {id(value) for name, value in params.items() if not name.startswith("head.")}
+    names = [name for name, value in entries.items() if id(value) in body]
+    return bool(names) and all(name.startswith(KEPT) for name in names)
+
+
+def current_buffers(payload: Payload) -> Payload:
+    """Return the personal model's buffers, or the shared ones for clients that never trained."""
+    if TRAINED not in payload:
+        return Payload()
+    return Payload(
+        {
+            name: torch.where(
+                torch.as_tensor(per_client(payload[TRAINED], value)) > 0, value, payload[name]
+            )
+            for name, value in payload.inside(PERSONAL).only(BUFFERS).items()
+        }
+    )
+
+
+def personal_buffers(
+    payload: Payload, fits: Sequence[Fit], returned: Mapping[str, Tensor], personalizes: bool
+) -> Payload:
+    """Return the buffer entries after training; each model takes those of its last `fit`.
+
+    Args:
+        payload: the clients' entries before training.
+        fits: the calls of `fit`, in order.
+        returned: the result of the `train` hook.
+        personalizes: whether the local update evaluates a personal model.
+    """
+    buffers = Payload()
+    for fit in fits:
+        personal = personalizes and fit.buffers
+        if personal and (is_personal(fit.start, payload) or is_personal(fit.params, returned)):
+            buffers |= fit.buffers.under(PERSONAL)
+            buffers[TRAINED] = (fit.steps > 0).to(next(iter(fit.buffers.values())).device).float()
+        else:
+            buffers |= fit.buffers
+    return buffers

@@ -1,0 +1,138 @@
+"""Storage for one payload entry's per-client rows, in memory or in a temporary file."""
+
+from __future__ import annotations
+
+import math
+import tempfile
+import weakref
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+
+def pad_rows(values: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
+    """Zero-pad every row of `values` to `shape`."""
+    if values.shape[1:] == shape:
+        return values
+    widths = [(0, new - old) for new, old in zip(shape, values.shape[1:], strict=True)]
+    return np.pad(values, [(0, 0), *widths])
+
+
+class RowTable(ABC):
+    """Rows of equal shape, addressed by position; `present` marks those that were written."""
+
+    def __init__(self, size: int, example: np.ndarray) -> None:
+        """Create an empty table for `size` rows with the shape and dtype of `example`'s rows."""
+        self.present = np.zeros(size, bool)
+        self.shape, self.dtype = example.shape[1:], example.dtype
+
+    @property
+    def row_bytes(self) -> int:
+        """The size of one row."""
+        return math.prod(self.shape) * self.dtype.itemsize
+
+    def write(self, positions: np.ndarray, values: np.ndarray) -> None:
+        """Store rows. If their shape differs from the table's, the smaller rows are padded."""
+        if values.shape[1:] != self.shape:
+            others = np.setdiff1d(np.flatnonzero(self.present), positions)
+            shape = values.shape[1:]
+            shape = tuple(map(max, shape, self.shape)) if len(others) else shape
+            if shape != self.shape:
+                kept = self.read(others)
+                self.release()
+                self.shape = shape
+                if len(others):
+                    self.write(others, pad_rows(kept, shape))
+        self._store(positions, pad_rows(values, self.shape))
+        self.present[positions] = True
+
+    @abstractmethod
+    def read(self, positions: np.ndarray) -> np.ndarray:
+        """Return a copy of rows that are present."""
+
+    @abstractmethod
+    def release(self) -> None:
+        """Discard all rows and free their storage."""
+
+    @abstractmethod
+    def _store(self, positions: np.ndarray, values: np.ndarray) -> None:
+        """Store rows of the table's shape."""
+
+
+class MemoryTable(RowTable):
+    """Rows in one NumPy array."""
+
+    @cached_property
+    def _values(self) -> np.ndarray:
+        return np.empty((len(self.present), *self.shape), self.dtype)
+
+    def read(self, positions: np.ndarray) -> np.ndarray:
+        """Return a copy of rows that are present."""
+        return self._values[positions]
+
+    def release(self) -> None:
+        """Free the array."""
+        vars(self).pop("_values", None)
+        self.present[:] = False
+
+    def _store(self, positions: np.ndarray, values: np.ndarray) -> None:
+        self._values[positions] = values
+
+
+class SpillFile:
+    """An unnamed temporary file, which the operating system deletes even after a crash.
+
+    Rows are read and written instead of memory-mapped. The page cache then keeps recent rows
+    without counting towards the process's memory, and a full disk raises an ordinary error.
+    """
+
+    def __init__(self) -> None:
+        self.end = 0
+        self.free: defaultdict[int, list[int]] = defaultdict(list)
+
+    @cached_property
+    def handle(self) -> Any:
+        """The open file, created on first use."""
+        handle = tempfile.TemporaryFile(prefix="fedscale-state-")  # noqa: SIM115
+        weakref.finalize(self, handle.close)
+        return handle
+
+    def allocate(self, size: int) -> int:
+        """Return the offset of an unused region of `size` bytes."""
+        if self.free[size]:
+            return self.free[size].pop()
+        self.end += size
+        return self.end - size
+
+
+class DiskTable(RowTable):
+    """Rows in a `SpillFile`; only rows that were written take space."""
+
+    def __init__(self, size: int, example: np.ndarray, file: SpillFile) -> None:
+        super().__init__(size, example)
+        self._file = file
+        self._offsets: dict[int, int] = {}
+
+    def read(self, positions: np.ndarray) -> np.ndarray:
+        """Read rows that are present from the file."""
+        values = np.empty((len(positions), *self.shape), self.dtype)
+        for index, position in enumerate(positions.tolist()):
+            self._file.handle.seek(self._offsets[position])
+            self._file.handle.readinto(values[index : index + 1])
+        return values
+
+    def release(self) -> None:
+        """Make the table's regions of the file available for reuse."""
+        self._file.free[self.row_bytes] += self._offsets.values()
+        self._offsets = {}
+        self.present[:] = False
+
+    def _store(self, positions: np.ndarray, values: np.ndarray) -> None:
+        for index, position in enumerate(positions.tolist()):
+            if position not in self._offsets:
+                self._offsets[position] = self._file.allocate(self.row_bytes)
+            self._file.handle.seek(self._offsets[position])
+            self._file.handle.write(np.ascontiguousarray(values[index], self.dtype))

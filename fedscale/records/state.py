@@ -1,0 +1,255 @@
+"""The state of a population: shared entries are stored once, private rows only where they exist."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+from fedscale.records.row_tables import DiskTable, MemoryTable, RowTable, SpillFile, pad_rows
+
+Block = dict[str, np.ndarray]
+"""Payload entries as arrays with a leading client axis, whose length is 1 for shared entries."""
+Rows = dict[str, tuple[np.ndarray, np.ndarray]]
+"""Private state in transit or on disk: entry name → (sorted client IDs, one row per ID)."""
+
+SHARD_BYTES = 2**24
+"""Private state is transferred and checkpointed in shards of about this size."""
+MEMORY_BUDGET = 2**28
+"""Bytes of private state that a store with a budget holds in memory; the rest goes to disk."""
+
+
+def assemble(
+    shared: Mapping[str, np.ndarray],
+    ids: np.ndarray,
+    sources: Sequence[Rows],
+    names: Iterable[str] | None = None,
+) -> Block:
+    """Build the payload of some clients from shared entries and private rows.
+
+    An entry without private rows keeps its leading axis of 1. Ragged entries are zero-padded.
+
+    Args:
+        shared: the values of clients without a private row; zeros for a missing entry.
+        ids: sorted client IDs.
+        sources: private rows. Rows of other clients are ignored, and later sources win.
+        names: the entries to build. None means all.
+    """
+    if names is None:
+        names = dict.fromkeys([*shared, *(name for rows in sources for name in rows)])
+    block = {}
+    for name in names:
+        pieces = [rows[name] for rows in sources if name in rows]
+        if not pieces:
+            block[name] = shared[name]
+        elif len(pieces) == 1 and np.array_equal(pieces[0][0], ids):
+            block[name] = pieces[0][1]
+        else:
+            block[name] = _scatter(shared.get(name), ids, pieces)
+    return block
+
+
+def _scatter(
+    default: np.ndarray | None, ids: np.ndarray, pieces: Sequence[tuple[np.ndarray, np.ndarray]]
+) -> np.ndarray:
+    """Place private rows at the positions of their clients, and `default` everywhere else."""
+    placed, missing = [], np.ones(len(ids), bool)
+    for owners, values in pieces:
+        positions = np.searchsorted(ids, owners).clip(max=len(ids) - 1)
+        wanted = ids[positions] == owners
+        placed.append((positions[wanted], values if wanted.all() else values[wanted]))
+        missing[positions[wanted]] = False
+    if missing.any():
+        fill = np.zeros_like(pieces[0][1][:1]) if default is None else default
+        placed.append((np.flatnonzero(missing), fill))
+    shape = tuple(map(max, zip(*(values.shape[1:] for _, values in placed), strict=True)))
+    result = np.empty((len(ids), *shape), pieces[0][1].dtype)
+    for positions, values in placed:
+        result[positions] = pad_rows(values, shape)
+    return result
+
+
+def broadcast(block: Mapping[str, np.ndarray], count: int) -> Block:
+    """Give every entry `count` rows; shared entries become read-only views."""
+    return {
+        name: value if len(value) == count else np.broadcast_to(value, (count, *value.shape[1:]))
+        for name, value in block.items()
+    }
+
+
+def as_rows(block: Mapping[str, np.ndarray], ids: np.ndarray) -> Rows:
+    """Label the rows of a block with their client IDs."""
+    return {name: (ids, value) for name, value in broadcast(block, len(ids)).items()}
+
+
+def select(rows: Rows, clients: range) -> Rows:
+    """Return the rows that belong to a range of clients."""
+    selected = {}
+    for name, (ids, values) in rows.items():
+        start, stop = np.searchsorted(ids, [clients.start, clients.stop])
+        if start < stop:
+            selected[name] = ids[start:stop], values[start:stop]
+    return selected
+
+
+class ClientStore:
+    """The payload of a range of clients.
+
+    Attributes:
+        shared: every entry's value for the clients that have no private row, in payload order.
+        private: the private rows of the entries that have any.
+        dropped: whether private rows were discarded since `mark_saved`.
+    """
+
+    def __init__(self, clients: range, shared: Block | None = None, spill: bool = False) -> None:
+        """Create a store; with `spill`, entries beyond `MEMORY_BUDGET` go to a temporary file."""
+        self.clients = clients
+        self.shared: Block = {}
+        self.private: dict[str, RowTable] = {}
+        self.dropped = False
+        self._file = SpillFile() if spill else None
+        self._changed = np.zeros(len(clients), bool)
+        self.share(shared or {})
+
+    @property
+    def row_bytes(self) -> int:
+        """The size of one client's complete payload."""
+        return sum(value.nbytes for value in self.shared.values())
+
+    @property
+    def private_row_bytes(self) -> int:
+        """The size of one client's private entries."""
+        return sum(table.row_bytes for table in self.private.values())
+
+    def share(self, block: Mapping[str, np.ndarray]) -> None:
+        """Give all clients the same value of these entries."""
+        for name, value in block.items():
+            self._discard_rows(name)
+            self.shared[name] = np.require(value, requirements="CW")
+
+    def remove(self, prefix: str) -> None:
+        """Remove the entries whose names start with `prefix`."""
+        for name in [name for name in self.shared if name.startswith(prefix)]:
+            self._discard_rows(name)
+            del self.shared[name]
+
+    def _discard_rows(self, name: str) -> None:
+        if name in self.private:
+            self.private.pop(name).release()
+            self.dropped = True
+
+    def write(self, rows: Rows) -> None:
+        """Store copies of private rows, ignoring clients outside this store's range."""
+        for name, (ids, values) in select(rows, self.clients).items():
+            if name not in self.shared:
+                self.shared[name] = np.zeros((1, *values.shape[1:]), values.dtype)
+            if name not in self.private:
+                self.private[name] = self._new_table(values)
+            self.private[name].write(ids - self.clients.start, values)
+            self._changed[ids - self.clients.start] = True
+
+    def _new_table(self, values: np.ndarray) -> RowTable:
+        resident = sum(t.row_bytes for t in self.private.values() if isinstance(t, MemoryTable))
+        size = len(self.clients)
+        if self._file and (resident + values[:1].nbytes) * size > MEMORY_BUDGET:
+            return DiskTable(size, values, self._file)
+        return MemoryTable(size, values)
+
+    def rows(self, ids: np.ndarray, names: Iterable[str] | None = None) -> Rows:
+        """Return copies of the private rows that this store has for the given clients."""
+        positions = (
+            ids[(ids >= self.clients.start) & (ids < self.clients.stop)] - self.clients.start
+        )
+        result = {}
+        for name in self.shared if names is None else names:
+            table = self.private.get(name)
+            if table is not None and len(stored := positions[table.present[positions]]):
+                result[name] = stored + self.clients.start, table.read(stored)
+        return result
+
+    def read(self, ids: np.ndarray, names: Sequence[str] | None = None) -> Block:
+        """Return the payload of the given clients; shared entries have one row."""
+        return assemble(self.shared, ids, [self.rows(ids, names)], names)
+
+    def stateful_clients(self, names: Iterable[str] | None = None) -> np.ndarray:
+        """Return the IDs of the clients with a private row in any of the named entries."""
+        present = np.zeros(len(self.clients), bool)
+        for name in self.private.keys() & (self.private if names is None else names):
+            present |= self.private[name].present
+        return np.flatnonzero(present) + self.clients.start
+
+    def changed_clients(self) -> np.ndarray:
+        """Return the IDs of the clients whose rows were written since `mark_saved`."""
+        return np.flatnonzero(self._changed) + self.clients.start
+
+    def mark_saved(self) -> None:
+        """Start tracking changes for the next incremental checkpoint."""
+        self._changed[:] = False
+        self.dropped = False
+
+    def shards(self) -> Iterator[Rows]:
+        """Yield all private rows in shards of bounded size."""
+        return map(self.rows, split_into_shards(self.stateful_clients(), self.private_row_bytes))
+
+
+def split_into_shards(ids: np.ndarray, row_bytes: int) -> list[np.ndarray]:
+    """Split client IDs into groups whose rows fit into `SHARD_BYTES`."""
+    size = max(1, SHARD_BYTES // max(1, row_bytes))
+    return [ids[start : start + size] for start in range(0, len(ids), size)]
+
+
+class PopulationPayload(Mapping[str, np.ndarray]):
+    """The payload of all M clients as a mapping whose (M, …) arrays are built on access."""
+
+    def __init__(self, clients: int, shared: Block, shards: Callable[[], Iterable[Rows]]) -> None:
+        """Take the shared entries and a function that yields the private rows, oldest first."""
+        self.clients, self.shared, self.shards = clients, shared, shards
+
+    @classmethod
+    def from_store(cls, store: ClientStore) -> PopulationPayload:
+        """Wrap a store that holds all clients."""
+        payload = cls(len(store.clients), store.shared, store.shards)
+        payload.store = store
+        return payload
+
+    @classmethod
+    def of(cls, arrays: Mapping[str, np.ndarray]) -> PopulationPayload:
+        """Convert (M, …) arrays; an entry whose rows are all equal becomes shared."""
+        if isinstance(arrays, PopulationPayload):
+            return arrays
+        clients = len(next(iter(arrays.values()), ()))
+        private = {k: v for k, v in arrays.items() if v.strides[0] and not (v == v[:1]).all()}
+        shared = {name: value[:1].copy() for name, value in arrays.items()}
+        return cls(clients, shared, [as_rows(private, np.arange(clients))].copy)
+
+    @cached_property
+    def store(self) -> ClientStore:
+        """The state loaded for random access by client."""
+        store = ClientStore(range(self.clients), self.shared, spill=True)
+        for rows in self.shards():
+            store.write(rows)
+        return store
+
+    def load(self) -> Mapping[str, np.ndarray]:
+        """Return a payload that no longer depends on its source: a plain dict if it is small."""
+        store = self.store
+        if store.row_bytes * self.clients <= MEMORY_BUDGET:
+            return {name: np.require(value, requirements="CW") for name, value in self.items()}
+        return self.from_store(store) if store.private else dict(self)
+
+    def __getitem__(self, name: str) -> np.ndarray:
+        return broadcast(self.store.read(np.arange(self.clients), [name]), self.clients)[name]
+
+    def __contains__(self, name: object) -> bool:
+        return name in self.shared
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.shared)
+
+    def __len__(self) -> int:
+        return len(self.shared)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.clients, self.shared, list(self.shards()).copy)
