@@ -1,11 +1,11 @@
-"""Whether two versions of the package compute the same: every method, small, two seeds.
+"""Check that two versions of the package compute the same results for every method.
 
 Command: python benchmarks/same_numbers.py CHECKOUT
 
-CHECKOUT is a folder with another version, for one `git worktree add ../before COMMIT`. Each
-version runs in processes of its own. The tables `rounds` and `clients` are then compared bit for
-bit, apart from seconds and columns that only this version has; methods that only one of them has
-are named.
+CHECKOUT is a folder with release ad9028a or a later version, for example from
+`git worktree add ../before ad9028a`. Each version runs small configurations in its own process. The
+run IDs, the final models and the tables `rounds` and `clients` are compared, ignoring timings and
+new columns. A case is `identical`, equal up to `rounding`, or `DIFFERENT`.
 """
 
 from __future__ import annotations
@@ -14,143 +14,151 @@ import os
 import subprocess
 import sys
 import tempfile
-from contextlib import suppress
-from importlib import import_module
+import warnings
+from collections import Counter
 from pathlib import Path
-from typing import Any
 
 import click
-import pandas as pd
+import numpy as np
 
-SEEDS = (0, 1)
-SMALL = {"precision": "float32", "backbone.weights": "random", "local.epochs": 1}
+ROOT = Path(__file__).resolve().parent.parent
+COMPONENTS = ROOT / "tests/released/ff312ef/parts"
+TOLERANCE = 1e-4
+"""The largest difference, relative to max(1, the largest value), that counts as rounding."""
+
+SMALL = {
+    "precision": "float32",
+    "cpus_per_worker": 1,
+    "backbone.weights": "random",
+    "backbone.channels": "4-8",
+    "local.epochs": 1,
+    "data.test_size": 20,
+}
 PROMPTS = {
     "rounds": 3,
     "eval_every": 2,
     "data.clients": 8,
-    "data.train_size": 40,
-    "data.test_size": 20,
+    "data.train_size": 20,
     "graph.degree": 3,
     "merge.steps": 5,
+    "merge.loops": 3,
 }
-CYCLES = {
-    "rounds": 2,
-    "eval_every": 1,
-    "data.train_size": 60,
-    "data.test_size": 20,
-    "regime.tau_a": 2,
-    "backbone.channels": "4-8",
-    "graph.connect": "allow",
-}
-ONE_SHOT = {"data.clients": 4, "data.train_size": 80, "data.test_size": 20, "graph.degree": 2}
-DISTILLED = {
-    "server.epochs": 1,
-    "server.generator_steps": 2,
-    "server.generator_width": 4,
-    "backbone.channels": "4-8",
-}
+MODELS = PROMPTS | {"data.train_size": 200, "data.alpha": 1, "backbone.width": 8}
+SAMPLED = {"regime.participation": 0.5}
+CYCLES = {"rounds": 2, "eval_every": 1, "data.train_size": 60, "regime.tau_a": 2}
+ONE_SHOT = {"data.clients": 4, "data.train_size": 40, "graph.degree": 2}
+DISTILLED = {"merge.epochs": 1, "merge.generator_steps": 2, "merge.generator_width": 4}
 POOL = {"prompts.pool": 5, "prompts.count": 2}
-PROMPT_METHODS = "dfrost davg_adam_pt dfedavgm_pt dfedsam_pt dpsgd_pt pfpt_dec"
-POOL_METHODS = "dfrost_pp davg_adam_pp dfedavgm_pp dfedsam_pp dpsgd_pp"
-OTHERS = "afl fedcgs fedopal"
 
-CASES: dict[str, tuple[str, dict[str, object]]] = {
-    **{name: (name, PROMPTS) for name in PROMPT_METHODS.split()},
-    **{name: (name, {**PROMPTS, **POOL}) for name in POOL_METHODS.split()},
-    **{name: (name, CYCLES) for name in ("ssdfl", "sdfl", "pdfl", "stc", "cstc")},
-    **{name: (name, ONE_SHOT) for name in OTHERS.split()},
-    "fedopal_gossip": ("fedopal_gossip", {**ONE_SHOT, "rounds": 3}),
-    "fedpft": ("fedpft", {**ONE_SHOT, "data.partition": "extreme", "data.train_size": 200}),
-    "fedavg_oneshot": ("fedavg_oneshot", {**ONE_SHOT, "rounds": 2}),
-    "local": ("local", {**ONE_SHOT, "rounds": 2}),
-    "dense": ("dense", {**ONE_SHOT, **DISTILLED}),
-    "coboosting": ("coboosting", {**ONE_SHOT, **DISTILLED}),
-    "dfrost, sampled clients and failing links": (
-        "dfrost",
-        {**PROMPTS, "graph.participation": 0.5, "graph.link_drop": 0.3, "merge.start": "sample"},
-    ),
-    "dfrost, diagnostics": ("dfrost", {**PROMPTS, "diagnostics": True}),
-    "dfedavgm_pt, moments kept": ("dfedavgm_pt", {**PROMPTS, "local.carry": True}),
-    "davg_adam_pt, own heads": ("davg_adam_pt", {**PROMPTS, "merge.head": "local"}),
-    "pfpt_dec, sampled clients": ("pfpt_dec", {**PROMPTS, "graph.participation": 0.5}),
-    "ssdfl, diagnostics": ("ssdfl", {**CYCLES, "diagnostics": True}),
-    "afl, statistics twice": ("afl", {**ONE_SHOT, "head.restat": True}),
-    "fedopal, statistics twice": ("fedopal", {**ONE_SHOT, "head.restat": True}),
+GROUPS: dict[str, dict[str, object]] = {
+    "dfrost davg_adam_pt dfedavgm_pt dfedsam_pt dpsgd_pt pfpt_dec pfpt": PROMPTS,
+    "dfrost_pp davg_adam_pp dfedavgm_pp dfedsam_pp dpsgd_pp": PROMPTS | POOL,
+    "ssdfl sdfl pdfl stc cstc tthf": CYCLES,
+    "afl fedcgs fedopal fedopal_restat": ONE_SHOT,
+    "fedopal_gossip fedavg_oneshot local fedprompt promptfl fedotp": ONE_SHOT | {"rounds": 2},
+    "fedpft": ONE_SHOT | {"data.partition": "extreme", "data.train_size": 200},
+    "dense coboosting": ONE_SHOT | DISTILLED,
+    "fedavg fedprox scaffold feddyn ditto": MODELS | SAMPLED,
+    "dpsgd dfedavgm tracking d2 ntkdfl": MODELS,
 }
-"""Name → method and settings, by the keys of the first version."""
+CUSTOM = {
+    "merge": "trimmed.py:Trimmed krum.py:Krum",
+    "local": "prox.py:Prox control.py:Control moon.py:Moon momentum.py:ServerMomentum topk.py:TopK",
+    "regime": "pairs.py:Pairs choice.py:Choice",
+}
+CASES: dict[str, dict[str, object]] = {
+    **{method: settings for methods, settings in GROUPS.items() for method in methods.split()},
+    **{
+        f"fedavg, {name.partition(':')[2]}": MODELS
+        | SAMPLED
+        | {f"{slot}.name": f"{COMPONENTS}/{name}"}
+        for slot, names in CUSTOM.items()
+        for name in names.split()
+    },
+    "dfrost, link failures": PROMPTS | SAMPLED | {"graph.link_drop": 0.3, "merge.start": "sample"},
+    "dfrost, server": PROMPTS | SAMPLED | {"regime.name": "server", "merge.start": "sample"},
+    "dfrost, diagnostics": PROMPTS | {"diagnostics": True},
+    "dfedavgm_pt, carried momentum": PROMPTS | {"optimizer.carry": True},
+    "davg_adam_pt, personal heads": PROMPTS | {"merge.head": "local"},
+    "pfpt_dec, client sampling": PROMPTS | SAMPLED,
+    "ssdfl, diagnostics": CYCLES | {"diagnostics": True},
+    "afl, statistics twice": ONE_SHOT | {"regime.restat": True},
+    "fedavg, personal heads": MODELS | SAMPLED | {"merge.head": "local"},
+    "fedavg, carried state": MODELS | SAMPLED | {"optimizer.name": "adam", "optimizer.carry": True},
+    "feddyn, individual initialization": MODELS | SAMPLED | {"backbone.init": "per_client"},
+}
+"""Case name, which starts with the method → settings; those that a method lacks are ignored."""
 
 
-def compute(folder: Path) -> None:
-    """Run all cases with the package that this process imports; write their tables to folder."""
-    import fedscale
+def compute(folder: Path, cases: list[str], seeds: int) -> None:
+    """Run the cases with the imported version of the package and save their results."""
+    import fedscale as fs
 
-    renamed: dict[str, str] = {}
-    more: dict[str, Any] = {}
-    for place in ("earlier.settings", "records.renamed"):  # today, and in the second version
-        with suppress(ImportError):
-            renamed = dict(import_module(f"fedscale.{place}").RENAMED)
-            more["spare"] = []  # settings that a method does not have
-    for name, (method, settings) in CASES.items():
-        keys = {renamed.get(key, key): value for key, value in {**SMALL, **settings}.items()}
-        if not renamed and method == "fedavg_oneshot":
-            method = "fedavg"
-        tables = []
-        for seed in SEEDS:
-            found = fedscale.run(fedscale.preset(method, "offline", {**keys, "seed": seed}, **more))
-            tables.append((found.rounds.assign(seed=seed), found.clients.assign(seed=seed)))
-        for table, frames in zip(("rounds", "clients"), zip(*tables, strict=True), strict=True):
-            whole = pd.concat(frames).drop(columns="run_id")
-            whole = whole[[key for key in whole.columns if not key.endswith("seconds")]]
-            whole.to_parquet(folder / f"{name}-{table}.parquet")
+    warnings.simplefilter("ignore", FutureWarning)
+    for done, name in enumerate(cases):
+        print(f"{folder.name}: {done}/{len(cases)} cases", end="\r", file=sys.stderr)
+        arrays = {}
+        for seed in range(seeds):
+            settings = SMALL | CASES[name] | {"seed": seed}
+            run = fs.run(fs.preset(name.partition(",")[0], "offline", settings, []))
+            arrays[f"run ID|{seed}"] = np.array(run.config.run_id)
+            arrays |= {f"model|{key}|{seed}": value for key, value in run.payload.items()}
+            for table in ("rounds", "clients"):
+                for column, values in getattr(run, table).select_dtypes("number").items():
+                    if not column.endswith("seconds"):
+                        arrays[f"{table}.{column}|{seed}"] = values.to_numpy(float)
+        np.savez(folder / f"{name}.npz", **arrays)
 
 
-def differences(before: pd.DataFrame, now: pd.DataFrame) -> list[str]:
-    """Return the columns that differ, each with its largest difference."""
-    found = [f"{key} is gone" for key in before.columns.difference(now.columns)]
-    if len(before) != len(now):
-        return [*found, f"{len(before)} rows, now {len(now)}"]
-    for key in before.columns.intersection(now.columns):
-        old, new = before[key].reset_index(drop=True), now[key].reset_index(drop=True)
-        if old.equals(new) or (old.isna().all() and new.isna().all()):
-            continue
-        numbers = pd.api.types.is_numeric_dtype(old) and pd.api.types.is_numeric_dtype(new)
-        gap = f" by {(old - new).abs().max():.3g}" if numbers else ""
-        found.append(f"{key} differs{gap}")
-    return found
+def differences(before: Path, now: Path) -> dict[str, float]:
+    """Return the largest relative difference of every quantity that is not identical."""
+    gaps: dict[str, float] = {}
+    with np.load(before) as old_arrays, np.load(now) as new_arrays:
+        for key, old in old_arrays.items():
+            new, gap = new_arrays.get(key), np.inf
+            if old.dtype.kind == "U":
+                gap = 0 if old == new else gap
+            elif new is not None and np.array_equal(np.isfinite(old), np.isfinite(new)):
+                old, new = old[np.isfinite(old)], new[np.isfinite(new)]
+                gap = np.abs(old - new).max(initial=0) / np.abs(old).max(initial=1)
+            if gap:
+                name = key.partition("|")[0]
+                gaps[name] = max(gaps.get(name, 0), float(gap))
+    return gaps
 
 
 @click.command(help=__doc__)
 @click.argument("checkout", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.option("--seeds", default=2, show_default=True, help="Number of seeds per case.")
+@click.option("--only", default="", help="Run only the cases whose names contain this text.")
 @click.option("--compute-into", type=click.Path(path_type=Path), hidden=True)
-def main(checkout: Path, compute_into: Path | None) -> None:
-    """Print a line per case; exit with 1 if any differs."""
+def main(checkout: Path, seeds: int, only: str, compute_into: Path | None) -> None:
+    """Print one line per case, and exit with status 1 if any differs beyond rounding."""
+    cases = [name for name in CASES if only in name]
     if compute_into is not None:
-        compute(compute_into)
+        compute(compute_into, cases, seeds)
         return
-    here = Path(__file__).resolve().parent.parent
+    verdicts: Counter[str] = Counter()
     with tempfile.TemporaryDirectory() as temporary:
-        folders = [Path(temporary, name) for name in ("before", "now")]
-        started = []
-        for version, folder in zip((checkout.resolve(), here), folders, strict=True):
+        folders, processes = [Path(temporary, name) for name in ("before", "now")], []
+        for version, folder in zip((checkout.resolve(), ROOT), folders, strict=True):
             folder.mkdir()
-            command = [sys.executable, __file__, str(checkout), "--compute-into", str(folder)]
+            options = [f"--compute-into={folder}", f"--seeds={seeds}", f"--only={only}"]
+            command = [sys.executable, __file__, str(version), *options]
             environment = {**os.environ, "PYTHONPATH": str(version)}
-            started.append(subprocess.Popen(command, cwd=version, env=environment))
-        if any([process.wait() for process in started]):
-            sys.exit("a version did not run to its end")
-        bad = 0
-        for name in CASES:
-            found = [
-                f"{table}: {text}"
-                for table in ("rounds", "clients")
-                for text in differences(
-                    *(pd.read_parquet(f / f"{name}-{table}.parquet") for f in folders)
-                )
-            ]
-            bad += bool(found)
-            print(f"{name}: {'; '.join(found) or 'equal'}")
-    print(f"{len(CASES) - bad} of {len(CASES)} cases equal, {len(SEEDS)} seeds each")
-    sys.exit(bad > 0)
+            processes.append(subprocess.Popen(command, cwd=version, env=environment))
+        if any([process.wait() for process in processes]):
+            sys.exit("one of the versions failed; see the error above")
+        for name in cases:
+            gaps = differences(*(folder / f"{name}.npz" for folder in folders))
+            worst = max(gaps.values(), default=0)
+            verdict = "DIFFERENT" if worst > TOLERANCE else "rounding" if worst else "identical"
+            verdicts[verdict] += 1
+            print(
+                f"{name}: {verdict}", *(f"{key} {gap:.0e}" for key, gap in gaps.items()), sep="; "
+            )
+    print(", ".join(f"{count} {verdict}" for verdict, count in verdicts.items()))
+    sys.exit(verdicts["DIFFERENT"] > 0)
 
 
 if __name__ == "__main__":

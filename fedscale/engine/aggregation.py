@@ -94,7 +94,7 @@ def aggregate(context: RunContext, step: Step, exchange: Exchange, report: Stage
             if not name.startswith(BUFFERS):
                 merged[name] = merged[name] + (near.payload[name] - near.before[name])
             elif step.train and name not in by_rule:
-                # Keep the local estimate: a change added to the mean could make a variance negative.
+                # Keep the local estimate: mean plus change could be a negative variance.
                 merged[name] = near.payload[name]
     if run.local is not None and writes(run.local, "receive"):
         merged |= _call(run.local, "receive", near, merged)

@@ -10,8 +10,9 @@ import numpy as np
 import torch
 
 from fedscale.config import RunConfig
+from fedscale.data.catalogue import Split
 from fedscale.data.partitioning import Partition
-from fedscale.engine import scheduling
+from fedscale.engine import devices, scheduling
 from fedscale.engine.problems import Problem, precomputes_features
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import CohortData
@@ -45,6 +46,7 @@ class RunContext:
     facts: Facts
     dense: bool = False
     side_effects: Watch = field(default_factory=Watch)
+    warnings: set[str] = field(default_factory=set)
 
     @property
     def ids(self) -> np.ndarray:
@@ -67,12 +69,19 @@ class RunContext:
         reused = "all clients" in self.run.regime.offers or precomputes_features(self.run)
         return self._load(rows, True) if reused or len(rows.indices) <= CACHED_SAMPLES else None
 
+    def inputs(self, split: Split, rows: np.ndarray) -> torch.Tensor | OnDemand:
+        """Preprocess samples, as far as they fit into this worker's share of the device."""
+        share = devices.reserved_share(self.device)
+        return inputs_of(split, rows, self.learner.inputs, share, self.warnings.add)
+
     def _load(self, rows: Partition, preprocess: bool) -> CohortData:
         # If no client has data, one unused sample gives the inputs their shape.
         samples = rows.indices if len(rows.indices) else np.zeros(1, dtype=np.int64)
-        load = inputs_of if preprocess else OnDemand
+        train = self.problem.dataset.train
         return CohortData(
-            inputs=load(self.problem.dataset.train, samples, self.learner.inputs),
+            inputs=self.inputs(train, samples)
+            if preprocess
+            else OnDemand(train, samples, self.learner.inputs),
             labels=torch.as_tensor(self._targets[rows.indices]).to(self.device),
             rows=Partition(np.arange(len(rows.indices)), rows.offsets),
         )

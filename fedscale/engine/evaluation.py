@@ -73,7 +73,7 @@ class ModelReader:
 
     Attributes:
         names: the entries on which the models depend.
-        individual: whether a custom `deploy` hook may give clients with equal state different models.
+        individual: whether a custom `deploy` hook may treat clients with equal state differently.
     """
 
     def __init__(self, context: RunContext, store: ClientStore) -> None:

@@ -1,6 +1,6 @@
 """Restricted views of `me` and `near` that detect when a hook depends on the whole population.
 
-Custom hooks may index `near.received` and `near.weights` by client ID, or compute a different result
+Custom hooks may index `near.received` and `near.weights` by client ID, or compute one result
 for every client of a server. The engine gives them only a chunk, so these views raise
 `DenseLayoutError` on any access that could tell the difference.
 """

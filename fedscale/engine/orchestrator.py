@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import islice
-from threading import Thread
 from typing import Any
 
 import numpy as np
@@ -28,8 +27,8 @@ from fedscale.engine.footprint import dense_reason, footprint
 from fedscale.engine.pools import NotStarted, Pool, WorkerLost
 from fedscale.engine.steps import regime_asked, steps
 from fedscale.engine.worker_group import Crew
+from fedscale.graphs.rounds import topology_warnings
 from fedscale.graphs.topology import NotConnected
-from fedscale.lazy import nx
 from fedscale.records import checkpoint, files, provenance, reading, schemas, store
 from fedscale.records.files import StoreError
 from fedscale.records.keys import RUNS
@@ -100,8 +99,6 @@ class RoundOrchestrator:
         self.warnings: list[str] = []
         self.location = sink.root or sink.scratch, sink.sweep, run.run_id
         self.checkpoints = Checkpointer(pool, self.layout, self.location)
-        if run.graph is not None:
-            Thread(target=getattr, args=(nx, "Graph")).start()  # Import it while workers set up.
         with self._record_failure():
             self._partition(dataset)
             self._set_up_workers(problem)
@@ -134,6 +131,7 @@ class RoundOrchestrator:
             if not part.batched
         ]
         self.warnings += show.remarks(run.data, dataset, self.facts["samples"])
+        self.warnings += topology_warnings(run)
 
     def _set_up_workers(self, problem: Any) -> None:
         setups = [(self.config, problem, owned, self.parts, self.shares) for owned in self.layout]

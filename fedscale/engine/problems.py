@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,7 @@ from fedscale.records import files
 
 EVALUATED_CLIENTS = 1000
 """The size of the evaluated sample of clients unless `data.eval_clients` is set."""
+_partitions: dict[int, tuple[Any, partitioning.Partition, np.ndarray]] = {}
 
 
 def load_problem(run: RunConfig) -> Problem:
@@ -55,6 +57,7 @@ def described(run: RunConfig, problem: Problem) -> dict[str, Any]:
         facts |= {"unit": run.task.unit(data), "targets": list(data.train.targets.shape[1:])}
     scale = data.train.scale
     facts |= {"grey": problem.grey, "black_white": list(data.black_white)}
+    facts |= {"preprocessing": data.preprocessing, "side": run.data.read_options.side}
     return facts if scale is None else {**facts, "scale": scale.written()}
 
 
@@ -88,10 +91,19 @@ def evaluated_clients(run: RunConfig) -> np.ndarray:
 
 
 def shared_out(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Partition, Facts]:
-    """Return every client's rows of the training images, and the facts samples and labels."""
-    rows = run.data.partition_of(dataset.train, run.seed)
-    labels = partitioning.counts(dataset.train.labels, rows, dataset.num_classes)
-    return rows, {"samples": labels.sum(axis=1), "labels": labels}
+    """Return the partition of the training data and each client's sample and label counts.
+
+    The last partition of a dataset is cached, because validation and training both need it.
+    """
+    train, key = dataset.train, (run.data, run.code("data"), run.seed)
+    if id(train) not in _partitions:
+        weakref.finalize(train, _partitions.pop, id(train), None)
+    if _partitions.get(id(train), (None,))[0] != key:
+        rows = run.data.partition_of(train, run.seed)
+        labels = partitioning.counts(train.labels, rows, dataset.num_classes)
+        _partitions[id(train)] = key, rows, labels
+    _, rows, labels = _partitions[id(train)]
+    return rows, {"samples": rows.sizes.copy(), "labels": labels.copy()}
 
 
 def check(run: RunConfig, dataset: Dataset) -> None:

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import numpy as np
 
-CHUNK_BYTES = {"cpu": 2**24, "cuda": 2**29}
+CHUNK_BYTES = {"cpu": 2**25, "cuda": 2**29}
 """The payload size of the clients that train together."""
 LARGE_MODEL_BYTES = 192 * 2**20
 MIN_CLIENTS = 8
@@ -30,8 +30,9 @@ def chunk_size(row_bytes: int, device: str = "cpu") -> int:
 
 
 def chunks(ids: Ids, size: int) -> list[Ids]:
-    """Split client IDs into consecutive chunks of at most `size`."""
-    return [ids[start : start + size] for start in range(0, len(ids), size)]
+    """Split client IDs into the fewest, equally large chunks of at most `size`."""
+    count = -(-len(ids) // size)
+    return [ids[i * len(ids) // count : (i + 1) * len(ids) // count] for i in range(count)]
 
 
 def by_owner(ids: np.ndarray, layout: Sequence[range]) -> list[np.ndarray]:

@@ -31,7 +31,6 @@ from fedscale.engine.problems import Problem, described, learner_key, precision_
 from fedscale.engine.rows import StageReport
 from fedscale.engine.training import LocalTrainer
 from fedscale.local.clients import MOMENTS
-from fedscale.local.ondemand import inputs_of
 from fedscale.models import passes
 from fedscale.part import writes
 from fedscale.payload import Facts, Payload
@@ -135,9 +134,7 @@ class ClientWorker:
             if self.test_inputs is None:
                 data = context.problem.dataset
                 self.test_labels = torch.as_tensor(context.run.task.targets(data.test, data).copy())
-                self.test_inputs = inputs_of(
-                    data.test, np.arange(len(data.test)), self.learner.inputs
-                )
+                self.test_inputs = context.inputs(data.test, np.arange(len(data.test)))
             _ = context.cached_data  # Preprocess now, so that it does not count as training time.
             if shared is None:
                 (self.initial or InitialState.probe(context)).fill(context, self.state)
@@ -305,7 +302,7 @@ class ClientWorker:
         context, started = self.context, time.perf_counter()
         with while_doing(f"round {round}, evaluation", context.clients):
             chunks, summary = self.evaluator(round).clients(ids)
-        warnings = context.side_effects.remarks(context.run.parts)
+        warnings = sorted(context.warnings) + context.side_effects.remarks(context.run.parts)
         seconds = time.perf_counter() - started
         return {"chunks": chunks, "warnings": warnings, "seconds": seconds}, summary
 

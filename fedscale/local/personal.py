@@ -1,6 +1,6 @@
 """Give a personal model its own buffers, such as BatchNorm running statistics.
 
-A local update such as Ditto trains a second model, stores it under `kept.*` and evaluates it through
+A local update such as Ditto trains a second model, stores it under `kept.*` and evaluates it via
 `deploy`. The shared model's running statistics do not describe that model's activations.
 """
 

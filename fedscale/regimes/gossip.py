@@ -8,7 +8,8 @@ from typing import Annotated, ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedscale.graphs import mixing, topology
+from fedscale.graphs import topology
+from fedscale.graphs.rounds import gossip_matrix
 from fedscale.lazy import nx
 from fedscale.part import Fraction, RunSettings, Step
 from fedscale.payload import Facts
@@ -63,7 +64,7 @@ class Gossip(SamplingRegime):
                 phase="gossip",
                 active=active,
                 train=not self.train_rounds or round <= self.train_rounds,
-                weights=mixing.sparse_metropolis(network(run, active, round), self.lazy),
+                weights=gossip_matrix(run, active, round, self.lazy),
                 describe=run.head.from_statistics and round == 1,
             )
 
