@@ -14,15 +14,14 @@ from torch import Tensor
 from fedscale import metrics
 from fedscale.data.base import Natural
 from fedscale.engine import blocks
-from fedscale.engine.context import RunContext
-from fedscale.engine.hooks import ask, blamed
+from fedscale.engine.deployment import ModelReader, model_entries
+from fedscale.engine.hooks import blamed
 from fedscale.local.ondemand import OnDemand, evaluate, some
-from fedscale.local.personal import current_buffers
 from fedscale.metrics import Moments
 from fedscale.models.passes import TOGETHER
-from fedscale.part import has_custom_hook, writes
-from fedscale.payload import BUFFERS, ROWS, Payload, distinct
-from fedscale.records.state import Block, ClientStore, Rows, as_rows, assemble, broadcast
+from fedscale.part import writes
+from fedscale.payload import Payload, distinct
+from fedscale.records.state import Block, Rows, as_rows, assemble, broadcast
 
 LOGITS = 2**26
 """The most logits that are held at once for a custom metric."""
@@ -60,58 +59,6 @@ class Summary:
     shared_score: float | None = None
     prompts: list[Rows] = field(default_factory=list)
     deployed: list[Rows] = field(default_factory=list)
-
-
-def model_entries(block: Block) -> Block:
-    """Return the entries that determine a client's predictions."""
-    untrained = {k: v for k, v in block.items() if k.startswith((ROWS, BUFFERS))}
-    return untrained | blocks.trained(block)
-
-
-class ModelReader:
-    """Reads from a store the models that clients are evaluated with.
-
-    Attributes:
-        names: the entries on which the models depend.
-        individual: whether a custom `deploy` hook may treat clients with equal state differently.
-    """
-
-    def __init__(self, context: RunContext, store: ClientStore) -> None:
-        self.context, self.store = context, store
-        self.hooks = [part for part in context.run.parts if writes(part, "deploy")]
-        self.names = list(store.shared if self.hooks else model_entries(store.shared))
-        self.individual = any(has_custom_hook(part, "deploy") for part in self.hooks)
-
-    @property
-    def all_equal(self) -> bool:
-        """Whether all clients of the store use the shared model."""
-        return not self.individual and self.store.private.keys().isdisjoint(self.names)
-
-    def deploy(self, ids: np.ndarray, block: Block) -> Block:
-        """Return the entries that `deploy` hooks substitute for those of `block`."""
-        entries = Payload()
-        if self.hooks:
-            me = self.context.view(ids, blocks.tensors(block, "cpu", len(ids)))
-            for part in self.hooks:
-                entries |= ask(part, "deploy", me)
-            entries = current_buffers(me.payload) | entries
-        return blocks.arrays(entries)
-
-    def models(self, ids: np.ndarray) -> Block:
-        """Return the models of the given clients, (C, …)."""
-        block = self.store.read(ids, self.names)
-        return broadcast(model_entries(block | self.deploy(ids, block)), len(ids))
-
-    def moments(self) -> Moments:
-        """Return the mean and variance over all clients, reading only those with private state."""
-        store = self.store
-        stateful = store.stateful_clients(self.names)
-        chunks = self.context.chunks(stateful, store.row_bytes)
-        parts = (Moments.of(store.read(ids, self.names), len(ids)) for ids in chunks)
-        if others := len(store.clients) - len(stateful):
-            shared = Moments.of({name: store.shared[name] for name in self.names}, others)
-            return reduce(Moments.combine, parts, shared)
-        return reduce(Moments.combine, parts)
 
 
 class Evaluator:

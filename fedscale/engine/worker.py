@@ -21,8 +21,9 @@ from fedscale.engine import blocks, devices
 from fedscale.engine.aggregation import Exchange, Upload, aggregate
 from fedscale.engine.checkpointing import Inventory
 from fedscale.engine.context import NO_STEP, RunContext
+from fedscale.engine.deployment import ModelReader
 from fedscale.engine.errors import while_doing
-from fedscale.engine.evaluation import Evaluator, ModelReader, Summary
+from fedscale.engine.evaluation import Evaluator, Summary
 from fedscale.engine.footprint import PayloadSizes, spills
 from fedscale.engine.hooks import ask, turn
 from fedscale.engine.initialization import InitialState
