@@ -52,7 +52,7 @@ class InitialState:
                 if entries is None:
                     entries = _call_initial(part, me)
                     individual.append(part)
-                    private += entries
+                    private.extend(entries)
                 me.payload |= entries
         shared = {name: value[:1].copy() for name, value in blocks.arrays(me.payload).items()}
         return cls(shared, individual, private)
