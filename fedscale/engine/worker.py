@@ -111,7 +111,7 @@ class ClientWorker:
             "warnings": getattr(self.learner, "notes", ()),
             "samples": described(run, problem),
             "host": socket.gethostname(),
-            "memory": machine.memory_limit(),
+            "memory": machine.total_memory(),
             "disk": shutil.disk_usage(tempfile.gettempdir()).free,
         }
 
