@@ -125,10 +125,10 @@ def test_bundled_backbones_match_timm():
 
 def test_bundled_backbones_do_not_import_timm():
     """In addition, the driver process does not import torch."""
-    code = "import sys, fedscale.engine.{}; print({!r} in sys.modules)"
-    for module, library in (("worker", "timm"), ("worker", "torchvision"), ("api", "torch")):
-        command = [sys.executable, "-c", code.format(module, library)]
-        assert subprocess.check_output(command, text=True) == "False\n", (module, library)
+    code = "import sys, fedscale.engine.{}; print(bool({!r} & sys.modules.keys()))"
+    for module, libraries in (("worker", {"timm", "torchvision"}), ("api", {"torch"})):
+        command = [sys.executable, "-c", code.format(module, libraries)]
+        assert subprocess.check_output(command, text=True) == "False\n", (module, libraries)
     code = (
         "import sys; from fedscale.models.base import Nano; Nano().module(); "
         "print('torch._dynamo' in sys.modules, 'timm' in sys.modules)"

@@ -1,5 +1,7 @@
 """`--scale pretrained`, with a tiny random transformer instead of DINOv2."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
@@ -11,6 +13,7 @@ from fedscale.methods import METHODS, SCALES
 from fedscale.models import hub
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.promptless import Promptless
+from fedscale.sweep import downloads
 from fedscale.sweep.options import run_command
 from tests.data.test_download import Server
 from tests.models.test_hub import KNOWN, cache, drawn  # noqa: F401
@@ -39,7 +42,7 @@ def test_presets_use_the_pretrained_model(downloaded):
             overridden = fs.preset(method, "pretrained", **{"backbone.name": "skills"})
             assert overridden.backbone.display_name == "skills"
         else:
-            with pytest.raises(fs.ConfigError, match=f"pretrained: {method} trains whole networks"):
+            with pytest.raises(fs.ConfigError, match=f"pretrained: {method} trains a full model"):
                 fs.preset(method, "pretrained")
 
 
@@ -67,10 +70,12 @@ def test_dry_run_lists_downloads_without_starting_them(downloaded, tmp_path, mon
     (tmp_path / "file").write_bytes(bytes(2_000_000))
     server = Server(tmp_path)
     monkeypatch.setattr(download, "remote", lambda kind: [("file", [server.address + "file"], "")])
-    monkeypatch.setattr(hub, hub.cached.__name__, lambda *_: None)
-    monkeypatch.setattr(hub, hub.weight.__name__, lambda *_: 88_000_000)
+    uncached = {hub.cached.__name__: lambda *_: None, hub.weight.__name__: lambda *_: 88_000_000}
+    monkeypatch.setattr(downloads, "hub", SimpleNamespace(**uncached))
     assert run_command(cli, [*SWEEP, "--results", str(tmp_path / "results")]) == 0
     lines = capsys.readouterr().out
-    assert f"cifar10: 2 MB are downloaded first, to {tmp_path / 'none/fedscale'}" in lines
-    assert "facebook/dinov2-small: 88 MB are downloaded first" in lines
-    assert "takes " in lines and not server.requests and not (tmp_path / "none").exists()
+    assert f"cifar10: 2 MB will be downloaded to {tmp_path / 'none/fedscale'}" in lines
+    assert "facebook/dinov2-small: 88 MB will be downloaded" in lines
+    assert (
+        "estimated duration: " in lines and not server.requests and not (tmp_path / "none").exists()
+    )

@@ -186,7 +186,7 @@ REFUSED = {
         {"backbone.length": 100},
         "backbone.length=100: .* at most 64 tokens, including 3 prompts; use a length from 2 to 61",
     ),
-    "images": (False, {"data.name": "fashion"}, "reads texts; data.name=fashion has none"),
+    "images": (False, {"data.name": "fashion"}, "needs text, but data.name=fashion has none"),
     "prompts for images": (
         False,
         {"prompts.name": "pool"},
