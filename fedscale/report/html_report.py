@@ -79,7 +79,7 @@ def sweep(place: files.Place, name: str) -> dict[str, Any]:
         "score": score.mean,
         "comparison": _comparison(table, name),
         "sample": scores.client_sample_note(rounds),
-        "about": f"{describe(runs)}: {endings(runs)}",
+        "about": f"{describe(runs)}. Runs: {endings(runs)}",
         "keys": [*table.loc[:, "reference":"runs"].columns[1:-1]],
         "measures": [*titles],
         "titles": titles,

@@ -98,7 +98,8 @@ def _caption(table: pd.DataFrame) -> str:
     if table["difference"].notna().any():
         sentences.append(
             f"Difference: relative to {table.attrs['compared']}, paired by seed, with its 95 % "
-            f"confidence interval{LOOKED * sequential}; * marks intervals that exclude 0."
+            f"confidence interval{LOOKED * sequential} given at least 3 seeds; "
+            "* marks intervals that exclude 0."
         )
     if sequential and table["verdict"].eq("undecided").any():
         sentences.append("Undecided: stopped without a result; more seeds may find a difference.")

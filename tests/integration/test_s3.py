@@ -265,7 +265,7 @@ def test_sweep_writes_its_report_to_the_bucket(root, server, monkeypatch):
     done = sweep(results, {})
     assert done.returncode == 0 and done.stderr == "", done.stderr
     assert "run 4/4" in done.stdout and "accuracy %" in done.stdout
-    printed = re.findall(r"^(?:records|wrote): +(s3://.*?) *(?:\(|$)", done.stdout, re.MULTILINE)
+    printed = re.findall(r"^(?:results|wrote): +(s3://.*?) *(?:\(|$)", done.stdout, re.MULTILINE)
     assert secret not in done.stdout and key not in done.stdout
     assert f"s3://{BUCKET}/swept results/figures/dfrost_eps.png?" in done.stdout
     system = files.locate(printed[0])[0]

@@ -98,7 +98,7 @@ def test_sweep_reports_a_full_disk_and_resumes(disk):
     assert done.returncode == 1 and done.stderr == ""
     assert done.stdout.count("No space left on device") == 4  # a reason per run, each tried once
     assert done.stdout.count("run 4/4") == 1 and "run 5/4" not in done.stdout
-    assert re.search(r"go on with: \S*python ", done.stdout)
+    assert re.search(r"resume with: \S*python ", done.stdout)
     remount(disk, "size=20m")
     done = run()
     assert done.returncode == 0, done.stdout

@@ -6,7 +6,7 @@ from matplotlib.collections import PathCollection
 
 from fedscale.records import store
 from fedscale.regimes.ssdfl import formation
-from fedscale.report import networks
+from fedscale.report import html_report, networks
 from tests.engine.test_methods import config, finish, run
 
 
@@ -43,6 +43,11 @@ def test_figure_shows_every_device_coloured_by_cluster(place):
     right = figure.axes[1]
     assert list(right.lines[0].get_xdata()) == list(range(1, len(right.lines[0].get_xdata()) + 1))
     assert right.lines[2].get_xdata().tolist() == [chosen["S"]]
+
+
+def test_html_report_includes_runs_without_rounds(place):
+    runs = html_report.sweep(place, "tiny")["runs"]
+    assert len(runs) == 5 and all(run["network"]["links"] for run in runs)
 
 
 def test_markers_show_optimizers(place):
