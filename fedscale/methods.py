@@ -189,7 +189,7 @@ _DEFINITIONS = {
     "fedadam": networks(regime=Server(), server=ServerAdam()),
     "fedyogi": networks(regime=Server(), server=ServerYogi()),
     "fedadagrad": networks(regime=Server(), server=ServerAdagrad()),
-    "fedbn": networks(regime=Server(), merge=FedBN(), backbone=MLP()),
+    "fedbn": networks(regime=Server(), merge=FedBN(), backbone=MLP(batch_norm=True)),
     "scaffold": sampling(local=Scaffold()),
     "feddyn": sampling(local=FedDyn(alpha=0.1)),
     "ditto": sampling(local=Ditto(lam=0.1)),

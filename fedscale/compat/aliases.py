@@ -16,7 +16,7 @@ from operator import attrgetter
 from types import CodeType, ModuleType
 from typing import Any
 
-from fedscale.compat.decorators import PACKAGE, backward_compatible, warn_once
+from fedscale.compat.decorators import PACKAGE, warn_once
 from fedscale.compat.locations import Location, current_location, parse_location, successors
 from fedscale.compat.renames import RENAMED_MODULES
 
@@ -177,26 +177,14 @@ NAMES |= {
     for name in names.split()
 }
 
-CALLS = {
-    "graphs.conductance:conductance": "conductance",
-    "records.loading:load": "load",
-    "records.reading:_runs": "records.runs",
-    "records.tables:write_columns": "records.write_columns",
-    "sweep.axes:Axis.__getattr__": "attribute",
-    "sweep.axes:Axis.__init__": "axis",
-    "sweep.ledger:Ledger.pack": "records.pack",
-    "sweep.options:run_command": "run_command",
-    "sweep.sweep:Request.__init__": "request",
-    "sweep.sweep:Sweep.__getattr__": "attribute",
-    "sweep.sweep:Sweep.__init__": "sweep",
-    "sweep.sweep:Sweep.run": "run_sweep",
-}
-
 
 def open_doors() -> None:
     """Install the import hook. An alias imports its target only when it is used."""
     if not any(isinstance(finder, Doors) for finder in sys.meta_path):
         sys.meta_path.insert(0, Doors())
+    for name, module in list(sys.modules.items()):  # modules imported before the hook
+        if name.startswith(f"{PACKAGE}."):
+            _with_old_names(module)
 
 
 class Doors(MetaPathFinder):
@@ -221,9 +209,8 @@ class Doors(MetaPathFinder):
         return ModuleSpec(fullname, _AliasLoader(), is_package=is_package)
 
 
-def _new_module(spec: ModuleSpec) -> ModuleType:
-    module = ModuleType(spec.name)
-    vars(module)["__getattr__"] = partial(attribute, spec.name.partition(".")[2])
+def _with_old_names(module: ModuleType) -> ModuleType:
+    vars(module).setdefault("__getattr__", partial(attribute, module.__name__.partition(".")[2]))
     return module
 
 
@@ -231,28 +218,14 @@ class _SourceLoader(SourceFileLoader):
     """Loads a current module, with a fallback `__getattr__` for the names it used to have."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        return _new_module(spec)
-
-    def exec_module(self, module: ModuleType) -> None:
-        super().exec_module(module)
-        if module.__name__ == "fedscale.part" and "called" not in vars(module.Part):
-            import_module("fedscale.compat.members").legacy_members(module.Part)
-        for place, adapter in CALLS.items():
-            home, _, path = place.partition(":")
-            if module.__name__ == f"{PACKAGE}.{home}":
-                cls, _, name = path.rpartition(".")
-                owner = getattr(module, cls, None) if cls else module
-                original = getattr(owner, name, None)
-                if original and not original.__code__.co_filename.endswith("ators.py"):
-                    adapter = adapter if "." in adapter else f"calls.{adapter}"
-                    setattr(owner, name, backward_compatible(adapter)(original))
+        return _with_old_names(ModuleType(spec.name))
 
 
 class _AliasLoader(Loader):
     """Creates an empty module that forwards every name to its current location."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        return _new_module(spec)
+        return _with_old_names(ModuleType(spec.name))
 
     def exec_module(self, module: ModuleType) -> None:
         pass

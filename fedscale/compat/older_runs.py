@@ -18,6 +18,7 @@ from fedscale.config.run import RunConfig, run_id_of
 from fedscale.identity.fingerprint import FORMER_LENGTH
 from fedscale.identity.source_hash import source_hash
 from fedscale.lazy import nx
+from fedscale.part import CORRECTED
 from fedscale.records import checkpoint, files, packs
 from fedscale.records.keys import LATER
 from fedscale.records.listing import LIVE, folder_of, look, without_overlaps
@@ -27,6 +28,7 @@ from fedscale.records.tables import joined, only, read_file
 CHANGED_DEFAULTS: tuple[tuple[str, Any, Any, tuple[str, ...]], ...] = (
     ("graph.connect", "allow", "bridge", ("ssdfl", "sdfl", "pdfl", "stc", "cstc", "tthf")),
     ("local.prompt_lr", 0.02, 0.001, ("fedopal", "fedopal_restat", "fedopal_gossip")),
+    ("merge.loops", 5, 50, ("pfpt", "pfpt_dec")),
     ("data.scale", "none", "standard", ()),
 )
 """Key, old default, current default, and the affected methods (empty for all methods).
@@ -52,26 +54,30 @@ def match_older_runs(
     missing = [run for run in planned if run.run_id not in stored_ids] if candidates else []
     by_source = bool(missing) and any(map(_has_source_hash, others["config"]))
     for run in missing:
-        for old_id, defaults in _older_ids(run, by_source):
+        for old_id, defaults, is_corrected in _older_ids(run, by_source):
             if old_id not in candidates:
                 continue
-            if _is_equivalent(run, defaults):
+            if not is_corrected and _is_equivalent(run, defaults):
                 with suppress(files.StoreError):  # a damaged run is trained again
                     _adopt(root, sweep, old_id, run)
                     adopted += 1
             else:
-                hints[" ".join(f"{key}={value}" for key, value in defaults.items())] += 1
+                hints[_hint(defaults, is_corrected)] += 1
             candidates.remove(old_id)
             break
-    messages = [
-        f"{count} stored run(s) differ only in a default that has changed; to reuse or resume "
-        f"them, add: {keys} (see docs/upgrading.md)"
-        for keys, count in hints.items()
-    ]
+    messages = [f"{n} stored run(s) {hint} (see docs/upgrading.md)" for hint, n in hints.items()]
     if adopted:
         packs.pack(root, sweep)
         messages.append(f"{adopted} stored run(s) with older run IDs are equivalent and are reused")
     return messages
+
+
+def _hint(defaults: dict[str, Any], is_corrected: bool) -> str:
+    keys = " ".join(f"{key}={value}" for key, value in defaults.items())
+    if not is_corrected:
+        return f"differ only in a default that has changed; to reuse or resume them, add: {keys}"
+    advice = f"; for their old defaults, add: {keys}" if keys else ""
+    return f"predate a correction that affects their results and are trained again{advice}"
 
 
 def _has_source_hash(config: str) -> bool:
@@ -79,21 +85,25 @@ def _has_source_hash(config: str) -> bool:
     return any(len(str(each.get("code", ""))) == FORMER_LENGTH for each in components)
 
 
-def _older_ids(run: RunConfig, by_source: bool) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the IDs that a run could have had, each with the old defaults that it assumes."""
+def _older_ids(run: RunConfig, by_source: bool) -> Iterator[tuple[str, dict[str, Any], bool]]:
+    """Yield a run's possible old IDs as (ID, old defaults, whether it predates a correction)."""
     content = run.content()
     changes = [
         (key, old)
         for key, old, current, methods in CHANGED_DEFAULTS
         if content.get(key) == current and (not methods or run.method in methods)
     ]
+    corrections = {key for key, value in content.items() if str(value).startswith(CORRECTED)}
     variants = [content, content | _source_hashes(run)] if by_source else [content]
     for count in range(len(changes) + 1):
         for defaults in map(dict, combinations(changes, count)):
             omitted = {key for key, value in defaults.items() if LATER.get(key) == value}
             for variant in variants:
                 settings = {k: v for k, v in (variant | defaults).items() if k not in omitted}
-                yield run_id_of(settings), defaults
+                yield run_id_of(settings), defaults, False
+                if corrections:
+                    uncorrected = {k: v for k, v in settings.items() if k not in corrections}
+                    yield run_id_of(uncorrected), defaults, True
 
 
 def _source_hashes(run: RunConfig) -> dict[str, str]:

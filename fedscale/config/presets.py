@@ -40,6 +40,16 @@ def check_method(method: str) -> None:
         raise ConfigError(f"method={method}: unknown method; {hint}`fedscale methods` lists all")
 
 
+def _check_scale(method: str, scale: str) -> None:
+    if scale not in scales():
+        raise ConfigError(f"scale={scale}: unknown scale; choose from {', '.join(scales())}")
+    if scale not in scales(method):
+        raise ConfigError(
+            f"scale={scale}: {method} trains a full model from scratch and has no such preset; "
+            f"choose from {', '.join(scales(method))}"
+        )
+
+
 @backward_compatible("calls.preset")
 def preset(
     method: str,
@@ -79,13 +89,7 @@ def preset(
                 f"(currently {method if key == 'method' else scale})"
             )
     check_method(method)
-    if scale not in scales():
-        raise ConfigError(f"scale={scale}: unknown scale; choose from {', '.join(scales())}")
-    if scale not in scales(method):
-        raise ConfigError(
-            f"scale={scale}: {method} trains a full model from scratch and has no such preset; "
-            f"choose from {', '.join(scales(method))}"
-        )
+    _check_scale(method, scale)
     chosen = METHODS[method]
     values: dict[str, Any] = {"backbone": DEFAULTS["backbone"]}
     for layer in (SCALES[chosen.family][scale], chosen.parts, chosen.at.get(scale, {})):

@@ -164,7 +164,7 @@ class RunConfig(Carried):
         for part in self.parts:
             asked(part.check, self)
             if part.origin and part.columns:
-                check_columns(part, type(self).model_fields)
+                check_columns(part, type(self).model_fields.keys() - OPTIONAL_SLOTS)
         observed = type(self.regime).observer is not Regime.observer
         if self.diagnostics and not (observed or self.merge.has_diagnostics):
             raise ValueError(
@@ -361,6 +361,7 @@ def build(
     Raises:
         ConfigError: names the key, its value and the remedy.
     """
+    droppable = [slot for slot in OPTIONAL_SLOTS if values.get(slot) is None and spare is not None]
     values, typed = _switch_optional_slots(values, typed, spare)
     parts = with_defaults(values)
     run_settings = {key: value for key, value in values.items() if key not in BASES}
@@ -381,7 +382,7 @@ def build(
     for slot, settings in by_slot.items():
         if settings:
             parts[slot] = _override(parts[slot], settings, spare)
-    for slot in OPTIONAL_SLOTS if spare is not None else ():
+    for slot in droppable:
         if slot in by_slot and not _is_supported(slot, parts):
             del parts[slot]  # its overrides are reported as spare below
     run = _validate(run_settings, parts, task)
@@ -447,7 +448,7 @@ def _switch_optional_slots(
             spare += ignored
         elif ignored:
             raise ConfigError(
-                f"{ignored[0]}={overrides[ignored[0]]}: has no effect with {selector}=none; remove one"
+                f"{ignored[0]}={overrides[ignored[0]]}: has no effect with {selector}=none"
             )
         overrides = {key: value for key, value in overrides.items() if key not in keys}
     return values, overrides

@@ -1,4 +1,4 @@
-"""Every kind of bad input: one line that names key, value and what is allowed; exit status 2."""
+"""Invalid input gives exit status 2 and one line with the key, the value and the remedy."""
 
 import re
 import subprocess
@@ -16,7 +16,7 @@ from tests.support import records
 
 @pytest.fixture(autouse=True)
 def no_cluster(monkeypatch, tmp_path):
-    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))  # tests beside these may have one
+    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))  # ignore clusters that other tests started
 
 
 BAD = {
@@ -330,21 +330,21 @@ def test_one_line_and_status_2(case, capsys):
 
 
 @pytest.mark.parametrize(
-    ("place", "flags", "says"),
+    ("place", "flags", "message"),
     [
-        (".", ["--sweep", "../s/runs"], "no sweep '../s/runs'.* there are s"),
-        (".", ["--sweep", "t"], "no sweep 't'.* there are s"),
+        (".", ["--sweep", "../s/runs"], "no sweep '../s/runs'.* available sweeps: s"),
+        (".", ["--sweep", "t"], "no sweep 't'.* available sweeps: s"),
         ("s", [], "give the one above it"),
     ],
 )
-def test_a_report_of_no_sweep_is_one_line(place, flags, says, tmp_path, capsys):
+def test_reporting_an_unknown_sweep_gives_one_line(place, flags, message, tmp_path, capsys):
     records.write(tmp_path, "s", records.config())
     assert run_command(cli, ["report", str(tmp_path / place), *flags]) == BAD_INPUT
     out, err = capsys.readouterr()
-    assert out == "" and err.count("\n") == 1 and re.search(says, err)
+    assert out == "" and err.count("\n") == 1 and re.search(message, err)
 
 
-def test_a_report_of_nothing_is_one_line(tmp_path, capsys):
+def test_reporting_a_missing_folder_gives_one_line(tmp_path, capsys):
     assert run_command(cli, ["report", str(tmp_path / "none")]) == BAD_INPUT
     out, err = capsys.readouterr()
     assert out == "" and err.count("\n") == 1 and "none" in err
@@ -373,11 +373,11 @@ def test_a_folder_of_this_machine_is_refused_on_a_cluster():
     check(1)
     check(3, results="s3://bucket/results")
     check(3, shared_path=True)
-    with pytest.raises(ConfigError, match=r"^results=results: .* may have 3 nodes; allowed: a URI"):
+    with pytest.raises(ConfigError, match=r"^results=results: .* may have 3 nodes; use a URI"):
         check(3)
 
 
-def test_where_nothing_can_be_printed_is_one_line():
+def test_a_full_output_device_gives_one_line():
     code = "from fedscale.cli import main; main()"
     with open("/dev/full", "w") as full:
         done = subprocess.run(
@@ -393,7 +393,7 @@ SMALL = ("data.train_size=10", "data.test_size=10")
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "message"),
     [
         (("ssdfl", "data.clients=4", "graph.name=complete", *SMALL), "data.labels_per_client=3"),
         (("fedpft", *SMALL), "head.name=fedpft: needs more than 10 images"),
@@ -412,30 +412,30 @@ SMALL = ("data.train_size=10", "data.test_size=10")
         (("dfrost", "workers=0", "--results", "gs:///"), "gs:///"),
     ],
 )
-def test_what_a_hostile_tester_found_is_one_line(words, said, capsys):
+def test_unusual_invalid_input_gives_one_line(words, message, capsys):
     assert run_command(cli, ["run", *words]) == 2
     err = capsys.readouterr().err
-    assert said in err and err.startswith("error: ") and err.count("\n") == 1
+    assert message in err and err.startswith("error: ") and err.count("\n") == 1
 
 
 def test_num_samples_without_a_search_is_refused(capsys):
     assert run_command(cli, ["sweep", "dfrost", "--num-samples", "5", "--dry-run"]) == 2
-    assert "--num-samples 5: counts the suggestions of --search optuna" in capsys.readouterr().err
+    assert "--num-samples 5: applies only to searches" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "message"),
     [
         (("dpsgd_pt", "merge.epsilon=0.01..1"), "epsilon belongs to merge.name=ot"),
-        (("dfrost", "merge.epsilon=0.1..inf"), "merge.epsilon=0.1..inf: allowed: LOW..HIGH"),
+        (("dfrost", "merge.epsilon=0.1..inf"), "merge.epsilon=0.1..inf: invalid range"),
         (("dfrost", "merge.epsilon=-1..1"), "merge.epsilon=-1: input should be greater than 0"),
         (("dfrost", "merge.epsilon=0.1..1", "regime.tau_a=2"), "regime.tau_a=2"),
     ],
 )
-def test_a_search_over_what_its_method_lacks_is_one_line(words, said, capsys):
+def test_an_invalid_search_space_gives_one_line(words, message, capsys):
     assert run_command(cli, ["sweep", *words, "--search", "optuna", "--dry-run"]) == BAD_INPUT
     err = capsys.readouterr().err
-    assert said in err and err.count("\n") == 1
+    assert message in err and err.count("\n") == 1
 
 
 def test_a_closed_standard_output_is_no_traceback(monkeypatch):

@@ -1,8 +1,9 @@
-"""Configurations as values: identity, overrides, layout; and that every choice is implemented."""
+"""Run configurations: run IDs, overrides, worker layout and the available components."""
 
 import json
 import subprocess
 import sys
+from functools import cache
 from typing import Literal, get_args, get_origin
 
 import pytest
@@ -20,7 +21,7 @@ from fedscale.config import (
     parse_overrides,
     preset,
 )
-from fedscale.config.settings import choices
+from fedscale.config.settings import choices, find
 from fedscale.data import catalogue
 from fedscale.engine.problems import load_problem
 from fedscale.local.base import Train
@@ -39,10 +40,10 @@ def test_presets_are_valid_and_survive_json(method, scale):
     tree = json.loads(c.json_text())
     for slot, base in BASES.items():
         part = getattr(c, slot)
-        own = {base.selector: part.key, **part.model_dump()} if part else None
+        expected = {base.selector: part.key, **part.model_dump()} if part else None
         if part and part.correction:
-            own["code"] = f"corrected: {part.correction}"
-        assert tree.get(slot) == own
+            expected["code"] = f"corrected: {part.correction}"
+        assert tree.get(slot) == expected
 
 
 def test_paper_scale_is_the_papers():
@@ -61,14 +62,14 @@ def test_paper_scale_is_the_papers():
 
 
 def test_choices_are_the_implementations():
-    assert set(choices(BASES["backbone"])) == {*KNOWN, "cnn", "mlp", "lstm"}
+    assert set(choices(BASES["backbone"])) == {*KNOWN, "cnn", "mlp", "lstm", "linear"}
     assert set(METHODS) >= {"dfrost", "davg_adam_pt", "dfedavgm_pt", "dpsgd_pt"}
     assert preset("dfrost").data.name in catalogue.CATALOGUE
     for slot, base in BASES.items():
         assert all(kind.slot == slot for kind in choices(base).values())
 
 
-def test_run_id_is_the_run_not_its_layout():
+def test_run_id_ignores_the_worker_layout():
     c = preset("dfrost", "paper")
     for layout in ({"workers": 2}, {"clients_per_worker": 5}, {"gpus_per_worker": 0}):
         assert c.replace(layout).run_id == c.run_id
@@ -90,7 +91,7 @@ def test_leaves_are_typed_and_never_none():
     assert RunConfig().content() == preset("dfrost", "paper").content()
 
 
-def test_words_and_values_mean_the_same():
+def test_string_and_typed_overrides_are_equivalent():
     typed = preset("dfrost", "offline", rounds=6, **{"merge.epsilon": 0.1, "graph.resample": False})
     words = parse_overrides(["rounds=6", "merge.epsilon=1e-1", "graph.resample=false"])
     assert preset("dfrost", "offline", words) == typed
@@ -110,8 +111,8 @@ EXAMPLES = {  # where neither the type nor the default says what else is allowed
 }
 
 
-def others(key, kind, name, value):
-    """Values of a setting that are not the present one."""
+def other_values(key, kind, name, value):
+    """Return candidate values of a setting that differ from the current one."""
     annotation = kind.model_fields[name].annotation
     if get_origin(annotation) is Literal:
         return [each for each in get_args(annotation) if each != value]
@@ -129,31 +130,36 @@ ONE_VALUE = [("mixed", "carry"), ("tthf", "tau_r"), ("d2", "prompt_lr")]
 ONE_VALUE += [("text", "start"), ("aligned", "start")]
 ONE_VALUE += [(name, "head") for name in ("ntk", "dense", "coboosting")]
 SHARED = ("dirichlet", "extreme", "iid", "labels_per_client")
-ONE_VALUE += [(name, key) for name in SHARED for key in ("label", "scale", "text")]  # of own tables
+ONE_VALUE += [(name, key) for name in SHARED for key in ("label", "scale", "text")]  # custom data
 ONE_VALUE += [(name, "connect") for name in IN_ONE_PIECE]
-"""Settings of a base that one of its parts cannot change."""
+"""Inherited settings for which a component accepts only one value."""
 NEEDS = {
     "mlp": {"backbone.train": "lora"},
     "products": {"backbone.name": "mlp", "backbone.train": "lora"},
     **{name: {"diagnostics": True} for name in ("cstc", "sdfl", "pdfl", "stc")},
 }
-"""What a part's other settings stand on."""
+"""Overrides that a component needs before its other settings apply."""
 
 SETTINGS = [
     (slot, name, setting)
     for slot, base in BASES.items()
     for name, kind in choices(base).items()
     for setting in kind.model_fields
-    if setting not in (*kind.derived, "sha256", "label", "scale")  # of users' data: own tests
-    and name not in ("natural", "lstm")  # need data of one's own: own tests
+    if setting not in (*kind.derived, "sha256", "label", "scale")  # tested with custom data
+    and name not in ("natural", "lstm")  # tested with custom data
     and (name, setting) not in ONE_VALUE
 ]
 
 
-def holding(slot, name):
-    """Yield runs that have a part in a slot: of methods, and of methods given this part."""
+@cache
+def all_presets():
+    return [preset(method) for method in METHODS]
+
+
+def configs_using(slot, name):
+    """Yield configurations that use a component: presets first, then modified presets."""
     base = BASES[slot]
-    runs = [preset(method) for method in METHODS]
+    runs = all_presets()
     yield from (c for c in runs if getattr(getattr(c, slot), "key", "") == name)
     for c in runs:
         try:
@@ -165,11 +171,11 @@ def holding(slot, name):
 @pytest.mark.parametrize(
     ("slot", "name", "setting"), SETTINGS, ids=["-".join(each) for each in SETTINGS]
 )
-def test_every_setting_is_part_of_the_runs_name(slot, name, setting):
+def test_every_component_setting_changes_the_run_id(slot, name, setting):
     key = f"{slot}.{setting}"
-    for c in holding(slot, name):
+    for c in configs_using(slot, name):
         part = getattr(c, slot)
-        for value in others(key, type(part), setting, getattr(part, setting)):
+        for value in other_values(key, type(part), setting, getattr(part, setting)):
             try:
                 changed = c.replace({key: value})
             except ConfigError:
@@ -180,7 +186,7 @@ def test_every_setting_is_part_of_the_runs_name(slot, name, setting):
     pytest.fail(f"{key}: no other value was allowed")
 
 
-def test_what_stands_beside_the_parts_is_part_of_the_name_but_for_labels_and_layout():
+def test_run_settings_change_the_run_id_except_labels_and_layout():
     c = preset("dfrost")
     changes = {
         "method": "davg_adam_pt",
@@ -212,13 +218,17 @@ EMPTY = {
         "graph": "graph.degree=3",
     },
 }
-"""Method → slots that its runs have no use for, each with a setting that it could have."""
+"""Method → its unused slots, each with an example setting."""
 
 
 @pytest.mark.parametrize("method", EMPTY)
-def test_runs_cannot_differ_in_a_slot_without_use(method):
+def test_settings_of_unused_slots_are_rejected(method):
     c = preset(method)
-    assert {slot for slot in BASES if getattr(c, slot) is None} == {*EMPTY[method], "metric"}
+    assert {slot for slot in BASES if getattr(c, slot) is None} == {
+        *EMPTY[method],
+        "metric",
+        "server",
+    }
     for slot, word in EMPTY[method].items():
         with pytest.raises(ConfigError, match=f"^{word}: a run with .* has no use for {slot}$"):
             c.replace(parse_overrides([word]))
@@ -248,7 +258,7 @@ def test_ten_thousand_runs_are_planned_without_torch_or_ray():
     assert done.stdout.split() == ["10000"]
 
 
-@settings(deadline=None, max_examples=50)
+@settings(deadline=None, derandomize=True, max_examples=50)
 @given(clients=st.integers(4, 60), workers=st.integers(0, 60))
 def test_blocks_cover_all_clients_once(clients, workers):
     keys = {"data.clients": clients, "graph.name": "ring", "workers": workers}
@@ -261,7 +271,7 @@ def test_blocks_cover_all_clients_once(clients, workers):
     assert len(blocks) == max(workers, 1) and min(map(len, blocks)) >= 1
 
 
-@settings(deadline=None, max_examples=50)
+@settings(deadline=None, derandomize=True, max_examples=50)
 @given(per=st.integers(1, 60), clients=st.integers(4, 60))
 def test_clients_per_worker_bounds_every_block(per, clients):
     keys = {"data.clients": clients, "graph.name": "ring", "clients_per_worker": per}
@@ -291,7 +301,7 @@ def test_gpu_shares_pack(asked, given):
     assert gpu_share(asked) == pytest.approx(given, abs=1e-12)
 
 
-def test_a_zero_has_one_name():
+def test_negative_zero_gives_the_same_run_id():
     assert (
         preset("fedopal", **{"head.lam": -0.0}).run_id
         == preset("fedopal", **{"head.lam": 0}).run_id
@@ -300,8 +310,8 @@ def test_a_zero_has_one_name():
     assert preset("dfrost", "offline", keys).clients_per_worker == "1000000"
 
 
-def test_a_run_is_named_by_what_its_weights_are(tmp_path, monkeypatch):
-    """Not by where the file lies: the records of the file before are not those of this one."""
+def test_run_id_depends_on_the_contents_of_a_weights_file(tmp_path, monkeypatch):
+    """The file's path does not matter, but replacing its contents gives a new run."""
     monkeypatch.chdir(tmp_path)
     one, two = tmp_path / "one.safetensors", tmp_path / "two.safetensors"
     one.write_bytes(b"weights")
@@ -312,9 +322,11 @@ def test_a_run_is_named_by_what_its_weights_are(tmp_path, monkeypatch):
     one.write_bytes(b"others!")
     changed = preset("dfrost", **{"backbone.weights": str(one)})
     assert changed.run_id != config.run_id
-    # What was made before says what it was made with, here and on a machine without the file.
+    # An existing configuration keeps the hash, even on a machine without the file.
     assert from_json(config.json_text()) == config
-    with pytest.raises(ConfigError, match=r"backbone\.weights=.*not the file of backbone\.sha256"):
+    with pytest.raises(
+        ConfigError, match=r"backbone\.weights=.*no longer matches backbone\.sha256"
+    ):
         load_problem(config)
     assert config.replace({"seed": 1}).backbone == config.backbone
     assert config.replace({"backbone.weights": "random"}).backbone.sha256 == ""
@@ -347,16 +359,18 @@ def test_a_degree_takes_the_place_of_a_probability():
 
 @pytest.mark.filterwarnings("ignore:.*has no use for:FutureWarning")
 @pytest.mark.parametrize("method", METHODS)
-def test_a_setting_typed_as_it_is_changes_nothing(method):
+def test_overriding_with_the_default_changes_nothing(method):
     run = preset(method)
-    told = ["method", "scale", "merge.code"]  # a degree would decide the probability of links
-    told += ["graph.degree"] * (run.graph is not None and run.graph.display_name == "erdos_renyi")
+    skipped = ["method", "scale", "merge.code"]  # a degree would decide the probability of links
+    skipped += ["graph.degree"] * (
+        run.graph is not None and run.graph.display_name == "erdos_renyi"
+    )
     for key, value in run.flat().items():
-        if key not in told and value is not None:
+        if key not in skipped and value is not None:
             assert preset(method, overrides={key: value}) == run, key
 
 
-def test_what_a_method_says_of_a_part_holds_for_the_same_part():
+def test_preset_settings_apply_while_the_component_class_is_unchanged():
     def rate(**changes):
         return preset("fedopal", overrides=changes).local.prompt_lr
 
@@ -365,7 +379,7 @@ def test_what_a_method_says_of_a_part_holds_for_the_same_part():
     assert rate(**{"local.name": "train"}) == 0.02
 
 
-def test_a_part_with_a_mu_of_its_own_stays():
+def test_setting_mu_keeps_a_custom_component():
     class Pulled(Train):
         mu: float = 0.5
 
@@ -377,3 +391,28 @@ def test_a_part_with_a_mu_of_its_own_stays():
         assert (type(changed.local), changed.local.mu) == (type(run.local), 0.1)
     everything = preset("fedopal", overrides={"local.on": "all"}).replace({"local.mu": 0.3})
     assert everything.local.on == "all"
+
+
+def test_standard_task_names_are_aliases_of_the_stored_ones(tmp_path):
+    assert preset("fedavg", **{"task.name": "classification"}).run_id == preset("fedavg").run_id
+    table = tmp_path / "table.csv"
+    table.write_text("x,label\n" + "".join(f"{n % 7},{n % 11}\n" for n in range(110)))
+    keys = {"data.name": str(table), "data.clients": 2, "backbone.name": "mlp"}
+    regression = preset("fedavg", **keys, **{"task.name": "regression"})
+    assert regression.run_id == preset("fedavg", **keys, task="numbers").run_id
+    assert regression.run_id != preset("fedavg", **keys).run_id
+    assert find(BASES["task"], "causal_lm") is find(BASES["task"], "tokens")
+
+
+@pytest.mark.parametrize(
+    ("key", "closest"),
+    [
+        ("epsilon", "merge.epsilon"),
+        ("locl.lr", "local.lr"),
+        ("local.epoch", "local.epochs"),
+        ("zzz", r"\S+"),
+    ],
+)
+def test_an_unknown_key_suggests_the_closest_three(key, closest):
+    with pytest.raises(ConfigError, match=rf"did you mean {closest}\? Other close keys: \S+, \S+$"):
+        preset("dfrost", **{key: 1})

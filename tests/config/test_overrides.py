@@ -1,4 +1,4 @@
-"""What people type and paste on a command line is taken as meant, or one line says what to type."""
+"""Pasted command-line arguments are parsed as intended, or rejected with a hint."""
 
 import pytest
 
@@ -35,31 +35,31 @@ LIST = {"local.lr": "0.1,0.2"}
         (["merge.name=my–own.py:X"], {"merge.name": "my–own.py:X"}),
     ],
 )
-def test_what_is_meant_is_taken(words, settings):
+def test_pasted_settings_are_normalized(words, settings):
     assert parse_overrides(words) == settings
 
 
 @pytest.mark.parametrize(
     "word, advice",
     [
-        ("lr=0.1", "type local.lr=0.1"),
-        ("data=photos", "type data.name=photos"),
-        ("backbone=net.py:make", "type backbone.name=net.py:make"),
-        ("seeds=0,1,2", "type --seeds 0,1,2"),
+        ("lr=0.1", "use local.lr=0.1"),
+        ("data=photos", "use data.name=photos"),
+        ("backbone=net.py:make", "use backbone.name=net.py:make"),
+        ("seeds=0,1,2", "use --seeds 0,1,2"),
         ("Local.LR=0.1", "did you mean local.lr?"),
-        ("local.lr:0.1", "type local.lr=0.1"),
-        ("dpsgd", "as fedavg,dpsgd"),
-        ("1", "as --seeds 0,1,2"),
-        ("mine.yaml", "settings are typed"),
+        ("local.lr:0.1", "use local.lr=0.1"),
+        ("dpsgd", "as in fedavg,dpsgd"),
+        ("1", "as in --seeds 0,1,2"),
+        ("mine.yaml", "configuration files are not supported"),
     ],
 )
-def test_the_rest_says_what_to_type(word, advice):
+def test_malformed_settings_get_a_hint(word, advice):
     with pytest.raises(ConfigError) as error:
         parse_overrides([word])
     assert advice in str(error.value)
 
 
-def test_a_folder_may_be_called_anything(tmp_path, monkeypatch):
+def test_existing_paths_are_taken_literally(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in ("“new”, and old", "[1]", "a–b"):
         (tmp_path / name).mkdir()
@@ -75,7 +75,7 @@ def test_methods_as_people_write_them():
             check_method(name)
 
 
-def test_dashes_that_an_editor_made():
+def test_typographic_dashes_in_flags_are_accepted():
     assert [plain_flag(word) for word in ("—dry-run", "–seeds", "––seeds", "–-fresh")] == [
         "--dry-run",
         "--seeds",
@@ -105,7 +105,7 @@ def test_other_seeds_are_refused(typed):
         Seeds().convert(typed, None, None)
 
 
-def test_a_number_of_seeds_is_told_to_be_a_seed(tmp_path):
+def test_a_seed_that_looks_like_a_count_gets_a_note(tmp_path):
     def notes(typed):
         sweep, fixed = sweep_of("fedavg", [])
         flags = {"scale": "offline", "search": "grid", "num_samples": None, "address": "local"}
@@ -113,7 +113,7 @@ def test_a_number_of_seeds_is_told_to_be_a_seed(tmp_path):
         request = sweep.request(fixed, seeds=seeds, results=str(tmp_path), **flags)
         return Plan.make(sweep, request).notes
 
-    assert notes("5") == ("--seeds 5 is seed 5 alone; for 5 seeds type --seeds 0-4",)
+    assert notes("5") == ("--seeds 5 runs only seed 5; for 5 seeds use --seeds 0-4",)
     assert notes("1") == notes("42") == notes("5-6") == ()
 
 
@@ -127,13 +127,15 @@ def test_a_number_of_seeds_is_told_to_be_a_seed(tmp_path):
         ("merge.epsilon=1,2", ""),
     ],
 )
-def test_a_run_of_several_values_is_told_to_be_a_sweep(word, command, capsys):
+def test_a_run_with_several_values_suggests_a_sweep(word, command, capsys):
     assert run_command(cli, ["run", "fedavg", word]) == BAD_INPUT
     error = capsys.readouterr().err
     assert error.count("\n") == 1
-    assert error.endswith(f" values type {command}\n") if command else "sweep" not in error
+    assert error.endswith(f" values, run {command}\n") if command else "sweep" not in error
 
 
-def test_seeds_of_a_run_say_what_to_type(capsys):
+def test_the_seeds_flag_on_a_run_gets_a_hint(capsys):
     assert run_command(cli, ["run", "fedavg", "--seeds", "0,1"]) == BAD_INPUT
-    assert capsys.readouterr().err.endswith("; a run takes seed=0, a sweep --seeds 0,1,2\n")
+    assert capsys.readouterr().err.endswith(
+        "; use seed=0 for a run and --seeds 0,1,2 for a sweep\n"
+    )

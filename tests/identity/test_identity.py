@@ -1,4 +1,4 @@
-"""What names a run: all code and values that its parts can reach, and nothing else."""
+"""Run IDs depend on all code and values reachable from custom components, and nothing else."""
 
 import copy
 import importlib
@@ -118,7 +118,7 @@ def unused(values): return 0
 LATER = "STEP = 1\ndef shifted(values): return values + STEP\nOTHER = 1\n"
 FILES = {"study.py": STUDY, "helpers.py": HELPERS, "later.py": LATER}
 
-COUNT = [
+RELEVANT_EDITS = [
     ("study.py", "RATE, SPARE, ROOM = 0.5", "RATE, SPARE, ROOM = 0.6"),
     ("study.py", '{"b", "a", "c"}', '{"b", "a", "d"}'),
     ("study.py", "np.arange(6.0)[::2]", "np.arange(6.0)[::-2]"),
@@ -143,7 +143,7 @@ COUNT = [
     ("later.py", "STEP = 1", "STEP = 1.0"),
     ("later.py", "values + STEP", "values - STEP"),
 ]
-SAME = [
+IRRELEVANT_EDITS = [
     ("study.py", "SPARE, ROOM = 0.5, 1", "SPARE, ROOM = 0.5, 2"),
     ("study.py", "def spare():\n    return 1", "def spare():\n    return 2"),
     ("study.py", '    """Of a test."""\n', ""),
@@ -167,23 +167,23 @@ def write(folder, files=FILES, old="", new="", where=""):
     return folder
 
 
-def name_of(folder):
+def run_id_in(folder):
     return fs.preset("dpsgd_pt", **{"merge.name": f"{folder}/study.py:Mine"}).run_id
 
 
 @pytest.fixture(scope="module")
-def right(tmp_path_factory):
-    return name_of(write(tmp_path_factory.mktemp("right")))
+def reference_id(tmp_path_factory):
+    return run_id_in(write(tmp_path_factory.mktemp("right")))
 
 
-@pytest.mark.parametrize("where, old, new", COUNT, ids=lambda value: value[:30])
-def test_what_can_be_reached_is_in_the_name(where, old, new, right, tmp_path):
-    assert name_of(write(tmp_path, FILES, old, new, where)) != right
+@pytest.mark.parametrize("where, old, new", RELEVANT_EDITS, ids=lambda value: value[:30])
+def test_editing_reachable_code_changes_the_run_id(where, old, new, reference_id, tmp_path):
+    assert run_id_in(write(tmp_path, FILES, old, new, where)) != reference_id
 
 
-@pytest.mark.parametrize("where, old, new", SAME, ids=lambda value: value[:30])
-def test_nothing_else_is_in_the_name(where, old, new, right, tmp_path):
-    assert name_of(write(tmp_path, FILES, old, new, where)) == right
+@pytest.mark.parametrize("where, old, new", IRRELEVANT_EDITS, ids=lambda value: value[:30])
+def test_other_edits_keep_the_run_id(where, old, new, reference_id, tmp_path):
+    assert run_id_in(write(tmp_path, FILES, old, new, where)) == reference_id
 
 
 def python(*words, cwd, **more):
@@ -220,15 +220,17 @@ for cell in open("study.py").read().split("\\n\\n\\n"):
 GIVEN = "import study, fedscale as fs; print(fs.preset('dpsgd_pt', merge=study.Mine()).run_id)"
 
 
-def test_the_name_is_the_same_in_every_process_and_place(right, tmp_path):
+def test_run_id_is_independent_of_process_and_folder(reference_id, tmp_path):
     folder = write(tmp_path / "a folder")
-    assert python("study.py", cwd=folder, PYTHONHASHSEED="3") == right
-    assert python("-O", "study.py", cwd=folder, PYTHONHASHSEED="4") == right
-    assert python("-c", GIVEN, cwd=folder) == right
-    assert python("-c", CELLS, cwd=folder, IPYTHONDIR=str(tmp_path)).splitlines()[-1] == right
+    assert python("study.py", cwd=folder, PYTHONHASHSEED="3") == reference_id
+    assert python("-O", "study.py", cwd=folder, PYTHONHASHSEED="4") == reference_id
+    assert python("-c", GIVEN, cwd=folder) == reference_id
+    assert (
+        python("-c", CELLS, cwd=folder, IPYTHONDIR=str(tmp_path)).splitlines()[-1] == reference_id
+    )
 
 
-def test_classes_of_every_base_have_one_name_in_all_processes(tmp_path):
+def test_subclasses_of_every_component_hash_reproducibly(tmp_path):
     names = [python("-c", BASES, cwd=tmp_path, PYTHONHASHSEED=seed) for seed in "12"]
     assert names[0] == names[1] and len({*names[0].splitlines()}) >= 70
 
@@ -272,8 +274,8 @@ LIB = {
 }
 
 
-def test_all_of_a_users_modules_travel(tmp_path):
-    """To a machine that has none of the files: modules in a circle, and those imported late."""
+def test_user_modules_are_serialized_by_value(tmp_path):
+    """Circular and function-level imports work in a process that has none of the files."""
     for name, text in {
         **{f"lib/{name}": text for name, text in LIB.items()},
         "far.py": FAR,
@@ -293,14 +295,17 @@ def test_all_of_a_users_modules_travel(tmp_path):
     assert python("-c", ARRIVES, cwd=tmp_path).splitlines() == [f"{name} {name} True", loss]
 
 
-def test_files_of_one_name_in_two_folders_are_two(tmp_path, right):
+def test_same_named_modules_in_two_folders_stay_separate(tmp_path, reference_id):
     folders = [
         write(tmp_path / "a"),
         write(tmp_path / "b", FILES, "mean(0)", "sum(0)", "helpers.py"),
     ]
-    assert [name_of(folder) == right for folder in (*folders, *folders)] == [True, False] * 2
+    assert [run_id_in(folder) == reference_id for folder in (*folders, *folders)] == [
+        True,
+        False,
+    ] * 2
     write(folders[1], FILES, "STEP = 1", "STEP = 2", "later.py")
-    assert name_of(folders[0]) == right != name_of(folders[1])
+    assert run_id_in(folders[0]) == reference_id != run_id_in(folders[1])
 
 
 PLAIN = st.none() | st.booleans() | st.integers(-3, 3) | st.floats() | st.text(max_size=2)
@@ -320,30 +325,30 @@ def hashed(value):
     return Walk().hash([value])
 
 
-def told(value):
-    """What a value is, in words: types too, sets in one order."""
+def describe(value):
+    """Describe a value with its types, and with sets sorted."""
     if isinstance(value, np.ndarray):
-        return f"{value.dtype}{value.shape}{told(value.tolist())}"
+        return f"{value.dtype}{value.shape}{describe(value.tolist())}"
     if isinstance(value, dict):
-        return f"{{{[(told(k), told(v)) for k, v in value.items()]}}}"
+        return f"{{{[(describe(k), describe(v)) for k, v in value.items()]}}}"
     if isinstance(value, frozenset):
-        return f"set{sorted(map(told, value))}"
+        return f"set{sorted(map(describe, value))}"
     if isinstance(value, list | tuple):
-        return f"{type(value)}{list(map(told, value))}"
+        return f"{type(value)}{list(map(describe, value))}"
     return f"{type(value)}{value!r}"
 
 
 @settings(max_examples=150, derandomize=True, deadline=None)
 @given(VALUES, VALUES)
-def test_values_count_by_what_is_in_them(value, other):
+def test_values_are_hashed_by_content(value, other):
     assert (
         hashed(value) == hashed(copy.deepcopy(value)) == hashed(pickle.loads(pickle.dumps(value)))
     )
     assert hashed([value, value]) == hashed([value, copy.deepcopy(value)])
-    assert (hashed(value) == hashed(other)) == (told(value) == told(other))
+    assert (hashed(value) == hashed(other)) == (describe(value) == describe(other))
 
 
-def test_values_in_circles():
+def test_cyclic_values():
     def ring(count, last):
         first = here = []
         for _ in range(count - 1):
@@ -353,7 +358,7 @@ def test_values_in_circles():
         here += last
         return first
 
-    assert hashed(ring(1, [])) == hashed(ring(1, [])) == hashed(ring(4, []))  # no path tells
+    assert hashed(ring(1, [])) == hashed(ring(1, [])) == hashed(ring(4, []))  # indistinguishable
     assert len({hashed(ring(n, [1])) for n in (1, 2, 3)}) == 3
 
 
@@ -377,12 +382,12 @@ def network(change=lambda module: None):
     ],
     ids=["frozen", "weights", "mode", "buffer", "setting", "hook"],
 )
-def test_networks_count_by_what_they_do(change):
+def test_model_changes_alter_the_run_id(change):
     names = [fs.preset("fedavg", backbone=network(*more)).run_id for more in ((), (), (change,))]
     assert names[0] == names[1] != names[2]
 
 
-def test_a_worker_makes_a_learner_for_every_network_of_one_name():
+def test_a_worker_reuses_its_learner_only_for_an_identical_model():
     worker, learners = ClientWorker(), []
     for net in (network(), network(), network(lambda module: module[1].requires_grad_(False))):
         keys = {"data.clients": 2, "data.train_size": 20, "data.test_size": 10}
@@ -408,7 +413,7 @@ class Counts(fs.Merge):
         return near.each(rated)
 
 
-def test_a_run_keeps_its_name_whatever_it_changes(monkeypatch):
+def test_globals_modified_by_a_run_keep_its_id(monkeypatch):
     small = {"data.train_size": 40, "data.test_size": 20, "local.epochs": 1, "rounds": 1}
     run = fs.preset("dpsgd_pt", merge=Counts(), **small)
     assert fs.run(run).summary["run_id"] == run.run_id and COUNTER
@@ -420,7 +425,7 @@ def test_a_run_keeps_its_name_whatever_it_changes(monkeypatch):
     assert fs.preset("dpsgd_pt", merge=Counts(), **small).run_id != run.run_id
 
 
-def test_a_module_that_is_loaded_again_is_another(tmp_path, monkeypatch):
+def test_reloading_an_edited_module_changes_the_run_id(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(write(tmp_path, {"reloaded.py": "def mean(v): return v.mean(0)\n"}))
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     reloaded = importlib.import_module("reloaded")
@@ -436,7 +441,7 @@ def test_a_module_that_is_loaded_again_is_another(tmp_path, monkeypatch):
     assert fs.preset("dpsgd_pt", merge=Own()).run_id != before
 
 
-def test_what_cannot_be_named_is_said_once(caplog):
+def test_an_unhashable_value_is_reported_once(caplog):
     stream = open(__file__)  # noqa: SIM115
     log = logging.getLogger("quiet")
 
@@ -446,20 +451,22 @@ def test_what_cannot_be_named_is_said_once(caplog):
 
     with stream, caplog.at_level(logging.WARNING):
         names = {fs.preset("dpsgd_pt", merge=Own()).run_id for _ in range(3)}
-    (line,) = [each.getMessage() for each in caplog.records if "cannot tell" in each.getMessage()]
+    (line,) = [
+        each.getMessage() for each in caplog.records if "cannot be hashed" in each.getMessage()
+    ]
     assert len(names) == 1 and "stream of" in line and "TextIOWrapper" in line
 
 
-def test_a_plan_looks_once_at_every_class(monkeypatch):
-    looks = []
+def test_planning_fingerprints_each_class_once(monkeypatch):
+    walks = []
     real = fingerprint.Walk
-    monkeypatch.setattr(fingerprint, "Walk", lambda: looks.append(0) or real())
+    monkeypatch.setattr(fingerprint, "Walk", lambda: walks.append(0) or real())
     sweep = fs.Sweep("dpsgd_pt", merge=Counts(), seeds=50)
     assert len(Plan.make(sweep, Request(seeds=sweep.seeds)).grid) == 50
-    assert len(looks) == 1
+    assert len(walks) == 1
 
 
-FORMER = {
+RELEASED_IDS = {
     "dfrost paper": "dfrost-s0-62ce0f15add4",
     "dfrost offline": "dfrost-s0-3d107ab97289",
     "davg_adam_pt paper": "davg_adam_pt-s0-aca86877d3d9",
@@ -471,8 +478,8 @@ FORMER = {
 }
 
 
-def test_runs_of_the_packages_parts_are_called_as_ever():
-    assert {name: fs.preset(*name.split()).run_id for name in FORMER} == FORMER
+def test_builtin_run_ids_are_unchanged():
+    assert {name: fs.preset(*name.split()).run_id for name in RELEASED_IDS} == RELEASED_IDS
     faster = fs.preset("fedopal", **{"local.prompt_lr": 0.02})
     assert faster.run_id == "fedopal-s0-b1c2440487e8"
     plain = fs.preset("ssdfl", "paper", **{"graph.connect": "allow"})

@@ -1,4 +1,4 @@
-"""A user's files beside a script hide nothing of the package's, nor are they hidden by it."""
+"""User files next to a script neither shadow fedscale's imports nor are shadowed by them."""
 
 import subprocess
 import sys
@@ -15,7 +15,7 @@ def python(folder, code):
     return done.stdout
 
 
-def test_an_analysis_of_one_s_own_beside_a_sweep(tmp_path):
+def test_a_user_file_named_analysis_is_not_imported(tmp_path):
     records.write_sweep(tmp_path / "results", epsilons=(0.1, 1.0))
     (tmp_path / "analysis.py").write_text("raise SystemExit('it is mine')\n")
     code = """
@@ -29,7 +29,7 @@ cli(["report"])
     assert "results/figures/eps.png" in python(tmp_path, code)
 
 
-def test_the_earlier_place_of_the_figures(tmp_path):
+def test_the_analysis_package_merges_with_a_user_folder(tmp_path):
     (tmp_path / "analysis").mkdir()
     (tmp_path / "analysis" / "mine.py").write_text("x = 'mine'\n")
     code = """
@@ -44,7 +44,7 @@ print(mine.x, len(claims.load()) > 40)
     assert python(tmp_path, code) == "mine True\n"
 
 
-def test_libraries_get_python_s_own_modules_and_the_file_that_hides_one_is_named(tmp_path):
+def test_libraries_bypass_files_that_shadow_standard_modules(tmp_path):
     for name in ("random", "types", "queue", "data", "analysis", "sweeps", "metrics", "code"):
         (tmp_path / f"{name}.py").write_text(f"mine = {name!r}\n")
     code = """
@@ -60,5 +60,5 @@ print(code.mine, data.mine, metrics.mine, numpy.random.default_rng(0).integers(9
     go = [sys.executable, "-B", "go.py"]
     done = subprocess.run(go, cwd=tmp_path, capture_output=True, text=True)
     assert done.stdout == "code data metrics 7\n", done.stderr
-    assert "random.py has the name of a module of Python's own" in done.stderr
+    assert "random.py shadows the standard module" in done.stderr
     assert "types.py" in done.stderr and "code.py" not in done.stderr

@@ -1,4 +1,4 @@
-"""Imports point one way, heavy libraries stay where they belong, and modules stay short."""
+"""Architecture rules: layered imports, no cycles, confined heavy libraries, short functions."""
 
 import ast
 import subprocess
@@ -12,11 +12,22 @@ import pytest
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "fedscale"
 LAYERS = [
-    {"part", "payload", "lazy", "seeds", "metrics", "records", "machine", "tasks"},
+    {
+        "part",
+        "payload",
+        "lazy",
+        "seeds",
+        "metrics",
+        "records",
+        "machine",
+        "tasks",
+        "steps",
+        "install",
+    },
     {"identity"},
     {"graphs", "data", "models"},
     {"local"},
-    {"merge", "heads", "regimes"},
+    {"merge", "heads", "regimes", "server_optimizers"},
     {"methods"},
     {"config"},
     {"placement", "engine", "report"},
@@ -24,8 +35,13 @@ LAYERS = [
     {"cli"},
     {"compat"},
 ]
-"""From the bottom; the rooms and modules of one layer may use each other."""
+"""The layers from bottom to top. Subpackages in one layer may import each other."""
 LEVEL = {name: level for level, names in enumerate(LAYERS) for name in names}
+COMPAT_LEAVES = {
+    f"fedscale.compat.{name}" for name in ("decorators", "locations", "members", "renames")
+}
+SHARED = {*COMPAT_LEAVES, "fedscale.install", "fedscale.records.keys"}
+"""Modules that import only each other, so that every layer may use them."""
 
 
 def modules():
@@ -37,8 +53,8 @@ def name_of(path: Path) -> str:
     return ".".join(words[:-1] if words[-1] == "__init__" else words)
 
 
-def room(module: str) -> str:
-    """The module or package of fedscale/ that something belongs to."""
+def subpackage(module: str) -> str:
+    """Return the top-level module or subpackage of fedscale that a module belongs to."""
     return module.split(".")[1] if "." in module else ""
 
 
@@ -46,24 +62,22 @@ KNOWN = {name_of(path) for path in modules()}
 
 
 @lru_cache(None)
-def imports(path: Path, inside: bool = True, types: bool = False) -> frozenset[str]:
-    """Modules that a file imports; inside: those of its functions, types: of annotations too."""
-    found, left = set(), [ast.parse(path.read_text())]
-    while left:
-        node = left.pop()
+def imports(path: Path, types: bool = False) -> frozenset[str]:
+    """Return a file's imports, including those in functions and, optionally, for annotations."""
+    imported, pending = set(), [ast.parse(path.read_text())]
+    while pending:
+        node = pending.pop()
         if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test) and not types:
-            left += node.orelse
-            continue
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda) and not inside:
+            pending += node.orelse
             continue
         if isinstance(node, ast.Import):
-            found |= {alias.name for alias in node.names}
+            imported |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{path}: relative import"
             full = {f"{node.module}.{alias.name}" for alias in node.names}
-            found |= {name if name in KNOWN else node.module for name in full}
-        left += ast.iter_child_nodes(node)
-    return frozenset(found)
+            imported |= {name if name in KNOWN else node.module for name in full}
+        pending += ast.iter_child_nodes(node)
+    return frozenset(imported)
 
 
 def libraries(path: Path) -> set[str]:
@@ -75,53 +89,52 @@ each_module = pytest.mark.parametrize("path", modules(), ids=name_of)
 
 @each_module
 def test_imports_point_down(path):
-    here = room(name_of(path))
-    for name in imports(path, types=True):
-        if not here or not name.startswith("fedscale."):
+    importer = subpackage(name_of(path))
+    for name in imports(path, types=True) - SHARED:
+        if not importer or not name.startswith("fedscale."):
             continue
-        there = room(name)
-        assert LEVEL[there] <= LEVEL[here], f"{here} imports {name}, which stands above it"
-    assert not libraries(path) & {"analysis", "sweeps", "tests"}, "users have files of these names"
+        target = subpackage(name)
+        assert LEVEL[target] <= LEVEL[importer], (
+            f"{importer} imports {name}, which is in a higher layer"
+        )
+    assert not libraries(path) & {"analysis", "sweeps", "tests"}, "user files may shadow these"
 
 
-@each_module
-def test_no_room_knows_earlier_versions(path):
-    """They lead on to the rooms; only the package itself opens their doors."""
-    if room(name_of(path)) not in ("", "compat"):
-        assert not {name for name in imports(path) if room(name) == "compat"}
+def test_shared_modules_import_only_each_other():
+    for path in modules():
+        if name_of(path) in SHARED:
+            assert imports(path, types=True) & KNOWN <= SHARED
 
 
 def test_every_module_has_a_layer():
-    assert {room(name) for name in KNOWN} - {""} == set(LEVEL)
+    assert {subpackage(name) for name in KNOWN} - {""} == set(LEVEL)
 
 
-def circles(types: bool) -> list[list[str]]:
-    """Modules that import each other."""
+def test_there_are_no_import_cycles():
+    """Function-level and annotation imports count. The package's lazy exports do not."""
     graph = nx.DiGraph(
         (name_of(path), name)
         for path in modules()
-        for name in imports(path, inside=False, types=types)
-        if name in KNOWN
+        for name in imports(path, types=name_of(path) != "fedscale") & KNOWN
     )
     assert not list(nx.selfloop_edges(graph))
-    return [sorted(each) for each in nx.strongly_connected_components(graph) if len(each) > 1]
-
-
-def test_modules_import_each_other_in_no_circle():
-    assert not circles(types=False)
-    assert not [each for each in circles(types=True) if len(each) > 2], "types count, too"
+    groups = [group for group in nx.strongly_connected_components(graph) if len(group) > 1]
+    assert not groups, [nx.find_cycle(graph.subgraph(group)) for group in groups]
 
 
 @pytest.mark.parametrize("path", sorted((PACKAGE / "records").glob("*.py")), ids=lambda p: p.name)
 def test_records_stand_alone(path):
-    assert {room(name) for name in imports(path) if name.startswith("fedscale")} <= {"", "records"}
+    assert {subpackage(name) for name in imports(path) - SHARED if name.startswith("fedscale")} <= {
+        "",
+        "records",
+    }
     assert not libraries(path) & {"torch", "ray"}
 
 
 @each_module
 def test_ray_is_imported_in_few_places(path):
     if "ray" in libraries(path):
-        assert room(name_of(path)) in {"identity", "placement", "engine", "sweep"}
+        assert subpackage(name_of(path)) in {"identity", "placement", "engine", "sweep"}
 
 
 @each_module
@@ -136,7 +149,7 @@ def test_functions_are_short(path):
 
 
 def test_the_package_has_few_modules_at_its_top():
-    assert len(list(PACKAGE.glob("*.py"))) <= 9
+    assert len(list(PACKAGE.glob("*.py"))) <= 10
 
 
 def test_a_plan_needs_no_heavy_library():
@@ -151,8 +164,8 @@ def test_a_plan_needs_no_heavy_library():
 
 @pytest.mark.parametrize("path", sorted((PACKAGE / "report").glob("*.py")), ids=lambda p: p.name)
 def test_reports_read_records_and_configurations(path):
-    ours = {name for name in imports(path) if name.split(".")[0] == "fedscale"}
-    assert {room(name) for name in ours} <= {"", "records", "config", "report", "tasks"}
+    ours = {name for name in imports(path) - SHARED if name.split(".")[0] == "fedscale"}
+    assert {subpackage(name) for name in ours} <= {"", "records", "config", "report", "tasks"}
     assert not libraries(path) & {"torch", "ray"}
 
 

@@ -1,6 +1,6 @@
-"""What a version of the package offers by name: python offered.py > VERSION/offered.jsonl
+"""List a release's public interface: `python offered.py > VERSION/offered.jsonl`.
 
-Made with the released code; `test_names` holds that nothing of it is missing since.
+Run it with the released code. `test_names` checks that nothing has been removed since.
 """
 
 import inspect
@@ -17,13 +17,13 @@ from fedscale.methods import METHODS
 from fedscale.records.schemas import SCHEMAS
 from fedscale.sweep.options import sweep_options
 
-WRITTEN = """batched called check columns deploy describe describes draw fits home idle init initial
+HOOKS = """batched called check columns deploy describe describes draw fits home idle init initial
 measure merge named perturb rate receive serve server share slot steps suits survey surveys total
 train unused update watches weigh""".split()  # noqa: SIM905
-"""What parts of a user's own define or read of themselves."""
+"""Members that custom components override or read."""
 
 
-INNER = """blocks cases_at check config content cpus from_flags own_parts points reference_points
+INTERNAL = """blocks cases_at check config content cpus from_flags own_parts points reference_points
 request serves stream""".split()  # noqa: SIM905
 """Members of runs and sweeps that only the package calls."""
 
@@ -38,23 +38,15 @@ def parameters(function):
     ]
 
 
-def of_class(kind):
-    """Return member → its parameters, null where it is no method."""
+def public_members(kind):
+    """Return each public member's parameters, or None if it is not a method."""
     names = getattr(kind, "model_fields", {}) or getattr(kind, "__dataclass_fields__", {})
-    inner = {*INNER, *dir(dict), *dir(BaseModel)}
+    inner = {*INTERNAL, *dir(dict), *dir(BaseModel)}
     names = {*names, *(name for name in dir(kind) if name[0] != "_" and name not in inner)}
     return {
         name: parameters(value) if inspect.isfunction(value := getattr(kind, name, None)) else None
         for name in sorted(names)
     }
-
-
-def as_then(run, scale):
-    """Return a run as it was before SSD-FL's graphs were joined and FedOPAL's prompts slowed."""
-    if run.graph is not None and run.graph.connect == "bridge":
-        return run.replace({"graph.connect": "allow"})
-    slow = run.method.startswith("fedopal") and scale == "offline"
-    return run.replace({"local.prompt_lr": 0.02}) if slow else run
 
 
 def offered():
@@ -72,10 +64,10 @@ def offered():
     return {
         "functions": {name: parameters(public[name]) for name in others},
         "objects": {
-            kind.__name__: of_class(kind)
+            kind.__name__: public_members(kind)
             for kind in (fs.Run, fs.RunConfig, fs.Payload, fs.Sweep, fs.Step, Clients, Near)
         },
-        "parts": {n: sorted(w for w in WRITTEN if hasattr(kind, w)) for n, kind in parts.items()},
+        "parts": {n: sorted(w for w in HOOKS if hasattr(kind, w)) for n, kind in parts.items()},
         "settings": {
             f"{slot}.{base.selector}={name}": list(kind.model_fields)
             for slot, base in BASES.items()
@@ -88,7 +80,7 @@ def offered():
             if not isinstance(command, click.Group)
         },
         "runs": {
-            f"{m} {scale}": as_then(preset(m, scale), scale).run_id
+            f"{m} {scale}": preset(m, scale).run_id
             for m in METHODS
             for scale in ("offline", "paper")
         },

@@ -1,4 +1,4 @@
-"""What released versions offered by name is there: arguments, settings, flags, columns, …"""
+"""The arguments, settings, flags, columns and run IDs of older releases still exist."""
 
 import json
 from pathlib import Path
@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 from offered import offered
 
+import fedscale as fs
 from fedscale.compat.clusters import GONE
+from fedscale.compat.older_runs import CHANGED_DEFAULTS
 
 HERE = Path(__file__).parent
 PROMISED = [
@@ -18,12 +20,12 @@ TOPICS = sorted({(version, topic) for version, topic, _, _ in PROMISED})
 
 
 @pytest.fixture(scope="module")
-def today():
+def current_interface():
     return offered()
 
 
 def lost_parameters(before, now):
-    """Return which calls that were right before are refused now."""
+    """Describe the signature changes that would break an existing call."""
     if before is None or now is None:
         return []
     taken = [name.strip(",=") for name in now]
@@ -35,15 +37,26 @@ def lost_parameters(before, now):
             lost.append(f"{name} was argument {place + 1}")
     known = {name.strip(",=") for name in before}
     new = [n for n in now if n[0] != "*" and n[-1] != "=" and n.strip(",") not in known]
-    return lost + [f"needs {name}, which nobody gave" for name in new]
+    return lost + [f"has a new required parameter {name}" for name in new]
 
 
-REMADE = ("pfpt", "pfpt_dec")
-"""Methods whose results were wrong: their runs are made again."""
+CORRECTED = ("pfpt", "pfpt_dec")
+"""Methods corrected after ff312ef, whose run IDs therefore changed."""
 
 
-def lost(topic, name, before, now):
-    """Return what of an entry is gone, in words."""
+def id_with_old_defaults(method, scale):
+    config = fs.preset(method, scale)
+    settings = config.flat()
+    old_defaults = {
+        key: old
+        for key, old, current, methods in CHANGED_DEFAULTS
+        if method in methods and settings[key] == current
+    }
+    return config.replace(old_defaults).run_id
+
+
+def lost(version, topic, name, before, now):
+    """Describe what has been removed from one entry of a release's interface."""
     if name not in now:
         return [f"{name} is gone"]
     if topic == "functions":
@@ -57,22 +70,24 @@ def lost(topic, name, before, now):
             for what in lost_parameters(before[member], now[name][member])
         ]
     if topic == "runs":
-        same = before == now[name] or name.split()[0] in REMADE
+        same = before == now[name]
+        if version == "ff312ef":
+            same = name.split()[0] in CORRECTED or before == id_with_old_defaults(*name.split())
         return [] if same else [f"{name}: the run {before} is now called {now[name]}"]
-    slot = name.partition(".")[0]  # a key that leads on to today's is there
-    there = {*now[name], *(key.partition(".")[2] for key in GONE if key.startswith(f"{slot}."))}
-    return [f"{name}: {word} is gone" for word in before if word not in there]
+    slot = name.partition(".")[0]  # translated keys count as present
+    present = {*now[name], *(key.partition(".")[2] for key in GONE if key.startswith(f"{slot}."))}
+    return [f"{name}: {word} is gone" for word in before if word not in present]
 
 
 @pytest.mark.parametrize(("version", "topic"), TOPICS, ids=[" ".join(pair) for pair in TOPICS])
-def test_what_a_version_offered_is_there(version, topic, today):
-    found = [
+def test_the_released_interface_still_exists(version, topic, current_interface):
+    problems = [
         text
         for made_by, about, name, entry in PROMISED
         if (made_by, about) == (version, topic)
-        for text in lost(topic, name, entry, today[topic])
+        for text in lost(version, topic, name, entry, current_interface[topic])
     ]
-    assert not found, (
-        f"{version} is released, and programs written against it must go on working. Keep the "
-        f"old names as well (fedscale/earlier has them): {'; '.join(found)}"
+    assert not problems, (
+        f"{version} is released, and programs written against it must keep working. Keep the "
+        f"old names as well (see fedscale/compat): {'; '.join(problems)}"
     )

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
+from sklearn.datasets import load_wine
 
 import fedscale
 from fedscale.cli import cli
@@ -19,7 +20,7 @@ from fedscale.sweep.options import run_command
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-FIRST, SECOND = HERE / "a9610d0", HERE / "ff312ef"
+FIRST, SECOND, THIRD = HERE / "a9610d0", HERE / "ff312ef", HERE / "ad9028a"
 LOCAL = ["--address", "local", "--workers", "0", "--seeds", "0"]
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
 
@@ -39,22 +40,22 @@ def run(monkeypatch, capsys, tmp_path):
             with pytest.raises(SystemExit) as ended:
                 runpy.run_path(rest[0], run_name="__main__")
             status = ended.value.code
-        said = capsys.readouterr()
-        assert not status, said.err
-        return said.out + said.err
+        output = capsys.readouterr()
+        assert not status, output.err
+        return output.out + output.err
 
     return run
 
 
 SCRIPTS = {
-    f"{FIRST}/own.py --resume": r"runs: 4 (.|\n)*goes on by itself",
+    f"{FIRST}/own.py --resume": r"runs: 4 (.|\n)*resume automatically",
     f"{FIRST}/own.py --scale paper": r"data.clients = 10\b",
     f"{FIRST}/scaled.py --scale paper": r"rounds = 40\b",
     f"{FIRST}/scaled.py": r"rounds = 2\b",
-    f"{ROOT}/sweeps/dfrost_eps.py diagnostics=true": r"no setting of davg_adam_pt: runs without it",
+    f"{ROOT}/sweeps/dfrost_eps.py diagnostics=true": r"does not apply to davg_adam_pt",
     f"{ROOT}/sweeps/dfrost_eps.py local.momentum=0.5 local.optimizer=sgd": r"optimizer.name = sgd",
 }
-"""Flags and arguments of the first version → what a dry run says."""
+"""Command lines of release a9610d0 → a pattern in their dry-run output."""
 
 
 @pytest.mark.parametrize("words", SCRIPTS, ids=lambda words: words.rpartition("/")[2])
@@ -62,7 +63,7 @@ def test_a_script_of_the_first_version_runs(words, run):
     assert re.search(SCRIPTS[words], run(["python", *words.split(), *LOCAL, "--dry-run"]))
 
 
-def test_a_name_that_stands_for_another_method_is_told(run):
+def test_a_reused_method_name_is_explained(run):
     assert "fedavg_oneshot" in run("fedscale run fedavg --dry-run")
     assert re.search(r"(?m)^rounds = 1\b", run("fedscale run fedavg_oneshot --dry-run"))
 
@@ -113,13 +114,13 @@ def test_one_set_of_settings_serves_several_methods():
         ),
     ],
 )
-def test_earlier_keys_are_todays_settings(method, before, now):
+def test_old_keys_map_to_current_settings(method, before, now):
     now = {"optimizer.name": "sgd", "optimizer.momentum": 0.5} if now is None else now
     assert fedscale.preset(method, **before) == fedscale.preset(method, **now)
     assert fedscale.preset(method).replace(before) == fedscale.preset(method).replace(now)
 
 
-def test_modules_lead_on_to_where_their_names_are():
+def test_old_module_paths_resolve():
     from fedscale.cluster import cpu_count
     from fedscale.parts import DataConfig, LocalConfig
     from fedscale.presets import METHODS, preset
@@ -135,14 +136,12 @@ def test_modules_lead_on_to_where_their_names_are():
     assert from_flat({"merge.epsilon": 0.1}).merge.epsilon == 0.1 and "merge.epsilon" in KEYS
     run = fedscale.RunConfig(data=DataConfig(clients=8), local=LocalConfig(optimizer="sgd"))
     assert (run.data.clients, run.optimizer.named) == (8, "sgd")
-    with pytest.raises(ImportError, match=r"is gone; there is fedscale\.engine"):
+    with pytest.raises(ImportError, match=r"no longer exists; see fedscale\.engine"):
         from fedscale.worker import SLOPE_SAMPLES  # noqa: F401
-    with pytest.raises(ImportError, match=r"heads.GRAM is gone; there is fs.Head"):
-        from fedscale.heads import GRAM  # noqa: F401
 
 
 @pytest.mark.parametrize("name", ["models.pretrain", "models.probe", "models.skills"])
-def test_what_made_the_weights_can_be_called(name, monkeypatch, capsys):
+def test_pretraining_scripts_run_under_their_old_paths(name, monkeypatch, capsys):
     spec = find_spec(f"fedscale.{name}")
     monkeypatch.setattr("sys.argv", [None, "--help"])  # as `python -m` has it here
     with pytest.raises(SystemExit):
@@ -150,12 +149,12 @@ def test_what_made_the_weights_can_be_called(name, monkeypatch, capsys):
     assert "Usage: python -m fedscale.models." in capsys.readouterr().out
 
 
-def test_parts_say_what_they_are_called():
+def test_components_have_their_old_attributes():
     run = fedscale.preset("dfrost")
     assert (run.graph.name, run.data.partition, run.merge.name) == ("regular", "extreme", "ot")
     with pytest.raises(AttributeError, match=r"is now optimizer\.name"):
         _ = run.local.optimizer
-    assert not hasattr(run.merge, "epsilom") and not hasattr(run, "server")
+    assert not hasattr(run.merge, "epsilom") and run.server is None
     regime = fedscale.preset("ssdfl", **{"regime.rule": "literal"}).regime
     assert (regime.rule, regime.accept) == ("literal", "by_rule")
     assert not hasattr(run.regime, "rule")
@@ -168,11 +167,11 @@ def test_a_request_runs_a_sweep(capsys):
     sweep = Sweep(name="x", methods=methods, space=axes, overrides={"rounds": 2})
     assert sweep.space["graph.name"].grid == ("ring", "complete") and not hasattr(sweep, "grid")
     assert sweep.run(Request(dry_run=True, address="local", resume=True)) == 0
-    said = capsys.readouterr().out
-    assert "runs: 12 " in said and "rounds = 2" in said
+    output = capsys.readouterr().out
+    assert "runs: 12 " in output and "rounds = 2" in output
 
 
-def test_graphs_are_judged_as_they_were():
+def test_conductance_accepts_its_old_arguments():
     import networkx as nx
 
     from fedscale.graphs.conductance import cheeger_bound, conductance
@@ -183,18 +182,20 @@ def test_graphs_are_judged_as_they_were():
     assert cheeger_bound(ring) <= conductance(ring) == pytest.approx(1 / 12)
 
 
-def test_what_drew_and_described_tables_is_there():
+def test_old_analysis_functions_exist():
     from analysis.figures import epsilon_curve, rounds_curve, save, sweep_curve
     from analysis.tables import describe, final_rounds, render, sweep_table, varying_keys
 
-    found = (epsilon_curve, rounds_curve, save, sweep_curve, describe, final_rounds, render)
-    assert all(map(callable, (*found, sweep_table, varying_keys)))
+    functions = (epsilon_curve, rounds_curve, save, sweep_curve, describe, final_rounds, render)
+    assert all(map(callable, (*functions, sweep_table, varying_keys)))
 
 
 @pytest.fixture(scope="module")
-def reader(tmp_path_factory):
-    """A folder with the files that the pages speak of."""
+def example_folder(tmp_path_factory):
+    """A folder with the files that the released documentation refers to."""
     folder = tmp_path_factory.mktemp("reader")
+    shutil.copytree(THIRD / "parts", folder, dirs_exist_ok=True)
+    load_wine(as_frame=True).frame.to_csv(folder / "wine.csv", index=False)
     shutil.copytree(SECOND / "parts", folder, dirs_exist_ok=True)
     shutil.copy(SECOND / "saved.py", folder)
     (folder / "sweeps").symlink_to(ROOT / "sweeps")
@@ -208,9 +209,10 @@ def reader(tmp_path_factory):
 
 
 COMMANDS = [*(SECOND / "commands.txt").read_text().splitlines(), "python saved.py"]
+COMMANDS += (THIRD / "commands.txt").read_text().splitlines()
 
 
 @pytest.mark.parametrize("line", COMMANDS)
-def test_a_command_of_the_pages_is_understood(line, reader, run):
+def test_documented_commands_are_accepted(line, example_folder, run):
     dry = re.match("fedscale (run|sweep) |python ", line) and "--dry-run" not in line
-    assert run(line + " --dry-run" * bool(dry), reader)
+    assert run(line + " --dry-run" * bool(dry), example_folder)

@@ -1,4 +1,4 @@
-"""What released versions stored opens whole, and sweeps go on with it."""
+"""Results of older releases load completely, and their sweeps resume."""
 
 import contextlib
 import io
@@ -39,7 +39,7 @@ def unpacked(folder):
     return folder
 
 
-def said(place, *words):
+def run_and_capture(place, *words):
     """Run a script of a released version, or the command, in its folder; return what it prints."""
     output = io.StringIO()
     with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(output):
@@ -58,23 +58,25 @@ def said(place, *words):
 
 @pytest.fixture(scope="module")
 def stored(tmp_path_factory):
-    """The records, as they were."""
+    """The unmodified results of the first two releases."""
     return unpacked(tmp_path_factory.mktemp("stored"))
 
 
-@pytest.mark.parametrize(("version", "folder", "whole"), EXPECTED, ids=lambda x: str(x)[:20])
-def test_tables_are_whole(version, folder, whole, stored):
+@pytest.mark.parametrize(("version", "folder", "expected"), EXPECTED, ids=lambda x: str(x)[:20])
+def test_tables_load_completely(version, folder, expected, stored):
     place = stored / version / folder
     runs = fedscale.load(place, "runs")
-    assert dict(zip(runs["run_id"], runs["status"], strict=True)) == whole["status"]
-    assert {table: len(fedscale.load(place, table)) for table in whole["rows"]} == whole["rows"]
+    assert dict(zip(runs["run_id"], runs["status"], strict=True)) == expected["status"]
+    assert {table: len(fedscale.load(place, table)) for table in expected["rows"]} == expected[
+        "rows"
+    ]
     last = fedscale.load(place).dropna(subset="accuracy_mean").groupby("run_id", observed=True)
-    assert last["accuracy_mean"].last().to_dict() == pytest.approx(whole["accuracy"])
+    assert last["accuracy_mean"].last().to_dict() == pytest.approx(expected["accuracy"])
     for text in runs["config"][~runs["config"].str.contains("trimmed.py")]:
         assert from_json(text).total_steps > 0, "a recorded configuration can be run again"
 
 
-def test_settings_have_the_names_of_today_and_answer_to_their_own(stored):
+def test_columns_are_available_under_old_and_current_names(stored):
     runs = fedscale.load(stored / FIRST / "results" / "own", "runs")
     assert set(runs["method"]) == {"ssdfl", "pdfl", "fedavg_oneshot"}
     assert runs.set_index("method")["optimizer.name"].to_dict() == {
@@ -93,7 +95,7 @@ def test_settings_have_the_names_of_today_and_answer_to_their_own(stored):
     assert set(sound["method"]) == {"ssdfl"}
 
 
-def test_runs_whose_results_were_put_right_keep_their_names(tmp_path, monkeypatch):
+def test_runs_of_corrected_methods_are_not_migrated(tmp_path, monkeypatch):
     results = unpacked(tmp_path) / FIRST / "results"
     monkeypatch.setattr(Server, "correction", "put right")
     earlier.upgrade(str(results), "own")
@@ -102,15 +104,15 @@ def test_runs_whose_results_were_put_right_keep_their_names(tmp_path, monkeypatc
     assert not any(name.startswith("fedavg_oneshot") for name in names)
 
 
-def test_a_kill_while_records_get_todays_form_loses_nothing(tmp_path, monkeypatch):
+def test_an_interrupted_migration_loses_nothing(tmp_path, monkeypatch):
     results = unpacked(tmp_path) / FIRST / "results"
-    whole = fedscale.load(results / "own")
+    expected = fedscale.load(results / "own")
     remove, count = files.remove_folder, 0
 
     def killed(system, folder):
         nonlocal count
         count += 1
-        if count == 6:  # one run has moved, of the second one the old rows are there in part
+        if count == 6:  # one run is migrated and the second is partly deleted
             raise KeyboardInterrupt
         remove(system, folder)
 
@@ -121,15 +123,16 @@ def test_a_kill_while_records_get_todays_form_loses_nothing(tmp_path, monkeypatc
     earlier.upgrade(str(results), "own")
     packs.pack(results, "own")
     now = fedscale.load(results / "own")
-    assert len(now) == len(whole) and set(now["loss"].dropna()) == set(whole["loss"].dropna())
+    assert len(now) == len(expected) and set(now["loss"].dropna()) == set(expected["loss"].dropna())
     assert set(now["method"]) == {"ssdfl", "pdfl", "fedavg_oneshot"}
     columns = pd.read_parquet(results / "own" / "runs")
     assert columns["local.devices"].notna().all(), "other readers have the earlier names, too"
 
 
-def test_the_pages_read_their_records(stored, monkeypatch):
+def test_documented_queries_still_work(stored, monkeypatch):
     """As docs/records.md, docs/tutorial.md and the notebook of the second version do."""
     import duckdb
+
     from analysis.figures import epsilon_curve
 
     monkeypatch.chdir(stored / SECOND)
@@ -150,8 +153,8 @@ def test_the_pages_read_their_records(stored, monkeypatch):
 
 
 @pytest.fixture(scope="module")
-def goes_on(tmp_path_factory):
-    """What is said where the sweeps that made the records are typed again, in one session."""
+def resumed(tmp_path_factory):
+    """Repeat the commands that created the results, in one Ray session, and return the output."""
     place = unpacked(tmp_path_factory.mktemp("again"))
     first, second = place / FIRST, place / SECOND
     for script in (HERE / FIRST).glob("*.py"):
@@ -165,19 +168,19 @@ def goes_on(tmp_path_factory):
     epsilon = str(HERE.parents[1] / "sweeps" / "dfrost_eps.py")
     with sessions.session("local"):
         return place, {
-            "own": said(first, "own.py", *LOCAL),
-            "stopped": said(first, "stopped.py", *LOCAL, "--resume"),
-            "searched": said(
+            "own": run_and_capture(first, "own.py", *LOCAL),
+            "stopped": run_and_capture(first, "stopped.py", *LOCAL, "--resume"),
+            "searched": run_and_capture(
                 first, epsilon, *LOCAL, *search, *small, *ring, *full, "--results", "searched"
             ),
-            "stopped 2": said(
+            "stopped 2": run_and_capture(
                 second,
                 *("sweep", "dpsgd", "graph.name=ring", "data.clients=6", "data.train_size=60"),
                 *("data.test_size=20", "backbone.channels=1-1", "optimizer.momentum=0.9"),
                 *("optimizer.carry=true", "local.epochs=1", "rounds=30", "eval_every=1"),
                 *("--name", "stopped", *LOCAL),
             ),
-            "searched 2": said(
+            "searched 2": run_and_capture(
                 second,
                 *("sweep", "dfrost", "merge.epsilon=0.001..10:log", "data.clients=6"),
                 *(*small, *ring, "--name", "searched", *search, *LOCAL),
@@ -187,7 +190,7 @@ def goes_on(tmp_path_factory):
 
 
 def notebook(place):
-    """Run the sweep of the second version's notebook, small; return it."""
+    """Run and return a smaller version of the sweep in ff312ef's notebook."""
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(place)
         patch.syspath_prepend(HERE / SECOND / "parts")
@@ -204,36 +207,36 @@ def notebook(place):
     return sweep
 
 
-def test_a_sweep_in_python_has_its_tables_and_figures(goes_on):
-    sweep = goes_on[1]["notebook"]
+def test_a_sweep_in_python_has_its_tables_and_figures(resumed):
+    sweep = resumed[1]["notebook"]
     assert len(sweep.table()) == len(sweep.runs) == 3 and sweep.figure("round").axes
     last = sweep.clients.query("round == 1").groupby(["merge.name", "domain"])
     assert last[["accuracy", "accuracy_own"]].mean().notna().all(axis=None)
 
 
-def test_complete_runs_are_reused(goes_on):
-    assert "4 of 4 runs are complete" in goes_on[1]["own"]
-    assert "rounds in all" not in goes_on[1]["own"], "nothing is left to do"
+def test_complete_runs_are_reused(resumed):
+    assert "4 of 4 runs are complete" in resumed[1]["own"]
+    assert "rounds in total" not in resumed[1]["own"], "nothing is left to do"
 
 
 @pytest.mark.parametrize(
-    ("version", "name", "left"),
+    ("version", "name", "remaining"),
     [(FIRST, "stopped", "1 runs, 84 rounds"), (SECOND, "stopped 2", "1 runs, 26 rounds")],
 )
-def test_an_interrupted_run_goes_on_to_the_same_numbers(version, name, left, goes_on):
-    place, texts = goes_on
-    assert left in texts[name]
+def test_an_interrupted_run_resumes_to_identical_results(version, name, remaining, resumed):
+    place, texts = resumed
+    assert remaining in texts[name]
     folder = place / version / "results" / "stopped"
     (text,) = fedscale.load(folder, "runs")["config"]
-    whole = fedscale.run(from_json(text)).rounds
-    found = fedscale.load(folder)
+    expected = fedscale.run(from_json(text)).rounds
+    actual = fedscale.load(folder)
     for column in ("accuracy_mean", "loss", "disagreement"):
-        assert found[column].dropna().tolist() == whole[column].dropna().tolist()
+        assert actual[column].dropna().tolist() == expected[column].dropna().tolist()
 
 
 @pytest.mark.parametrize("name", ["searched", "searched 2"])
-def test_a_search_goes_on(name, goes_on):
-    assert "1 runs, 1 rounds" in goes_on[1][name], "two of three points have their results"
+def test_a_search_resumes(name, resumed):
+    assert "1 runs, 1 rounds" in resumed[1][name], "two of three points have their results"
 
 
 def test_other_readers_see_the_settings_after_a_new_run(tmp_path):
@@ -247,9 +250,21 @@ def test_other_readers_see_the_settings_after_a_new_run(tmp_path):
     assert len(store.load(runs, "runs")) == len(after)
 
 
-def test_models_come_home(stored, monkeypatch):
+def test_saved_models_load(stored, monkeypatch):
     monkeypatch.chdir(stored / SECOND)
     run = fedscale.load_run("results/runs", "fedavg-s0-f9b7687fbe0d")
     for source in (run, "mine.safetensors"):
         model = fedscale.load_model(source, client=3)
         assert len(model.classes) == 10
+
+
+def test_server_optimizer_columns_coexist_with_the_old_server_keys(tmp_path):
+    results = unpacked(tmp_path) / FIRST / "results"
+    small = {"rounds": 1, "data.clients": 4, "data.train_size": 40, "data.test_size": 10}
+    fedscale.run(fedscale.preset("fedadam", **small), results=str(results))
+    runs = fedscale.load(results / "runs", "runs").set_index("method")
+    assert runs["server.lr"].dropna().to_dict() == {"fedadam": 0.01}
+    assert runs.loc["fedadam", "merge.name"] == "mean"
+    for name, count in {"adam": 1, "none": len(runs) - 1}.items():
+        where = {"server.name": name, "task.name": "classification"}
+        assert len(fedscale.load(results / "runs", "runs", where)) == count

@@ -1,4 +1,4 @@
-"""Parts that users wrote for released versions do what they did."""
+"""Custom components written for older releases behave as before."""
 
 import sys
 from pathlib import Path
@@ -43,36 +43,38 @@ RUNS = {
     "centroid.py:Centroid": ("afl", "head", {"data.train_size": 40, "data.test_size": 10}),
     "net.py:make": ("fedavg", "backbone", {**NETWORKS, "backbone.channels": None}),
 }
-"""Part → the method that it changes, its slot, the run's settings."""
+"""Example component → the method it modifies, its slot and the run's settings."""
 
 
-def settings(part):
-    method, slot, keys = RUNS[part]
-    selector = slot if "." in slot else f"{slot}.name"
-    kept = {key: value for key, value in keys.items() if value is not None}
-    return method, {selector: f"{PARTS}/{part}", **kept}
+SINCE_AD9028A = {
+    "fair.py:Fair": ("fedavg", "merge", NETWORKS),
+    "internals.py:Reaching": ("fedavg", "merge", NETWORKS),
+    "smooth.py:Smooth": ("fedavg", "task", NETWORKS),
+    "wide.py:make": ("fedavg", "backbone", {**NETWORKS, "backbone.channels": None}),
+}
 
 
-@pytest.fixture(scope="module")
-def ran():
-    """Each part's run."""
-    return {part: fs.run(fs.preset(settings(part)[0], **settings(part)[1])) for part in RUNS}
-
-
-def test_the_parts_of_the_pages_run(ran):
-    assert {part: run.summary["status"] for part, run in ran.items()} == dict.fromkeys(
-        RUNS, "completed"
+@pytest.mark.parametrize("version", ["ff312ef", "ad9028a"])
+def test_the_documented_components_run(version):
+    runs, examples = {}, RUNS | (SINCE_AD9028A if version == "ad9028a" else {})
+    for name, (method, slot, keys) in examples.items():
+        selector = slot if "." in slot else f"{slot}.name"
+        overrides = {key: value for key, value in keys.items() if value is not None}
+        path = Path(__file__).parent / version / "parts" / name
+        runs[name] = fs.run(fs.preset(method, **{selector: str(path), **overrides}))
+    assert {part: run.summary["status"] for part, run in runs.items()} == dict.fromkeys(
+        examples, "completed"
     )
     plain = fs.run(fs.preset("fedavg", **NETWORKS))
-    sent = ran["topk.py:TopK"].rounds["bytes_sent"] / plain.rounds["bytes_sent"]
-    assert (sent < 0.25).all(), "weigh(name, values) says what a message holds: a tenth, twice"
-    assert ran["choice.py:Choice"].rounds["active_clients"].tolist() == [2, 2]
-    assert {"recall_0", "recall_1"} <= {*ran["recalls.py:Recalls"].rounds}
-    assert ran["pairs.py:Pairs"].config.graph is None, "unused(run) names slots that are empty"
+    sent = runs["topk.py:TopK"].rounds["bytes_sent"] / plain.rounds["bytes_sent"]
+    assert (sent < 0.25).all(), "weigh(name, values) counts 10% of the values plus their indices"
+    assert runs["choice.py:Choice"].rounds["active_clients"].tolist() == [2, 2]
+    assert {"recall_0", "recall_1"} <= {*runs["recalls.py:Recalls"].rounds}
+    assert runs["pairs.py:Pairs"].config.graph is None, "unused(run) names slots that are empty"
 
 
 class Home(fs.Local):
-    """Uses every method that any part may have."""
+    """Overrides every common hook under its name in release ff312ef."""
 
     columns = ("norm",)
 
@@ -99,7 +101,7 @@ class Home(fs.Local):
         return 0 * me.payload.only("head")
 
 
-def test_methods_of_any_part_are_called():
+def test_hooks_are_called_under_their_old_names():
     small = {**NETWORKS, "rounds": 1}
     run = fs.run(fs.preset("fedavg", local=Home(), **small))
     plain = fs.run(fs.preset("fedavg", **small))
@@ -114,7 +116,7 @@ def test_methods_of_any_part_are_called():
         fs.run(fs.preset("fedavg", local=Home(), **{**small, "data.train_size": 20}))
 
 
-def test_a_module_of_the_pages_can_be_named_as_a_package(monkeypatch):
+def test_a_component_can_be_loaded_by_module_name(monkeypatch):
     monkeypatch.syspath_prepend(str(PARTS))
     assert fs.preset("davg_adam_pt", **{"merge.name": "trimmed:Trimmed"}).merge.trim == 1
     sys.modules.pop("trimmed", None)

@@ -1,0 +1,27 @@
+"""Fixtures that unpack what `record_release.py` stored."""
+
+import json
+import shutil
+import sys
+import tarfile
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+
+@pytest.fixture(scope="session")
+def unpack_release(tmp_path_factory):
+    """Return a function that copies a release's programs and results into a new folder."""
+
+    def unpack(version):
+        folder = tmp_path_factory.mktemp(version)
+        shutil.copytree(Path(__file__).parent / version, folder, dirs_exist_ok=True)
+        with tarfile.open(folder / "interrupted.tar.xz") as archive:
+            archive.extractall(folder, filter="data")
+        expected = json.loads((folder / "expected.json").read_text())
+        # Since ad9028a, run IDs hash custom bytecode, which differs between Python versions.
+        same_ids = version == "ff312ef" or tuple(expected["python"]) == sys.version_info[:2]
+        return SimpleNamespace(version=version, folder=folder, same_ids=same_ids, **expected)
+
+    return unpack

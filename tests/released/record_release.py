@@ -1,0 +1,98 @@
+"""Record a release's interrupted sweep, saved models and run IDs as test fixtures.
+
+With that release on PYTHONPATH, run `python ../record_release.py` in its folder here. It executes
+the runs of `interrupted.py` without Ray and writes `interrupted.tar.xz`.
+"""
+
+import inspect
+import json
+import pkgutil
+import runpy
+import sys
+import tarfile
+import tempfile
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+
+import fedscale as fs
+
+COLUMNS = ["round", "loss", "accuracy_mean", "bytes_sent"]
+IMAGES = np.random.default_rng(0).integers(0, 256, (2, 28, 28, 1), dtype=np.uint8)
+
+
+def interrupt(record):
+    if record["round"] >= 2:
+        raise KeyboardInterrupt
+
+
+def record_runs(folder):
+    """Store each run, and return what it gives when it is not interrupted."""
+    api = import_module("fedscale.engine.api")
+    expected = {}
+    for label, (method, overrides) in runpy.run_path("interrupted.py")["RUNS"].items():
+        config, is_complete = fs.preset(method, overrides=overrides), label.startswith("complete")
+        run = fs.run(config)
+        expected[label] = {"run_id": config.run_id, "rounds": run.rounds[COLUMNS].values.tolist()}
+        sink = partial(api.Sink, sweep="interrupted", label=label)
+        with mock.patch.object(api, "Sink", sink), suppress(KeyboardInterrupt):
+            fs.run(
+                config, results=f"{folder}/results", on_measure=None if is_complete else interrupt
+            )
+        if is_complete:
+            fs.save_model(run, folder / f"{label}.safetensors")
+            expected[label]["logits"] = fs.load_model(run)(IMAGES).tolist()
+    return expected
+
+
+def custom_run_ids():
+    """Return the run ID of a preset with each component and model in `parts`."""
+    run_ids = {}
+    for path in sorted(Path("parts").glob("*.py")):
+        for name, value in runpy.run_path(str(path), run_name="example").items():
+            if getattr(value, "__module__", "") == "example":
+                slot = getattr(value, "slot", "backbone" if name == "make" else "metric")
+                key = f"{slot}.{getattr(value, 'selector', 'name')}"
+                for method in ("fedavg", "scaffold", "dpsgd", "afl"):
+                    with suppress(fs.ConfigError):
+                        config = fs.preset(method, "offline", {key: f"{path}:{name}"}, [])
+                        run_ids[f"{method} {key}={path}:{name}"] = config.run_id
+    return run_ids
+
+
+def definitions():
+    """Return the public classes and functions that each module defines."""
+    names = (module.name for module in pkgutil.walk_packages(fs.__path__, "fedscale."))
+    return {
+        module: [
+            name
+            for name, value in vars(import_module(module)).items()
+            if (inspect.isclass(value) or inspect.isfunction(value))
+            and (value.__module__, value.__name__) == (module, name)
+            and not name.startswith("_")
+        ]
+        for module in names
+    }
+
+
+def anonymous(entry):
+    entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
+    return entry
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        output = Path(temporary)
+        facts = {
+            "python": sys.version_info[:2],
+            "runs": record_runs(output),
+            "run_ids": custom_run_ids(),
+            "definitions": definitions(),
+        }
+        (output / "expected.json").write_text(json.dumps(facts))
+        with tarfile.open("interrupted.tar.xz", "w:xz") as archive:
+            archive.add(output, ".", filter=anonymous)

@@ -1,0 +1,84 @@
+"""Interrupted sweeps of older releases resume to the same results, and their models load."""
+
+import io
+import runpy
+import warnings
+from contextlib import redirect_stdout
+
+import numpy as np
+import pytest
+from record_release import COLUMNS, IMAGES
+
+import fedscale as fs
+from fedscale.compat.older_runs import match_older_runs
+
+VERSIONS = ("ff312ef", "ad9028a")
+FOLDER = "results/interrupted"
+pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore:Field name")
+
+
+@pytest.fixture
+def release(request, unpack_release, monkeypatch):
+    release = unpack_release(request.param)
+    if not release.same_ids:
+        pytest.skip("the fixtures were recorded with another Python version")
+    monkeypatch.chdir(release.folder)
+    release.script = runpy.run_path("interrupted.py")
+    return release
+
+
+def planned(release, label):
+    method, overrides = release.script["RUNS"][label]
+    return fs.preset(method, overrides=overrides)
+
+
+@pytest.mark.parametrize("release", VERSIONS, indirect=True)
+def test_an_interrupted_sweep_resumes_to_the_same_results(release):
+    before = fs.load(FOLDER, "runs").set_index("label")
+    assert {*before["status"]} == {"running", "completed"} and {*before.index} == {*release.runs}
+    with redirect_stdout(io.StringIO()) as output:
+        release.script["SWEEP"].run(address="local", workers=0, results="results")
+    after = fs.load(FOLDER, "runs", replaced=True).set_index("run_id")
+    unfinished = {*after.index[after["status"] != "completed"]}
+    if different := release.runs.pop("disconnected", None):
+        assert "add: graph.connect=allow" in output.getvalue()
+        unfinished.remove(different["run_id"])
+    assert not unfinished, output.getvalue()
+    rounds = fs.load(FOLDER)
+    assert len(rounds[rounds["label"] == "complete custom"]) == 4, "a reused run counts once"
+    for label, expected in release.runs.items():
+        run_id = planned(release, label).run_id
+        assert after.loc[run_id, "start"] == before.loc[label, "start"], f"{label} started over"
+        actual = rounds.loc[rounds["run_id"] == run_id, COLUMNS].to_numpy(float)
+        np.testing.assert_allclose(
+            actual, np.array(expected["rounds"], float), rtol=1e-4, err_msg=label
+        )
+
+
+@pytest.mark.parametrize("release", VERSIONS, indirect=True)
+def test_saved_models_and_stored_runs_predict_as_before(release):
+    complete = {label: run for label, run in release.runs.items() if "logits" in run}
+    assert len(complete) == 2
+    for label, expected in complete.items():
+        overrides = release.script["RUNS"][label][1]
+        backbone = overrides.get("backbone", overrides.get("backbone.name"))
+        custom = {"backbone": backbone} if backbone else {}
+        with warnings.catch_warnings():
+            warnings.simplefilter("error", UserWarning)
+            run = fs.load_run(FOLDER, expected["run_id"], **custom)
+        for model in (fs.load_model(run), fs.load_model(f"{label}.safetensors", **custom)):
+            np.testing.assert_allclose(model(IMAGES), expected["logits"], atol=1e-5, err_msg=label)
+
+
+@pytest.mark.parametrize("release", VERSIONS, indirect=True)
+def test_an_edited_model_is_neither_loaded_silently_nor_reused(release):
+    source = release.folder / "parts/tiny.py"
+    source.write_text(source.read_text().replace("AdaptiveAvg", "AdaptiveMax"))
+    run_id = release.runs["complete custom"]["run_id"]
+    # With other library versions than the stored ones, this is only a warning.
+    with warnings.catch_warnings(), pytest.raises((fs.ConfigError, UserWarning), match="changed"):
+        warnings.simplefilter("error", UserWarning)
+        fs.load_run(FOLDER, run_id, backbone="parts/tiny.py:make")
+    edited = planned(release, "complete custom")
+    assert edited.run_id != run_id
+    assert not match_older_runs("results", "interrupted", [edited], fs.load(FOLDER, "runs"))
