@@ -334,6 +334,8 @@ def _to_floats(name: str, column: pa.ChunkedArray) -> np.ndarray:
         if kinds.is_boolean(column.type):
             column = column.cast(pa.uint8())
         values = pc.fill_null(column.cast(pa.float64(), safe=False), np.nan).to_numpy()
-    if infinite := int(np.isinf(values).sum()):
-        raise BadData(f"column {name}: {infinite:,} values are infinite; correct or clear them")
+    if infinite := int((np.abs(values) > np.finfo(np.float32).max).sum()):
+        raise BadData(
+            f"column {name}: {infinite:,} values are infinite or too large; correct or clear them"
+        )
     return values

@@ -80,6 +80,8 @@ def numbered(
     if amounts or fractions:
         return ranges(both, len(train), () if amounts else (AMOUNTS,))
     if both.dtype.kind == "f":
+        if np.abs(both).max(initial=0) >= 2.0**63:
+            raise BadData("some labels are too large to be classes; set task.name=regression")
         both = both.astype(np.int64)
     classes, numbers = _factorize(both)
     if both.dtype.kind == "i" and len(both) and both.min() < 0 and classes.tolist() != [-1, 1]:

@@ -57,7 +57,7 @@ def _read_users(files: Sequence[File]) -> Table:
                 )
             if record["x"]:
                 samples += _sequences(record["x"], user)
-                labels.append(np.asarray(record["y"]))
+                labels += record["y"]
                 clients += [user] * len(record["y"])
     if not samples:
         raise BadData("the dataset has no samples")
@@ -75,7 +75,11 @@ def _read_users(files: Sequence[File]) -> Table:
         if maximum <= 1 or (items.dtype.kind in "iu" and maximum <= 255):
             items = np.rint(items * 255 if maximum <= 1 else items).astype(np.uint8)
             items = items.reshape(-1, 28, 28)
-    return Table(items, np.concatenate(labels), np.array(clients), note, tokens=bool(note))
+    try:
+        targets = np.array(labels)
+    except ValueError:
+        raise BadData("the labels differ in shape; use one label per sample") from None
+    return Table(items, targets, np.array(clients), note, tokens=bool(note))
 
 
 def _has_fields(value: Any, **types: type) -> bool:
@@ -95,4 +99,5 @@ def _sequences(samples: Any, user: str) -> list[np.ndarray]:
         1, len(samples),
     ):  # fmt: skip
         raise BadData(f"user {user}: the samples are not lists of numbers; convert them to .npz")
-    return [each.astype(np.float32) if each.dtype.kind == "f" else each for each in rows]
+    with np.errstate(over="ignore"):  # infinite values are rejected later
+        return [each.astype(np.float32) if each.dtype.kind == "f" else each for each in rows]

@@ -74,8 +74,8 @@ def subsample(mask: np.ndarray, limit: int) -> np.ndarray:
 def _duplicates(items: np.ndarray | Texts, testing: np.ndarray) -> Iterator[str]:
     """Warn if test samples also occur in the training set."""
     keys = np.fromiter(map(hash, _contents(items)), np.int64, len(items))
-    test = keys[testing]
-    count = int(np.isin(test, keys[~testing]).sum())
+    train, test = np.sort(keys[~testing]), np.sort(keys[testing])
+    count = int((train[np.searchsorted(train[:-1], test)] == test).sum())
     if count > SAME * len(test):
         yield (
             f"{count:,} of {len(test):,} test samples are among the training samples too, which "

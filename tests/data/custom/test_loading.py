@@ -590,6 +590,12 @@ BAD = {
     ),
     "lists of other lengths": (lambda: rows(x=[[0.1], [1, 0.2]], y=[0, 1]), "1 to 2 numbers"),
     "JSON that is not LEAF's": (lambda: user(users=["x"]), "user x has no x and y"),
+    "ragged LEAF labels": (
+        lambda: user(users=["a"], user_data={"a": {"x": [[1], [2]], "y": [0, [1]]}}),
+        "labels differ in shape",
+    ),
+    "a huge label": (lambda: saved(x=X, y=Y * 1e30), "too large to be classes"),
+    "a huge number": (lambda: rows(a=[1, 1e99] * 9, y=[0, 1] * 9), "a: 9 values .* too large"),
     "too few for a test set": (lambda: write_npz(x=X[:8], y=Y[:8]), "no class has 5 samples"),
     "datasets not installed": (lambda: "hf:mnist", re.escape(install_command("huggingface"))),
 }
