@@ -356,7 +356,7 @@ def test_binary_classification_needs_two_logits():
         run(single_logit, "numbers")
 
 
-@pytest.mark.parametrize("around", [nn.DataParallel, torch.compile])
+@pytest.mark.parametrize("wrap", [nn.DataParallel, torch.compile])
 def test_parallel_and_compile_wrappers_are_removed(wrap):
     plain = small()
     inside = nn.Sequential(wrap(plain[0]), plain[1])
@@ -429,7 +429,5 @@ def test_checkpoint_of_another_architecture_is_ignored(tmp_path, monkeypatch):
     monkeypatch.setenv("WIDTH", "6")
     again = start()
     assert again.committed == 0 and again.advance()["round"] == 1
-    pattern = (
-        r"another network, computed anew \(body.1.bias has the shape \(4,\) there, \(6,\) here"
-    )
+    pattern = r"body.1.bias has .*shape \(4,\).* \(6,\)"
     assert re.search(pattern, " ".join(again.warnings))

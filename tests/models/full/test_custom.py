@@ -440,18 +440,18 @@ def test_prompt_tuning_with_a_timm_transformer():
     """The loaded model matches timm's frozen blocks with the trained prompts inserted."""
     keys = {**KEYS, "rounds": 1, "eval_every": 1, "graph.degree": 2, "local.steps": 1}
     keys |= {"data.train_size": 40, "data.test_size": 10}
-    network = {"backbone.name": "timm:vit_tiny_patch16_224", "backbone.weights": "random"}
+    network = {"backbone.name": "timm:test_vit", "backbone.weights": "random"}
     network["precision"] = "float32"
     run = fs.preset("dfrost", "offline", {**keys, **network}, [])
     result = fs.run(run)
     held = {name: value.shape for name, value in result.payload.items() if "kept" not in name}
     assert held == {
-        "prompts": (4, 8, 192),
-        "head.weight": (4, 40, 192),
+        "prompts": (4, 8, 64),
+        "head.weight": (4, 40, 64),
         "head.bias": (4, 40),
     }
     test = load_problem(run).dataset.test
-    module = weights.drawn(registry.find("timm:vit_tiny_patch16_224"))
+    module = weights.drawn(registry.find("timm:test_vit"))
     images = scaled(test.images[0], run.backbone.spec, torch.device("cpu"))
     x = module._pos_embed(module.patch_embed(images))
     prompts = torch.tensor(result.payload["prompts"][1]).expand(len(x), -1, -1)
@@ -591,21 +591,21 @@ REFUSED = [
     ("net.py:wide backbone.train=lora backbone.init=per_client", "use backbone.init=shared"),
     (
         "net.py:wide head.name=ridge regime.participation=1 regime.average=uniform",
-        "needs a frozen backbone, not net.py:wide; allowed: trained",
+        "needs a frozen backbone, not net.py:wide; use head.name=trained",
     ),
     ("net.py:wide merge.name=ot", "merges prompts; allowed with net.py:wide: mean"),
     ("net.py:wide merge.name=dense", "needs .*backbone.name=cnn"),
     ("net.py:wide prompts.count=3", "has no use for prompts"),
-    ("net.py:wide backbone.image_size=64", "has no such setting"),
+    ("net.py:wide backbone.image_size=64", "backbone.image_size=64: unknown key"),
     (
         "timm:test_resnet backbone.train=prompts backbone.weights=random",
         "prompt tuning needs a transformer with global attention",
     ),
     (
         "timm:test_vit2 backbone.train=prompts backbone.weights=random prompts.name=text",
-        "compares the classes with a network's CLS token",
+        "text prompts need a CLS token",
     ),
-    ("timm:test_vit backbone.train=prompts backbone.image_size=60", "nearest: 48 and 64"),
+    ("timm:test_vit backbone.train=prompts backbone.image_size=60", "use 48 or 64"),
 ]
 
 
@@ -625,9 +625,9 @@ def test_invalid_models_are_rejected_before_training(
 
 def test_prompt_methods_reject_models_without_prompts():
     keys = {"data.clients": 4, "graph.degree": 2}
-    with pytest.raises(fs.ConfigError, match=r"small: takes no prompts.*backbone.train=all, head"):
+    with pytest.raises(fs.ConfigError, match=r"small: .*no prompts.*backbone.train=all, head"):
         fs.preset("dpsgd_pt", backbone=small, **keys)
-    with pytest.raises(fs.ConfigError, match=r"cnn: takes no prompts.*of the package or of timm$"):
+    with pytest.raises(fs.ConfigError, match=r"cnn: .*no prompts.*timm vision transformer$"):
         fs.preset("dpsgd_pt", **{"backbone.name": "cnn"})
     head = {"name": "timm:resnet18", "train": "head"}
     assert fs.preset("dpsgd_pt", backbone=head, **keys).prompts is None

@@ -125,11 +125,11 @@ def test_every_setting_changes_the_run_id(speakers):
 def test_other_tasks_and_data_are_rejected(speakers):
     refused = {
         "use task.name=causal_lm": {"task.name": "classes"},
-        "reads texts; data.name=fashion has none": {
+        "needs text, but data.name=fashion has none": {
             "data.name": "fashion",
             "data.partition": "iid",
         },
-        "backbone.name=cnn reads no texts; allowed: backbone.name=lstm": {
+        "backbone.name=cnn does not take text as input; use backbone.name=lstm": {
             "data.name": "fashion",
             "data.partition": "iid",
             "backbone.name": "cnn",
