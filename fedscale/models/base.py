@@ -92,7 +92,7 @@ class Backbone(Part):
             how: generation options, such as `max_new_tokens`.
 
         Raises:
-            BadData: the model cannot generate text.
+            BadDataError: the model cannot generate text.
         """
         from fedscale.data.custom.table import BadData
 

@@ -35,7 +35,7 @@ def written(source: Source, model: Any, prompts: Tensor | None, text: str, **how
         how: arguments for `model.generate`, such as `max_new_tokens` or `temperature`.
 
     Raises:
-        BadData: the prompts, text and continuation exceed the model's context length.
+        BadDataError: the prompts, text and continuation exceed the model's context length.
     """
     tokenizer = library.tokenizer(source)
     ids = tokenizer(text, add_special_tokens=False)["input_ids"] or [tokenization.end_of(tokenizer)]
