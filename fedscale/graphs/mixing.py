@@ -51,6 +51,13 @@ def sparse_metropolis(graph: nx.Graph | EdgeList, lazy: bool = False) -> csr_arr
 
     Up to 512 clients the values equal those of `metropolis` bit for bit. Above that, the diagonal
     is summed in a different order and agrees to rounding.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> import networkx as nx
+        >>> weights = fs.sparse_metropolis(nx.cycle_graph(1000))
+        >>> weights.shape, weights.nnz
+        ((1000, 1000), 3000)
     """
     from scipy import sparse
 
