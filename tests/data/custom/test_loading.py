@@ -594,7 +594,7 @@ BAD = {
         lambda: user(users=["a"], user_data={"a": {"x": [[1], [2]], "y": [0, [1]]}}),
         "labels differ in shape",
     ),
-    "a huge label": (lambda: saved(x=X, y=Y * 1e30), "too large to be classes"),
+    "a huge label": (lambda: write_npz(x=X, y=Y * 1e30), "too large to be classes"),
     "a huge number": (lambda: rows(a=[1, 1e99] * 9, y=[0, 1] * 9), "a: 9 values .* too large"),
     "too few for a test set": (lambda: write_npz(x=X[:8], y=Y[:8]), "no class has 5 samples"),
     "datasets not installed": (lambda: "hf:mnist", re.escape(install_command("huggingface"))),
