@@ -10,7 +10,6 @@ from fedscale.config import ConfigError
 from fedscale.data import catalogue
 from fedscale.engine import blocks
 from fedscale.engine.errors import ClientFailed
-from fedscale.engine.evaluation import deployed
 from fedscale.graphs import mixing
 from tests.engine.test_methods import config, finish, run
 
@@ -22,12 +21,16 @@ def test_server_head_matches_pooled_ridge():
     result = finish(run(c))
     worker = result.pool.workers[0]
     payload = blocks.tensors(blocks.trained(result.payload()), "cpu")
-    rows = np.concatenate(worker.data.rows)
-    parts = worker.learner.features(payload, worker.data.inputs[torch.from_numpy(rows)], 0)
+    data = worker.context.cached_data
+    rows = np.concatenate([*data.rows])
+    parts = worker.learner.features(payload, data.inputs[torch.from_numpy(rows)], 0)
     h = torch.cat([part for _, part in parts]).double().numpy()
-    y = np.eye(40)[worker.data.labels[torch.from_numpy(rows)].numpy()]
+    y = np.eye(40)[data.labels[torch.from_numpy(rows)].numpy()]
     expected = Ridge(alpha=1e-3, fit_intercept=False, solver="svd").fit(h, y).coef_
-    weight = deployed(worker, result.payload())["head.weight"][0]
+    clients = worker.context.view(
+        np.arange(c.data.clients), blocks.tensors(result.payload(), "cpu")
+    )
+    weight = c.head.deploy(clients)["head.weight"][0]
     np.testing.assert_allclose(weight, expected, rtol=1e-3, atol=1e-4)
 
 
@@ -89,7 +92,7 @@ def test_normalisation_changes_the_statistics():
     )
     packed = scaled[0] * 4
     diagonal = packed[np.cumsum([0, *range(192, 1, -1)])]
-    total = sum(len(rows) for rows in run(config("afl")).parts)
+    total = run(config("afl")).shares["samples"].sum()
     assert diagonal.sum() == pytest.approx(total, rel=1e-3)
     assert plain[0].sum() != pytest.approx(scaled[0].sum())
 

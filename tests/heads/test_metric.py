@@ -94,7 +94,7 @@ def loss(labels, predicted):
     [
         ("bad.py:breaks", "bad.py:3: ZeroDivisionError"),
         ("bad.py:text", "text is str, not a number"),
-        ("bad.py:loss", "that is no column of the records yet"),
+        ("bad.py:loss", "not already a result column"),
         ("bad.py:none", "it has breaks, text, loss"),
         ("accuracy", "f1, or a custom class as FILE.py:Metric"),
     ],

@@ -44,7 +44,7 @@ def preset(data, method="fedavg", **keys):
 @pytest.mark.parametrize("method", ["fedavg", "scaffold", "dpsgd"])
 def test_fractional_labels_select_regression(write_csv, method):
     run = preset(write_csv([f"{v:.2f}" for v in samples()[1]]), method, **{"graph.degree": 2})
-    assert run.task == Numbers() and "predicted as numbers" in "".join(run.data.facts.notes)
+    assert run.task == Numbers() and "the task is regression" in "".join(run.data.facts.notes)
     assert from_json(run.json_text()) == run
     done = fs.run(run)
     last = done.rounds.iloc[-1]
@@ -76,7 +76,7 @@ def test_negative_integer_targets(write_csv):
     keys = {key: value for key, value in KEYS.items() if key != "data.name"}
     run = fs.preset("fedavg", "offline", keys, data=data, task="numbers")
     assert fs.run(run).rounds["r2_mean"].iloc[-1] > 0.8
-    with pytest.raises(ConfigError, match=r"labels are negative.*task.name=numbers"):
+    with pytest.raises(ConfigError, match=r"labels are negative.*task.name=regression"):
         fs.preset("fedavg", "offline", keys, data=data)
 
 
@@ -97,7 +97,7 @@ def test_formatted_and_missing_labels(write_csv):
     assert preset(write_csv([*labels[:-1], '"1,234.50"'])).data.load().train.targets.max() == 1234.5
     with pytest.raises(ConfigError, match="1 of 300 labels are missing"):
         preset(write_csv([*labels[:-1], "n/a"], "gap.csv"))
-    with pytest.raises(ConfigError, match="'cheap' in row 300 is no number, as others are"):
+    with pytest.raises(ConfigError, match="'cheap' in row 300 is not a number"):
         preset(write_csv([*labels[:-1], "cheap"], "word.csv"))
     whole = preset(write_csv([f'"{1000 + v:,.0f}"' for v in samples()[1]], "thousands.csv"))
     assert whole.task.key == "classes" and "1040" in whole.data.facts.classes
@@ -117,20 +117,20 @@ def test_decimal_commas(write_csv):
 def test_label_leakage_is_reported():
     x, y = samples()
     run = fs.preset("fedavg", "offline", {"backbone.name": "mlp"}, data=(np.c_[x, 2 * y], y))
-    assert "number 5 of samples alone tells the label" in "".join(run.data.facts.notes)
+    assert "feature 5 alone determines the label" in "".join(run.data.facts.notes)
 
 
 def test_invalid_configurations_are_rejected(write_csv):
     whole = write_csv(["7.5"] * 300)
     with pytest.raises(ConfigError, match=r"all labels are 7.5: there is nothing to predict"):
         preset(whole)
-    with pytest.raises(ConfigError, match=r"task.name=numbers: the labels .* are classes"):
+    with pytest.raises(ConfigError, match=r"task.name=\w+: the labels .* are classes"):
         fs.preset("fedavg", "offline", {"task.name": "numbers"})
     path = write_csv([f"{v:.2f}" for v in samples()[1]], "other.csv")
-    with pytest.raises(ConfigError, match=r"task.name=classes: the labels .* have fractions"):
+    with pytest.raises(ConfigError, match=r"task.name=\w+: the labels .* have fractions"):
         preset(path, **{"task.name": "classes"})
     for key, value in (("head.name", "ridge"), ("metric.name", "f1"), ("merge.name", "ntk")):
-        with pytest.raises(ConfigError, match=f"{key}={value}: needs .*task.name=classes"):
+        with pytest.raises(ConfigError, match=f"{key}={value}: needs .*task.name=class"):
             preset(path, **{key: value})
 
 
