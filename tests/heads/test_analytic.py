@@ -12,7 +12,12 @@ from sklearn.linear_model import Ridge
 from fedscale.graphs import mixing
 from fedscale.heads import analytic
 from fedscale.local.statistics import sufficient_statistics, unpack_symmetric
-from tests.local.test_statistics import each_clients, partitions, pooled_images, shares
+from tests.local.test_statistics import (
+    partition_rows,
+    partitions,
+    pooled_images,
+    stacked_statistics,
+)
 
 
 def problem(n=80, d=6, k=4, seed=0):
@@ -95,7 +100,7 @@ def test_any_partition_gives_the_joint_head(keys):
     h, labels, _ = pooled_images()
     y = torch.from_numpy(labels)
     R, C = sufficient_statistics(h, y, 40)
-    parts = [sufficient_statistics(h[rows], y[rows], 40) for rows in shares(keys)]
+    parts = [sufficient_statistics(h[rows], y[rows], 40) for rows in partition_rows(keys)]
     near = {"rtol": 0, "atol": 1e-8}
     for lam in (0.0, 0.1):
         joint = analytic.ridge_solve(R, C, lam)
@@ -143,8 +148,8 @@ def test_gossip_gives_every_client_the_servers_head():
     h, labels, _ = pooled_images()
     y = torch.from_numpy(labels)
     keys = {"partition": "dirichlet", "clients": 12, "alpha": 0.1, "seed": 0}
-    rows = shares(keys)
-    result = each_clients(h, y, rows)
+    rows = partition_rows(keys)
+    result = stacked_statistics(h, y, rows)
     expected = analytic.ridge_solve(*sufficient_statistics(h, y, 40), 0.1)
     weights = mixing.metropolis(nx.cycle_graph(12))
     errors = []

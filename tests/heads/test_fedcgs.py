@@ -10,7 +10,12 @@ from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
 from fedscale.heads import fedcgs
 from fedscale.heads.analytic import SingularSystem
 from fedscale.local.statistics import sufficient_statistics, unpack_symmetric
-from tests.local.test_statistics import each_clients, partitions, pooled_images, shares
+from tests.local.test_statistics import (
+    partition_rows,
+    partitions,
+    pooled_images,
+    stacked_statistics,
+)
 
 
 def statistics(h, y, k):
@@ -84,8 +89,8 @@ def test_two_equally_large_classes_match_sklearn_lda():
 def test_any_partition_gives_the_pooled_head(keys):
     h, labels, _ = pooled_images()
     y = torch.from_numpy(labels)
-    rows = shares(keys)
-    result = each_clients(h, y, rows)
+    rows = partition_rows(keys)
+    result = stacked_statistics(h, y, rows)
     gram = unpack_symmetric(result.gram.sum(0))
     W, b = fedcgs.head(result.sums.sum(0), result.counts.sum(0), gram, 1e-3)
     expected = fedcgs.head(*statistics(h, y, 40), 1e-3)
