@@ -58,7 +58,7 @@ def cli() -> None:
 @click.option(
     "--save-model", metavar="FILE.safetensors", help="Save the trained models and settings."
 )
-@click.option("--dry-run", is_flag=True, help="Print the resolved configuration and exit.")
+@click.option("--dry-run", is_flag=True, help="Print the settings and a memory estimate only.")
 def run_(
     method: str,
     overrides: Sequence[str],
@@ -80,13 +80,7 @@ def run_(
     sessions.preflight(config, resolved_address)
     console = Console(soft_wrap=True, highlight=False, markup=False, emoji=False)
     if dry_run:
-        descriptions = help_texts.of_run(config)
-        for key, value in config.flat().items():
-            setting = f"{key} = {value}"
-            console.print(
-                f"{setting:<36} # {descriptions[key]}" if key in descriptions else setting
-            )
-        console.print(f"run_id = {config.run_id}")
+        _describe_run(config, resolved_address, console)
         return 0
 
     from fedscale.engine.api import run
@@ -122,6 +116,19 @@ def run_(
         saved_models.save_model(result, save_model)
         console.print(f"models:  {save_model}")
     return 0
+
+
+def _describe_run(config: RunConfig, address: str, console: Console) -> None:
+    """Print a run's settings and ID, then its memory estimate, which takes a few seconds."""
+    descriptions = help_texts.of_run(config)
+    for key, value in config.flat().items():
+        setting = f"{key} = {value}"
+        console.print(f"{setting:<36} # {descriptions[key]}" if key in descriptions else setting)
+    console.print(f"run_id = {config.run_id}")
+
+    from fedscale.sweep.dry_run import describe_memory
+
+    describe_memory([config], address, console)
 
 
 def _parse_config(method: str, scale: str, words: Sequence[str]) -> RunConfig:

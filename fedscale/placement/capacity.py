@@ -12,7 +12,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -26,14 +26,19 @@ JOIN_S = 180.0
 
 @dataclass(frozen=True)
 class Machine:
-    """The CPUs and GPUs that Ray can schedule on one node."""
+    """The resources that Ray can schedule on one node.
+
+    Memory is in bytes. It is left out of comparisons because autoscaler node types do not state it.
+    """
 
     cpus: float
     gpus: float = 0.0
+    memory: float = field(default=0.0, compare=False)
+    object_store: float = field(default=0.0, compare=False)
 
 
-def fitting(machines: Sequence[Machine], cpus: int, share: float) -> int:
-    """Return how many workers with `cpus` CPUs and `share` GPUs each fit at the same time."""
+def fitting(machines: Sequence[Machine], cpus: int, share: float, memory: int = 0) -> int:
+    """Return how many workers with `cpus` CPUs, `share` GPUs and `memory` bytes fit at once."""
     count = 0
     for machine in machines:
         available = min(machine.cpus, 10**9) // cpus if cpus else 10**9
@@ -41,8 +46,20 @@ def fitting(machines: Sequence[Machine], cpus: int, share: float) -> int:
             available = min(available, int(machine.gpus) * int(1 / share + 1e-2))
         elif share:
             available = min(available, machine.gpus // share)
+        if memory:
+            available = min(available, machine.memory // memory)
         count += int(available)
     return count
+
+
+def max_worker_memory(machines: Sequence[Machine], workers: int, cpus: int, share: float) -> int:
+    """Return the most memory that each of `workers` workers can get; 0 if they do not fit."""
+    options = sorted(
+        int(machine.memory // count)
+        for machine in machines
+        for count in range(1, min(workers, fitting([machine], cpus, share)) + 1)
+    )
+    return options[-workers] if len(options) >= workers else 0
 
 
 def largest_share(machines: Sequence[Machine], workers: int) -> float:
@@ -98,7 +115,8 @@ def machines_here() -> list[Machine]:
     import ray
 
     alive = [node["Resources"] for node in ray.nodes() if node["Alive"]]
-    return [Machine(resources.get("CPU", 0.0), resources.get("GPU", 0.0)) for resources in alive]
+    names = "CPU", "GPU", "memory", "object_store_memory"
+    return [Machine(*(resources.get(name, 0.0) for name in names)) for resources in alive]
 
 
 def machines_to_come(address: str) -> list[Machine]:
@@ -170,12 +188,48 @@ def admit(
     return share
 
 
-def _grow(cpus: int, share: float, workers: int, growth_s: float) -> None:
+def admit_memory(
+    config: RunConfig,
+    address: str,
+    share: float,
+    needed: int,
+    require: Callable[[int, int, str], None],
+    tell: Callable[[str], Any] = lambda line: None,
+) -> int:
+    """Return the bytes of Ray's `memory` resource to reserve per worker; call it after `admit`.
+
+    Args:
+        config: The run with the most workers.
+        address: The resolved cluster address.
+        share: GPUs per worker.
+        needed: Estimated bytes per worker.
+        require: Called with (needed, available, resource name); raises if that does not suffice.
+        tell: Called with a message before waiting for the autoscaler.
+    """
+    live, workers = machines_here(), len(config.blocks())
+    future = (Counter(machines_to_come(address)) - Counter(live)).elements()
+    # A future node is assumed to have the memory of a live node of the same type.
+    nodes = [*live, *(live[live.index(node)] for node in future if node in live)]
+    physical = [replace(node, memory=node.memory + node.object_store) for node in nodes]
+    require(needed, max_worker_memory(physical, workers, config.cpus, share), "memory per worker")
+    reserved = min(needed, max_worker_memory(nodes, workers, config.cpus, share))
+    if fitting(live, config.cpus, share, reserved) < workers:
+        tell(f"waiting for the cluster to grow, at most {GROWTH_S:.0f} s ...")
+        _grow(config.cpus, share, workers, GROWTH_S, reserved)
+    return reserved
+
+
+def worker_bundle(cpus: int, share: float, memory: int = 0) -> dict[str, float]:
+    """Return the placement-group bundle of one worker."""
+    amounts = {"CPU": cpus, "GPU": share, "memory": memory}
+    return {name: float(amount) for name, amount in amounts.items() if amount}
+
+
+def _grow(cpus: int, share: float, workers: int, growth_s: float, memory: int = 0) -> None:
     """Request the resources of one run from the autoscaler and wait for them."""
     from ray.util import placement_group, remove_placement_group
 
-    bundle = {"CPU": float(cpus)} | ({"GPU": share} if share else {})
-    group = placement_group([bundle] * workers)
+    group = placement_group([worker_bundle(cpus, share, memory)] * workers)
     try:
         if not group.wait(timeout_seconds=growth_s):
             raise ConfigError(

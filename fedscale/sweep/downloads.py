@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from fedscale.config import RunConfig
 from fedscale.data import catalogue, download, sources
@@ -28,6 +29,18 @@ def pending(runs: Iterable[RunConfig]) -> list[str]:
             size = hub.weight(repo, file)
             lines.append(f"{repo}: {size / 1e6:,.0f} MB will be downloaded" * bool(size))
     return [line for line in lines if line]
+
+
+@contextmanager
+def hub_offline() -> Iterator[None]:
+    """Prevent downloads from the Hugging Face Hub for the duration of the block."""
+    from huggingface_hub import constants  # reads the environment variable only on import
+
+    before, constants.HF_HUB_OFFLINE = constants.HF_HUB_OFFLINE, True
+    try:
+        yield
+    finally:
+        constants.HF_HUB_OFFLINE = before
 
 
 def _weights(backbone: Backbone) -> tuple[str, str] | None:

@@ -1,16 +1,19 @@
-"""The output of `fedscale sweep --dry-run`."""
+"""The output of `--dry-run`: settings, number of runs, and estimated memory and duration."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Iterator, Sequence
 from itertools import chain
+from typing import Any
 
 from rich.console import Console
 
-from fedscale.config import gpu_share
+from fedscale.config import RunConfig, gpu_share
 from fedscale.placement import sessions
 from fedscale.records import files
-from fedscale.sweep import duration
+from fedscale.sweep import downloads, duration
+from fedscale.sweep.memory_budget import MemoryBudget
 from fedscale.sweep.plan import Plan
 
 
@@ -19,7 +22,45 @@ def describe(plan: Plan, console: Console) -> None:
     console.print(f"sweep {plan.sweep.name} at scale {plan.request.scale}")
     for line in chain(_settings(plan), _resources(plan)):
         console.print(line, highlight=False)
+    max_parallel = describe_memory(plan.every, plan.address, console)
+    for line in duration.preview(plan, max_parallel):
+        console.print(line, highlight=False)
     console.print(f"results would be saved in {files.shown(plan.folder)}", highlight=False)
+
+
+def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -> float:
+    """Print the largest run's memory estimate; return how many fit locally, infinity if unknown.
+
+    Raises:
+        ConfigError: `address` is "local" and a run does not fit on this machine.
+    """
+    if not duration.BUDGET:
+        return math.inf
+    if downloads.pending(runs):
+        console.print("memory can be estimated once the data and weights have been downloaded")
+        return math.inf
+    from fedscale.engine import pools
+    from fedscale.engine.problems import Problem, load_problem, problem_key
+
+    problems: dict[tuple[Any, ...], Problem] = {}
+
+    def load(run: RunConfig) -> Problem:
+        if problem_key(run) not in problems:
+            problems[problem_key(run)] = load_problem(run)
+        return problems[problem_key(run)]
+
+    pools.load()  # importing torch must not be interrupted by the time limit
+    try:
+        with downloads.hub_offline(), duration.time_limit(duration.FIRST):
+            budget = MemoryBudget.estimate(runs, load)
+    except Exception as error:  # a real run reports the error in full
+        console.print(f"memory could not be estimated: {files.one_line(error)}", highlight=False)
+        return math.inf
+    console.print(budget.describe(), highlight=False)
+    if address != "local":
+        return math.inf
+    budget.check_local()
+    return budget.local_limit()
 
 
 def _settings(plan: Plan) -> Iterator[str]:
@@ -45,7 +86,7 @@ def _settings(plan: Plan) -> Iterator[str]:
 
 
 def _resources(plan: Plan) -> Iterator[str]:
-    """Yield lines about the number of runs, their hardware needs and their duration."""
+    """Yield lines about the number of runs and their CPUs and GPUs, then the plan's notes."""
     bases = plan.space.bases.values() if plan.space else [plan.base]
     rounds = {run.total_steps for run in [*bases, *(run for run, _ in plan.grid)]}
     span = " to ".join(map(str, sorted({min(rounds), max(rounds)})))
@@ -61,4 +102,3 @@ def _resources(plan: Plan) -> Iterator[str]:
         f"Ray address: {plan.address}; this machine has {sessions.cpu_count()} CPUs"
     )
     yield from plan.notes
-    yield from duration.preview(plan)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedscale.config import ConfigError, RunConfig, preset
 from fedscale.part import writes
-from fedscale.placement import local, sessions
+from fedscale.placement import sessions
 from fedscale.records import reading
 from fedscale.records.loading import Split
 from fedscale.sweep import downloads
@@ -22,7 +22,9 @@ if TYPE_CHECKING:
     from fedscale.sweep.plan import Plan
 
 BUDGET, FIRST = 8.0, 24.0
-"""Time limits in seconds for timing rounds: once one estimate exists, and before that."""
+"""Seconds that a dry run may spend on measuring: once one estimate exists, and before that. With a
+`BUDGET` of 0, it loads no data or model at all.
+"""
 EARLIER = "from earlier runs"
 STEP, LOOK = 0.045, 0.025
 """CPU seconds per image at `--scale pretrained`: for a training step, and for a forward pass."""
@@ -30,7 +32,7 @@ LONGER = 1.6
 """Largest assumed slowdown of parallel runs, which compete for memory bandwidth and disk."""
 
 
-def preview(plan: Plan) -> list[str]:
+def preview(plan: Plan, max_parallel: float = math.inf) -> list[str]:
     """Return dry-run messages: completed runs, pending downloads and the estimated duration."""
     where = plan.request.results, plan.sweep.name
     done = frozenset() if plan.request.fresh else reading.completed(*where)
@@ -43,7 +45,7 @@ def preview(plan: Plan) -> list[str]:
     examples = _examples(plan, pending)
     seconds = _saved_durations(plan, {*examples})
     is_known = seconds.keys() >= examples.keys()
-    if not is_known and (measured := _from_benchmark(plan, pending)):
+    if not is_known and (measured := _from_benchmark(plan, pending, max_parallel)):
         return [*lines, *measured]
     reason = ""
     if not is_known and plan.address == "local":
@@ -52,7 +54,9 @@ def preview(plan: Plan) -> list[str]:
         return [*lines, f"the duration could not be estimated{reason}"]
     return [
         *lines,
-        _format_estimate(plan, pending, seconds, EARLIER if is_known else "from timing two rounds"),
+        _format_estimate(
+            plan, pending, seconds, EARLIER if is_known else "from timing two rounds", max_parallel
+        ),
     ]
 
 
@@ -65,7 +69,9 @@ def expected(plan: Plan) -> list[str]:
     return [_format_estimate(plan, [config for config, _ in plan.grid], seconds, EARLIER)]
 
 
-def _from_benchmark(plan: Plan, pending: Sequence[RunConfig]) -> list[str]:
+def _from_benchmark(
+    plan: Plan, pending: Sequence[RunConfig], max_parallel: float = math.inf
+) -> list[str]:
     """Estimate the duration at `--scale pretrained` from benchmarked per-image costs."""
     examples = _examples(plan, pending)
     seconds = {
@@ -77,7 +83,7 @@ def _from_benchmark(plan: Plan, pending: Sequence[RunConfig]) -> list[str]:
     }
     if not seconds or len(seconds) < len(examples) or plan.request.until is not None:
         return []
-    return [_format_estimate(plan, pending, seconds, "as measured on an AMD EPYC")]
+    return [_format_estimate(plan, pending, seconds, "as measured on an AMD EPYC", max_parallel)]
 
 
 def _gradient_count(run: RunConfig) -> int:
@@ -95,7 +101,11 @@ def _examples(plan: Plan, pending: Sequence[RunConfig]) -> dict[str, RunConfig]:
 
 
 def _format_estimate(
-    plan: Plan, pending: Sequence[RunConfig], seconds: dict[str, float], source: str
+    plan: Plan,
+    pending: Sequence[RunConfig],
+    seconds: dict[str, float],
+    source: str,
+    max_parallel: float = math.inf,
 ) -> str:
     """Format the total duration; configurations missing from `seconds` count as the average."""
     kinds = Counter(_cost_key(config) for config in pending)
@@ -105,7 +115,7 @@ def _format_estimate(
     average = sum(seconds.values()) / len(seconds)
     workers = max(1, len(plan.widest.blocks()) if plan.widest.uses_ray else 1)
     cpus = sessions.cpu_count() if plan.address == "local" else workers * plan.base.cpus
-    parallel = max(1, int(cpus // (workers * plan.base.cpus)))
+    parallel = max(1, int(min(max_parallel, cpus // (workers * plan.base.cpus))))
     durations = [
         seconds.get(kind, average) for kind, count in kinds.items() for _ in range(round(count))
     ]
@@ -144,8 +154,7 @@ def _time_examples(examples: dict[str, RunConfig], seconds: dict[str, float]) ->
         if kind in seconds or time.monotonic() > deadline:
             continue
         try:
-            offline = local.variable("HF_HUB_OFFLINE", "1")  # a dry run must not download
-            with offline, _timeout(deadline - time.monotonic()):
+            with downloads.hub_offline(), time_limit(deadline - time.monotonic()):
                 seconds[kind] = _time_run(api, config)
         except Exception as error:  # the real sweep reports the error in full
             timed_out = time.monotonic() > deadline
@@ -184,14 +193,14 @@ def _time_run(api: Any, config: RunConfig) -> float:
 
 
 @contextmanager
-def _timeout(seconds: float) -> Iterator[None]:
+def time_limit(seconds: float) -> Iterator[None]:
     """Raise TimeoutError in the block after `seconds`; does nothing outside the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
 
     def expire(*_: Any) -> None:
-        raise TimeoutError
+        raise TimeoutError(f"it took longer than {seconds:.0f} seconds")
 
     before = signal.signal(signal.SIGALRM, expire)
     signal.setitimer(signal.ITIMER_REAL, max(seconds, 1e-3))

@@ -24,7 +24,7 @@ from fedscale.engine import pools
 from fedscale.engine.errors import ClientFailed, Diverged
 from fedscale.engine.orchestrator import ENDS, RoundOrchestrator, Sink
 from fedscale.engine.problems import Problem, load_problem, problem_key
-from fedscale.placement import output
+from fedscale.placement import capacity, output
 from fedscale.records import files
 
 log = logging.getLogger(__name__)
@@ -63,9 +63,9 @@ class Shared:
         return " ".join([self.labels.get(config.run_id) or config.method, *settings])
 
 
-def resources(config: RunConfig, gpus: float) -> tune.PlacementGroupFactory:
+def resources(config: RunConfig, gpus: float, memory: int = 0) -> tune.PlacementGroupFactory:
     """Return a trial's placement group: one bundle per worker; the orchestrator reserves none."""
-    worker = {"CPU": config.cpus} | ({"GPU": gpus} if gpus else {})
+    worker = capacity.worker_bundle(config.cpus, gpus, memory)
     if not config.uses_ray:
         return tune.PlacementGroupFactory([worker])
     return tune.PlacementGroupFactory([{}] + [worker] * len(config.blocks()), strategy="PACK")

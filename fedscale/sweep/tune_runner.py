@@ -20,6 +20,7 @@ from fedscale.records import files, packs, provenance, store
 from fedscale.report.sequential import remember
 from fedscale.sweep.adaptive_seeds import MoreSeeds
 from fedscale.sweep.interrupt import Stop
+from fedscale.sweep.memory_budget import MemoryBudget
 from fedscale.sweep.plan import EARLY, Plan
 
 if TYPE_CHECKING:
@@ -47,6 +48,10 @@ class TuneRunner:
             max(0, plan.request.num_samples - len(plan.study.told)) if plan.space else 0
         )
         self.gpus_per_worker = 0.0
+        self.memory_per_worker = 0
+        """Bytes that each worker reserves on its cluster node; 0 in a local session."""
+        self.memory_limit: int | None = None
+        """How many runs fit into local memory at once; None if memory is not the limit."""
         self.unpacked: set[str] = set()
         """IDs of completed runs whose result files have not been compacted yet."""
 
@@ -63,12 +68,13 @@ class TuneRunner:
         if plan.grid or self.remaining_samples:
             Thread(target=_import_tune).start()  # overlaps with loading the data
             problems = self._load_problems()
+            budget = self._estimate_memory(problems)
             disk = local.full_disk() if plan.address == "local" else ""
             for note in filter(None, (sessions.elsewhere(plan.address), disk)):
                 self.console.print(note, highlight=False)
             with sessions.session(plan.address):
                 _import_tune()
-                self._admit()
+                self._admit(budget)
                 self.stop.check()
                 plan.clear(self.console)
                 self.shared = self._broadcast(problems)
@@ -96,7 +102,22 @@ class TuneRunner:
         self.stop.check()
         return problems
 
-    def _admit(self) -> None:
+    def _estimate_memory(self, problems: dict[tuple[Any, ...], Problem]) -> MemoryBudget | None:
+        """Estimate the runs' memory, and refuse a local sweep with a run that cannot fit."""
+        from fedscale.engine.problems import problem_key
+
+        try:
+            budget = MemoryBudget.estimate(self.plan.every, lambda run: problems[problem_key(run)])
+        except ConfigError:
+            raise
+        except Exception as error:  # one broken run must not keep the others from starting
+            self.console.print(f"memory could not be estimated: {files.cause(error)}")
+            return None
+        if self.plan.address == "local":
+            budget.check_local()
+        return budget
+
+    def _admit(self, budget: MemoryBudget | None) -> None:
         """Wait until the cluster can hold the largest run, and fix the resources per worker."""
         plan = self.plan
         _check_shared(plan, capacity.most_machines(plan.address))
@@ -107,12 +128,34 @@ class TuneRunner:
                 f"gpus_per_worker={plan.base.gpus_per_worker}: rounded to {share:g}, so that a "
                 "whole number of workers fills each GPU"
             )
+        if budget:
+            self._limit_by_memory(budget)
+
+    def _limit_by_memory(self, budget: MemoryBudget) -> None:
+        """Cap the number of parallel runs locally, or reserve memory per worker on a cluster."""
+        plan, unlimited = self.plan, self.parallel_runs()
+        if plan.address != "local":
+            self.memory_per_worker = capacity.admit_memory(
+                plan.widest,
+                plan.address,
+                self.gpus_per_worker,
+                budget.worker_bytes,
+                budget.largest.require,
+                self.console.print,
+            )
+        elif (limit := budget.local_limit()) < unlimited:
+            self.memory_limit = limit
+        if (limited := self.parallel_runs()) < unlimited:
+            self.console.print(budget.describe())
+            self.console.print(f"memory limits the sweep to {limited} of {unlimited} parallel runs")
 
     def parallel_runs(self) -> int:
         """Return how many runs the connected cluster can execute at the same time."""
         run = self.plan.widest
-        workers = capacity.fitting(capacity.machines_here(), run.cpus, self.gpus_per_worker)
-        return max(1, workers // len(run.blocks()))
+        workers = capacity.fitting(
+            capacity.machines_here(), run.cpus, self.gpus_per_worker, self.memory_per_worker
+        )
+        return self.memory_limit or max(1, workers // len(run.blocks()))
 
     def _broadcast(self, problems: dict[tuple[Any, ...], Problem]) -> Shared:
         """Put the data into Ray's object store; return the context that all trials receive."""
@@ -197,7 +240,7 @@ class TuneRunner:
         from fedscale.sweep.trial import Trial, resources
 
         plan = self.plan
-        group = resources(plan.widest, self.gpus_per_worker)
+        group = resources(plan.widest, self.gpus_per_worker, self.memory_per_worker)
         # Tune's own files are never read, but every node must be able to reach them. On one node
         # they go to a temporary folder, so that a full results disk does not abort Tune.
         is_remote = "://" in plan.request.results
@@ -207,7 +250,9 @@ class TuneRunner:
             tuner = tune.Tuner(
                 tune.with_resources(tune.with_parameters(Trial, shared=self.shared), group),
                 param_space=param_space,
-                tune_config=tune.TuneConfig(reuse_actors=True, **options),
+                tune_config=tune.TuneConfig(
+                    reuse_actors=True, max_concurrent_trials=self.memory_limit, **options
+                ),
                 run_config=tune.RunConfig(
                     name=f"_tune-{name}",
                     storage_path=folder,

@@ -49,8 +49,8 @@ def nodes():
         initialize_head=True, head_node_args={"num_cpus": 2, "temp_dir": folder, **small}
     )
     try:
-        started.add_node(num_cpus=4, num_gpus=1, **small)
-        started.add_node(num_cpus=4, num_gpus=1, **small)
+        started.add_node(num_cpus=4, num_gpus=1, memory=4 * 10**9, **small)
+        started.add_node(num_cpus=4, num_gpus=1, memory=4 * 10**9, **small)
         yield started
     finally:
         started.shutdown()
@@ -193,6 +193,28 @@ def test_trial_placement_group_spans_nodes(cluster):
         remove_placement_group(group)
     gpus = {n["NodeID"]: n["Resources"].get("GPU", 0) for n in ray.nodes()}
     assert sorted(Counter(placed).values()) == [2, 2] and all(gpus[node] == 1 for node in placed)
+
+
+def test_memory_reservations_limit_the_runs_on_each_node(cluster):
+    from fedscale.engine.footprint import MemoryEstimate
+    from ray.util import remove_placement_group
+
+    from fedscale.sweep.trial import resources
+
+    run, require = layout(1, "0.25"), MemoryEstimate(0, 0, 0, "lower data.clients").require
+    with pytest.raises(ConfigError, match=r"memory per worker.*lower data\.clients"):
+        capacity.admit_memory(run, "local", 0.25, 5 * 10**9, require)
+    # The object store counts toward what fits, but cannot be reserved.
+    assert capacity.admit_memory(run, "local", 0.25, 4_050_000_000, require) == 4 * 10**9
+    reserved = capacity.admit_memory(run, "local", 0.25, 3 * 10**9, require)
+    groups = []
+    try:
+        for fits in (True, True, False):  # CPUs and GPUs alone would allow eight
+            groups.append(resources(run, 0.25, reserved).to_placement_group())
+            assert groups[-1].wait(60 if fits else 1) == fits
+    finally:
+        for group in groups:
+            remove_placement_group(group)
 
 
 def test_unplaceable_workers_time_out(cluster, stub):

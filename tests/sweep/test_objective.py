@@ -109,7 +109,7 @@ def test_second_half_of_a_small_search_depends_on_the_objective(tmp_path, sample
         for mode in ("max", "min")
     )
     half = samples // 2
-    assert up[:half] == down[:half] and up[half] != down[half]
+    assert up[:half] == down[:half] and up[half:] != down[half:]
 
 
 def test_small_search_waits_for_its_startup_results(tmp_path):

@@ -1,0 +1,72 @@
+"""Estimate the memory of a sweep's runs, and how many of them fit on this machine at once."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from fedscale import machine
+from fedscale.config import RunConfig
+
+if TYPE_CHECKING:
+    from fedscale.engine.footprint import MemoryEstimate
+    from fedscale.engine.problems import Problem
+
+ORCHESTRATOR_BYTES = 300 * 2**20
+"""Allowance for the process that coordinates a run's Ray workers."""
+
+
+@dataclass(frozen=True)
+class MemoryBudget:
+    """The memory to set aside for each run of a sweep.
+
+    Attributes:
+        largest: The estimate of the run that needs the most memory.
+        run_bytes: The most that any run needs, including its orchestrator.
+        worker_bytes: The most that any worker needs, including its share of the data.
+        disk_bytes: The most temporary disk space that any run needs.
+    """
+
+    largest: MemoryEstimate
+    run_bytes: int
+    worker_bytes: int
+    disk_bytes: int
+
+    @classmethod
+    def estimate(
+        cls, runs: Sequence[RunConfig], load: Callable[[RunConfig], Problem]
+    ) -> MemoryBudget:
+        """Estimate every run and keep the maxima; `load` returns a run's data and weights."""
+        from fedscale.engine import memory
+
+        needs: list[tuple[RunConfig, MemoryEstimate]] = []
+        last_line = time.monotonic()
+        for run in runs:
+            if len(needs) > 1 and time.monotonic() - last_line > 10:
+                print(f"estimating memory: {len(needs):,} of {len(runs):,} runs ...", flush=True)
+                last_line = time.monotonic()
+            needs.append((run, memory.estimate(run, load(run))))
+        return cls(
+            max((need for _, need in needs), key=lambda need: need.total_bytes),
+            max(need.total_bytes + ORCHESTRATOR_BYTES * run.uses_ray for run, need in needs),
+            max(
+                max(need.worker_bytes, need.total_bytes // len(run.blocks())) for run, need in needs
+            ),
+            max(need.disk_bytes for _, need in needs),
+        )
+
+    def describe(self) -> str:
+        """Format the estimate as one line."""
+        total, worker = self.largest.total_bytes / 1e9, self.largest.worker_bytes / 1e9
+        disk = f", and {self.disk_bytes / 1e9:,.1f} GB of temporary files" * bool(self.disk_bytes)
+        return f"estimated memory: {total:,.1f} GB per run ({worker:,.1f} GB per worker){disk}"
+
+    def check_local(self) -> None:
+        """Raise ConfigError if a run needs more than this machine's total memory."""
+        self.largest.require(self.largest.total_bytes, machine.total_memory())
+
+    def local_limit(self) -> int:
+        """Return how many runs fit into this machine's free memory at once; at least 1."""
+        return max(1, machine.free_memory() // self.run_bytes)

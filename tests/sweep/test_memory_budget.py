@@ -1,0 +1,87 @@
+"""Memory estimates in dry runs, refusal of oversized runs, and limits on parallel runs."""
+
+import re
+import time
+from unittest.mock import Mock
+
+import pandas as pd
+import pytest
+from rich.console import Console
+
+import fedscale as fs
+from fedscale import machine
+from fedscale.cli import cli
+from fedscale.placement import capacity, sessions
+from fedscale.placement.capacity import Machine
+from fedscale.sweep import Request, Sweep, duration
+from fedscale.sweep.interrupt import Stop
+from fedscale.sweep.options import run_command
+from fedscale.sweep.plan import Plan
+from fedscale.sweep.tune_runner import TuneRunner
+
+SMALL = {"data.clients": 4, "data.train_size": 40, "data.test_size": 10, "rounds": 1}
+ARGUMENTS = ["fedavg", "--address", "local", *(f"{key}={value}" for key, value in SMALL.items())]
+
+
+@pytest.fixture(autouse=True)
+def probing(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(duration, "BUDGET", 120.0)
+    monkeypatch.setattr(duration, "FIRST", 120.0)
+
+
+@pytest.mark.parametrize("command", ["run", "sweep"])
+def test_dry_run_shows_the_estimate(command, monkeypatch, capsys):
+    monkeypatch.setattr(machine, "free_memory", lambda: 10**9)
+    assert run_command(cli, [command, *ARGUMENTS, "--dry-run"]) == 0
+    stdout = capsys.readouterr().out
+    assert 0.3 < float(re.search(r"estimated memory: ([\d.]+) GB per run", stdout)[1]) < 2
+    assert command == "run" or ", 1 runs at a time" in stdout
+
+
+@pytest.mark.parametrize("command", [["sweep"], ["sweep", "--dry-run"], ["run", "--dry-run"]])
+def test_run_that_cannot_fit_is_refused_before_ray_starts(command, monkeypatch, capsys):
+    monkeypatch.setattr(machine, "total_memory", lambda: 10**8)
+    monkeypatch.setattr(sessions, "session", pytest.fail)
+    assert run_command(cli, [*command, *ARGUMENTS]) == 2
+    assert re.fullmatch(r"error: .* only 0\.1 GB .*; .+\n", capsys.readouterr().err)
+
+
+@pytest.mark.slow
+def test_runs_do_not_overlap_if_only_one_fits(monkeypatch, capsys):
+    """The references run as a grid and the other points as a search, so both paths are covered."""
+
+    class Slow(fs.Local):
+        def train(self, me):
+            time.sleep(1)
+            return super().train(me)
+
+    monkeypatch.setattr(machine, "free_memory", lambda: 10**9)
+    references = {f"lr {lr}": ("fedavg", {"local.lr": lr}) for lr in (0.3, 0.4)}
+    options = {"references": references, "search": 2, "seeds": 1, "local": Slow()}
+    sweep = Sweep("fedavg", grid={"local.lr": (0.1, 0.2)}, **options, **SMALL)
+    sweep.run(address="local", workers=0)
+    assert machine.cpu_count() == 1 or "memory limits the sweep to 1 " in capsys.readouterr().out
+    runs = sweep.runs.sort_values("start")
+    assert runs["status"].tolist() == ["completed"] * 4
+    assert (pd.to_datetime(runs["start"]).diff().dropna().dt.total_seconds() >= 1).all()
+
+
+@pytest.mark.parametrize(("workers", "expected"), [(1, 12), (2, 8), (3, 6), (5, 3), (6, 0)])
+def test_memory_per_worker_respects_node_boundaries(workers, expected):
+    nodes = [Machine(0, memory=99), Machine(4, memory=12), Machine(1, memory=8)]
+    assert capacity.max_worker_memory(nodes, workers, 1, 0) == expected
+
+
+@pytest.mark.parametrize(
+    ("gpus", "memory", "runs"), [(1, 0, 1), (0.25, 0, 4), (0, 0, 64), (0, 3, 5)]
+)
+def test_adaptive_seeds_count_gpus_and_memory(monkeypatch, gpus, memory, runs):
+    plan = Plan.make(Sweep("fedavg"), Request(address="local", until=0.0))
+    runner = TuneRunner(plan, Console(), Stop(Console()))
+    runner.gpus_per_worker, runner.memory_per_worker = gpus, memory
+    monkeypatch.setattr(capacity, "machines_here", lambda: [Machine(64, 1, memory=16)])
+    batches = []
+    monkeypatch.setattr(runner.adaptive_seeds, "next", lambda n: batches.append(n) or [])
+    runner.progress = Mock()
+    assert runner._next_seeds() == [] and batches == [runs]
