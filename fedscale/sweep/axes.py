@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import BASES, LAYOUT_KEYS, ConfigError, RunConfig
 from fedscale.part import Part
-from fedscale.records.keys import RUNS
+from fedscale.records.keys import OPTIONAL_SLOTS, RUNS
 from fedscale.records.schemas import check_names
 from fedscale.sweep.request import MAX_RUNS
 
@@ -142,7 +143,7 @@ class Space:
     def check(self) -> None:
         """Raise ConfigError if a key applies to no run or an axis starts at an invalid value."""
         for key, axis in self.axes.items():
-            if not any(_has_setting(run, key) for run in self._runs(key)):
+            if not any(self._accepts(run, key) for run in self._runs(key)):
                 next(iter(self.bases.values())).replace({key: _first(axis)})
                 raise ConfigError(f"{key}: no run in this search has this setting; remove the axis")
         distributions = self.distributions()
@@ -196,7 +197,23 @@ class Space:
     def applies(self, point: Mapping[str, Any], key: str) -> bool:
         """Return whether `key` exists for the method and components chosen in `point`."""
         known = {name: value for name, value in point.items() if _is_selector(name)}
-        return key == "method" or _has_setting(self.run(known), key)
+        if key == "method":
+            return True
+        slot = key.partition(".")[0]
+        if any(name.partition(".")[0] == slot for name in known.keys() - {key}):
+            return _has_setting(self.run(known), key)  # the point chose the component, maybe none
+        return self._accepts(self.run(known), key)
+
+    def _accepts(self, run: RunConfig, key: str) -> bool:
+        """Return whether a run has a setting, or gains it by enabling an optional component."""
+        slot, axis = key.partition(".")[0], self.axes[key]
+        if slot not in OPTIONAL_SLOTS or getattr(run, slot) is not None:
+            return _has_setting(run, key)
+        for value in (axis.low, axis.high) if axis.searched else axis.values:
+            with suppress(ConfigError):
+                if _has_setting(run.replace({key: value}, []), key):
+                    return True
+        return False
 
     def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:
         """Return the run configuration of a point.
@@ -221,7 +238,7 @@ class Space:
                 if (
                     _is_selector(name)
                     and name.partition(".")[0] == slot
-                    and _has_setting(base, name)
+                    and self._accepts(base, name)
                 ):
                     yield from (base.replace({name: value}) for value in axis.values)
 

@@ -16,6 +16,7 @@ from fedscale.part import writes
 from fedscale.placement import sessions
 from fedscale.records import reading
 from fedscale.records.loading import Split
+from fedscale.regimes.base import cohort_size
 from fedscale.sweep import downloads
 
 if TYPE_CHECKING:
@@ -90,8 +91,7 @@ def _gradient_count(run: RunConfig) -> int:
     """Return the expected number of per-sample gradients that a run computes over all rounds."""
     local = run.local
     each = local.steps * local.batch_size * run.data.clients or local.epochs * run.data.train_size
-    cohort = getattr(run.regime, "clients_per_round", 0)
-    sampled = cohort / run.data.clients if cohort else getattr(run.regime, "participation", 1.0)
+    sampled = cohort_size(run) / run.data.clients
     return round(run.rounds * each * sampled) * (2 if writes(run.optimizer, "perturb") else 1)
 
 

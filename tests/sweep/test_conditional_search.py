@@ -68,6 +68,17 @@ def test_only_the_chosen_components_settings_are_sampled(tmp_path):
     assert json.loads((tmp_path / sweep.name / "_search.json").read_text())[-1]["events"]
 
 
+def test_optional_server_optimizer_can_be_searched(tmp_path):
+    grid = {"server.lr": Axis(low=0.1, high=1)}
+    space = plan(tmp_path, Sweep(["fedavg", "dpsgd"], grid=grid)).space
+    assert space.applies({"method": "fedavg"}, "server.lr")
+    assert not space.applies({"method": "dpsgd"}, "server.lr")
+    assert space.run({"method": "fedavg", "server.lr": 0.5}).server.lr == 0.5
+    space = plan(tmp_path, Sweep("fedavg", grid={**grid, "server.name": ["none", "adam"]})).space
+    assert space.applies({}, "server.name") and space.applies({"server.name": "adam"}, "server.lr")
+    assert not space.applies({"server.name": "none"}, "server.lr")
+
+
 def test_conditional_search_resumes_and_reports_importances(tmp_path):
     def value(point):
         return point.get("regime.tau_a", 0) / 5 + 0.1 * (point["method"] == "dfrost")
