@@ -22,9 +22,10 @@ from fedscale.config import ConfigError, RunConfig, build, recorded
 from fedscale.data.base import Dirichlet
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.custom.preprocessing import Preprocessor
+from fedscale.data.partitioning import Partition
 from fedscale.data.scaling import Scale
 from fedscale.engine.api import Run
-from fedscale.engine.evaluation import deployed, model_entries
+from fedscale.engine.deployment import ModelReader
 from fedscale.engine.problems import Problem
 from fedscale.engine.worker import ClientWorker
 from fedscale.heads.base import Trained
@@ -33,8 +34,9 @@ from fedscale.merge.mean import Mean
 from fedscale.models.base import Weights
 from fedscale.models.full.custom import Own
 from fedscale.models.weights import WeightsUnavailable
-from fedscale.payload import Facts, Payload, distinct
+from fedscale.payload import Facts, Payload
 from fedscale.records import files
+from fedscale.records.state import PopulationPayload
 from fedscale.regimes.server import Server
 
 BATCH = 256
@@ -143,7 +145,7 @@ def load_model(
         torch.Size([5, 4])
     """
     if isinstance(source, Run):
-        run, (tensors, metadata) = source.config, packed(source)
+        run, (tensors, metadata) = source.config, packed(source, client)
     else:
         tensors, metadata = _read(Path(source))
         regression = json.loads(metadata["samples"]).get("unit") is not None
@@ -216,12 +218,15 @@ def check_path(path: str) -> None:
         raise ConfigError(f"save-model={path}: {error}") from None
 
 
-def packed(run: Run) -> tuple[dict[str, np.ndarray], dict[str, str]]:
-    """Return the tensors and metadata of a run's model file."""
+def packed(run: Run, client: int | None = None) -> tuple[dict[str, np.ndarray], dict[str, str]]:
+    """Return the tensors and metadata of a run's model file, optionally for a single client."""
     worker = _worker(run.config, run.samples, "cpu", run.facts)
-    models = model_entries({**run.payload, **deployed(worker, run.payload)})
-    first, model_index = distinct(models)
-    tensors = {name: np.ascontiguousarray(value[first]) for name, value in models.items()}
+    reader = ModelReader(worker.context, PopulationPayload.of(run.payload).store)
+    if client is None or reader.individual or client not in reader.store.clients:
+        models, model_index = reader.distinct_models()
+    else:
+        models, model_index = reader.models(np.array([client])), np.zeros(client + 1, np.int64)
+    tensors = {name: np.ascontiguousarray(value) for name, value in models.items()}
     for name, value in worker.learner.fixed().items():
         tensors[f"fixed.{name}"] = value.cpu().contiguous().numpy()
     metadata = {"config": run.config.json_text(), "samples": json.dumps(run.samples)}
@@ -256,7 +261,8 @@ def _worker(
         raise ConfigError(str(error)) from None
     worker = ClientWorker(0, device)
     problem = Problem(dataset, weights, samples["grey"])
-    worker.setup(run, problem, range(1), [np.arange(1)], facts)
+    no_samples = Partition([], np.zeros(run.data.clients + 1))
+    worker.setup(run, problem, range(run.data.clients), no_samples, facts)
     return worker
 
 

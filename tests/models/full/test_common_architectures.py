@@ -429,5 +429,5 @@ def test_checkpoint_of_another_architecture_is_ignored(tmp_path, monkeypatch):
     monkeypatch.setenv("WIDTH", "6")
     again = start()
     assert again.committed == 0 and again.advance()["round"] == 1
-    pattern = r"body.1.bias has .*shape \(4,\).* \(6,\)"
+    pattern = r"the run restarted .body.1.bias had the shape \(4,\).* \(6,\)"
     assert re.search(pattern, " ".join(again.warnings))
