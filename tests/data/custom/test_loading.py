@@ -618,7 +618,7 @@ def test_impossible_partitions_are_rejected(tmp_path):
     for keys, text in (
         ({"data.clients": 33}, r"data\.clients=33: 33 clients share domain photos"),
         ({"data.partition": "natural"}, r"data\.name=photos has no client IDs"),
-        ({"data.partition": "labels_per_client", "data.labels_per_client": 5}, "to the 4 classes"),
+        ({"data.partition": "labels_per_client", "data.labels_per_client": 5}, "only 4 classes"),
         ({"data.train_size": 3}, "has 4 classes"),
     ):
         with pytest.raises(fs.ConfigError, match=text):
