@@ -71,6 +71,10 @@ def example_folder(tmp_path_factory):
     for name in ("train", "dev"):
         rows = (f"film number {n} is one of the {w} ones\t{w}" for n in range(20) for w in "ab")
         (folder / "sst2" / f"{name}.tsv").write_text("\n".join(["sentence\tlabel", *rows]))
+    (folder / "heart").mkdir()
+    for hospital in range(4):
+        table = np.c_[rng.normal(size=(40, 13)), np.arange(40) % 2]
+        np.savetxt(folder / "heart" / f"hospital{hospital}.csv", table, "%.3g", delimiter=",")
     wine = load_wine(as_frame=True).frame
     wine.to_csv(folder / "wine.csv", index=False)
     for sweep, rounds in (("dfrost_eps", 24), ("who", 10)):
@@ -104,6 +108,7 @@ def test_commands_that_are_not_run_have_a_known_prefix():
 @pytest.mark.parametrize(("page", "line"), RUNNABLE, ids=lambda text: text[:60])
 def test_documented_command_is_accepted(page, line, reader, monkeypatch, capsys):
     line = re.sub(r"s3://\S+", "results", line)
+    line = re.sub(r"--workers \d+", "--workers 1", line)  # the command must fit this machine
     line = re.sub(r"gpus_per_worker=\S+", "gpus_per_worker=0", line)
     first, *words = shlex.split(line)
     if re.match("fedscale (run|sweep)|python", line) and "--dry-run" not in words:
