@@ -7,6 +7,8 @@ from typing import Any
 
 import pyarrow as pa
 
+from fedscale.part import ConfigError
+
 BEFORE = ("rule", "accept", "split", "order")
 NOW = ("clustering", "split", "order")
 """The old and the current names of SSD-FL's clustering settings."""
@@ -75,6 +77,8 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
             result = {
                 f"regime.{name}": value for name, value in changed(current, overrides).items()
             }
+            if invalid := " ".join(f"{key}={result[key]}" for key in GONE if key in result):
+                raise ConfigError(f"{invalid}: unknown value for an old key; use regime.clustering")
             typed = {**others, **result}
     return original(values, typed, spare)
 

@@ -95,6 +95,8 @@ RENAMED_NAMES: dict[str, str] = {
     "earlier.doors:asked_inside": "compat.decorators:called_by_package",
     "earlier.doors:say": "compat.decorators:warn_once",
     "earlier.members:install": "compat.members:legacy_members",
+    "engine.blocks:Block": "records.state:Block",
+    "engine.measuring:model_entries": "engine.deployment:model_entries",
     "models.base:Weights": "models.specs:Weights",
     "models.base:digest": "models.checksums:digest",
     "models.named:part_of": "models.resolve:resolve_name",

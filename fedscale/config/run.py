@@ -398,13 +398,22 @@ def build(
                 f"{slot}.{name}={value}: a run with {cause.as_setting} has no use for {slot}"
             )
         spare += [f"{slot}.{name}" for name in settings] or [slot]
-    if ignored := sorted(typed.keys() & run.ignored_settings.keys()):
+    if ignored := _ignored_overrides(run, typed):
         if spare is None:
             text = f"{ignored[0]}={typed[ignored[0]]}: changes nothing in this run"
             raise ConfigError(f"{text} ({run.ignored_settings[ignored[0]]})")
         spare += ignored
         return build(values, {key: typed[key] for key in typed if key not in ignored}, [])
     return run
+
+
+def _ignored_overrides(run: RunConfig, overrides: Mapping[str, Any]) -> list[str]:
+    """Return the overrides that have no effect.
+
+    An added setting at its neutral value is accepted, so that programs can pass `flat()` back in.
+    """
+    keys = sorted(overrides.keys() & run.ignored_settings.keys())
+    return [key for key in keys if key not in LATER or run.flat().get(key) != LATER[key]]
 
 
 def _override(component: Part, settings: Mapping[str, Any], spare: list[str] | None) -> Part:

@@ -178,7 +178,7 @@ BAD = {
     "mixed devices that remember": (
         ["ssdfl", "optimizer.carry=true"],
         "optimizer.carry=True",
-        "must be False",
+        "set optimizer.carry=False",
     ),
     "transport of a CNN": (["ssdfl", "merge.name=ot"], "merge.name=ot", "mean"),
     "transport in cycles": (
@@ -287,7 +287,7 @@ BAD = {
     "results that only this process sees": (
         ["dfrost", "--results", "fsspec+memory://x"],
         "fsspec+memory://x",
-        "path or URI",
+        "object-store URI",
     ),
     "results of an unknown protocol": (
         ["dfrost", "--results", "fsspec+nope://x"],
@@ -334,7 +334,7 @@ def test_one_line_and_status_2(case, capsys):
     [
         (".", ["--sweep", "../s/runs"], "no sweep '../s/runs'.* available sweeps: s"),
         (".", ["--sweep", "t"], "no sweep 't'.* available sweeps: s"),
-        ("s", [], "give the one above it"),
+        ("s", [], "pass its parent folder"),
     ],
 )
 def test_reporting_an_unknown_sweep_gives_one_line(place, flags, message, tmp_path, capsys):
@@ -396,7 +396,7 @@ SMALL = ("data.train_size=10", "data.test_size=10")
     ("words", "message"),
     [
         (("ssdfl", "data.clients=4", "graph.name=complete", *SMALL), "data.labels_per_client=3"),
-        (("fedpft", *SMALL), "head.name=fedpft: needs more than 10 images"),
+        (("fedpft", *SMALL), "head.name=fedpft: needs more than 10 samples"),
         (("dense", "local.batch_size=1"), "local.batch_size=1: must be at least 2"),
         (("coboosting", "local.batch_size=1"), "local.batch_size=1: must be at least 2"),
         (("dense", "merge.head=local"), "merge.head=local: must be mixed"),

@@ -129,11 +129,12 @@ def other_values(key, kind, name, value):
 ONE_VALUE = [("mixed", "carry"), ("tthf", "tau_r"), ("d2", "prompt_lr")]
 ONE_VALUE += [("text", "start"), ("aligned", "start")]
 ONE_VALUE += [(name, "head") for name in ("ntk", "dense", "coboosting")]
-SHARED = ("dirichlet", "extreme", "iid", "labels_per_client")
+SHARED = ("dirichlet", "extreme", "iid", "labels_per_client", "lognormal")
 ONE_VALUE += [(name, key) for name in SHARED for key in ("label", "scale", "text")]  # custom data
 ONE_VALUE += [(name, "connect") for name in IN_ONE_PIECE]
 """Inherited settings for which a component accepts only one value."""
 NEEDS = {
+    "linear": {"backbone.train": "lora"},
     "mlp": {"backbone.train": "lora"},
     "products": {"backbone.name": "mlp", "backbone.train": "lora"},
     **{name: {"diagnostics": True} for name in ("cstc", "sdfl", "pdfl", "stc")},
@@ -147,6 +148,7 @@ SETTINGS = [
     for setting in kind.model_fields
     if setting not in (*kind.derived, "sha256", "label", "scale")  # tested with custom data
     and name not in ("natural", "lstm")  # tested with custom data
+    and not setting.startswith("synthetic_")  # tested below
     and (name, setting) not in ONE_VALUE
 ]
 
@@ -184,6 +186,13 @@ def test_every_component_setting_changes_the_run_id(slot, name, setting):
             assert changed.run_id != c.run_id
             return
     pytest.fail(f"{key}: no other value was allowed")
+
+
+@pytest.mark.parametrize("setting", [{"alpha": 2}, {"beta": 2}, {"iid": True}, {"samples": 20}])
+def test_synthetic_data_settings_change_the_run_id(setting):
+    config = preset("fedavg", **{"data.name": "synthetic", "backbone.name": "linear"})
+    overrides = {f"data.synthetic_{name}": value for name, value in setting.items()}
+    assert config.replace(overrides).run_id != config.run_id
 
 
 def test_run_settings_change_the_run_id_except_labels_and_layout():
