@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from functools import cache
+from itertools import product
 from typing import Literal, get_args, get_origin
 
 import pytest
@@ -163,9 +164,9 @@ def configs_using(slot, name):
     base = BASES[slot]
     runs = all_presets()
     yield from (c for c in runs if getattr(getattr(c, slot), "key", "") == name)
-    for c in runs:
+    for c, extra in product(runs, (NEEDS.get(name, {}), {})):
         try:
-            yield c.replace({f"{slot}.{base.selector}": name, **NEEDS.get(name, {})})
+            yield c.replace({f"{slot}.{base.selector}": name, **extra})
         except ConfigError:
             continue
 
