@@ -1,4 +1,4 @@
-"""Measures over clients: how far they are apart, their prompts, to whom they send."""
+"""Population metrics: consensus error, prompt statistics and confidence intervals."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ MAX_ALTERNATIONS = 100
 
 
 def load() -> None:
-    """Import what prompts are measured with; this takes half a second."""
+    """Preload the SciPy modules that the prompt metrics need, which takes half a second."""
     import scipy.optimize
     import scipy.spatial.distance  # noqa: F401
 
 
-def _assigned(atoms: np.ndarray, prompts: np.ndarray) -> np.ndarray:
-    """Return which prompt each atom is given, (n,), at the least sum of squared distances."""
+def _match_atoms(atoms: np.ndarray, prompts: np.ndarray) -> np.ndarray:
+    """Return each atom's prompt (n,) in the matching with the least total squared distance."""
     from scipy.optimize import linear_sum_assignment
     from scipy.spatial.distance import cdist
 
@@ -28,13 +28,12 @@ def _assigned(atoms: np.ndarray, prompts: np.ndarray) -> np.ndarray:
 
 
 def consensus_error(prompts: np.ndarray) -> float:
-    """Mean over clients of W2² to their barycenter (3); 0 when all prompt sets are equal.
+    """Return the mean squared Wasserstein distance of the prompt sets from their barycenter.
 
-    The free-support Wasserstein barycenter (2) of M sets has n atoms. Alternates from the prompts
-    of the first client: assign every client's prompts to the atoms at least cost, then move each
-    atom to the mean of what it was given, until no assignment changes, at most 100 times. Each turn
-    lowers the objective of (2); the end is a local minimum, so this is an upper bound of the
-    paper's quantity.
+    This is equation (3) of D-FROST. The free-support barycenter (2) starts at the first client's
+    prompts. Matching prompts to atoms alternates with moving each atom to the mean of its matches,
+    until the matching is stable or for 100 iterations. This finds a local minimum, so the result is
+    an upper bound on the paper's quantity.
 
     Args:
         prompts: (M, n, d), finite.
@@ -42,7 +41,7 @@ def consensus_error(prompts: np.ndarray) -> float:
     clients = prompts.astype(np.float64)
     atoms, before = clients[0], None
     for _ in range(MAX_ALTERNATIONS):
-        chosen = np.stack([_assigned(atoms, own) for own in clients])
+        chosen = np.stack([_match_atoms(atoms, client) for client in clients])
         if before is not None and np.array_equal(chosen, before):
             break
         atoms = np.take_along_axis(clients, chosen[:, :, None], axis=1).mean(axis=0)
@@ -52,44 +51,44 @@ def consensus_error(prompts: np.ndarray) -> float:
 
 
 def receivers(weights: np.ndarray) -> np.ndarray:
-    """Return to how many others each client sends in one round, (M,).
+    """Return the number of other clients that each client sends to in a round, (M,).
 
     Args:
-        weights: the mixing matrix, (M, M); row i says whose payloads client i takes.
+        weights: the mixing matrix, (M, M); row i holds the aggregation weights of client i.
     """
     return np.count_nonzero(weights, axis=0) - (np.diagonal(weights) != 0)
 
 
 def interval(values: np.ndarray, total: int) -> float:
-    """Return half the 95 % interval of the mean of `total` values, of which some were drawn.
+    """Return the half-width of a 95% confidence interval for a finite population's mean.
 
-    t · s / √n · √(1 − n / total), with the standard deviation s of the drawn ones and Student's t:
-    draws without replacement, so 0 where all are known. Drawn ones that are all alike tell no
-    deviation: then it is 1 − 0.025^(1/n), Clopper and Pearson's for none or all of n.
+    It is t · s / √n · √(1 − n / total) for n values sampled without replacement, with Student's t
+    and the sample standard deviation s. If all sampled values are equal, it is the Clopper-Pearson
+    bound 1 − 0.025^(1/n).
 
     Args:
-        values: (n,), n at least 2 unless all are given. Of each test image the share of clients
-            that are right: what clients get right together does not count as several images.
-        total: how many there are.
+        values: (n,), each test sample's mean score over the clients, so that correlated clients do
+            not count as independent observations. n must be at least 2 unless it equals `total`.
+        total: the size of the test set.
     """
     count = len(values)
     if count >= total:
         return 0.0
     if values.min() == values.max():
         return float(1 - 0.025 ** (1 / count))
-    from scipy.special import stdtrit  # takes a third of a second to load
+    from scipy.special import stdtrit  # The import takes a third of a second.
 
     error = values.std(ddof=1) * math.sqrt((1 - count / total) / count)
     return float(stdtrit(count - 1, 0.975) * error)
 
 
 def disagreement(payload: Mapping[str, np.ndarray]) -> float:
-    """Return the mean over clients of the squared distance between all trainables and their mean.
+    """Return the mean squared distance of the clients' parameters from the average model.
 
     Args:
-        payload: name → (M, …), what all clients train.
+        payload: the (M, …) entries of all clients.
     """
-    apart = (
+    variances = (
         np.square(v - v.mean(axis=0, dtype=np.float64)).sum() / len(v)
         for v in (
             np.ascontiguousarray(v)
@@ -97,7 +96,7 @@ def disagreement(payload: Mapping[str, np.ndarray]) -> float:
             if not key.startswith((SENT, KEPT))
         )
     )
-    return math.fsum(map(float, apart))
+    return math.fsum(map(float, variances))
 
 
 @dataclass(frozen=True)
@@ -145,31 +144,30 @@ class Moments:
 
 
 def spread(prompts: np.ndarray, counts: np.ndarray) -> float:
-    """Return how far apart the prompts of one client lie: 0 where all have become one.
+    """Return the diversity of prompts within a client, which is 0 if they have collapsed.
 
-    The root of the mean squared distance to the client's mean prompt, then the mean over clients.
+    It is the root-mean-square distance from the client's mean prompt, averaged over clients.
 
     Args:
-        prompts: (M, n, d); rows past a client's own number are zeros.
+        prompts: (M, n, d); padded with zeros.
         counts: (M,) how many prompts each client has.
     """
     count = np.maximum(counts, 1)[:, None]
     centre = prompts.sum(axis=1, dtype=np.float64) / count
-    own = np.arange(prompts.shape[1]) < count
-    apart = np.square(prompts - centre[:, None]).sum(axis=2) * own
-    return float(np.sqrt(apart.sum(axis=1) / count[:, 0]).mean())
+    valid = np.arange(prompts.shape[1]) < count
+    distances = np.square(prompts - centre[:, None]).sum(axis=2) * valid
+    return float(np.sqrt(distances.sum(axis=1) / count[:, 0]).mean())
 
 
 def network(payload: Mapping[str, np.ndarray]) -> dict[str, float | None]:
-    """Measure how far clients are apart, and the prompts of each.
+    """Compute the consensus metrics and prompt statistics of a group of clients.
 
     Args:
-        payload: name → (M, …), what all clients train.
+        payload: the (M, …) entries of all clients.
 
     Returns:
-        disagreement; consensus_error (3), prompt_norm (mean length) and prompt_spread (see
-        `spread`) of the prompts, None without prompts. The first two are None where clients hold
-        different numbers of prompts.
+        `disagreement`, `consensus_error`, `prompt_norm` and `prompt_spread`. The last three are
+        None without prompts, and the first two if the clients have different numbers of prompts.
     """
     measures: dict[str, float | None] = dict.fromkeys(
         ("disagreement", "consensus_error", "prompt_norm", "prompt_spread")

@@ -1,7 +1,8 @@
-"""Part: the value of one slot of a run. Its fields are its settings, its methods its algorithm.
+"""The base class of components, and the interfaces that their hooks receive.
 
-A part is given `me`, the clients of a worker all at once (`local.clients`), and returns payloads.
-Its state lives in the payload, never in `self`. docs/components.md has a complete example of each kind.
+A component's fields are its settings, and its methods (hooks) implement its algorithm. Hooks take a
+chunk of clients and return payload entries. All state belongs in the payload, never in `self`.
+docs/components.md has a complete example of each kind of component.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ if TYPE_CHECKING:
     import torch
 
 CORRECTED = "corrected: "
-"""How the code of the package's own parts begins; that of a user's is a hash."""
+"""The prefix of a corrected built-in component's code version; custom ones have a hash instead."""
 
 
 def _unsigned(value: float) -> float:
-    return value + 0.0  # -0.0 is 0.0, also in a run's name
+    return value + 0.0  # Turn -0.0 into 0.0, so that both give the same run ID.
 
 
 Count = Annotated[int, Field(ge=1, le=10**9)]
@@ -37,21 +38,30 @@ Fraction = Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)]
 
 @dataclass(frozen=True)
 class Origin:
-    """Where the class of a part from outside of the package is from."""
+    """Where a custom component's class was loaded from."""
 
     name: str
     installed: bool = False
-    """Whether it is an installed package's, whose code is in no run's name."""
+    """Whether the class belongs to an installed package, whose code is not hashed into run IDs."""
 
 
 class ConfigError(ValueError):
-    """Bad input, in one line: which key, which value, what is allowed."""
+    """An invalid setting or input. The one-line message names the cause and the remedy.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> try:
+        ...     fs.preset("fedavg", **{"local.lr": -1})
+        ... except fs.ConfigError as error:
+        ...     print(error)
+        local.lr=-1: ...
+    """
 
 
 class RunSettings(Protocol):
-    """What a part may read of its run: the run's settings, and the parts of all slots.
+    """The run configuration as components see it: top-level settings and all components.
 
-    A slot is None where the other parts have no use for it: a run with a server has no graph.
+    An unused slot is None; for example, a run with a server has no graph.
     """
 
     seed: int
@@ -74,38 +84,41 @@ class RunSettings(Protocol):
 
     @property
     def trains(self) -> bool:
-        """Whether clients have anything to train."""
+        """Whether the run includes local training."""
         ...
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None) -> Any:
-        """Return the run with other parts in some slots, unchecked."""
+        """Return a copy with some fields replaced, without validation."""
         ...
 
     def rng(self, part: Part, round: int = 0, client: int = 0) -> np.random.Generator:
-        """Return random numbers that depend on the seed, the part's class, round and client."""
+        """Return a generator seeded by the run's seed, the component's class, round and client."""
         ...
 
     def stream(self, purpose: str, round: int = 0, client: int = 0) -> np.random.Generator:
-        """Return random numbers of the package's own parts; see `seeds.stream`."""
+        """Return the random generator for a built-in purpose; see `seeds.stream`."""
         ...
 
     def code(self, slot: str) -> str:
-        """Return what names the code of a user's part; "" = it is the package's."""
+        """Return the code hash or correction of a slot's component, or "" if it has neither."""
         ...
 
 
 class Clients(Protocol):
-    """`me`: the C clients of a worker, all at once, as a part is shown them.
+    """The `me` argument of hooks: a chunk of C clients out of a population of M.
+
+    A hook may be called for several chunks per round, and with a server only for sampled clients.
+    A client's result must therefore not depend on its position or on the rest of its chunk.
 
     Attributes:
-        run: the run with its other parts.
-        step: the step; None before round 1 and when clients are measured.
-        ids: (C,) their global numbers.
-        payload: all that they hold.
-        facts: of all M clients: samples (M,), labels (M, K), and what the regime surveyed.
-        model: what they train: gradients, features and scores of many clients at once.
-        data: their training samples, as the model takes them: inputs, labels, rows.
-        dataset, rows: the samples as they were loaded, and each client's rows in the training ones.
+        run: the run configuration.
+        step: the current step; a placeholder with round 0 in `initial`, `survey` and `deploy`.
+        ids: the C client IDs, sorted but not necessarily consecutive.
+        payload: the clients' parameters and other state, (C, …).
+        facts: sample counts `samples` (M,) and label counts `labels` (M, K) of the population.
+        model: the learner, which computes gradients, features and scores of many clients at once.
+        data: the preprocessed training samples: `inputs`, `labels` and each client's `rows`.
+        dataset, rows: the raw dataset, and each client's indices into its training split.
     """
 
     run: RunSettings
@@ -120,20 +133,20 @@ class Clients(Protocol):
 
     @property
     def trained(self) -> Payload:
-        """What they hold and train."""
+        """The clients' trainable parameters."""
         ...
 
     @property
     def active(self) -> np.ndarray:
-        """(C,) bool: who takes part in this step."""
+        """A (C,) mask of the clients that participate in this step."""
         ...
 
     @property
     def share(self) -> torch.Tensor:
-        """(C,) 1 / (column sum of W): k/M at a server that samples k of M, 1 in gossip.
+        """(C,), the reciprocal of each client's column sum in the mixing matrix W.
 
-        What must add up over all M clients, though only senders are averaged, is multiplied by it.
-        0 for clients that nobody listens to.
+        It is k/M if a server averages k of M clients uniformly, 1 in gossip, and 0 for a client
+        without weight. Multiplying by it turns a mean over senders into a mean over all M clients.
         """
         ...
 
@@ -146,57 +159,63 @@ class Clients(Protocol):
         models: Mapping[str, Payload] | None = None,
         **aligned: Payload | torch.Tensor,
     ) -> Any:
-        """Train on each client's own samples; the mini-batches of a round are always the same.
+        """Run local training. All calls within a round use the same mini-batches.
 
         Args:
-            start: what is trained, and from where; trained entries that it lacks stay as the
-                clients hold them. None = all that is not fixed, from where the clients are.
-            correct: (gradients, params, **aligned) → the gradients that the optimizer follows.
-            fixed: values of entries that are not trained, in place of those that clients hold.
-            loss: (own, labels, **models) → the loss (n,) of n samples, in place of the network's.
-                `own` and each model have `logits` (n, K) and `features` (n, d).
-            models: other models that `loss` gets by name. What they lack is as the clients hold it.
-            aligned: payloads and (C,) tensors of these clients that `correct` is given by name.
+            start: the parameters to train, with their initial values; all others are frozen. None
+                trains the clients' current parameters, except those in `fixed`.
+            correct: maps (gradients, params, **aligned) to the gradients for the optimizer.
+            fixed: frozen values to use instead of the clients' current ones.
+            loss: maps (outputs, labels, **models) to per-sample losses (n,). The outputs of each
+                model have `logits` (n, K) and `features` (n, d).
+            models: frozen models whose outputs `loss` receives by name. Missing entries default to
+                the clients' current ones.
+            aligned: payloads and (C,) tensors that `correct` receives by name, restricted to the
+                clients that are still training.
 
         Returns:
-            params, steps (C,), loss (C,) and slope: see `local.cohort.Fit`.
+            A `local.cohort.Fit` with `params`, `steps` (C,), `loss` (C,) and `slope`.
 
         Raises:
-            ValueError: nothing to train, or a call where clients do not train.
+            ValueError: there is nothing to train, or the caller is not the `train` hook.
         """
         ...
 
     def features(self, place: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield features (n, d) and labels (n,) of one of the C clients, in chunks."""
+        """Yield batches of features (n, d) and labels (n,) of the client `ids[place]`."""
         ...
 
     def losses(self, payload: Payload | None = None) -> torch.Tensor:
-        """Return the mean loss of each client on its own training samples, (C,); 0 without any.
+        """Return each client's mean loss on its training data, (C,), or 0 if it has no data.
 
         Args:
-            payload: (C, …) entries in place of those that the clients hold.
+            payload: (C, …) entries to use instead of the clients' current ones.
         """
         ...
 
     def rng(self, client: int) -> np.random.Generator:
-        """Return random numbers that depend on seed, part, round and client alone."""
+        """Return a new generator seeded by the run's seed, the component, round and client."""
         ...
 
     def note(self, column: str, values: torch.Tensor | np.ndarray) -> None:
-        """Record (C,) numbers; the round's column is their mean over clients, NaN left out.
+        """Log one value per client; the result column is their mean, ignoring NaN.
 
-        In training those of idle clients are left out, too.
+        In the `train` hook, inactive clients are ignored as well.
         """
         ...
 
 
 class Near(Clients, Protocol):
-    """`near`: the same clients after training, with what they received.
+    """The `near` argument of hooks: C clients after training, with the messages of S senders.
+
+    A component with `cohort_aware = True` gets only the senders that its chunk needs. For other
+    custom components S = M, so positions are client IDs; see docs/scaling.md for the cost.
 
     Attributes:
-        before: (C, …) what they held before training.
-        received: (M, …) what all clients sent; zeros of clients that nobody here listens to.
-        weights: (C, M) rows of W.
+        before: (C, …), the clients' payload before training.
+        received: (S, …), the senders' entries. Ignore the rows whose weight is zero.
+        weights: (C, S), the float64 weight that each client gives to each sender.
+        senders: (S,), the sorted client IDs of the senders.
     """
 
     before: Payload
@@ -206,197 +225,204 @@ class Near(Clients, Protocol):
 
     @property
     def loss(self) -> torch.Tensor:
-        """(M,) the mean training loss of each client in this round; 0 for who did not train.
+        """(S,), each sender's mean training loss in this round, or 0 if it did not train.
 
-        A merge that reads it lets every client send one number more.
+        Reading it adds four bytes to the recorded size of every message.
 
         Raises:
-            ValueError: what is received was sent before any training of this step.
+            ValueError: the messages of this step were sent before training.
         """
         ...
 
     def heard(self, place: int) -> torch.Tensor:
-        """Return the numbers of the clients to whom one listens.
+        """Return the rows of `received` that have a non-zero weight for the client `ids[place]`.
 
-        Itself comes first; with a server all have one order, so that all make the same of it.
+        The client itself comes first. With a server, the order is the same for all clients.
         """
         ...
 
     def mean(self, values: Payload | None = None, by: torch.Tensor | None = None) -> Payload:
-        """Return the weighted mean W X.
+        """Return each client's weighted mean of the senders' values.
 
         Args:
-            values: (M, …) X; None = what is trained, as it becomes without a merge.
-            by: (M,) or (C, M) numbers from 0 that the weights are multiplied by; their sums stay 1.
-                A client that hears only zeros keeps its weights.
+            values: (S, …), the values to average. None averages the received parameters.
+            by: (S,) or (C, S) non-negative factors for the weights, which are then renormalized.
+                A client whose factors are all zero keeps its original weights.
 
         Raises:
-            ValueError: a weight that is negative or not finite; names the client.
+            ValueError: a resulting weight is negative or not finite.
         """
         ...
 
     def each(self, merge: Callable[[torch.Tensor], torch.Tensor]) -> Payload:
-        """Apply `merge` to the (n, …) values of each neighbourhood, entry by entry.
+        """Aggregate each parameter tensor separately over each client's neighbourhood.
 
-        A client that hears only itself keeps what it has.
+        A client without neighbours keeps its parameters.
 
         Args:
-            merge: (n, …) → (…); n in the order of `heard`.
+            merge: reduces n stacked tensors (n, …), in the order of `heard`, to one tensor (…).
         """
         ...
 
     def choose(self, pick: Callable[[torch.Tensor], int | torch.Tensor]) -> Payload:
-        """Give each client one whole model of its neighbourhood.
+        """Select one complete model from each client's neighbourhood.
 
         Args:
-            pick: (n, P) models, all entries side by side, in the order of `heard` → a row's number.
+            pick: maps n flattened models (n, P), in the order of `heard`, to a row index.
         """
         ...
 
 
 @legacy_members
 class Part(BaseModel):
-    """The base of all parts; frozen, unknown settings are refused."""
+    """The base class of all components. Instances are immutable and reject unknown settings."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", validate_default=True)
 
     slot: ClassVar[str] = ""
-    """The slot that a part of this kind fills; set by the base class of the kind."""
+    """The configuration field that holds this kind of component, such as "merge"."""
     selector: ClassVar[str] = "name"
-    """The key of the slot that chooses the class: `merge.name`, `data.partition`."""
+    """The setting that selects the class, such as "name" in `merge.name`."""
     key: ClassVar[str] = ""
-    """Name of the class as a value of that key; "" where it is none of the package's choices."""
+    """The name that selects a built-in class, such as "ot"; empty if it cannot be selected."""
     derived: ClassVar[tuple[str, ...]] = ()
-    """Settings that follow from others."""
+    """The settings that are computed from other settings."""
     origin: ClassVar[Origin | None] = None
-    """Of classes from outside of the package."""
+    """Where a custom class was loaded from; None for built-in classes."""
     columns: ClassVar[tuple[str, ...]] = ()
-    """Columns that the part adds to the records: by `me.note`, or by a metric's `measure`."""
+    """The result columns that the component adds through `me.note` or a metric's `measure`."""
     others: ClassVar[str] = ""
-    """What may fill the slot beside a subclass, for the message that refuses a value."""
+    """A description, for error messages, of what the slot accepts besides a subclass."""
     needs: ClassVar[Set[str]] = frozenset()
-    """What the run's other parts must offer, in words: `{"server"}`."""
+    """The capabilities that other components must provide, such as `{"server"}`."""
     batched: ClassVar[bool] = True
-    """False: methods are called for one client at a time, which is slower."""
+    """Whether hooks accept several clients at once; calling them per client is slower."""
     cohort_aware: ClassVar[bool] = False
-    """True declares that `merge` and `receive` index `near.received` and `near.weights` by position
-    in `near.senders`, and that with a server they compute one result for all clients."""
+    """Declares that the hooks work on any chunk, which turns off the fallback to the dense layout.
+
+    `merge` and `receive` must then index `near.received` and `near.weights` by position in
+    `near.senders`, and with a server compute one result for all clients.
+    """
 
     @property
     def display_name(self) -> str:
-        """The class as records and errors name it."""
+        """The component's name in results and error messages."""
         return self.origin.name if self.origin else self.key or type(self).__name__
 
     @property
     def as_setting(self) -> str:
-        """The setting that chooses the class: `merge.name=ot`."""
+        """The setting that selects this component, such as `merge.name=ot`."""
         return f"{self.slot}.{self.selector}={self.display_name}"
 
     @property
     def offers(self) -> Set[str]:
-        """What other parts may need of this one, in words."""
+        """The capabilities that this component provides to satisfy the `needs` of others."""
         return frozenset()
 
     @property
     def correction(self) -> str:
-        """What a part of the package does otherwise than it once did wrongly; "" = nothing.
+        """A label for a bug fix that changed this built-in component's results, or "".
 
-        It is recorded as the part's code: the runs have new names, and are made again.
+        The label is part of the run ID, so that results from before the fix are not reused.
         """
         return ""
 
     @classmethod
     def class_for(cls, found: Any) -> type[Part] | None:
-        """Return a class of parts for what a user gives in place of one; None = there is none.
+        """Return a component class that wraps a user's value, or None if it is not supported.
 
         Args:
-            found: an object, or the text of the selector, which may be no class's name.
+            found: an object such as a function, or a selector value that names no built-in class.
         """
         return None
 
     @classmethod
     def settings_for(cls, value: Any) -> Mapping[str, Any]:
-        """Return the settings that stand for an object which a user gave in place of a part.
+        """Convert an object that the user passed instead of a component into settings.
 
         Raises:
-            ValueError: it stands for none; says what is allowed.
+            ValueError: the slot does not accept this kind of object.
         """
-        if made := cls.class_for(value):
-            return {"name": made}
+        if wrapper := cls.class_for(value):
+            return {"name": wrapper}
         kind = value.__name__ if isinstance(value, type) else type(value).__name__
         raise ValueError(
-            f"{cls.slot}={kind}: allowed: an object of a subclass of fs.{cls.__name__}"
+            f"{cls.slot}={kind}: expected an instance of a subclass of fs.{cls.__name__}"
         )
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the settings that a new part keeps of the one that it replaces.
+        """Return the settings that a new component takes over from the one that it replaces.
 
         Args:
-            old: the part before.
-            found: its settings that both classes have.
-            new: the settings that are given.
+            old: the replaced component.
+            found: its values of the settings that both classes have.
+            new: the settings that the user gave explicitly.
         """
         return found
 
     def check(self, run: RunSettings) -> None:
-        """Raise a one-line ValueError if the run's other parts do not fit."""
+        """Raise a one-line ValueError if the component is incompatible with the configuration."""
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Return the slots that stay empty in a run with this part; `run`: slot → part."""
+        """Return the slots that this component leaves unused; `run` maps slots to components."""
         return ()
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Return the settings that change nothing in this run, each with the reason."""
+        """Return the settings that have no effect in this run, each with the reason."""
         return {}
 
     def initial(self, me: Clients) -> Payload:
-        """Return the entries that this part adds before round 1."""
+        """Return the state entries that this component adds to the payload before round 1."""
         return Payload()
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Return which entries stay with their clients in this step, by how their names begin."""
+        """Return prefixes of the entry or layer names that clients do not send in this step.
+
+        A layer name matches at any depth and includes the layer's buffers. A prefix that matches
+        nothing is an error.
+        """
         return ()
 
     def deploy(self, me: Clients) -> Payload:
-        """Return entries to evaluate in place of those that clients hold: a personal model, say."""
+        """Return entries to evaluate instead of the current ones, such as a personal model."""
         return Payload()
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
-        """Return the bytes (C,) that each client sends of an entry; None = as many as it has."""
+        """Return each client's message size (C,) for an entry, or None if it is uncompressed."""
         return None
 
     def check_labels(self, run: RunSettings, labels: np.ndarray) -> None:
-        """Raise a one-line ValueError if the data do not fit; labels: (M, K) images per class."""
+        """Raise a one-line ValueError if the clients' label counts (M, K) are unsuitable."""
 
     def serve(self, everyone: Clients) -> Payload:
-        """Return one model (C = 1) that a server learns from what all clients sent.
+        """Return one model (C = 1) that the server learns from the messages of all clients.
 
-        Called once, after the last round of a run with a server; every client adopts it.
+        The hook is called once, after the last round, and every client adopts the result.
         """
         return Payload()
 
     def __deepcopy__(self, memo: Any = None) -> Any:
-        return self  # it is frozen
+        return self  # Components are immutable.
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name.startswith("_"):
             return super().__setattr__(name, value)
         if name in type(self).model_fields:
-            raise TypeError(f"{name}={value}: a part is frozen; make another with this setting")
+            raise TypeError(f"{name}={value}: components are frozen; create a new one instead")
         raise TypeError(
-            f"self.{name} cannot be changed: a part is frozen; what must last from round to round "
-            f"is in the payload, as kept.{name}"
+            f"self.{name} cannot be changed: components are frozen; store state between rounds "
+            f"in the payload, as kept.{name}"
         )
 
 
 def base_of(kind: type[Part]) -> type[Part]:
-    """Return the base class of all parts for the same slot: Merge of OT."""
+    """Return the base class of a component's slot, such as `Merge` for `OT`."""
     return next(each for each in kind.__mro__ if issubclass(each, Part) and "slot" in vars(each))
 
 
 def owner_of(kind: type[Part], setting: str) -> type | None:
-    """Return the class that declares a setting which `kind` has; None: it has no such."""
+    """Return the class in the MRO of `kind` that declares a setting, or None."""
     return next(
         (base for base in kind.__mro__ if setting in vars(base).get("__annotations__", ())), None
     )
@@ -409,5 +435,5 @@ def has_custom_hook(part: Part, method: str) -> bool:
 
 
 def writes(part: Part, method: str) -> bool:
-    """Return whether a part has a method of its own, not the empty one of its kind."""
+    """Return whether a component overrides a hook of its slot's base class."""
     return getattr(type(part), method) is not getattr(base_of(type(part)), method)

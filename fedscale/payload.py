@@ -1,4 +1,4 @@
-"""Payload: what clients hold. Every part is given payloads and returns them."""
+"""The payload: the named tensors that hold the parameters and state of a batch of clients."""
 
 from __future__ import annotations
 
@@ -11,65 +11,74 @@ from fedscale.lazy import torch
 
 SENT, KEPT = "sent.", "kept."
 ROWS = "sent.rows."
-"""`sent.rows.NAME` (C,): of an entry whose clients hold different numbers of rows, how many; the
-rest are zeros."""
+"""`sent.rows.NAME` (C,) is each client's number of valid rows in the zero-padded entry NAME."""
 PROMPT_COUNTS = f"{ROWS}prompts"
 BUFFERS = "sent.buffers"
-"""`sent.buffers.NAME`: what a network counts while it is trained (running statistics); averaged."""
+"""The prefix of model buffers, such as BatchNorm statistics, which are averaged but not trained."""
 DRAWS = "kept.draws"
-"""(C,) int64 during a training loop: the key of a network's next random draw, of each client."""
+"""The entry with each client's seed for the model's next random draw in training, (C,) int64."""
 BATCH_NORM = "<BatchNorm>"
 """A name for `Part.not_sent` that matches all parameters and buffers of BatchNorm layers."""
 SPARSE_PRODUCT = 128
 """Above this many senders and values per sender, mostly zero weights are multiplied sparsely."""
 
 Facts = Mapping[str, np.ndarray]
-"""What is known of all M clients before round 1, by name; each array has a leading axis of M."""
+"""Named statistics of all M clients, such as sample counts; each array has a leading axis of M."""
 
 
 class Payload(dict[str, "torch.Tensor"]):
-    """Entries by name, each with a leading axis of clients.
+    """A dict of tensors whose leading axis indexes clients, with entry-wise arithmetic.
 
-    `NAME` is trained and sent to others, `sent.NAME` is sent but not trained, `kept.NAME` stays at
-    its client. Two payloads of equal names add, subtract and multiply entry by entry; so does a
-    payload with a number, or with one number per client, (C,).
+    An entry `NAME` is trained and sent, `sent.NAME` is sent but not trained, and `kept.NAME` never
+    leaves its client. The other operand of `+`, `-`, `*` and `/` can be a payload with the same
+    names, a number, or a (C,) tensor with one number per client.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> import torch
+        >>> params = fs.Payload(weight=torch.ones(2, 3))
+        >>> (params + params * torch.tensor([0.0, 1.0]))["weight"].tolist()
+        [[1.0, 1.0, 1.0], [2.0, 2.0, 2.0]]
+        >>> list(params.under("kept.previous"))
+        ['kept.previous.weight']
     """
 
     @property
     def trained(self) -> Payload:
-        """The entries that clients train: those named neither `sent.` nor `kept.`."""
+        """The trainable parameters: all entries except `sent.*` and `kept.*`."""
         return Payload({k: v for k, v in self.items() if not k.startswith((SENT, KEPT))})
 
     def under(self, prefix: str) -> Payload:
-        """Return the entries as `prefix.NAME`."""
+        """Return a payload in which every NAME is renamed to `prefix.NAME`."""
         return Payload({f"{prefix}.{name}": value for name, value in self.items()})
 
     def inside(self, prefix: str) -> Payload:
-        """Return the entries `prefix.NAME` as NAME.
+        """Select the entries named `prefix.NAME` and remove the prefix.
 
         Raises:
-            KeyError: there are none.
+            KeyError: no entry has the prefix.
         """
         start = f"{prefix}."
         entries = {k[len(start) :]: v for k, v in self.items() if k.startswith(start)}
         if not entries:
-            raise KeyError(f"no entry {start}*; there are {', '.join(self) or 'none'}")
+            raise KeyError(f"no entry {start}*; the payload has {', '.join(self) or 'none'}")
         return Payload(entries)
 
     def only(self, *names: str) -> Payload:
-        """Return the entries NAME and `NAME.*`: only("head") has head.weight and head.bias."""
+        """Select entries by name or module: `only("head")` gives head.weight and head.bias."""
         starts = tuple(f"{name}." for name in names)
         return Payload({k: v for k, v in self.items() if k in names or k.startswith(starts)})
 
     def at(self, clients: Any) -> Payload:
-        """Return the entries of some clients: a slice, positions or a (C,) bool tensor."""
+        """Select clients by a slice, by positions or by a (C,) boolean mask."""
         return Payload({name: value[clients] for name, value in self.items()})
 
-    def _with(self, other: Any, operate: Callable[[Any, Any], torch.Tensor]) -> Payload:
+    def _elementwise(self, other: Any, operate: Callable[[Any, Any], torch.Tensor]) -> Payload:
         if isinstance(other, Mapping):
             if other.keys() != self.keys():
                 raise ValueError(
-                    f"payloads of different entries: {', '.join(self)} and {', '.join(other)}"
+                    f"the payloads have different entries: {', '.join(self)} and "
+                    f"{', '.join(other)}; select the common ones with only()"
                 )
             return Payload({name: operate(value, other[name]) for name, value in self.items()})
         if isinstance(other, np.ndarray):
@@ -77,28 +86,28 @@ class Payload(dict[str, "torch.Tensor"]):
         if isinstance(other, torch.Tensor) and other.ndim == 1:
             lengths = {len(value) for value in self.values()}
             if lengths and lengths != {len(other)}:
-                # While clients train, those with the most steps come first, and others have ended.
+                # During training, clients are sorted by step count and finished ones are dropped.
                 raise ValueError(
-                    f"a number for each of {len(other)} clients, but these are "
-                    f"{' or '.join(map(str, sorted(lengths)))}; give the numbers to `fit` by name"
+                    f"got values for {len(other)} clients, but the payload has "
+                    f"{' or '.join(map(str, sorted(lengths)))}; pass them to fit() by keyword"
                 )
             return Payload({k: operate(v, per_client(other, v)) for k, v in self.items()})
         return Payload({name: operate(value, other) for name, value in self.items()})
 
     def __add__(self, other: Any) -> Payload:
-        return self._with(other, lambda a, b: a + b)
+        return self._elementwise(other, lambda a, b: a + b)
 
     def __sub__(self, other: Any) -> Payload:
-        return self._with(other, lambda a, b: a - b)
+        return self._elementwise(other, lambda a, b: a - b)
 
     def __rsub__(self, other: Any) -> Payload:
-        return self._with(other, lambda a, b: b - a)
+        return self._elementwise(other, lambda a, b: b - a)
 
     def __mul__(self, other: Any) -> Payload:
-        return self._with(other, lambda a, b: a * b)
+        return self._elementwise(other, lambda a, b: a * b)
 
     def __truediv__(self, other: Any) -> Payload:
-        return self._with(other, lambda a, b: a / b)
+        return self._elementwise(other, lambda a, b: a / b)
 
     def __neg__(self) -> Payload:
         return self * -1
@@ -113,9 +122,9 @@ class Payload(dict[str, "torch.Tensor"]):
 
 
 class Outputs(NamedTuple):
-    """What models make of samples: logits (C, B, K), features (C, B, d) that the last layer reads.
+    """A model's logits (C, B, K) and the features (C, B, d) that its last layer reads.
 
-    A loss of one's own gets them without the axis of clients.
+    A custom loss function receives them without the client axis.
     """
 
     logits: torch.Tensor
@@ -123,7 +132,7 @@ class Outputs(NamedTuple):
 
 
 def per_client(value: float | torch.Tensor, entry: torch.Tensor) -> float | torch.Tensor:
-    """Shape one number per client, of which the leading ones are used, to multiply an entry."""
+    """Reshape the first `len(entry)` per-client values so that they broadcast against `entry`."""
     if not isinstance(value, torch.Tensor):
         return value
     return value[: len(entry)].to(entry, non_blocking=True).view(-1, *[1] * (entry.ndim - 1))
@@ -142,14 +151,14 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
         (C, …) in the dtype and on the device of `received`.
 
     Raises:
-        ValueError: shapes that do not fit, rows that do not sum to 1, or a non-finite payload,
-            named by its client (0 · inf would spread it to clients that never met it).
+        ValueError: the shapes do not match, a row does not sum to 1, or a client's values are not
+            finite. Since 0 · inf is NaN, such values would also reach unconnected clients.
     """
     matrix = torch.as_tensor(weights, dtype=torch.float64)
     if matrix.ndim != 2 or received.ndim < 1 or matrix.shape[1] != received.shape[0]:
         raise ValueError(
             f"weights {tuple(matrix.shape)} and received {tuple(received.shape)}: "
-            "allowed are (C, M) and (M, ...)"
+            "expected the shapes (C, M) and (M, ...)"
         )
     error = (matrix.sum(dim=1) - 1).abs().nan_to_num(nan=torch.inf)
     if error.numel() and float(error.max()) > 1e-6:
@@ -157,7 +166,7 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
         raise ValueError(f"weights: row {row} sums to {float(matrix[row].sum()):g}, not to 1")
     flat = received.reshape(received.shape[0], -1)
     if not flat.sum().isfinite() and not (finite := flat.isfinite().all(dim=1)).all():
-        raise ValueError(f"received: client {int((~finite).nonzero()[0])} is not finite")
+        raise ValueError(f"the update of client {int((~finite).nonzero()[0])} is not finite")
     wide = torch.promote_types(received.dtype, torch.float32)
     matrix = matrix.to(received.device, wide)
     large = min(flat.shape) > SPARSE_PRODUCT
@@ -168,7 +177,7 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
 
 
 def distinct(payload: Mapping[str, torch.Tensor | np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-    """Return the first client of each different model, and for every client which one it holds."""
+    """Return the first client with each distinct model, and every client's index into those."""
     seen: dict[bytes, int] = {}
     values = [np.asarray(value) for value in payload.values()]
     keys = [b"".join(value[c].tobytes() for value in values) for c in range(len(values[0]))]

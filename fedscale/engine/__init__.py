@@ -1,1 +1,1 @@
-"""One run: workers that train, mix and measure, and the orchestrator that leads them."""
+"""The engine of one run: workers that train, aggregate and evaluate, and their orchestrator."""

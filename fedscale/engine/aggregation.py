@@ -82,6 +82,7 @@ def aggregate(context: RunContext, step: Step, exchange: Exchange, report: Stage
         The receivers' new entries. The statistics of the stage are added to `report`.
     """
     run, near = context.run, _near(context, step, exchange)
+    state = Payload(near.payload)
     merged = _call(run.merge, "merge", near) if writes(run.merge, "merge") else Payload()
     by_rule = {*merged}
     merged |= blocks.views(exchange.means or {})
@@ -103,7 +104,15 @@ def aggregate(context: RunContext, step: Step, exchange: Exchange, report: Stage
         merged |= ask(run.server, "apply", near, near.before, merged)
     report.notes.append(near.notes)
     report.extra_scalars = len(near.asked)
-    return blocks.arrays(merged)
+    if near.on_server or not _has_custom_hooks(context):
+        return blocks.arrays(merged)
+    # A custom hook may have updated the receivers' state in place instead of returning it.
+    others = {name: value for name, value in state.items() if name not in merged}
+    return blocks.modified(others, exchange.after) | blocks.arrays(merged)
+
+
+def _has_custom_hooks(context: RunContext) -> bool:
+    return any(part.slot in ("merge", "local") for part in context.run.own_parts)
 
 
 def _near(context: RunContext, step: Step, exchange: Exchange) -> Near:
@@ -112,7 +121,7 @@ def _near(context: RunContext, step: Step, exchange: Exchange) -> Near:
         exchange.senders,
         exchange.means is not None,
     )
-    custom = any(part.slot in ("merge", "local") for part in context.run.own_parts)
+    custom = _has_custom_hooks(context)
     convert = blocks.tensors if custom else blocks.views  # Custom hooks may write in place.
     me = context.view(np.asarray(exchange.receivers), convert(exchange.after, "cpu", count), step)
     me.chunked |= on_server or len(senders) < context.run.data.clients

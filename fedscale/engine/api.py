@@ -1,4 +1,4 @@
-"""What scripts and notebooks call: one run from start to end, in this process or on Ray."""
+"""The Python entry points that execute a single run or load a saved one."""
 
 from __future__ import annotations
 
@@ -30,29 +30,37 @@ if TYPE_CHECKING:
 
 
 MOST_CPUS = 8
-"""CPUs that a run in this process takes unasked; more hardly help one run."""
+"""The most CPUs that an in-process run uses by default; more hardly speed it up."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """What a run left: its tables, the payload of all clients after the last round, a summary."""
+    """The result of a run: its tables, the final state of all clients, and a summary.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> small = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 4}
+        >>> run = fs.run(fs.preset("fedavg", rounds=2, **small))
+        >>> run.rounds["round"].tolist(), len(run.payload["head.weight"])
+        ([1, 2], 4)
+    """
 
     rounds: pd.DataFrame
     clients: pd.DataFrame
     clusters: pd.DataFrame
-    """Partitions that a run in cycles chose from; empty for the others."""
+    """The candidate clusterings of a clustered protocol such as SSD-FL; otherwise empty."""
     payload: Mapping[str, np.ndarray] = field(repr=False)
-    """Arrays with a leading axis of M clients."""
+    """The final parameters and state, as arrays with a leading axis of M clients."""
     summary: dict[str, Any]
     config: RunConfig = field(repr=False)
     facts: Facts = field(repr=False)
-    """What is known of all clients: samples (M,), labels (M, K)."""
+    """The clients' sample counts `samples` (M,) and label counts `labels` (M, K)."""
     samples: dict[str, Any] = field(default_factory=dict, repr=False)
-    """What a network must know of the data; `fedscale.load_model` makes modules of a run."""
+    """The description of the dataset that `fedscale.load_model` needs to rebuild the model."""
 
 
 class _Session:
-    """A RoundOrchestrator in an object that can be a Ray actor."""
+    """A wrapper around RoundOrchestrator that can run as a Ray actor."""
 
     def __init__(
         self, config: RunConfig, problem: tuple[Any], dataset: Dataset, pool: pools.Pool, sink: Sink
@@ -60,7 +68,10 @@ class _Session:
         self.arguments = config, problem[0], dataset, pool, sink
 
     def start(self) -> bool:
-        """Prepare the run; return whether it is over. (A constructor's error loses its type.)"""
+        """Set up the run and return whether it is already complete.
+
+        This is separate from `__init__` because Ray loses the type of a constructor's exception.
+        """
         self.run = RoundOrchestrator(*self.arguments)
         return self.run.done
 
@@ -68,7 +79,7 @@ class _Session:
         return self.run.advance(), self.run.done
 
     def finish(self) -> Run:
-        import pandas as pd  # takes a third of a second to load
+        import pandas as pd  # The import takes a third of a second.
 
         run, tables = self.run, self.run.tables
         record = {k: v for k, v in run.run_record.items() if k not in ("config", "reason")}
@@ -94,36 +105,45 @@ def run(
     results: str | None = None,
     on_measure: Callable[[dict[str, Any]], None] | None = None,
 ) -> Run:
-    """Run one configuration to its end.
+    """Train and evaluate one configuration.
 
     Args:
-        config: what to run.
-        workers: number of ClientWorkers, in place of `config.workers`; 0 = no Ray.
-        address: Ray cluster: "auto" (the default), "local" or "host:port".
-        results: folder of this machine or URI of the records; None keeps them in memory.
-        on_measure: called with the `rounds` record of each measured round.
+        config: the configuration, usually from `preset`.
+        workers: the number of Ray workers, overriding `config.workers`; 0 runs in this process.
+        address: the Ray cluster: "auto" (the default), "local" or "host:port".
+        results: a local folder or URI for the results; None keeps them in memory.
+        on_measure: a callback that receives the `rounds` row of each evaluated round.
 
     Returns:
-        The tables, the final payload (arrays with a leading axis of M clients) and a summary.
+        The result tables, the final state of all clients, and a summary.
 
     Raises:
-        ConfigError: a layout that does not fit the machine; data or weights that are missing.
-        Diverged, ClientFailed: with round, client and cause.
-        WorkerLost: too many losses of workers in a row.
-        NotStarted: workers did not start in time.
-        NotConnected: a round's graph cannot be drawn connected.
-        StoreError: the records cannot be written.
+        ConfigError: the run does not fit the machine, or its data or weights are missing.
+        DivergedError, ClientFailedError: training failed; the message names round and client.
+        WorkerLostError: too many workers were lost in a row.
+        WorkerStartError: the workers did not start in time.
+        NotConnectedError: no connected graph could be sampled for a round.
+        StoreError: the results cannot be written.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> small = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 4}
+        >>> fs.run(fs.preset("fedavg", rounds=2, **small)).summary["status"]
+        'completed'
     """
-    if workers is not None or config.own_parts:  # their code may be another one by now
+    if workers is not None or config.own_parts:  # Custom code may have changed; hash it again.
         config = config.replace({} if workers is None else {"workers": workers})
     place = sessions.place(config, address or "auto")
-    share = sessions.preflight(config, place)
+    gpu_share = sessions.preflight(config, place)
     with fingerprint.running(config.parts):
-        return _run(config, place, share, results, on_measure)
+        return _run(config, place, gpu_share, results, on_measure)
 
 
-def _run(config: RunConfig, place: str, share: float, results: str | None, on_measure: Any) -> Run:
-    Thread(target=sessions.load if config.uses_ray else pools.load).start()  # as data are loaded
+def _run(
+    config: RunConfig, place: str, gpu_share: float, results: str | None, on_measure: Any
+) -> Run:
+    # Import Ray or torch while the data loads.
+    Thread(target=sessions.load if config.uses_ray else pools.load).start()
     problem = load_problem(config)
     check(config, problem.dataset)
     check_data(config, problem)
@@ -131,10 +151,10 @@ def _run(config: RunConfig, place: str, share: float, results: str | None, on_me
     try:
         if not config.uses_ray:
             cpus = config.cpus_per_worker or min(sessions.cpu_count(), MOST_CPUS)
-            pool = pools.InlinePool(cpus, "cuda" if share else "cpu")
+            pool = pools.InlinePool(cpus, "cuda" if gpu_share else "cpu")
             try:
                 session = _Session(config, (problem,), problem.dataset, pool, sink)
-                result = _walk(lambda method: getattr(session, method)(), on_measure)
+                result = _drive_session(lambda method: getattr(session, method)(), on_measure)
                 state = PopulationPayload.from_store(pool.workers[0].state)
                 return replace(result, payload=state.load())
             finally:
@@ -147,7 +167,7 @@ def _run(config: RunConfig, place: str, share: float, results: str | None, on_me
                 return _with_saved_payload(result, sink)
     finally:
         if sink.root:
-            with suppress(files.StoreError):  # its records stay where they are, and are read there
+            with suppress(files.StoreError):  # Unpacked results remain readable.
                 packs.pack(sink.root, sink.sweep, [config.run_id], alone=True)
 
 
@@ -165,23 +185,34 @@ def _with_saved_payload(result: Run, sink: Sink) -> Run:
 
 
 def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: Any) -> Run:
-    """Return a run of a sweep, as `run` returned it; `load_model` and `save_model` take it.
+    """Load a saved run in the form that `run` returns, e.g. for `load_model` or `save_model`.
 
     Args:
-        folder: of the sweep (`results/dfrost_eps`, or a URI).
-        run_id: its name in the tables.
-        changed: also with a network whose code is another now, but computes the same.
-        own: parts of your own that it had, by slot: `backbone="net.py:make"`. Records hold no code.
+        folder: the sweep's folder or URI, such as `results/dfrost_eps`.
+        run_id: the run's ID in the result tables.
+        changed: whether to accept a custom model whose code has changed since the run.
+        own: the run's custom components by slot, such as `backbone="net.py:make"`. They are needed
+            because saved results contain no code.
 
     Raises:
-        ConfigError: no such run, or no round of it was measured; a part of your own is missing, or
-            the network's code has changed.
-        StoreError: the records cannot be read.
+        ConfigError: the run has no checkpoint, a custom component is missing, or the model's code
+            has changed.
+        StoreError: the results cannot be read.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> small = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 4}
+        >>> run = fs.run(fs.preset("fedavg", rounds=2, **small), results="results")
+        >>> fs.load_run("results/runs", run.config.run_id).summary["round"]
+        2
     """
-    saved = checkpoint.read(folder, run_id)  # first: tables are never behind it
+    saved = checkpoint.read(folder, run_id)  # Read it first: the tables are written before it.
     tables = {name: reading.load(folder, name, {"run_id": run_id}) for name in schemas.SCHEMAS}
     if not saved or not saved.samples or saved.round not in {*tables["rounds"]["round"]}:
-        raise ConfigError(f"{files.shown(folder)}: has no model of a run {run_id!r}")
+        raise ConfigError(
+            f"{files.shown(folder)}: there is no checkpoint of the run {run_id!r}; use the ID of a "
+            "run that has reached an evaluation"
+        )
     record = tables["runs"].to_dict("records")[0]
     config = from_json(record["config"], **own)
     if config.run_id != run_id and (slots := changed_components(config, record["config"])):
@@ -190,18 +221,18 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
             for part in config.own_parts
             if part.slot in slots
         }
-        text = f"{run_id}: {' and '.join(changed_parts.values()) or 'fedscale'} changed since"
-        # Another Python has other names for the same code.
+        names = " and ".join(changed_parts.values()) or "fedscale"
+        text = f"{run_id}: {names} changed since the run, so predictions may differ"
+        # The same code has a different hash in another Python version.
         if (
             "backbone" in changed_parts
             and not changed
             and not provenance.changed(record["versions"])
         ):
             raise ConfigError(
-                f"{text}: other code may answer otherwise with the same weights; give the code of "
-                "then, or changed=True if it computes the same"
+                f"{text}; pass the original code, or changed=True if it computes the same"
             )
-        warnings.warn(f"{text}; its models may answer otherwise", stacklevel=2)
+        warnings.warn(text, stacklevel=2)
     frames = {
         name: table[[c for c in table if c not in record or c == "run_id"]]
         for name, table in tables.items()
@@ -226,15 +257,15 @@ def _run_on_ray(config: RunConfig, problem: Any, place: str, sink: Sink, on_meas
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    share = capacity.admit(config, place)
-    here = None  # a folder of this machine needs the orchestrator on it
+    gpu_share = capacity.admit(config, place)
+    here = None  # The orchestrator must run on this node to write to a local folder.
     if "://" not in sink.root:
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
     actor = ray.remote(_Session).options(num_cpus=0, scheduling_strategy=here)
-    pool = pools.make(config, share, capacity.GROWTH_S)  # they start while the orchestrator does
-    # Inside a tuple a reference stays one: the workers, not the orchestrator, load the weights.
-    handed = ray.put(problem.sent(capacity.most_machines(place)))
-    session: Any = actor.remote(config, (handed,), problem.labels, pool, sink)
+    pool = pools.make(config, gpu_share, capacity.GROWTH_S)  # Workers start in the background.
+    # Ray does not resolve a reference inside a tuple, so only the workers load the weights.
+    problem_ref = ray.put(problem.sent(capacity.most_machines(place)))
+    session: Any = actor.remote(config, (problem_ref,), problem.labels, pool, sink)
 
     def call(method: str) -> Any:
         try:
@@ -243,21 +274,23 @@ def _run_on_ray(config: RunConfig, problem: Any, place: str, sink: Sink, on_meas
             if isinstance(error.cause, (*ENDS, ConfigError)):
                 raise error.cause from None
             raise
-        except ray.exceptions.RayError as error:  # the process of the run itself
+        except ray.exceptions.RayError as error:  # The orchestrator's process died.
             raise pools.WorkerLost(pools.first_line(error)) from None
 
     try:
-        return _walk(call, on_measure)
+        return _drive_session(call, on_measure)
     finally:
         ray.kill(session)
         pool.close()
 
 
-def _walk(call: Callable[[str], Any], on_measure: Callable[[dict[str, Any]], None] | None) -> Run:
-    """Run a session to its end; call: has it do what a method of `_Session` does."""
-    over = call("start")
-    while not over:
-        record, over = call("advance")
+def _drive_session(
+    call: Callable[[str], Any], on_measure: Callable[[dict[str, Any]], None] | None
+) -> Run:
+    """Advance a session until it is complete; `call` invokes a `_Session` method by name."""
+    done = call("start")
+    while not done:
+        record, done = call("advance")
         if on_measure is not None:
             on_measure(record)
     result: Run = call("finish")

@@ -1,4 +1,4 @@
-"""Block: the payload of a worker's clients as NumPy arrays, as processes pass it on."""
+"""Helpers for blocks, which are payloads stored as NumPy arrays for transfer between processes."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from fedscale.payload import BUFFERS, KEPT, PROMPT_COUNTS, ROWS, SENT, Payload
 from fedscale.records.state import Block
 
 NETWORK = "body.", "head.", "lora.", BUFFERS
-"""Beginnings of names of what a network is made of."""
+"""The name prefixes of a model's parameters and buffers."""
 
 LOSS = f"{KEPT}<loss>"
-"""(C,) mean loss of a round's training, on its way to those who merge."""
+"""The message entry that carries each client's mean training loss (C,) to the aggregation."""
 
 
 def trained(block: Mapping[str, np.ndarray]) -> Block:
-    """Return what clients train."""
+    """Return the trainable parameters of a block."""
     return {key: value for key, value in block.items() if not key.startswith((SENT, KEPT))}
 
 
 def message_bytes(
     block: Mapping[str, np.ndarray], keys: Iterable[str], parts: Sequence[Part]
 ) -> np.ndarray:
-    """Return each client's bytes of these entries, (C,): of rows those that it holds."""
+    """Return each client's message size (C,) for the given entries, excluding padding."""
     total = np.zeros(len(next(iter(block.values()))))
     for key in keys:
         sizes = np.full(len(total), block[key].nbytes / len(total))
@@ -57,8 +57,17 @@ def views(block: Mapping[str, np.ndarray], device: str = "cpu", count: int = -1)
 
 
 def arrays(payload: Mapping[str, torch.Tensor]) -> Block:
-    """Return a payload as arrays."""
+    """Convert a payload of tensors to NumPy arrays."""
     return {key: value.detach().cpu().numpy() for key, value in payload.items()}
+
+
+def modified(payload: Mapping[str, torch.Tensor], block: Block) -> Block:
+    """Return the entries of a payload that differ from the block that it was copied from."""
+    return {
+        name: value
+        for name, value in arrays(payload).items()
+        if name not in block or (value != block[name]).any()
+    }
 
 
 def misfits(current: Mapping[str, tuple[int, ...]], saved: Mapping[str, tuple[int, ...]]) -> str:
@@ -74,12 +83,12 @@ def misfits(current: Mapping[str, tuple[int, ...]], saved: Mapping[str, tuple[in
 
 
 def ragged(block: Mapping[str, np.ndarray]) -> bool:
-    """Return whether clients may hold different numbers of rows."""
+    """Return whether a block has entries whose number of rows varies between clients."""
     return any(key.startswith(ROWS) for key in block)
 
 
 def prompt_counts(block: Mapping[str, np.ndarray]) -> np.ndarray:
-    """Return the prompts that each client holds (C,)."""
+    """Return the number of prompts of each client, (C,)."""
     clients = len(next(iter(block.values())))
     if "prompts" not in block:
         return np.zeros(clients, dtype=np.int64)

@@ -25,7 +25,10 @@ class _Guard:
     """Forwards attribute access to the clients, except for the hidden attributes."""
 
     def __init__(self, clients: Any, hidden: Set[str]) -> None:
-        self._clients, self._hidden = clients, hidden
+        vars(self).update(_clients=clients, _hidden=hidden)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        raise DenseLayoutError(f"{self._clients.part.as_setting} assigns to near.{name}")
 
     def __getattr__(self, name: str) -> Any:
         if name in self._hidden:
@@ -38,7 +41,7 @@ class AnonymousClients(_Guard):
 
     def __init__(self, me: Clients) -> None:
         super().__init__(me, _CLIENT_DATA | {"rng", "facts"})
-        self.ids = _Count(len(me.ids))
+        vars(self)["ids"] = _Count(len(me.ids))
 
 
 class _Count:

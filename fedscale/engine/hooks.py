@@ -17,7 +17,7 @@ from fedscale.local.clients import Clients
 from fedscale.local.cohort import Fit
 from fedscale.local.personal import personal_buffers
 from fedscale.models.full.dropout import own_draws
-from fedscale.part import Part
+from fedscale.part import Part, has_custom_hook
 from fedscale.payload import KEPT, ROWS, SENT, Payload
 
 
@@ -71,17 +71,52 @@ def ask(
 
     Raises:
         PartFailed: the hook raised, or returned an unknown entry, a wrong shape or NaN.
-        DenseLayoutError: a custom hook failed on a chunk and may work with all clients.
+        DenseLayoutError: custom code failed on a chunk, or its result depends on the chunk.
     """
     call = _call_batched if part.batched else _call_per_client
     try:
         with blamed(part, method, me):
             entries = call(part, method, me, arguments, guard)
         return _validate(part, method, me, entries, adds)
-    except PartFailed as error:
-        if part.origin and me.chunked and not type(part).cohort_aware:
-            raise DenseLayoutError(f"round {me.step.round}, {error}") from error
+    except DenseLayoutError:
         raise
+    except Exception as error:
+        if suspects := _chunk_unaware(part, method, me):
+            located = isinstance(error, PartFailed)
+            text = str(error) if located else f"{suspects[0].as_setting}: {reason(error)}"
+            raise DenseLayoutError(f"round {me.step.round}, {text}") from error
+        raise
+
+
+def _chunk_unaware(part: Part, method: str, me: Clients) -> list[Part]:
+    """Return the custom components that a hook runs on a chunk and that may expect all clients."""
+    involved = [part, me.run.optimizer] if method == "train" else [part]
+    return [each for each in involved if me.chunked and each.origin and not type(each).cohort_aware]
+
+
+@contextmanager
+def _detect_global_draws(part: Part, method: str, me: Clients) -> Iterator[None]:
+    """Raise DenseLayoutError if custom code draws from a global generator on a chunk.
+
+    Which client gets which number would then depend on the chunk. `deploy` is exempt because
+    exported models call it outside a run.
+    """
+    seeded_per_client = not (part.batched or getattr(me, "on_server", False))
+    suspects = [] if seeded_per_client or method == "deploy" else _chunk_unaware(part, method, me)
+    suspects = [each for each in suspects if each is not part or has_custom_hook(part, method)]
+    before = _generator_states(me.model.device) if suspects else None
+    yield
+    if suspects and _generator_states(me.model.device) != before:
+        raise DenseLayoutError(
+            f"{suspects[0].as_setting} draws random numbers without me.rng(client)"
+        )
+
+
+def _generator_states(device: torch.device) -> tuple[Any, ...]:
+    states: list[Any] = [torch.get_rng_state(), *np.random.get_state()]
+    if device.type == "cuda":
+        states.append(torch.cuda.get_rng_state(device))
+    return random.getstate(), *(np.asarray(state).tobytes() for state in states)
 
 
 @contextmanager
@@ -107,7 +142,7 @@ def _name(part: Part, method: str) -> str:
 def _call_batched(
     part: Part, method: str, me: Clients, arguments: tuple[Payload, ...], guard: Guard
 ) -> Any:
-    with turn(part, method, me):
+    with turn(part, method, me), _detect_global_draws(part, method, me):
         entries = getattr(part, method)(guard(me) if guard else me, *arguments)
     if me.fits and isinstance(entries, Mapping):
         me.buffers = personal_buffers(me.payload, me.fits, entries, me.personalizes)

@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from fedscale.engine import blocks
+from fedscale.engine import blocks, scheduling
 from fedscale.engine.context import RunContext
-from fedscale.engine.errors import PartFailed
+from fedscale.engine.errors import DenseLayoutError, PartFailed
 from fedscale.engine.guards import AnonymousClients
 from fedscale.engine.hooks import Guard, ask
 from fedscale.local.clients import Clients
@@ -33,9 +33,15 @@ class InitialState:
 
     @classmethod
     def probe(cls, context: RunContext) -> InitialState:
-        """Call the `initial` hooks on two clients to find out which results are shared."""
+        """Call the `initial` hooks on a few clients to find out which results are shared."""
         try:
-            return cls._probe(context, np.arange(min(2, len(context.partition))))
+            population = len(context.partition)
+            state = cls._probe(context, np.arange(min(2, population)))
+            if context.dense or not any(has_custom_hook(p, "initial") for p in context.run.parts):
+                return state
+            # Two clients cannot reveal a hook that singles out, say, the first three.
+            chunk = scheduling.chunk_size(sum(value.nbytes for value in state.shared.values()))
+            return cls._probe(context, np.arange(min(max(2, chunk), population)))
         except PartFailed:
             if not context.dense:
                 raise
@@ -89,4 +95,8 @@ def _shared_entries(part: Part, me: Clients) -> Payload | None:
             entries = _call_initial(part, replace(me), AnonymousClients)
         except Exception:  # The hook needs to know its clients; a real error is raised again.
             return None
-    return entries if all(bool((value == value[:1]).all()) for value in entries.values()) else None
+    if all(bool((value == value[:1]).all()) for value in entries.values()):
+        return entries
+    if me.chunked and has_custom_hook(part, "initial") and not type(part).cohort_aware:
+        raise DenseLayoutError(f"{part.as_setting} initializes clients by position, not by me.ids")
+    return None

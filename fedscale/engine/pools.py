@@ -16,19 +16,19 @@ if TYPE_CHECKING:
 
 
 START_S = 180.0
-"""Seconds that workers are given to start."""
+"""The timeout for starting workers, in seconds."""
 
 
 class WorkerLost(RuntimeError):
-    """A worker's process, or a block that it held, is gone; the same call may be made again."""
+    """A worker process died or its data was lost; the run can resume from its last checkpoint."""
 
 
 class NotStarted(RuntimeError):
-    """Workers did not start in time, for one because a machine was lost and there is no other."""
+    """Workers did not start in time, for example because a lost node was not replaced."""
 
 
 def load() -> type[ClientWorker]:
-    """Import the class of workers, and torch with it; this takes seconds."""
+    """Import and return the worker class. This also imports torch, which takes seconds."""
     with quick_imports():
         from fedscale.engine.worker import ClientWorker
 
@@ -36,7 +36,7 @@ def load() -> type[ClientWorker]:
 
 
 class InlinePool:
-    """The worker of a run in this process (`workers=0`)."""
+    """A pool with a single worker in the current process (`workers=0`)."""
 
     def __init__(self, threads: int, device: str) -> None:
         worker = load()
@@ -46,22 +46,22 @@ class InlinePool:
         self.workers = [worker(threads, device)]
 
     def call(self, index: int, method: str, *args: Any, returns: int = 1) -> Any:
-        """Call a method of worker `index` and return its answer (a tuple if `returns` > 1)."""
+        """Call a method of worker `index` and return its result (a tuple if `returns` > 1)."""
         return getattr(self.workers[index], method)(*args)
 
     def get(self, answer: Any) -> Any:
-        """Return the value of an answer."""
+        """Return the result of `call`, which is already computed."""
         return answer
 
     def wait(self) -> None:
-        """Do nothing: the workers are here."""
+        """Return immediately, because the in-process worker is always ready."""
 
     def replace(self) -> list[int]:
-        """Return the numbers of the workers that were lost and made anew: none."""
+        """Return an empty list, because an in-process worker cannot be lost."""
         return []
 
     def close(self) -> None:
-        """Let the worker go, and torch have its threads back."""
+        """Release the worker and restore torch's thread count."""
         import torch
 
         from fedscale.models import passes
@@ -72,10 +72,10 @@ class InlinePool:
 
 
 class ClientWorkerActor:
-    """A ClientWorker in a process of its own. torch is loaded there alone, not where it is made."""
+    """A Ray actor that wraps a ClientWorker, so that only the actor's process imports torch."""
 
     def __init__(self, threads: int, device: str) -> None:
-        """Take the worker's arguments."""
+        """Create a worker with the given thread count and device."""
         output.settle()
         self.worker = load()(threads, device)
 
@@ -88,7 +88,7 @@ class ClientWorkerActor:
 
 
 class RayPool:
-    """The workers of a run as Ray actors; answers are object references until `get`."""
+    """A pool of Ray actors; `call` returns object references and `get` resolves them."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class RayPool:
         timeout_s: float = START_S,
         room_s: float = START_S,
     ) -> None:
-        """Start them; timeout_s: given to start, room_s: to find room again after a loss."""
+        """Start the workers. `timeout_s` limits their start, and `room_s` that of replacements."""
         self.cpus, self.gpus, self.timeout_s, self.room_s = cpus, gpus, timeout_s, room_s
         self.workers: list[Any] = [self._worker() for _ in range(count)]
 
@@ -109,10 +109,10 @@ class RayPool:
         return actor.remote(self.cpus, "cuda" if self.gpus > 0 else "cpu")
 
     def wait(self) -> None:
-        """Wait until all workers run; one that dies is lost to whoever calls it.
+        """Wait until all workers have started. A worker that died raises on its next call.
 
         Raises:
-            NotStarted: they do not start in time; says what they ask for and what there is.
+            WorkerStartError: the workers did not start in time.
         """
         self._wait(range(len(self.workers)), self.timeout_s)
 
@@ -136,11 +136,11 @@ class RayPool:
         return call.remote(method, *args)
 
     def get(self, answer: Any) -> Any:
-        """Wait for the value of a reference; an error of the worker is raised as itself.
+        """Wait for the result of a call, and re-raise a worker's error with its original type.
 
         Raises:
-            WorkerLost: the worker, or one that it waited for, died.
-            ClientFailed: anything else that the worker raised.
+            WorkerLostError: the worker, or one that it depends on, died.
+            ClientFailedError: the worker raised an unexpected exception.
         """
         import ray
 
@@ -150,25 +150,25 @@ class RayPool:
             cause = error.cause
             if isinstance(cause, WORKER_ERRORS):
                 raise cause from None
-            if isinstance(cause, _losses()):
+            if isinstance(cause, _loss_errors()):
                 raise WorkerLost(first_line(cause)) from None
             raise ClientFailed(f"{error.function_name}: {first_line(cause)}") from None
-        except _losses() as error:
+        except _loss_errors() as error:
             raise WorkerLost(first_line(error)) from None
 
     def replace(self) -> list[int]:
-        """Make lost workers anew; return their numbers.
+        """Replace the lost workers and return their indices.
 
-        A worker that lives still works through calls that nobody waits for any more; they change
-        nothing, because its state is then restored from the checkpoint.
+        Surviving workers finish their queued calls. This is harmless, because their state is then
+        restored from the checkpoint.
 
         Raises:
-            NotStarted: the new ones find no room in time.
+            WorkerStartError: the cluster had no capacity for the replacements in time.
         """
         import ray
 
         lost: list[int] = []
-        gone: tuple[type[BaseException], ...] = (*_losses(), ray.exceptions.GetTimeoutError)
+        gone: tuple[type[BaseException], ...] = (*_loss_errors(), ray.exceptions.GetTimeoutError)
         for index, worker in enumerate(self.workers):
             try:
                 ray.get(worker.ready.remote(), timeout=self.timeout_s)
@@ -180,7 +180,7 @@ class RayPool:
         return lost
 
     def close(self) -> None:
-        """End the workers' processes."""
+        """Terminate the worker processes."""
         import ray
 
         for worker in self.workers:
@@ -191,8 +191,8 @@ class RayPool:
 Pool = InlinePool | RayPool
 
 
-def _losses() -> tuple[type[BaseException], ...]:
-    """Errors of Ray that mean lost processes, nodes or objects, not faults of a client's work."""
+def _loss_errors() -> tuple[type[BaseException], ...]:
+    """Return the Ray exception types that indicate a lost process, node or object."""
     from ray import exceptions as ray_errors
 
     return (
@@ -205,7 +205,7 @@ def _losses() -> tuple[type[BaseException], ...]:
 
 
 def first_line(error: BaseException) -> str:
-    """Return an error of Ray's in a line, with why a process ended if it knows that."""
+    """Summarize a Ray error in one line, including the process's exit reason if it is known."""
     if full := full_memory(str(error)):
         return full
     lines = str(error).strip().splitlines() or [""]
@@ -215,7 +215,7 @@ def first_line(error: BaseException) -> str:
 
 
 def make(config: RunConfig, gpus: float, room_s: float = START_S) -> Pool:
-    """Return the workers of a run's layout, each with `gpus` of a GPU; they may still start."""
+    """Create a run's worker pool with `gpus` GPUs per worker, without waiting for it to start."""
     if config.uses_ray:
         return RayPool(len(config.blocks()), config.cpus, gpus, room_s=room_s)
     return InlinePool(config.cpus, "cuda" if gpus else "cpu")

@@ -1,4 +1,4 @@
-"""The problem of a run: loaded, shared out, and checked against its parts."""
+"""Load a run's dataset and weights, partition the data, and validate it against the components."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def load_problem(run: RunConfig) -> Problem:
     """Load a run's data and backbone weights.
 
     Raises:
-        ConfigError: one line that says what is missing and how to get it.
+        ConfigError: the data or weights are unavailable, or unsuitable for the task.
     """
     from fedscale.models.registry import Unknown
     from fedscale.models.weights import WeightsUnavailable
@@ -48,7 +48,7 @@ def load_problem(run: RunConfig) -> Problem:
 
 
 def described(run: RunConfig, problem: Problem) -> dict[str, Any]:
-    """Return what a network must know of a problem's samples."""
+    """Return the dataset metadata that is needed to rebuild a model without the data."""
     data = problem.dataset
     kinds = [[str(array.dtype), list(array.shape[1:])] for array in data.train.images]
     facts = {"classes": list(data.classes), "names": list(data.class_names), "kinds": kinds}
@@ -62,7 +62,7 @@ def described(run: RunConfig, problem: Problem) -> dict[str, Any]:
 
 
 def problem_key(run: RunConfig) -> tuple[Any, ...]:
-    """Return what two runs must have in common to share a Problem."""
+    """Return a key that is equal for runs that can share their loaded data and weights."""
     data, backbone = run.data, run.backbone
     weights = getattr(backbone, "sha256", "") or getattr(backbone, "weights", "")
     size = data.train_size, data.test_size, data.validation
@@ -107,10 +107,10 @@ def shared_out(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Partition
 
 
 def check(run: RunConfig, dataset: Dataset) -> None:
-    """Refuse what only the labels can tell.
+    """Validate the partition and the clients' label counts before any worker starts.
 
     Raises:
-        ConfigError: the images cannot be shared out so, or a part cannot work with the shares.
+        ConfigError: the data cannot be partitioned, or a component rejects the partition.
     """
     try:
         facts = shared_out(run, dataset)[1]
@@ -128,16 +128,16 @@ def check(run: RunConfig, dataset: Dataset) -> None:
 
 @plain_floats
 def check_data(run: RunConfig, problem: Problem) -> None:
-    """Refuse a network or a metric that cannot work with the data.
+    """Try the model and the metric on the data before any worker starts.
 
     Raises:
-        ConfigError: names the line of the user's file in which it fails, if it does.
+        ConfigError: either one fails; for custom code, the message names the file and line.
     """
     from fedscale.config.user_errors import fault, where
 
-    tried = run.model_copy(update={"precision": precision_of(run, "cpu")})
+    on_cpu = run.model_copy(update={"precision": precision_of(run, "cpu")})
     try:
-        run.backbone.check_data(tried, problem)
+        run.backbone.check_data(on_cpu, problem)
     except ValueError as error:
         cause = error.__cause__ or error
         text = where(cause) or (files.cause(cause) if cause is not error else "")
@@ -145,7 +145,7 @@ def check_data(run: RunConfig, problem: Problem) -> None:
     if run.metric is not None:
         labels: np.ndarray = problem.dataset.test.labels
         size = run.data.eval_size
-        if 0 < size < len(labels):  # some classes may be missing
+        if 0 < size < len(labels):  # A sample of the test set may lack some classes.
             labels = run.stream("evaluation", 1).choice(labels, size, replace=False)
         classes = 4 * np.eye(problem.dataset.num_classes, dtype=np.float32) - 1
         logits: np.ndarray = classes[np.roll(labels, 1)]
@@ -160,12 +160,12 @@ def check_data(run: RunConfig, problem: Problem) -> None:
 
 
 def precision_of(run: RunConfig, device: str) -> str:
-    """Return what a run computes in on a device; whole networks are not halved unasked.
+    """Return the compute dtype on a device.
 
-    (Small ones gain nothing.)
+    Without prompts, `auto` means float32, because small models gain nothing from bfloat16.
     """
-    asked = run.precision if run.prompts else run.precision.replace("auto", "float32")
-    return resolve_precision(asked, device)
+    requested = run.precision if run.prompts else run.precision.replace("auto", "float32")
+    return resolve_precision(requested, device)
 
 
 def resolve_precision(precision: str, device: str) -> str:

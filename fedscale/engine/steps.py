@@ -1,4 +1,4 @@
-"""The steps of a run, as its regime yields them, checked one by one."""
+"""Iterate over the steps of a communication protocol and validate each one."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from fedscale.payload import Facts
 
 @contextmanager
 def regime_asked(run: RunConfig, when: str) -> Iterator[None]:
-    """Say of an error of the regime when it was, and where in its code.
+    """Add the round and source location to an exception that the protocol raises in the block.
 
     Raises:
-        ClientFailed: something but a missing connection was raised inside.
+        ClientFailedError: the block raised anything other than NotConnectedError.
     """
     try:
         yield
@@ -33,15 +33,15 @@ def regime_asked(run: RunConfig, when: str) -> Iterator[None]:
 def steps(
     run: RunConfig, facts: Facts, start: int, look: Callable[[], Facts] | None = None
 ) -> Iterator[Step]:
-    """Yield the steps start … total.
+    """Yield the validated steps from round `start` to the end of the run.
 
     Args:
-        run, facts, start: as of `Regime.steps`.
-        look: returns facts of what clients hold now; asked before every step.
+        run, facts, start: see `Regime.steps`.
+        look: returns up-to-date client statistics; it is called before every step.
 
     Raises:
-        ClientFailed: the regime raised, or yielded what is no step of this run.
-        NotConnected: a round's graph cannot be drawn connected.
+        ClientFailedError: the protocol raised an exception or yielded an invalid step.
+        NotConnectedError: no connected graph could be sampled for a round.
     """
     name, total = run.regime.as_setting, run.total_steps
     stream: Iterator[Step] = iter(())
@@ -54,40 +54,40 @@ def steps(
             stream = run.regime.steps(run, known, start) if round == start else stream
             step = next(stream, None)
         step = step.replace() if isinstance(step, Step) else step  # Drop cached sparse views.
-        if fault := _fault(step, round, run.data.clients, run.regime.columns):
-            raise ClientFailed(f"round {round}, {name}: steps yielded {fault}")
+        if fault := _find_step_error(step, round, run.data.clients, run.regime.columns):
+            raise ClientFailed(f"round {round}, {name}: steps() yielded {fault}")
         assert step is not None
         step = step.replace(weights=step.mixing, active=step.cohort)
         if step.measure is None:
             due = round % run.eval_every == 0 or round == total
             step = step.replace(measure=due)
         elif round == total and not step.measure:
-            raise ClientFailed(f"round {round}, {name}: the last step must be measured")
+            raise ClientFailed(f"round {round}, {name}: the last step must have measure=True")
         described = described or step.describe
         if step.measure and not described:
             raise ClientFailed(
                 f"round {round}, {name}: {run.head.as_setting} needs statistics before it is "
-                "measured: yield a step with describe=True"
+                "evaluated; yield a step with describe=True"
             )
         yield step if run.trains else step.replace(train=False)
 
 
-def _fault(step: object, round: int, clients: int, columns: tuple[str, ...]) -> str:
-    """Say what is wrong with a step, or ""."""
+def _find_step_error(step: object, round: int, clients: int, columns: tuple[str, ...]) -> str:
+    """Describe why a step is invalid, or return "" if it is valid."""
     if step is None:
         return "nothing; it must yield as many steps as `total` returns"
     if not isinstance(step, Step):
         return f"{type(step).__name__}, not a Step"
     if step.round != round:
-        return f"round {step.round}; rounds follow each other from `start`"
-    if odd := sorted({*step.notes} - {*columns}):
-        return f"notes {odd[0]!r}, which is not among the columns {columns}"
+        return f"round {step.round}; rounds must be consecutive from `start`"
+    if undeclared := sorted({*step.notes} - {*columns}):
+        return f"the note {undeclared[0]!r}, which is not among the columns {columns}"
     shape, active = np.shape(vars(step)["weights"]), vars(step)["active"]
     if shape not in ((clients, clients), (clients,)):
-        return f"weights {shape}, not ({clients}, {clients})"
+        return f"weights of shape {shape}, not ({clients}, {clients})"
     active = active if hasattr(active, "toarray") else np.asarray(active)
     if active.shape != (clients,) or active.dtype != bool:
-        return f"active {active.dtype} {active.shape}, not bool ({clients},)"
+        return f"an active mask of {active.dtype} {active.shape}, not bool ({clients},)"
     sums = step.mixing.row_sums()
     errors = np.nan_to_num(np.abs(sums - 1), nan=np.inf)
     if errors.max() > 1e-6:

@@ -10,12 +10,18 @@ import torch
 
 from fedscale.engine import blocks, devices
 from fedscale.engine.context import RunContext
-from fedscale.engine.errors import WORKER_ERRORS, ClientFailed, Diverged, failure_text
+from fedscale.engine.errors import (
+    WORKER_ERRORS,
+    ClientFailed,
+    DenseLayoutError,
+    Diverged,
+    failure_text,
+)
 from fedscale.engine.hooks import ask
 from fedscale.engine.messages import sent_entries
 from fedscale.engine.rows import StageReport
-from fedscale.local.clients import MOMENTS
-from fedscale.payload import Payload
+from fedscale.local.clients import MOMENTS, Clients
+from fedscale.payload import KEPT, Payload
 from fedscale.records.state import Block, broadcast
 from fedscale.steps.mixing import SparseVector
 from fedscale.steps.step import Step
@@ -98,9 +104,7 @@ class LocalTrainer:
 
     def _train(self, step: Step, ids: np.ndarray, block: Block) -> LocalResult:
         context, run = self.context, self.context.run
-        custom = bool(
-            run.local.origin or run.optimizer.origin
-        )  # These may modify tensors in place.
+        custom = bool(run.local.origin or run.optimizer.origin)  # These may write in place.
         payload = (blocks.tensors if custom else blocks.views)(block, context.device, len(ids))
         me = context.view(ids, payload, step, uses_data=True)
         me.trains = True
@@ -113,7 +117,7 @@ class LocalTrainer:
                 changed[name] = torch.where(mask, changed[name], payload[name])
         arrays = blocks.arrays(changed)
         if custom:
-            arrays |= _modified_in_place(me.payload, block, changed)
+            arrays |= _modified_in_place(me, block, changed)
         loss = me.fits[-1].loss.numpy() if me.fits else np.full(len(ids), np.nan, np.float32)
         idle = me.fits[-1].steps.numpy() == 0 if me.fits else np.ones(len(ids), bool)
         _check_finite(step, ids, loss, idle, arrays)
@@ -122,12 +126,20 @@ class LocalTrainer:
         return LocalResult(arrays, loss, me.notes)
 
 
-def _modified_in_place(payload: Payload, block: Block, returned: Payload) -> Block:
-    """Return the entries that a hook changed in `me.payload` without returning them."""
-    others = {k: v for k, v in payload.items() if k not in returned and not k.startswith(MOMENTS)}
-    return {
-        k: v for k, v in blocks.arrays(others).items() if k not in block or (v != block[k]).any()
-    }
+def _modified_in_place(me: Clients, block: Block, returned: Payload) -> Block:
+    """Return the entries that a hook changed in `me.payload` without returning them.
+
+    Raises:
+        DenseLayoutError: the write to private state would also reach clients outside the cohort.
+    """
+    names = [k for k in me.payload if k.startswith(KEPT) or k not in returned]
+    edits = blocks.modified({k: me.payload[k] for k in names if not k.startswith(MOMENTS)}, block)
+    local, step = me.run.local, me.step
+    skips_clients = step.mixing.row is not None and len(step.cohort.ids) < step.cohort.size
+    private = [name for name in edits if name.startswith(KEPT)]
+    if private and skips_clients and me.chunked and not type(local).cohort_aware:
+        raise DenseLayoutError(f"{local.as_setting} modifies {private[0]} in place")
+    return {name: value for name, value in edits.items() if name not in returned}
 
 
 def _check_finite(

@@ -1,4 +1,4 @@
-"""Clients: what a part may use of the clients of a worker, and of what they received."""
+"""The implementations of `me` and `near`, the arguments that component hooks receive."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ MOMENTS = f"{KEPT}moments"
 
 @dataclass
 class Clients(protocols.Clients):
-    """The C clients of a block, as `part.Clients` describes them.
+    """A chunk of C clients; `part.Clients` documents the public interface.
 
     Attributes:
-        part: the part that is asked; the key of its random draws.
-        notes: what `note` was given, by column.
-        fits: the training loops of this step, in order.
-        busy: number of the client for which a function of the part is called; -1 = for all.
-        trains: whether they may be trained now.
-        noticed: notes what a user's parts keep outside of the payload.
+        part: the component whose hook is running, which seeds `rng`.
+        notes: the values passed to `note`, by result column.
+        fits: the results of this step's `fit` calls, in order.
+        busy: the ID of the client being processed, for error messages; -1 means all.
+        trains: whether `fit` may be called.
+        noticed: detects state that custom components keep outside the payload.
         chunked: whether these are only some of the clients that the dense layout would show.
         buffers: the model buffers that this step's training updated.
     """
@@ -56,32 +56,32 @@ class Clients(protocols.Clients):
     buffers: Payload = field(default_factory=Payload)
 
     def one(self, place: int) -> Clients:
-        """Return one of the clients by itself."""
-        mine = slice(place, place + 1)
-        data = cohort.CohortData(self.data.inputs, self.data.labels, self.data.rows[mine])
+        """Return a chunk that contains only the client `ids[place]`."""
+        selected = slice(place, place + 1)
+        data = cohort.CohortData(self.data.inputs, self.data.labels, self.data.rows[selected])
         return replace(
             self,
-            ids=self.ids[mine],
-            payload=self.payload.at(mine),
+            ids=self.ids[selected],
+            payload=self.payload.at(selected),
             data=data,
-            rows=self.rows[mine],
+            rows=self.rows[selected],
             notes={},
             fits=[],
         )
 
     @property
     def trained(self) -> Payload:
-        """What they hold and train."""
+        """The clients' trainable parameters."""
         return self.payload.trained
 
     @property
     def active(self) -> np.ndarray:
-        """(C,) bool: who takes part in this step."""
+        """A (C,) mask of the clients that participate in this step."""
         return self.step.cohort.at(self.ids)
 
     @property
     def share(self) -> Tensor:
-        """Return 1 / (column sum of W)."""
+        """(C,), the reciprocal of each client's column sum in the mixing matrix."""
         sums = self.step.mixing.column_sums.at(self.ids)
         return torch.from_numpy(np.divide(1, sums, out=np.zeros(len(sums)), where=sums > 0))
 
@@ -94,21 +94,25 @@ class Clients(protocols.Clients):
         models: Mapping[str, Payload] | None = None,
         **aligned: Payload | Tensor,
     ) -> cohort.Fit:
-        """Train on each client's own samples."""
+        """Run local training; `part.Clients.fit` documents the arguments."""
         if not self.trains:
-            raise ValueError("fit: clients train in `train` alone; keep a model for `deploy`")
+            raise ValueError(
+                "fit() can only be called in train(); store the model under kept.* to use it later"
+            )
         fixed = fixed or {}
         if start is None:
             start = Payload({k: value for k, value in self.trained.items() if k not in fixed})
         start = Payload(start)
         if not start:
-            raise ValueError(f"fit: nothing to train; the clients hold {', '.join(self.trained)}")
-        beside = {k: value for k, value in self.payload.items() if k.startswith((ROWS, BUFFERS))}
+            raise ValueError(
+                f"fit() has nothing to train; select some of {', '.join(self.trained)}"
+            )
+        untrained = {k: value for k, value in self.payload.items() if k.startswith((ROWS, BUFFERS))}
         if self.personalizes and personal.is_personal(start, self.payload):
-            beside |= personal.current_buffers(self.payload)
+            untrained |= personal.current_buffers(self.payload)
         fitted = cohort.train(
             self.model,
-            self.trained | fixed | start | beside,
+            self.trained | fixed | start | untrained,
             self.data,
             self.run.local,
             self.run.optimizer,
@@ -119,7 +123,7 @@ class Clients(protocols.Clients):
             names=list(start),
             correct=correct,
             aligned=aligned,
-            loss=self._own_loss(loss, models or {}, beside),
+            loss=self._custom_loss(loss, models or {}, untrained),
             memory=self._carried_moments(start),
             me=self,
         )
@@ -143,90 +147,94 @@ class Clients(protocols.Clients):
                 moments[name] = torch.where(mask, value.to(moments[name]), moments[name])
         return moments
 
-    def _own_loss(
-        self, loss: Loss | None, models: Mapping[str, Payload], beside: Mapping[str, Tensor]
+    def _custom_loss(
+        self, loss: Loss | None, models: Mapping[str, Payload], untrained: Mapping[str, Tensor]
     ) -> OwnLoss | None:
         if loss is None:
             if models:
                 names = ", ".join(models)
-                raise ValueError(f"fit: models ({names}) without a loss that is given them")
+                raise ValueError(f"fit() got models ({names}) without a loss; also pass loss=")
             return None
-        for model, own in models.items():
-            for name in own.keys() & self.trained.keys():
-                if own[name].shape != self.trained[name].shape:
-                    raise ValueError(f"fit: {name} of the model {model} has another shape")
-        return OwnLoss(loss, {name: self.trained | beside | own for name, own in models.items()})
+        for model, params in models.items():
+            for name in params.keys() & self.trained.keys():
+                if params[name].shape != self.trained[name].shape:
+                    raise ValueError(
+                        f"fit(): {name} of the model {model} must have its shape in me.trained"
+                    )
+        return OwnLoss(
+            loss, {name: self.trained | untrained | params for name, params in models.items()}
+        )
 
     def features(self, place: int) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield one client's features and labels."""
         index = torch.from_numpy(self.data.rows[place])
         inputs, labels = self.data.inputs, self.data.labels
         payload = Payload({k: v.to(self.model.device) for k, v in self.payload.items()})
-        some = PART if isinstance(inputs, OnDemand) else max(1, len(index))
-        for rows in index.split(some):
-            own = labels[rows.to(labels.device)]
-            pieces = self.model.features(payload, inputs[rows.to(inputs.device)], place)
-            for part, features in pieces:
-                yield features, own[part].to(features.device)
+        batch_size = PART if isinstance(inputs, OnDemand) else max(1, len(index))
+        for rows in index.split(batch_size):
+            targets = labels[rows.to(labels.device)]
+            batches = self.model.features(payload, inputs[rows.to(inputs.device)], place)
+            for part, features in batches:
+                yield features, targets[part].to(features.device)
 
     @torch.no_grad()
     def losses(self, payload: Payload | None = None) -> Tensor:
-        """Return the mean loss of each client on its own training samples, (C,).
-
-        0 for clients that have none.
+        """Return each client's mean loss on its training data, (C,), or 0 if it has no data.
 
         Args:
-            payload: (C, …) entries in place of those that the clients hold.
+            payload: (C, …) entries to use instead of the clients' current ones.
 
         Raises:
-            ValueError: entries of other clients, or that they do not hold.
+            ValueError: an entry is unknown or has the wrong shape.
         """
         inputs, labels = self.data.inputs, self.data.labels
         entries = payload or Payload()
         for name, value in entries.items():
             if name not in self.payload:
-                raise ValueError(f"losses: these clients hold no {name}")
+                raise ValueError(f"losses() got the entry {name}, which is not in me.payload")
             if value.shape != self.payload[name].shape:
                 expected, got = tuple(self.payload[name].shape), tuple(value.shape)
-                raise ValueError(
-                    f"losses: {name} has the shape {got}; these clients hold {expected}"
-                )
-        whole = {name: entries.get(name, value).to(value) for name, value in self.payload.items()}
-        models = Payload({name: value.to(labels.device) for name, value in whole.items()})
+                raise ValueError(f"losses(): {name} has the shape {got}, but must have {expected}")
+        state = {name: entries.get(name, value).to(value) for name, value in self.payload.items()}
+        models = Payload({name: value.to(labels.device) for name, value in state.items()})
         totals = torch.zeros(len(self.ids), dtype=torch.float64)
         for place, index in enumerate(map(torch.from_numpy, self.data.rows)):
-            own = models.at(slice(place, place + 1))
+            model = models.at(slice(place, place + 1))
             for rows in index.split(PART) if len(index) else ():
                 x, y = inputs[rows.to(inputs.device)], labels[rows.to(labels.device)]
-                logits = self.model.outputs(own, x.to(y.device)[None]).logits[0]
+                logits = self.model.outputs(model, x.to(y.device)[None]).logits[0]
                 totals[place] += float(self.run.task.total(logits, y))
         return totals / torch.tensor([max(1, len(rows)) for rows in self.data.rows])
 
     @property
     def moments(self) -> Payload:
-        """The optimizers' moments after this step's training, as entries of the payload."""
+        """The optimizer state after this step's training, as payload entries."""
         moments = Payload()
         for number, fit in enumerate(self.fits):
             moments |= fit.moments.under(f"{MOMENTS}.{number}")
         return moments
 
     def rng(self, client: int) -> np.random.Generator:
-        """Return random numbers that depend on seed, part, round and client alone."""
+        """Return a new generator seeded by the run's seed, the component, round and client."""
         return seeds.own_stream(self.run.seed, type(self.part).__name__, self.step.round, client)
 
     def note(self, column: str, values: Tensor | np.ndarray) -> None:
-        """Record (C,) numbers."""
+        """Log one value per client for a result column."""
         if column not in self.part.columns:
-            raise ValueError(f"note: {column!r} is not among the columns {self.part.columns}")
+            raise ValueError(
+                f"note(): {column!r} is not among the columns {self.part.columns}; declare it there"
+            )
         numbers = np.asarray(torch.as_tensor(values).detach().cpu(), dtype=np.float64)
         if numbers.shape != (len(self.ids),):
-            raise ValueError(f"note {column}: {numbers.shape}; allowed: one number per client")
+            raise ValueError(
+                f"note(): {column} has the shape {numbers.shape}; pass one number per client"
+            )
         self.notes[column] = np.where(self.active, numbers, np.nan) if self.trains else numbers
 
 
 @dataclass
 class Near(Clients, protocols.Near):
-    """The same clients after training, with what they received."""
+    """A chunk of clients with their received messages; `part.Near` documents the interface."""
 
     before: Payload = field(default_factory=Payload)
     received: Payload = field(default_factory=Payload)
@@ -235,52 +243,57 @@ class Near(Clients, protocols.Near):
     on_server: bool = False
     """Whether the single receiver stands for a server, whose result all clients adopt."""
     reported: Tensor | None = None
-    """(M,) training losses, if there are any; NaN = did not train."""
+    """The senders' training losses (S,), with NaN for those that did not train."""
     asked: set[str] = field(default_factory=set)
-    """What was read that clients send beside their entries: a number each."""
+    """The extra scalars, such as the loss, that hooks have read; they count as traffic."""
 
     @property
     def loss(self) -> Tensor:
-        """Return the mean training loss of each client in this round, (M,)."""
+        """(S,), each sender's mean training loss in this round."""
         if self.reported is None:
-            raise ValueError("near.loss: nobody trained before this exchange; see near.step")
+            raise ValueError(
+                "near.loss: no client trained before sending; check near.step.train and .order"
+            )
         self.asked.add("loss")
         return self.reported.double().nan_to_num(nan=0.0)
 
     def one(self, place: int) -> Near:
-        """Return one of the clients by itself, with what it received."""
-        mine = slice(place, place + 1)
+        """Return a chunk that contains only the receiver `ids[place]`."""
+        selected = slice(place, place + 1)
         client = super().one(place)
         assert isinstance(client, Near)
-        return replace(client, before=self.before.at(mine), weights=self.weights[mine])
+        return replace(client, before=self.before.at(selected), weights=self.weights[selected])
 
     def heard(self, place: int) -> Tensor:
-        """Return the numbers of the clients to whom one listens."""
+        """Return the rows of `received` that have a non-zero weight for the client `ids[place]`."""
         row = self.weights[place].nonzero()[:, 0]
         if self.step.alike:
             return row
-        own = self.senders[row] == self.ids[place]
-        return torch.cat([row[own], row[~own]])
+        is_self = self.senders[row] == self.ids[place]
+        return torch.cat([row[is_self], row[~is_self]])
 
     def mean(self, values: Payload | None = None, by: Tensor | None = None) -> Payload:
-        """Return the weighted mean W X."""
+        """Return each client's weighted mean of the senders' values."""
         entries = self.received.trained if values is None else values
         weights = self.weights if by is None else self._weighted(by)
         return Payload({name: mean_merge(weights, value) for name, value in entries.items()})
 
     def _weighted(self, by: Tensor) -> Tensor:
-        # Of clients that nobody here listens to nothing is asked: 0 · inf is no number.
+        # Ignore the factors of senders without weight, because 0 · inf is NaN.
         weights = torch.where(self.weights != 0, self.weights * by, 0.0)
         wrong = ~(weights.isfinite() & (weights >= 0))
         if wrong.any():
             place, other = wrong.nonzero()[0].tolist()
             self.busy, sender = self.ids[place], int(self.senders[other])
-            raise ValueError(f"mean: the weight of client {sender} is {weights[place, other]:g}")
+            raise ValueError(
+                f"mean(): the weight of client {sender} is {weights[place, other]:g}; the factors "
+                "in by= must be finite and non-negative"
+            )
         sums = weights.sum(1, keepdim=True)
         return torch.where(sums > 0, weights / sums, self.weights)
 
     def each(self, merge: Callable[[Tensor], Tensor]) -> Payload:
-        """Apply `merge` to the (n, …) values of each neighbourhood, entry by entry."""
+        """Aggregate each parameter tensor separately over each client's neighbourhood."""
         trained = self.received.trained
         merged: dict[str, list[Tensor]] = {name: [] for name in trained}
         for client, heard in self._neighbourhoods():
@@ -294,7 +307,7 @@ class Near(Clients, protocols.Near):
         return Payload({name: torch.stack(rows) for name, rows in merged.items()})
 
     def choose(self, pick: Callable[[Tensor], int | Tensor]) -> Payload:
-        """Give each client one whole model of its neighbourhood."""
+        """Select one complete model from each client's neighbourhood."""
         trained = self.received.trained
         flat = torch.cat([value.flatten(1) for value in trained.values()], 1)
         chosen = [heard[int(pick(flat[heard]))] for _, heard in self._neighbourhoods()]

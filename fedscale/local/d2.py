@@ -1,4 +1,4 @@
-"""D² (Tang et al. 2018, arXiv:1803.07068): gossip that does not suffer from unequal data."""
+"""D² (Tang et al. 2018, arXiv:1803.07068): decentralized SGD that is robust to non-IID data."""
 
 from __future__ import annotations
 
@@ -11,16 +11,19 @@ from fedscale.payload import Payload
 
 
 class D2(Local):
-    """x⁺ = W (2x − x₋ − η (g − g₋)); with p = x − ηg, which training gives, x⁺ = W (x + p − p₋)."""
+    """The D² update x⁺ = W (2x − x₋ − η (g − g₋)), where ₋ marks the previous round.
+
+    With the locally trained model p = x − ηg, it is computed as x⁺ = W (x + p − p₋).
+    """
 
     key: ClassVar[str] = "d2"
     needs: ClassVar[Set[str]] = {"gossip", "lazy mixing", "all clients", "one graph"}
 
     def initial(self, me: Clients) -> Payload:
-        """Take p₋ = x, so that the first step is W p."""
+        """Initialize the previous trained model to x, so that round 1 is plain gossip."""
         return me.trained.under("kept.last")
 
     def train(self, me: Clients) -> Payload:
-        """Train, and send x + p − p₋."""
+        """Train, and send the current model plus the difference of the last two trained models."""
         new = me.fit(me.trained).params
         return (me.trained + new - me.payload.inside("kept.last")) | new.under("kept.last")

@@ -1,4 +1,4 @@
-"""Ditto (Li et al. 2021, arXiv:2012.04221): a personal model beside the shared one."""
+"""Ditto (Li et al. 2021, arXiv:2012.04221): each client also trains a personal model."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from fedscale.payload import Payload
 
 
 class Ditto(Local):
-    """The personal model v is drawn to the shared w: g + λ (v − w); it is what is evaluated."""
+    """Evaluate personal models v that are regularized towards the global model w: g + λ (v − w)."""
 
     key: ClassVar[str] = "ditto"
 
     lam: NotNegative = 0.1
-    """λ; 0 = every client alone."""
+    """Strength λ of the pull towards the global model; 0 gives purely local training."""
 
     def initial(self, me: Clients) -> Payload:
-        """Start the personal model at the shared one."""
+        """Initialize the personal model with the global one."""
         return me.trained.under("kept.own")
 
     def train(self, me: Clients) -> Payload:
-        """Train both, the personal one first, towards the shared one as it was received."""
-        shared, own = me.trained, me.payload.inside("kept.own")
-        own = me.fit(own, lambda g, v, w: g + self.lam * (v - w), w=shared).params
-        return me.fit(shared).params | own.under("kept.own")
+        """Train the personal model towards the received global model, then the global model."""
+        shared, personal = me.trained, me.payload.inside("kept.own")
+        personal = me.fit(personal, lambda g, v, w: g + self.lam * (v - w), w=shared).params
+        return me.fit(shared).params | personal.under("kept.own")
 
     def deploy(self, me: Clients) -> Payload:
         """Evaluate the personal model."""

@@ -11,25 +11,25 @@ from fedscale.payload import Payload
 
 
 class FedDyn(Local):
-    """Each client adds −⟨g_u, θ⟩ + α/2 ‖θ − w‖² to its loss: its optimum becomes the common one.
+    """Dynamic regularization: each client adds −⟨g_u, θ⟩ + α/2 ‖θ − w‖² to its loss.
 
-    g_u ← g_u − α (θ_u − w), h ← h − α (1/M) Σ (θ_u − w), w ← mean θ_u − h/α. Every client keeps a
-    copy of the server's h.
+    This aligns the local optima with the global one. The updates are g_u ← g_u − α (θ_u − w) on the
+    clients, and h ← h − α (1/M) Σ (θ_u − w) and w ← mean θ_u − h/α on the server.
     """
 
     key: ClassVar[str] = "feddyn"
     needs: ClassVar[Set[str]] = {"server", "equal weights"}
 
     alpha: Positive = 0.1
-    """α."""
+    """Strength α of the dynamic regularizer."""
 
     def initial(self, me: Clients) -> Payload:
-        """Start both at zero."""
+        """Initialize the clients' linear terms g_u and the server state h to zero."""
         zero = 0 * me.trained
         return zero.under("kept.slope") | zero.under("kept.h")
 
     def train(self, me: Clients) -> Payload:
-        """Train on the changed loss."""
+        """Train on the regularized loss and update the linear term g_u."""
         w, slope = me.trained, me.payload.inside("kept.slope")
         new = me.fit(
             w, lambda g, p, w, slope: g - slope + self.alpha * (p - w), w=w, slope=slope
@@ -37,7 +37,7 @@ class FedDyn(Local):
         return new | (slope - self.alpha * (new - w)).under("kept.slope")
 
     def receive(self, near: Near, merged: Payload) -> Payload:
-        """Do the server's step; all clients compute the same."""
+        """Update the server state h and correct the averaged model with it."""
         if not near.step.train:
             return Payload()
         share = len(near.step.cohort.ids) / near.run.data.clients

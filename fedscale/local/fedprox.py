@@ -10,29 +10,29 @@ from fedscale.payload import Payload
 
 
 class FedProx(Local):
-    """Gradients pull back to where the round began: g + μ (p − w)."""
+    """Add a proximal term that pulls towards the round's initial model w: g + μ (p − w)."""
 
     key: ClassVar[str] = "fedprox"
 
     mu: NotNegative = 0.01
-    """μ."""
+    """Strength μ of the proximal term."""
     on: Literal["all", "prompts"] = "all"
-    """What is pulled: everything, or prompts alone (equation (6) of FedOPAL)."""
+    """Parameters that the proximal term applies to: all, or only prompts (FedOPAL, equation 6)."""
 
     def check(self, run: RunSettings) -> None:
-        """Refuse regimes in which a round has no beginning of its own."""
+        """Reject protocols with multi-step cycles, and `on=prompts` for a model without prompts."""
         if run.regime.cycles:
             raise ValueError(
-                f"local.name=fedprox: starts anew in every step; allowed when regime.name="
-                f"{run.regime.display_name}: optimizer.name=mixed, which pulls over a whole regime"
+                "local.name=fedprox: the proximal term would reset in every step of regime.name="
+                f"{run.regime.display_name}; use optimizer.name=mixed, which keeps it across steps"
             )
         if self.on == "prompts" and run.prompts is None:
             raise ValueError(
-                f"local.on=prompts: {run.backbone.display_name} has no prompts; allowed: all"
+                f"local.on=prompts: {run.backbone.display_name} has no prompts; use local.on=all"
             )
 
     def train(self, me: Clients) -> Payload:
-        """Train with the pull."""
+        """Train with the proximal term added to the gradients."""
         start = me.trained if self.on == "all" else me.trained.only("prompts")
 
         def pull(g: Payload, p: Payload, w: Payload) -> Payload:

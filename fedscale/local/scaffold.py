@@ -13,25 +13,25 @@ from fedscale.payload import Payload
 class Scaffold(Local):
     """Control variates c_u correct each client's gradients: g − c_u + c.
 
-    With a server all clients hold its c, which moves by (1/M) Σ (c_u⁺ − c_u) over the sampled ones.
-    In gossip c is mixed by W like the model, and follows the network's mean gradient.
+    With a server, the global variate c changes by (1/M) Σ (c_u⁺ − c_u) over the sampled clients.
+    In gossip, c is mixed like the model and tracks the population's mean gradient.
     """
 
     key: ClassVar[str] = "scaffold"
     needs: ClassVar[Set[str]] = {"mean gradients"}
 
     def initial(self, me: Clients) -> Payload:
-        """Start both at zero."""
+        """Initialize the local and global control variates to zero."""
         zero = 0 * me.trained
         return zero.under("kept.own") | zero.under("sent.all")
 
     def train(self, me: Clients) -> Payload:
-        """Train with the correction, then renew the control variates (option II)."""
-        own, c = me.payload.inside("kept.own"), me.payload.inside("sent.all")
-        fit = me.fit(me.trained, lambda g, p, own, c: g - own + c, own=own, c=c)
+        """Train with the correction, then update the control variates (option II)."""
+        c_u, c = me.payload.inside("kept.own"), me.payload.inside("sent.all")
+        fit = me.fit(me.trained, lambda g, p, c_u, c: g - c_u + c, c_u=c_u, c=c)
         change = (fit.slope - c) * (fit.steps > 0)  # c_u⁺ − c_u, with c_u⁺ = c_u − c + slope
         return (
             fit.params
-            | (own + change).under("kept.own")
+            | (c_u + change).under("kept.own")
             | (c + change * me.share).under("sent.all")
         )

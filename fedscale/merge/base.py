@@ -1,4 +1,4 @@
-"""The base of merges: what a client makes of what it received."""
+"""The base class of aggregation rules."""
 
 from __future__ import annotations
 
@@ -9,63 +9,76 @@ from fedscale.payload import Payload
 
 
 class Merge(Part):
-    """The weighted mean W X, for all entries that `merge` does not return."""
+    """An aggregation rule, which combines the models that a server or a client receives.
+
+    Subclasses override `merge`. Entries that it does not return get the weighted mean.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> class Median(fs.Merge):
+        ...     def merge(self, near):
+        ...         return near.each(lambda values: values.quantile(0.5, 0))
+        >>> small = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 12}
+        >>> fs.run(fs.preset("fedavg", merge=Median(), rounds=1, **small)).summary["status"]
+        'completed'
+    """
 
     slot: ClassVar[str] = "merge"
 
     has_diagnostics: ClassVar[bool] = False
-    """Whether it records more where `diagnostics` asks for it."""
+    """Whether the rule logs additional columns with `diagnostics=true`."""
 
     head: Literal["mixed", "local"] = "mixed"
-    """`local`: classifiers stay with their clients."""
+    """Whether classifier heads are aggregated (`mixed`) or personalized (`local`)."""
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Keep local classifiers at home."""
+        """Exclude personalized classifier heads from communication."""
         return ("head.",) if self.head == "local" else ()
 
     def merge(self, near: Near) -> Payload:
-        """Return the entries that are merged otherwise than by the mean, (C, …)."""
+        """Return the aggregated entries, (C, …); all others get the weighted mean."""
         return Payload()
 
 
 def needs_prompts(part: Merge, run: RunSettings, server: bool = False) -> None:
-    """Refuse runs in which there are no prompts to merge, or nobody who can.
+    """Check that a run has prompts and a protocol that a prompt aggregation rule supports.
 
     Args:
-        part: what merges.
-        run: the run.
-        server: whether a server can merge by it, too.
+        part: the aggregation rule.
+        run: the run configuration.
+        server: whether the rule supports a server as well as gossip.
 
     Raises:
-        ValueError: says what is allowed.
+        ValueError: the run has no prompts or an unsupported protocol.
     """
     if run.prompts is None:
         raise ValueError(
-            f"{part.as_setting}: merges prompts; allowed with {run.backbone.display_name}: mean"
+            f"{part.as_setting}: aggregates prompts, but {run.backbone.display_name} has none; "
+            "use merge.name=mean"
         )
     if not run.prompts.count:
         raise ValueError(
-            f"prompts.count=0: {part.as_setting} merges prompts; allowed: 1 or more, or "
+            f"prompts.count=0: {part.as_setting} aggregates prompts; use at least one, or "
             "merge.name=mean"
         )
     if (run.regime.server and not server) or run.regime.cycles:
         raise ValueError(
             f"{part.as_setting}: needs regime.name=gossip{' or server' * server}; "
-            f"allowed in {run.regime.display_name}: mean"
+            f"with {run.regime.display_name}, use merge.name=mean"
         )
 
 
 def needs_no_memory(part: Merge, run: RunSettings) -> None:
-    """Refuse parts that keep numbers for each prompt, where a merge changes how many there are.
+    """Reject per-prompt state if the aggregation rule changes the number of prompts.
 
     Raises:
-        ValueError: names the part.
+        ValueError: the optimizer or the local update keeps state between rounds.
     """
     kept = "optimizer.carry=True" if run.optimizer.carry else ""
     if run.local is not None and type(run.local).initial is not Part.initial:
         kept = run.local.as_setting
     if kept:
         raise ValueError(
-            f"{kept}: keeps numbers for each prompt, but {part.as_setting} changes how many "
-            "there are"
+            f"{kept}: keeps state for each prompt, but {part.as_setting} changes how many "
+            "there are; remove one of the two settings"
         )

@@ -1,24 +1,24 @@
-"""NTK-DFL (Thompson et al. 2025, arXiv:2410.01922): neighbourhoods learn by their tangent kernel.
+"""NTK-DFL (Thompson et al. 2025, arXiv:2410.01922): training with the neural tangent kernel.
 
 In every round a client averages weights with its neighbours, w̄ = Σ_v W_uv w_v, and sends w̄ back.
 Each neighbour evaluates at w̄ its N_v samples: outputs f (N_v, K) and their Jacobian (N_v, K, P).
-From these the client solves how a network that is linear around w̄ learns all N samples of the
-neighbourhood, its own included, by gradient descent:
+The client then solves the gradient flow of the model, linearized at w̄, on all N samples of its
+neighbourhood, including its own:
 
     H_nm = (1/K) ⟨J_n, J_m⟩ / N                   the tangent kernel, (N, N)
     f'   = −H r(f)                                r(f) = softmax(f) − Y, labels Y one-hot
     w(t) = w̄ − (1/N) Jᵀ ∫₀ᵗ r(f(s)) ds
 
-It keeps the w(t) whose network has the lowest loss on these samples, over several t. There are no
+It keeps the w(t) that has the lowest loss on these samples, over several t. There are no
 local steps.
 
-- With `merge.loss=squared`, r = f − Y, and f(t) has the paper's closed form. The authors' programs
-  are set to the cross-entropy, whose equation is solved in steps. That is the default here, too.
+- With `merge.loss=squared`, r = f − Y, and f(t) has the paper's closed form. The default is the
+  cross-entropy, as in the authors' code; its equation is integrated numerically.
 - The paper sums r over steps of a learning rate η; its t steps are a time of η t.
-- What is simulated: no Jacobian is sent or held. The client evaluates its neighbours' samples by
+- The simulation never sends or stores a Jacobian. The client evaluates its neighbours' samples by
   itself, which gives the same numbers. `bytes_sent` counts what the protocol would send.
-- The paper evaluates the mean of all clients' models, which is `accuracy_averaged`. That it may
-  leave out clients which are poor on a common validation set is not done here.
+- The paper evaluates the mean of all clients' models, which is `accuracy_averaged`. Its optional
+  selection of clients on a shared validation set is not implemented.
 """
 
 from __future__ import annotations
@@ -38,58 +38,57 @@ from fedscale.payload import Payload
 from fedscale.tasks.classification import CLASSES
 
 SENT = "sent.jacobian"
-"""(C,) bytes that a client sends to one neighbour and round beside its weights."""
+"""The entry with the bytes (C,) that a client sends to each neighbour besides its weights."""
 LAYERS = ("body.1.weight", "body.1.bias", "head.weight", "head.bias")
-"""Entries of a perceptron: (h, d), (h,), (K, h), (K,) of one client."""
+"""The parameters of the two-layer MLP, with the shapes (h, d), (h,), (K, h) and (K,) per client."""
 
 DOUBLINGS, STEPS = 12, 8
-"""The equation of the cross-entropy is solved from t = 0 to the longest t / 2¹¹, then to twice that
-t, and so on, each in so many steps."""
+"""The gradient flow is integrated up to `DOUBLINGS` times that double, in `STEPS` steps each."""
 
 
 class NTK(Merge):
-    """The neighbourhood's mean, evolved by the tangent kernel of the neighbourhood's samples."""
+    """Average the neighbours' models, then fit their samples with the neural tangent kernel."""
 
     key: ClassVar[str] = "ntk"
     needs: ClassVar[Set[str]] = {"perceptron", "gossip", "training in every round", "classes"}
 
     loss: Literal["cross_entropy", "squared"] = "cross_entropy"
-    """What the weights descend."""
+    """Loss function of the gradient flow."""
     time: Positive = 10.0
-    """The longest t that is tried."""
+    """Longest integration time t of the gradient flow."""
     times: Annotated[int, Field(ge=1, le=DOUBLINGS)] = 6
-    """How many are tried: `time`, a half of it, a quarter, …"""
+    """Number of candidate integration times: `time`, `time`/2, `time`/4 and so on."""
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """There are no local steps."""
+        """NTK-DFL takes no local steps, so it needs no local update or optimizer."""
         return ("local", "optimizer")
 
     def check(self, run: RunSettings) -> None:
-        """Refuse heads that stay with their clients."""
+        """Reject personalized classifier heads."""
         if self.head == "local":
             raise ValueError("merge.head=local: must be mixed when merge.name=ntk")
 
     def initial(self, me: Clients) -> Payload:
-        """Count the bytes of w̄, of the Jacobian, of outputs and labels, 4 for each number."""
+        """Compute the message size of the averaged weights, Jacobian, outputs and labels."""
         samples, (_, classes) = me.facts["samples"], me.facts["labels"].shape
         weights = sum(value[0].numel() for value in me.trained.values())
-        own = torch.as_tensor(samples[list(me.ids)], dtype=torch.int64)
-        return Payload({SENT: 4 * (weights + own * (classes * weights + classes + 1))})
+        counts = torch.as_tensor(samples[list(me.ids)], dtype=torch.int64)
+        return Payload({SENT: 4 * (weights + counts * (classes * weights + classes + 1))})
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
-        """Count what `initial` counted."""
+        """Report the simulated message size that `initial` computed."""
         return values.numpy().astype(np.float64) if name == SENT else None
 
     def merge(self, near: Near) -> Payload:
-        """Average, then let every active client learn its neighbourhood's samples."""
+        """Average the models, then evolve each active client's on its neighbourhood's samples."""
         from fedscale.local.ondemand import prepared
 
         device, mean = near.model.device, near.mean()
         train = near.dataset.train
-        shares = near.run.data.partition_of(train, near.run.seed)
+        partition = near.run.data.partition_of(train, near.run.seed)
         for place in np.flatnonzero(near.active).tolist():
             neighbours = near.senders[near.heard(place)].tolist()
-            rows = np.concatenate([shares[client] for client in neighbours])
+            rows = np.concatenate([partition[client] for client in neighbours])
             if not len(rows):
                 continue
             x = near.model.view.ready(prepared(train, rows, near.model.inputs)).flatten(1)
@@ -110,17 +109,17 @@ def evolve(
     tried: int,
     loss: str,
 ) -> list[torch.Tensor]:
-    """Return the w(t) of the lowest loss.
+    """Return the evolved weights w(t) with the lowest loss among the candidate times.
 
-    H is computed from products of samples, of hidden units and of their slopes, and Jᵀ by one pass
-    backwards: the Jacobian never exists.
+    The kernel is built from inner products of inputs, activations and their derivatives, and Jᵀ is
+    applied by backpropagation, so the Jacobian is never materialized.
 
     Args:
         start: w̄ in the order of `LAYERS`.
         x: (N, d) samples.
         y: (N,) labels.
         time: the longest t.
-        tried: how many are tried, each half of the one before.
+        tried: the number of candidate times, each half of the previous one.
         loss: "cross_entropy" or "squared".
     """
     weight, bias, head, shift = start
@@ -133,13 +132,13 @@ def evolve(
     times = [time / 2**n for n in reversed(range(DOUBLINGS))]
     residuals = _residuals(kernel, outputs, targets, times, loss)
     for total in islice(residuals, DOUBLINGS - tried, None):
-        rest = total / len(x)
-        back = (rest @ head) * slopes
-        change = (back.T @ x, back.sum(0), rest.T @ hidden, rest.sum(0))
+        residual = total / len(x)
+        back = (residual @ head) * slopes
+        change = (back.T @ x, back.sum(0), residual.T @ hidden, residual.sum(0))
         moved = [value - step for value, step in zip(start, change, strict=True)]
         now = F.linear(F.linear(x, *moved[:2]).relu(), *moved[2:])
-        descended = CLASSES.total(now, y) / len(y)
-        error = descended if loss == "cross_entropy" else F.mse_loss(now, targets)
+        cross_entropy = CLASSES.total(now, y) / len(y)
+        error = cross_entropy if loss == "cross_entropy" else F.mse_loss(now, targets)
         if float(error) < lowest:
             best, lowest = moved, float(error)
     return best
@@ -152,11 +151,11 @@ def _residuals(
     times: Sequence[float],
     loss: str,
 ) -> Iterator[torch.Tensor]:
-    """Yield ∫₀ᵗ r(f(s)) ds, (N, K), for every t.
+    """Yield the integrated residual ∫₀ᵗ r(f(s)) ds, (N, K), for every t in `times`.
 
-    A step takes r to fall with a slope c along f. Then its integral over a length h is
+    Each step assumes r is linear in f with slope c. Then its integral over a length h is
     r (1 − exp(−c λ h)) / (c λ) along an eigenvector of H. For the squared error c is 1, and every
-    step is exact. For softmax c is ½, its largest slope: no step goes too far.
+    step is exact. For softmax c is ½, its largest slope, so no step overshoots.
     """
     slope, steps = (0.5, STEPS) if loss == "cross_entropy" else (1.0, 1)
     values, vectors = torch.linalg.eigh(kernel)
@@ -166,7 +165,7 @@ def _residuals(
         lengths = -torch.expm1(-slope * values * (t - before) / steps) / (slope * values)
         for _ in range(steps):
             now = outputs - vectors @ (values * total)
-            rest = (now.softmax(1) if loss == "cross_entropy" else now) - targets
-            total = total + lengths * (vectors.T @ rest)
+            residual = (now.softmax(1) if loss == "cross_entropy" else now) - targets
+            total = total + lengths * (vectors.T @ residual)
         yield vectors @ total
         before = t

@@ -1,4 +1,4 @@
-"""OT merge: a neighbourhood's prompts become n representatives (D-FROST, eq. 6–9)."""
+"""D-FROST's aggregation, which reduces a neighbourhood's prompts to n representatives (eq. 6–9)."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from fedscale.payload import Payload
 __all__ = ["OT", "OTMerge", "merge_neighbourhoods", "ot_merge", "sample_starts", "theorem_1"]
 
 CHUNK_ELEMENTS = 2**23
-"""Padded prompts × width that one batched call may hold; 64 MiB in float64."""
+"""The most prompt elements, including padding, in one batched call; 64 MiB in float64."""
 
 
 class OT(Merge):
-    """Merge prompts by entropic optimal transport; the mean merges the heads.
+    """Aggregate prompts by entropic optimal transport, and heads by the weighted mean.
 
     C_ai = ‖z_a − φ_i‖² / (2σ²) (6), P_ai = softmax_i(−C_ai/ε)/N (8),
-    φ_i = Σ_a P_ai z_a / (Σ_a P_ai + λ) (9), in turns; z are all prompts of the neighbourhood.
+    φ_i = Σ_a P_ai z_a / (Σ_a P_ai + λ) (9). The steps alternate over the neighbourhood's prompts z.
     """
 
     key: ClassVar[str] = "ot"
@@ -33,31 +33,31 @@ class OT(Merge):
     columns: ClassVar[tuple[str, ...]] = ("merge_objective", "merge_delta", "merge_bound")
 
     epsilon: Positive = 0.01
-    """ε, the weight of the entropy."""
+    """Entropic regularization ε."""
     lam: NotNegative = 1e-3
-    """λ, which draws representatives to 0."""
+    """L2 regularization λ, which shrinks the aggregated prompts towards zero."""
     sigma2: Positive = 1.0
-    """σ²."""
+    """Variance σ² that scales the squared-distance transport cost."""
     steps: Annotated[int, Field(ge=1, le=100_000)] = 50
-    """S, alternations of (8) and (9)."""
+    """Number of iterations S, each of which updates the transport plan and the prompts."""
     start: Literal["previous", "updated", "sample"] = "previous"
-    """Φ(0): the own prompts before or after training, or n of the neighbourhood's. A server takes
-    those of the first client that sends."""
+    """Initial prompts Φ(0): the client's own before or after training, or a sample of its
+    neighbourhood's. A server uses those of the first sender."""
     schedule: Literal["fixed", "anneal"] = "fixed"
-    """anneal: ε falls from `epsilon_init` to `epsilon` over the steps of each merge."""
+    """With `anneal`, ε decays from `epsilon_init` to `epsilon` within each aggregation."""
     epsilon_init: Positive = 1.0
-    """First ε of `schedule=anneal`."""
+    """Initial ε of `schedule=anneal`."""
     tolerance: NotNegative = 0.0
-    """Stop a client's merge when its step change Δ falls below; 0 = always `steps`."""
+    """Stop iterating when the change Δ falls below this value; 0 always runs all `steps`."""
 
     def check(self, run: RunSettings) -> None:
-        """Refuse runs without prompts, and schedules that cannot end."""
+        """Reject runs without prompts, and inconsistent initialization or annealing settings."""
         needs_prompts(self, run, server=True)
         assert run.prompts is not None
         if run.regime.server and self.start == "previous" and run.prompts.init == "per_client":
             raise ValueError(
-                "merge.start=previous: clients with prompts.init=per_client have no common ones "
-                "before round 1; allowed in server: updated, sample"
+                "merge.start=previous: clients with prompts.init=per_client share no prompts "
+                "before round 1; with a server, use merge.start=updated or sample"
             )
         if self.schedule == "anneal" and self.epsilon_init < self.epsilon:
             raise ValueError(
@@ -71,16 +71,16 @@ class OT(Merge):
             )
 
     def merge(self, near: Near) -> Payload:
-        """Merge the prompts; `diagnostics` records Theorem 1 beside what it bounds."""
+        """Aggregate the prompts; with `diagnostics`, log the convergence bound of Theorem 1."""
         server = near.run.regime.server
         if server and not near.step.train:
-            return Payload(prompts=near.before["prompts"])  # all hold the merged ones already
+            return Payload(prompts=near.before["prompts"])  # They are already aggregated.
         support, updated = near.weights != 0, near.received["prompts"]
         senders = near.senders.numpy()
         own = np.searchsorted(senders, near.ids).clip(max=len(senders) - 1)
-        # Who does not hear itself begins with the first that it hears.
-        heard = support[torch.arange(len(own)), torch.as_tensor(own)].cpu().numpy()
-        own = np.where(heard, own, support.int().argmax(1).cpu().numpy())
+        # A client with no weight on itself starts from its first sender.
+        has_self_weight = support[torch.arange(len(own)), torch.as_tensor(own)].cpu().numpy()
+        own = np.where(has_self_weight, own, support.int().argmax(1).cpu().numpy())
         first = np.full_like(own, int(support[0].nonzero()[0])) if server else own
         if self.start == "previous":
             start = near.before["prompts"]
@@ -120,22 +120,22 @@ def merge_neighbourhoods(
     watch: Callable[[torch.Tensor, OTMerge], None] | None = None,
     **options: Any,
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Merge every client's closed neighbourhood: ragged, padded, in as few calls as fit.
+    """Aggregate the prompts of each client and its neighbours, in padded batches.
 
     Args:
-        support: (C, M) bool, whose prompts each client merges, its own included.
+        support: (C, M) bool, the senders of each client, including itself.
         updated: (M, n, d) every client's prompts after training.
         start: (C, n, d) Φ(0): the clients' previous prompts, `updated[own]` or `sample_starts`.
         own: (C,) ints, each client's own row of `updated`.
-        watch: called with the rows and the result of each batched call, which then has J.
-        options: of `ot_merge`.
+        watch: a callback for each batch's rows and result, which then includes the objective J.
+        options: passed to `ot_merge`.
 
     Returns:
         phi (C, n, d) and mass (C, n). A client with no neighbour keeps updated[own] bit for bit,
         with mass 1/n each.
 
     Raises:
-        ValueError: prompts that are not finite (named by client), or as `ot_merge`.
+        ValueError: a client's prompts are not finite, or `ot_merge` rejects its input.
     """
     support = torch.as_tensor(support, dtype=torch.bool, device=updated.device)
     own = torch.as_tensor(own, dtype=torch.long, device=updated.device)
@@ -150,7 +150,7 @@ def merge_neighbourhoods(
     n = updated.shape[1]
     phi = updated[own].clone()
     mass = torch.full_like(phi[..., 0], 1 / n)
-    # Neighbourhoods of like size share a call, so that little of it is padding.
+    # Neighbourhoods of similar size share a batch, which minimizes padding.
     order = sizes.argsort(stable=True)[len(sizes) - int(merging.sum()) :]
     neighbours = (~support).to(torch.uint8).argsort(dim=1, stable=True)
     while len(order):
@@ -175,21 +175,21 @@ def theorem_1(
     schedule: str = "fixed",
     tolerance: float = 0.0,
 ) -> torch.Tensor:
-    """Set merges made with `objective=True` beside D-FROST's Theorem 1.
+    """Compute both sides of D-FROST's convergence bound for results with `objective=True`.
 
-    min_s Δ(s) ≤ sqrt(4 (J(0) − J*) / (μS)), μ = min(ε, λ/σ²). The last J stands for J*: the proof
-    sums over the falls of J, so the sharper bound holds too.
+    min_s Δ(s) ≤ sqrt(4 (J(0) − J*) / (μS)), μ = min(ε, λ/σ²). The final J replaces J*: the proof
+    sums the decreases of J, so this tighter bound holds too.
 
     Returns:
         (…, 3) per merge: the last J, the least Δ, the bound (infinite for λ = 0, NaN for an
         annealed ε, under which J may rise).
     """
-    assert merged.objective is not None, "asked for"
+    assert merged.objective is not None, "call ot_merge with objective=True"
     J, delta = merged.objective, merged.delta
     mu = min(epsilon, lam / sigma2)
     fall = (J[..., 0] - J[..., -1]).clamp(min=0)
     ran, least = torch.full_like(fall, delta.shape[-1]), delta.min(dim=-1).values
-    if tolerance:  # what met it has Δ = 0 in the steps that it did not run any more
+    if tolerance:  # After an early stop, the remaining steps have Δ = 0.
         ran = (delta > 0).sum(dim=-1).clamp(min=1)
         least = torch.where(delta > 0, delta, torch.inf).min(dim=-1).values
     bound = (4 * fall / (mu * ran)).sqrt() if mu else torch.full_like(fall, torch.inf)
@@ -207,11 +207,11 @@ def sample_starts(
     round: int,
     senders: np.ndarray | None = None,
 ) -> torch.Tensor:
-    """Draw each client's Φ(0) from its neighbourhood, n prompts without replacement.
+    """Sample each client's n initial prompts from its neighbourhood, without replacement.
 
     Args:
-        support, updated, own: as `merge_neighbourhoods`; `own` holds the global client numbers
-            and so keys the draws, which do not depend on who else is in the call.
+        support, updated, own: see `merge_neighbourhoods`. The draws are seeded by client ID, so
+            they do not depend on the other clients in the call.
         senders: the client ID of each row of `updated`, if the rows are not all M clients.
 
     Returns:

@@ -1,4 +1,4 @@
-"""PFPT's probabilistic merge of prompt sets, by a server or per neighbourhood (D-FROST, fig. 5).
+"""PFPT's probabilistic aggregation of prompt sets, on a server or in gossip (D-FROST, fig. 5).
 
 Weng et al. 2024, "Probabilistic Federated Prompt-Tuning with Non-IID and Imbalanced Data". Every
 prompt of a neighbourhood is a candidate φ_i that may explain prompts of several clients. Clients
@@ -10,9 +10,9 @@ with s and b the sigmoids of two small networks. c_i is the number of prompts of
 that its assignment so far gives to candidate i: 0 or 1, since assignments are one to one, so the
 Bernoulli term is log b(φ_i) where c_i = 1 and log(1 − b(φ_i)) where c_i = 0.
 
-Loops are those of the authors' program: in each, the clients take turns. One takes an Adam step on
-its assigned scores, by which φ, s and b are trained, and is assigned anew by the scores before that
-step. The first assignment, which that program draws at random, has no counts here (c = 0).
+As in the authors' code, each iteration visits the clients in turn. For each, one Adam step on
+its assigned scores updates φ, s and b, and its prompts are reassigned by the scores before that
+step. The authors draw the first assignment at random; here it is the best one for c = 0.
 """
 
 from __future__ import annotations
@@ -37,25 +37,25 @@ Layers = Sequence["torch.Tensor"]
 
 
 class PFPT(Merge):
-    """Keep the prompts that explain those of the neighbourhood, as many as that takes.
+    """Aggregate prompt sets into a variable number of prompts by probabilistic matching.
 
-    A server's neighbourhood are the clients that send; everybody takes its result.
+    A server aggregates the sampled clients' prompts and broadcasts the result.
     """
 
     key: ClassVar[str] = "pfpt"
 
     loops: Annotated[int, Field(ge=1, le=1000)] = 50
-    """Alternations of a step on the scores and an assignment, for each client."""
+    """Iterations per aggregation, each with one Adam step and one reassignment per client."""
     limit: Annotated[int, Field(ge=1, le=100_000)] = 200
-    """Prompts per client at which a run is ended."""
+    """Maximum number of prompts per client; a run that exceeds it fails."""
 
     @property
     def correction(self) -> str:
-        """Once, all clients took their turn together, in one step of each loop."""
+        """Invalidate old results that took one joint Adam step instead of one per client."""
         return "a step for each client"
 
     def check(self, run: RunSettings) -> None:
-        """Refuse other kinds of prompts, and a limit that is passed before the first round."""
+        """Reject unsupported prompt types, per-prompt state and a limit below the initial count."""
         needs_prompts(self, run, server=True)
         if run.prompts.key != "all":
             raise ValueError(f"{run.prompts.as_setting}: must be all when merge.name=pfpt")
@@ -66,14 +66,14 @@ class PFPT(Merge):
             )
 
     def initial(self, me: Clients) -> Payload:
-        """Say how many prompts each client holds."""
+        """Add each client's prompt count to the payload."""
         return Payload({PROMPT_COUNTS: torch.full((len(me.ids),), me.run.prompts.count)})
 
     def merge(self, near: Near) -> Payload:
-        """Merge the prompts."""
+        """Return the aggregated prompts and their new counts."""
         server, support = near.run.regime.server, near.weights != 0
         clients = torch.searchsorted(near.senders, torch.tensor(near.ids)).tolist()
-        if server and not near.step.train:  # all hold the merged ones already
+        if server and not near.step.train:  # The prompts are already aggregated.
             return Payload({name: near.before[name] for name in ("prompts", PROMPT_COUNTS)})
         once = server and bool((support == support[0]).all())
         if once:
@@ -89,12 +89,12 @@ class PFPT(Merge):
             clients=clients,
             senders=near.senders.tolist(),
         )
-        found = Payload({"prompts": prompts, PROMPT_COUNTS: counts})
-        return found.at([0] * len(near.ids)) if once else found
+        aggregated = Payload({"prompts": prompts, PROMPT_COUNTS: counts})
+        return aggregated.at([0] * len(near.ids)) if once else aggregated
 
 
 class TooManyPrompts(ValueError):
-    """A client has more prompts than `merge.limit`; one line names round, client and count."""
+    """A client has more prompts than `merge.limit` allows."""
 
 
 def merge_neighbourhoods(
@@ -109,14 +109,14 @@ def merge_neighbourhoods(
     clients: Sequence[int],
     senders: Sequence[int] | None = None,
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Merge every client's closed neighbourhood; no result depends on who shares the call.
+    """Aggregate the prompts of each client and its neighbours, independently of other clients.
 
     Args:
-        support: (C, M) bool, whose prompts each client merges, its own included.
-        prompts: (M, n_max, d) every client's prompts; what lies behind a client's count is
-            ignored, as are clients that no row names.
+        support: (C, M) bool, the senders of each client, including itself.
+        prompts: (M, n_max, d) every client's prompts. Padding and clients outside `support` are
+            ignored.
         counts: (M,) ints, the prompts that each client holds, 1 … n_max.
-        loops: alternations of Adam step and assignment, for each client; 0 = the first assignment.
+        loops: the number of iterations; 0 keeps the first assignment.
         limit: the largest number of prompts that a client may hold after the merge.
         seed: the run's seed, at least 0.
         round: communication round, at least 0.
@@ -126,17 +126,17 @@ def merge_neighbourhoods(
     Returns:
         Prompts (C, n', d) in the dtype and on the device of `prompts`, padded with zeros to n' =
         the largest count of the result, and counts (C,) int64. Survivors keep the order of their
-        candidates: by client, then by place. A client without neighbours keeps its prompts bit
+        candidates: by client, then by position. A client without neighbours keeps its prompts bit
         for bit.
 
     Raises:
-        TooManyPrompts: a client holds more than `limit`.
+        TooManyPromptsError: a client holds more than `limit`.
         ValueError: shapes that do not fit, a count out of range, a client outside its own
             support, or neighbours' prompts that are not finite (named by client) or too large.
     """
     _check(support, prompts, counts, clients, loops, limit)
     sizes = counts.tolist()
-    found = []
+    aggregated = []
     ids = senders or range(len(prompts))
     for row, position in zip(support.cpu(), clients, strict=True):
         client = ids[position]
@@ -150,13 +150,15 @@ def merge_neighbourhoods(
         if len(merged) > limit:
             raise TooManyPrompts(
                 f"merge.limit={limit}: client {client} has {len(merged)} prompts after the "
-                f"merge of round {round}; allowed are {limit} at most"
+                f"aggregation of round {round}; raise the limit or lower local.prompt_lr"
             )
-        found.append(merged)
-    result = torch.tensor([len(part) for part in found], dtype=torch.int64, device=prompts.device)
-    longest = max((len(part) for part in found), default=0)
-    padded = prompts.new_zeros(len(found), longest, prompts.shape[2])
-    for into, part in zip(padded, found, strict=True):
+        aggregated.append(merged)
+    result = torch.tensor(
+        [len(part) for part in aggregated], dtype=torch.int64, device=prompts.device
+    )
+    longest = max((len(part) for part in aggregated), default=0)
+    padded = prompts.new_zeros(len(aggregated), longest, prompts.shape[2])
+    for into, part in zip(padded, aggregated, strict=True):
         into[: len(part)] = part
     return padded, result
 
@@ -164,7 +166,7 @@ def merge_neighbourhoods(
 def merge(
     sets: Sequence[torch.Tensor], *, loops: int, seed: int, round: int, client: int
 ) -> torch.Tensor:
-    """Return the candidates to which any prompt is assigned, moved by Adam steps.
+    """Optimize the candidate prompts and return those to which some prompt is assigned.
 
     Computed in float64 on the CPU: Adam would turn float32's rounding of a gradient near 0 into a
     whole step.
@@ -172,7 +174,7 @@ def merge(
     Args:
         sets: one (n_v, d) per client of the neighbourhood, finite, n_v at least 1.
         loops, seed, round: as `merge_neighbourhoods`.
-        client: the client that merges; with seed and round the key of the initial networks.
+        client: the aggregating client, which seeds the networks together with `seed` and `round`.
 
     Returns:
         (n', d) with max n_v ≤ n' ≤ Σ n_v, in the dtype and on the device of `sets`.
@@ -183,29 +185,29 @@ def merge(
     parts = [part.detach().cpu().double() for part in sets]
     candidates = torch.cat(parts).requires_grad_()
     scale, use = initial_networks(candidates.shape[1], seed=seed, round=round, client=client)
-    rule = torch.optim.Adam([candidates, *scale, *use], lr=RATE)
+    optimizer = torch.optim.Adam([candidates, *scale, *use], lr=RATE)
     try:
         with torch.no_grad():
             columns = [assign(scores(part, candidates, None, scale, use)) for part in parts]
         for _ in range(loops):
             for place, part in enumerate(parts):
-                rule.zero_grad()
+                optimizer.zero_grad()
                 with torch.enable_grad():
                     fit = scores(part, candidates, columns[place], scale, use)
                     (-fit.gather(1, columns[place][:, None]).sum()).backward()
-                rule.step()
+                optimizer.step()
                 columns[place] = assign(fit.detach())
     except FloatingPointError as error:
         size = max(float(part.abs().max()) for part in parts)
         raise ValueError(
             f"prompts: values up to {size:g} around client {client} in round {round} overflow the "
-            "scores of the merge; allowed are smaller ones"
+            "matching scores; lower local.prompt_lr"
         ) from error
     return candidates.detach()[torch.cat(columns).unique()].to(sets[0])
 
 
 def assign(scores: torch.Tensor) -> torch.Tensor:
-    """Return the candidate of each prompt, one to one, at the largest total of scores (n, I).
+    """Return each prompt's candidate in the one-to-one matching that maximizes `scores` (n, I).
 
     Raises:
         FloatingPointError: a score is not finite.
@@ -224,12 +226,12 @@ def scores(
     scale: Layers,
     use: Layers,
 ) -> torch.Tensor:
-    """Return log N(w_l; φ_i, diag s(φ_i)²) + log Bern(c_i; b(φ_i)), (n, I).
+    """Return the matching scores log N(w_l; φ_i, diag s(φ_i)²) + log Bern(c_i; b(φ_i)), (n, I).
 
     Args:
         prompts: w (n, d) of one client.
         candidates: φ (I, d).
-        columns: (n,) the client's assignment so far, which sets c; None = there is none, c = 0.
+        columns: (n,) the client's assignment so far, which sets c; None means c = 0.
         scale, use: the networks of s and b.
     """
     log_s, logit = F.logsigmoid(_apply(candidates, scale)), _apply(candidates, use)[:, 0]
@@ -244,7 +246,7 @@ def log_densities(
     prompts: torch.Tensor, candidates: torch.Tensor, log_s: torch.Tensor
 ) -> torch.Tensor:
     """Return log N(w_l; φ_i, diag s_i²), (n, I), of w (n, d), φ (I, d) and log s (I, d)."""
-    # The expanded square cancels less the nearer all lie to 0.
+    # Centring reduces cancellation in the expanded square.
     centre = candidates.detach().mean(0)
     w, phi, precision = prompts - centre, candidates - centre, torch.exp(-2 * log_s)
     linear = phi * precision
@@ -253,22 +255,22 @@ def log_densities(
 
 
 def initial_networks(width: int, *, seed: int, round: int, client: int) -> tuple[Layers, Layers]:
-    """Draw the networks of s (d-128-d) and b (d-128-1), float64, ready for training.
+    """Initialize the float64 MLPs for the scale s (d-128-d) and the probability b (d-128-1).
 
     Weights and biases are uniform in ±1/√(inputs of the layer); ReLU lies between the layers.
     """
     rng = seeds.stream(seed, "pfpt", round, client)
 
-    def drawn(inputs: int, *shape: int) -> torch.Tensor:
+    def uniform(inputs: int, *shape: int) -> torch.Tensor:
         bound = inputs**-0.5
         return torch.from_numpy(rng.uniform(-bound, bound, shape)).requires_grad_()
 
     def network(out: int) -> Layers:
         return (
-            drawn(width, HIDDEN, width),
-            drawn(width, HIDDEN),
-            drawn(HIDDEN, out, HIDDEN),
-            drawn(HIDDEN, out),
+            uniform(width, HIDDEN, width),
+            uniform(width, HIDDEN),
+            uniform(HIDDEN, out, HIDDEN),
+            uniform(HIDDEN, out),
         )
 
     return network(width), network(1)
@@ -284,8 +286,8 @@ def _check_finite(sets: dict[int, torch.Tensor], round: int) -> None:
     for client, prompts in sets.items():
         if not prompts.isfinite().all():
             raise ValueError(
-                f"prompts: those of client {client} in round {round} are not finite; allowed are "
-                "finite numbers"
+                f"the prompts of client {client} in round {round} are not finite; lower "
+                "local.prompt_lr"
             )
 
 
@@ -308,17 +310,17 @@ def _check(
         raise ValueError(
             f"support {tuple(support.shape)} {support.dtype}, prompts {tuple(prompts.shape)} "
             f"{prompts.dtype}, counts {tuple(counts.shape)} {counts.dtype}, {len(clients)} "
-            "clients: allowed are (C, M) bool, (M, n, d) floating point, (M,) ints, C"
+            "clients: expected (C, M) bool, (M, n, d) floating point, (M,) ints, C"
         )
     if loops < 0:
-        raise ValueError(f"loops={loops}: allowed are whole numbers from 0")
+        raise ValueError(f"loops={loops}: must be at least 0")
     if limit < 1:
-        raise ValueError(f"merge.limit={limit}: allowed are whole numbers from 1")
+        raise ValueError(f"merge.limit={limit}: must be at least 1")
     for row, client in zip(support, clients, strict=True):
         if not 0 <= client < len(prompts) or not row[client]:
             raise ValueError(f"support: client {client} is not in its own neighbourhood")
     for v in support.any(0).nonzero()[:, 0].tolist():
         if not 1 <= int(counts[v]) <= prompts.shape[1]:
             raise ValueError(
-                f"counts: client {v} has {int(counts[v])}; allowed are 1 to {prompts.shape[1]}"
+                f"counts: client {v} has {int(counts[v])} prompts; expected 1 to {prompts.shape[1]}"
             )

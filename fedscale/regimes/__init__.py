@@ -1,1 +1,1 @@
-"""Regimes: who trains and who mixes with whom, as a stream of Steps."""
+"""Communication protocols, which schedule local training and aggregation as a sequence of steps."""

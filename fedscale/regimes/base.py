@@ -1,4 +1,4 @@
-"""The base of regimes: who trains, sends and receives, and when."""
+"""The base classes of communication protocols, and client sampling."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from fedscale.steps.mixing import SparseVector
 
 @dataclass(frozen=True)
 class Groups:
-    """Clusters of clients that a regime formed before round 1.
+    """The clusters of clients that a protocol formed before round 1.
 
     Attributes:
-        members: the clients of each cluster.
-        rows: of the table `clusters`, without `run_id`; the chosen partition among them.
-        warnings: what a reader of the result must know, one line each.
+        members: the client IDs of each cluster.
+        rows: the rows of the `clusters` table, one per candidate clustering, without `run_id`.
+        warnings: one-line warnings to store with the run.
     """
 
     members: list[list[int]]
@@ -29,70 +29,89 @@ class Groups:
     warnings: tuple[str, ...] = ()
 
     def places(self, clients: int) -> np.ndarray:
-        """Return the number of every client's cluster, (M,).
+        """Return the cluster index of every client, (M,).
 
         Raises:
-            ValueError: not every client is in one cluster.
+            ValueError: a client is not in exactly one cluster.
         """
         numbers = np.full(clients, -1)
         for number, members in enumerate(self.members):
             numbers[list(members)] = number
         if (numbers < 0).any() or sum(map(len, self.members)) != clients:
-            raise ValueError(f"clusters={self.members!r:.80}: each of {clients} clients once")
+            raise ValueError(
+                f"clusters={self.members!r:.80}: must contain each of {clients} clients once"
+            )
         return numbers
 
 
 class Regime(Part):
-    """A stream of steps."""
+    """A communication protocol, which decides who trains and who exchanges models in each round.
+
+    Subclasses implement `steps`.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> class Everyone(fs.Regime):
+        ...     server = True
+        ...
+        ...     def steps(self, run, facts, start):
+        ...         weights = facts["samples"] / facts["samples"].sum()
+        ...         for number in range(start, run.rounds + 1):
+        ...             yield fs.Step(round=number, weights=weights)
+        >>> small = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 4}
+        >>> run = fs.run(fs.preset("fedavg", regime=Everyone(), rounds=2, **small))
+        >>> run.rounds["active_clients"].tolist()
+        [4, 4]
+    """
 
     slot: ClassVar[str] = "regime"
     server: ClassVar[bool] = False
-    """Whether there is a server, which may learn from what all clients sent."""
+    """Whether a central server aggregates the updates and broadcasts one model."""
     cycles: ClassVar[bool] = False
     """Whether `rounds` counts cycles of several steps."""
 
     survey_each_step: ClassVar[bool] = False
-    """Survey the clients before every step, so that steps can depend on what they hold now."""
+    """Whether to call `survey` before every step, so that steps can use the current models."""
     forms_clusters: ClassVar[bool] = False
-    """Whether it groups clients before round 1; a run of 0 rounds then shows the groups."""
+    """Whether the protocol clusters the clients; `rounds=0` then only computes the clusters."""
 
     @property
     def offers(self) -> Set[str]:
-        """What kind it is, and that all clients train in every round and count alike."""
+        """The protocol's capabilities; by default, all clients train in every round."""
         always = {"all clients", "training in every round"}
         if self.server:
             return always | {"server", "equal weights"}
         return always | {"cycles" if self.cycles else "gossip"}
 
     def total(self, run: RunSettings) -> int:
-        """Return the number of steps."""
+        """Return the total number of steps in the run."""
         return run.rounds
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield the steps start … total, each from random numbers of its own round.
+        """Yield the steps from `start` to `total(run)`, seeding random draws by round.
 
         Args:
-            run: the run.
-            facts: of all M clients: samples (M,), labels (M, K), and what `survey` returned. A
-                regime with `survey_each_step` finds there what clients hold before the next step.
-            start: the first step; above 1 where a run goes on.
+            run: the run configuration.
+            facts: `samples` (M,), `labels` (M, K) and the results of `survey`. With
+                `survey_each_step`, the mapping is updated before every step.
+            start: the first step, which is greater than 1 when a run resumes.
         """
-        raise NotImplementedError(f"{type(self).__name__} has no steps")
+        raise NotImplementedError(f"{type(self).__name__} must implement steps()")
 
     def needs_survey(self, run: RunSettings) -> bool:
-        """Return whether this run needs the survey."""
+        """Return whether the `survey` hook must be called before round 1."""
         return type(self).survey is not Regime.survey
 
     def survey(self, me: Clients) -> Payload:
-        """Return facts of each client, from its data and what it holds, by name."""
+        """Return named per-client statistics (C, …), which `steps` receives in `facts`."""
         return Payload()
 
     def groups(self, run: RunSettings, facts: Facts) -> Groups | None:
-        """Form clusters before round 1; `facts["cluster"]` (M,) then says who is in which."""
+        """Cluster the clients before round 1; `facts["cluster"]` then holds the assignment."""
         return None
 
     def observer(self, run: RunSettings, facts: Facts, groups: Groups | None) -> Any:
-        """Return what `diagnostics` measures of the steps: see `ssdfl.bounds.Bounds`."""
+        """Return an object that computes per-step diagnostics, such as `ssdfl.bounds.Bounds`."""
         return None
 
 

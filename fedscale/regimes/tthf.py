@@ -1,4 +1,4 @@
-"""TT-HF (Lin et al. 2021, arXiv:2103.10481): clusters that mix by gossip, and a server."""
+"""TT-HF (Lin et al. 2021, arXiv:2103.10481): gossip within clusters, and a server across them."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from fedscale.steps.mixing import Mixing
 
 
 class TTHF(SSDFL):
-    """SSD-FL with a server in place of the mixing across clusters.
+    """SSD-FL with server aggregation instead of gossip between clusters.
 
-    For τ_a instances devices train, then mix inside their cluster: θ ← Ã (θ − η g̃). After them the
-    server samples one device n_s of each cluster s, and everybody receives Σ_s (N_s / N) θ_{n_s}.
+    For τ_a steps, devices train and then mix within their cluster: θ ← Ã (θ − η g̃). The server then
+    samples one device n_s from each cluster s and broadcasts Σ_s (N_s / N) θ_{n_s}.
 
-    The paper takes its clusters as given, and adapts the number of mixings to how far devices are
-    apart. Here the clusters are those of SSD-FL, and they mix once. The sampled devices send one
-    message each; what the server sends back is not counted, as in `Server`.
+    The paper assumes given clusters and adapts the number of consensus steps to the disagreement.
+    This implementation uses SSD-FL's clusters and one consensus step. Each sampled device sends one
+    message; as in `Server`, the broadcast is not counted.
     """
 
     key: ClassVar[str] = "tthf"
 
     mix_every: Count = 1
-    """Instances from one mixing inside the clusters to the next; above τ_a: they never mix."""
+    """Interval, in training steps, of gossip within clusters; a value above τ_a disables it."""
 
     def check(self, run: RunSettings) -> None:
-        """Refuse several averages of the server in a row, and bounds on another mixing."""
+        """Reject repeated server aggregation and SSD-FL's diagnostics, which assume gossip."""
         super().check(run)
         if run.diagnostics:
             raise ValueError(
@@ -44,12 +44,12 @@ class TTHF(SSDFL):
             )
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield SSD-FL's steps, those across clusters with the server's weights."""
-        cluster, alone = facts["cluster"], Mixing.identity(run.data.clients)
+        """Yield SSD-FL's steps, replacing inter-cluster gossip with server aggregation."""
+        cluster, identity = facts["cluster"], Mixing.identity(run.data.clients)
         for step in super().steps(run, facts, start):
             if step.train:
                 instance = (step.round - 1) % (self.tau_a + 1) + 1
-                weights = alone if instance % self.mix_every else step.mixing
+                weights = identity if instance % self.mix_every else step.mixing
                 yield step.replace(order="adapt", weights=weights)
                 continue
             rng, share = run.rng(self, step.round), np.zeros(run.data.clients)
