@@ -40,10 +40,7 @@ def resolved(
         unused: list[str] = []
         config = sweep.config(request, point, unused)
         for key in unused:
-            part = getattr(config, key.partition(".")[0])
-            subject = part.as_setting if part else config.method
-            subject = config.method if key in config.ignored_settings else subject
-            ignored_by.setdefault(key, []).append(subject)
+            ignored_by.setdefault(key, []).append(_ignoring_party(config, key))
         for seed in request.seeds if not space or point not in starts else ():
             progress.advance()
             run = config.replace({"seed": seed})
@@ -61,13 +58,7 @@ def resolved(
     for key in ignored:
         if len(ignored_by[key]) == len(points):
             sweep.config(request, points[-1])  # raises the error that explains why
-    cases = sweep.cases_at(request.scale) if search else {}
-    base = bases[sweep.methods[0]].flat()
-    keys = dict.fromkeys(key for case in cases.values() for key in case if key in base)
-    defaults = ", ".join(f"{key}={base[key]}" for key in keys if key not in explicit)
-    notes = [f"a search ignores the cases ({', '.join(cases)}) and uses {defaults}"] * bool(
-        defaults
-    )
+    notes = _ignored_case_notes(sweep, bases[sweep.methods[0]], explicit) if search else []
     notes += (
         f"{key} does not apply to {', '.join(dict.fromkeys(ignored_by[key]))} and is ignored there"
         for key in ignored
@@ -82,6 +73,20 @@ def resolved(
     ]
     notes += _seed_count_hint(request)
     return bases[sweep.methods[0]], runs, tuple(notes), space
+
+
+def _ignoring_party(config: RunConfig, key: str) -> str:
+    """Return the name of the component or method that has no use for `key`."""
+    part = getattr(config, key.partition(".")[0])
+    return part.as_setting if part and key not in config.ignored_settings else config.method
+
+
+def _ignored_case_notes(sweep: SweepSpec, base: RunConfig, explicit: Collection[str]) -> list[str]:
+    """Return a note with the values that a search uses instead of the sweep's cases."""
+    cases, settings = sweep.cases_at(base.scale), base.flat()
+    keys = dict.fromkeys(key for case in cases.values() for key in case if key in settings)
+    defaults = ", ".join(f"{key}={settings[key]}" for key in keys if key not in explicit)
+    return [f"a search ignores the cases ({', '.join(cases)}) and uses {defaults}"] * bool(defaults)
 
 
 class _PlanningProgress:

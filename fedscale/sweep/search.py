@@ -107,19 +107,9 @@ class Study:
         self.about: dict[str, Any] = json.loads(
             json.dumps({**about, "mode": mode, "seed": seed, "space": axes})
         )
-        searches: list[dict[str, Any]] = []
-        with suppress(OtherSearch) if fresh else nullcontext():
-            searches = journal.read(place)
         if prune:
             self.about["prune"] = prune == "median" or prune  # journals store "median" as true
-        saved = [search for search in searches if _identity(search) == self.about]
-        self.others = [search for search in searches if _identity(search) != self.about]
-        """Saved searches with other settings, which stay in the journal."""
-        if saved and not fresh:
-            self.about = saved[-1]["about"]  # keeps the original order of the axes
-            self.space = {key: self.space[key] for key in self.about["space"]}
-        elif startup != DEFAULT_STARTUP:
-            self.about["startup"] = startup
+        events = self._read_journal(fresh, startup)
         self.startup: int = self.about.get("startup", DEFAULT_STARTUP)
         self.study = optuna_study(mode, seed, prune, rounds, self.startup)
         self.events: list[list[Any]] = []
@@ -130,7 +120,6 @@ class Study:
         """Result by point index: the last value if pruned, and infinitely bad if failed."""
         self.pruned: set[int] = set()
         self.reported: set[tuple[int, int]] = set()
-        events = saved[-1]["events"] if saved else []
         self.replaced: list[Point] = [point for kind, _, point in events if fresh and kind == "ask"]
         """Points of the saved search that `fresh` discards."""
         if not fresh:
@@ -139,6 +128,21 @@ class Study:
         """Indices of suggested points that have no result and are not running."""
         self.is_exhausted = False
         """Whether every point of a finite space has been suggested."""
+
+    def _read_journal(self, fresh: bool, startup: int) -> list[list[Any]]:
+        """Return the events of the matching saved search, and adopt its settings unless `fresh`."""
+        searches: list[dict[str, Any]] = []
+        with suppress(OtherSearch) if fresh else nullcontext():
+            searches = journal.read(self.place)
+        saved = [search for search in searches if _identity(search) == self.about]
+        self.others = [search for search in searches if _identity(search) != self.about]
+        """Saved searches with other settings, which stay in the journal."""
+        if saved and not fresh:
+            self.about = saved[-1]["about"]  # keeps the original order of the axes
+            self.space = {key: self.space[key] for key in self.about["space"]}
+        elif startup != DEFAULT_STARTUP:
+            self.about["startup"] = startup
+        return saved[-1]["events"] if saved else []
 
     def forget(self) -> None:
         """Remove the replaced search from the journal."""

@@ -25,7 +25,7 @@ from fedscale.config import ConfigError
 from fedscale.engine import pools
 from fedscale.placement import capacity, local, sessions
 from fedscale.placement.capacity import Machine
-from tests.support.tiny_run import config
+from tests.support.tiny_run import KEYS, config
 
 HEAD = Machine(2, 0)
 GPU = Machine(4, 1)
@@ -196,9 +196,9 @@ def test_trial_placement_group_spans_nodes(cluster):
 
 
 def test_memory_reservations_limit_the_runs_on_each_node(cluster):
-    from fedscale.engine.footprint import MemoryEstimate
     from ray.util import remove_placement_group
 
+    from fedscale.engine.footprint import MemoryEstimate
     from fedscale.sweep.trial import resources
 
     run, require = layout(1, "0.25"), MemoryEstimate(0, 0, 0, "lower data.clients").require
@@ -304,9 +304,7 @@ def test_multi_node_sweep_requires_shared_storage(cluster, tmp_path):
     from fedscale.sweep.plan import Plan
 
     sweep = Sweep("dfrost", name="none")
-    tiny = {k: v for k, v in config().flat().items() if k.split(".")[0] in ("data", "graph")}
-    tiny["backbone.weights"] = "random"
-    request = Request(address=cluster.address, results=str(tmp_path), seeds=(0,), overrides=tiny)
+    request = Request(address=cluster.address, results=str(tmp_path), seeds=(0,), overrides=KEYS)
     with pytest.raises(ConfigError, match=r"results=.*nodes; use a URI"):
         running.run(Plan.make(sweep, request))
 

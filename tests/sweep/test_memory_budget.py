@@ -47,14 +47,15 @@ def test_run_that_cannot_fit_is_refused_before_ray_starts(command, monkeypatch, 
     assert re.fullmatch(r"error: .* only 0\.1 GB .*; .+\n", capsys.readouterr().err)
 
 
+class Slow(fs.Local):
+    def train(self, me):
+        time.sleep(1)
+        return super().train(me)
+
+
 @pytest.mark.slow
 def test_runs_do_not_overlap_if_only_one_fits(monkeypatch, capsys):
     """The references run as a grid and the other points as a search, so both paths are covered."""
-
-    class Slow(fs.Local):
-        def train(self, me):
-            time.sleep(1)
-            return super().train(me)
 
     monkeypatch.setattr(machine, "free_memory", lambda: 10**9)
     references = {f"lr {lr}": ("fedavg", {"local.lr": lr}) for lr in (0.3, 0.4)}
@@ -64,7 +65,8 @@ def test_runs_do_not_overlap_if_only_one_fits(monkeypatch, capsys):
     assert machine.cpu_count() == 1 or "memory limits the sweep to 1 " in capsys.readouterr().out
     runs = sweep.runs.sort_values("start")
     assert runs["status"].tolist() == ["completed"] * 4
-    assert (pd.to_datetime(runs["start"]).diff().dropna().dt.total_seconds() >= 1).all()
+    gaps = pd.to_datetime(runs["start"]).diff().dropna().dt.total_seconds()
+    assert (gaps.to_numpy() >= runs["seconds"].to_numpy()[:-1] - 0.1).all()
 
 
 @pytest.mark.parametrize(("workers", "expected"), [(1, 12), (2, 8), (3, 6), (5, 3), (6, 0)])
