@@ -1,4 +1,4 @@
-"""Seconds of cluster formation over the size of the network, and whether planted blocks are found.
+"""Time SSD-FL's clustering by graph size and check that it recovers planted blocks.
 
 Command: python benchmarks/clusters.py
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 
-os.environ.setdefault("OMP_NUM_THREADS", "1")  # one core; read when numpy is loaded
+os.environ.setdefault("OMP_NUM_THREADS", "1")  # NumPy reads this on import.
 
 import logging
 import platform
@@ -35,10 +35,10 @@ def random_network(n: int, seed: int) -> tuple[nx.Graph, None]:
 
 
 def planted_network(n: int, seed: int) -> tuple[nx.Graph, np.ndarray]:
-    """Draw n/10 devices in each of 10 blocks (3 of 10 at n = 30), and return their blocks too.
+    """Return a graph with 10 planted blocks (n/10 if n < 100) and each device's block.
 
-    Two devices are linked with probability 0.8 inside a block, and every device has 0.5 links to
-    other blocks in the mean.
+    Devices in a block are linked with probability 0.8 and have 0.5 links to other blocks on
+    average.
     """
     blocks = 10 if n >= 100 else max(2, n // 10)
     size = n // blocks
@@ -47,19 +47,19 @@ def planted_network(n: int, seed: int) -> tuple[nx.Graph, np.ndarray]:
 
 
 def timed(graph: nx.Graph, rule: str, repeats: int) -> tuple[Clusters, float]:
-    """Return the clusters and the median of the seconds."""
+    """Return the clusters and the median time in seconds."""
     seconds = []
     for _ in range(repeats):
-        begun = time.perf_counter()
-        found = form_clusters(graph, rule=rule)
-        seconds.append(time.perf_counter() - begun)
-    return found, statistics.median(seconds)
+        start = time.perf_counter()
+        clusters = form_clusters(graph, rule=rule)
+        seconds.append(time.perf_counter() - start)
+    return clusters, statistics.median(seconds)
 
 
-def agreement(found: Clusters, truth: np.ndarray) -> float:
-    """Return the adjusted Rand index of the clusters and the true blocks; 1 = the same."""
+def agreement(clusters: Clusters, truth: np.ndarray) -> float:
+    """Return the adjusted Rand index between the clusters and the planted blocks."""
     label = np.empty(len(truth), dtype=int)
-    for number, devices in enumerate(found.members):
+    for number, devices in enumerate(clusters.members):
         label[devices] = number
     return float(adjusted_rand_score(truth, label))
 
@@ -67,8 +67,8 @@ def agreement(found: Clusters, truth: np.ndarray) -> float:
 @click.command()
 @click.option("--sizes", default="30,100,300,1000", show_default=True, help="Numbers of devices.")
 @click.option("--rule", type=click.Choice(list(RULES)), default="sound", show_default=True)
-@click.option("--repeats", default=3, show_default=True, help="Runs of which the median counts.")
-@click.option("--seed", default=0, show_default=True, help="Of the networks.")
+@click.option("--repeats", default=3, show_default=True, help="Repetitions per graph.")
+@click.option("--seed", default=0, show_default=True, help="Seed for the graphs.")
 def main(sizes: str, rule: str, repeats: int, seed: int) -> None:
     """Time `form_clusters` on random and planted networks, and fit seconds ~ N^exponent."""
     logging.disable(logging.WARNING)
@@ -77,7 +77,7 @@ def main(sizes: str, rule: str, repeats: int, seed: int) -> None:
         f"rule={rule}, one thread, median of {repeats}; numpy {np.__version__}, scipy "
         f"{scipy.__version__}, networkx {nx.__version__}, {platform.machine()}"
     )
-    form_clusters(nx.cycle_graph(220))  # loads what the first call loads
+    form_clusters(nx.cycle_graph(220))  # Warm up lazy imports.
     networks = {f"Erdős–Rényi, mean degree {DEGREE}": random_network, "planted": planted_network}
     counts = [int(word) for word in sizes.split(",")]
     for name, make in networks.items():
@@ -85,16 +85,16 @@ def main(sizes: str, rule: str, repeats: int, seed: int) -> None:
         times = []
         for n in counts:
             graph, truth = make(n, seed)
-            found, seconds = timed(graph, rule, repeats)
+            clusters, seconds = timed(graph, rule, repeats)
             times.append(seconds)
             table.add_row(
                 str(len(graph)),
                 str(graph.number_of_edges()),
                 f"{seconds:.4f}",
-                str(len(found.members)),
-                str(len(found.candidates)),
-                str(int(found.candidates["feasible"].sum())),
-                "" if truth is None else f"{agreement(found, truth):.3f}",
+                str(len(clusters.members)),
+                str(len(clusters.candidates)),
+                str(int(clusters.candidates["feasible"].sum())),
+                "" if truth is None else f"{agreement(clusters, truth):.3f}",
             )
         console.print(f"\n{name}")
         console.print(table)

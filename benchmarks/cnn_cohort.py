@@ -1,15 +1,13 @@
-"""One SGD step of many clients' CNNs: grouped convolutions, torch.func vmap, and plain loops.
+"""Time one SGD step of many clients' CNNs with grouped convolutions, vmap and plain loops.
 
 Command: python benchmarks/cnn_cohort.py
 
-Plain loop: one torch.nn.Module per client, autograd, torch.optim.SGD; once as written first and
-once with images and maps in channels-last layout, which is the same layout as the cohort's.
-vmap: torch.func.vmap over the gradient of the same module, called with a slice of the stacked
-parameters. Cohort: `Cnn.gradients`. Both stacked ways end with the cohort's SGD and are measured
-at several numbers of clients per pass. All start from the same images and parameters, run in one
-process with the same allocator settings and threads, and take turns step by step.
-The gradients' error is the largest over clients and tensors: about 1e-6, and 1e-3 to 1e-2 in a
-client where rounding flips one ReLU or one choice of a maximum. In bfloat16 it is about 1e-1.
+The loops use one module and optimizer per client, in the default and channels-last layouts. vmap
+and grouped convolutions (`Cnn.gradients`) run with several numbers of clients per pass. All
+variants start from the same images and parameters and are interleaved in one process.
+
+The gradient error is the maximum over clients and tensors. It is about 1e-6, up to 1e-2 if rounding
+flips a ReLU or a pooling maximum, and about 1e-1 in bfloat16.
 """
 
 from __future__ import annotations
@@ -33,12 +31,12 @@ from fedscale.local.optimizers import SGD
 from fedscale.models.full.cnn import Cnn
 from fedscale.payload import Payload
 
-RATE = 0.01
+LEARNING_RATE = 0.01
 CHANNELS_LAST = torch.channels_last
 
 
 class Plain(nn.Module):
-    """The network of one client."""
+    """One client's CNN as an ordinary PyTorch module."""
 
     def __init__(self, cnn: Cnn, layout: torch.memory_format = torch.contiguous_format) -> None:
         super().__init__()
@@ -61,7 +59,7 @@ class Plain(nn.Module):
 
 
 class Loop:
-    """One client at a time."""
+    """The baseline, which trains one client at a time."""
 
     def __init__(
         self,
@@ -78,7 +76,7 @@ class Loop:
             for client, model in enumerate(self.models):
                 for parameter, value in zip(model.parameters(), payload.values(), strict=True):
                     parameter.copy_(value[client])
-        self.optimizers = [torch.optim.SGD(m.parameters(), lr=RATE) for m in self.models]
+        self.optimizers = [torch.optim.SGD(m.parameters(), lr=LEARNING_RATE) for m in self.models]
         self.images, self.labels = images.chunk(clients), labels.chunk(clients)
 
     def loss(self, client: int) -> Tensor:
@@ -87,11 +85,11 @@ class Loop:
 
     def gradients(self) -> Payload:
         """Gradients of all clients, stacked like the payload."""
-        found = [
+        grads = [
             torch.autograd.grad(self.loss(c), list(m.parameters()))
             for c, m in enumerate(self.models)
         ]
-        stacked = (torch.stack(each) for each in zip(*found, strict=True))
+        stacked = (torch.stack(each) for each in zip(*grads, strict=True))
         return Payload(zip(self.names, stacked, strict=True))
 
     def step(self) -> None:
@@ -103,7 +101,7 @@ class Loop:
 
 
 class Stacked:
-    """Several clients per pass, by vmap or by the cohort's grouped convolutions."""
+    """Trains several clients per pass, with vmap or grouped convolutions."""
 
     def __init__(
         self,
@@ -119,13 +117,13 @@ class Stacked:
         self.clients = len(payload["head.bias"])
         self.batch = len(labels) // self.clients
         self.together = together
-        self.rule, self.rates = SGD(), dict.fromkeys(payload, RATE)
+        self.rule, self.rates = SGD(), dict.fromkeys(payload, LEARNING_RATE)
         self.model, self.vmap = Plain(cnn), vmap
-        self.inside = [name for name, _ in self.model.named_parameters()]
+        self.parameter_names = [name for name, _ in self.model.named_parameters()]
 
-    def loss(self, own: Payload, images: Tensor, labels: Tensor) -> Tensor:
+    def loss(self, params: Payload, images: Tensor, labels: Tensor) -> Tensor:
         """Mean cross-entropy of one client, for vmap."""
-        named = dict(zip(self.inside, own.values(), strict=True))
+        named = dict(zip(self.parameter_names, params.values(), strict=True))
         return F.cross_entropy(torch.func.functional_call(self.model, named, (images,)), labels)
 
     def gradients(self) -> Payload:
@@ -133,16 +131,16 @@ class Stacked:
         if not self.vmap:
             chunk = None if self.together is None else self.together * self.batch
             counts = [self.batch] * self.clients
-            found = self.cnn.gradients(self.payload, self.images, self.labels, counts, chunk=chunk)
-            return found[0]
+            grads = self.cnn.gradients(self.payload, self.images, self.labels, counts, chunk=chunk)
+            return grads[0]
         together = self.together or self.clients
         images = self.images.unflatten(0, (self.clients, -1)).split(together)
         labels = self.labels.view(self.clients, -1).split(together)
         by_client = torch.func.vmap(torch.func.grad(self.loss))
         parts = []
         for number, (x, y) in enumerate(zip(images, labels, strict=True)):
-            mine = slice(number * together, number * together + len(x))
-            parts.append(by_client({k: v[mine] for k, v in self.payload.items()}, x, y))
+            rows = slice(number * together, number * together + len(x))
+            parts.append(by_client({k: v[rows] for k, v in self.payload.items()}, x, y))
         return Payload({name: torch.cat([part[name] for part in parts]) for name in self.payload})
 
     def step(self) -> None:
@@ -150,7 +148,7 @@ class Stacked:
         self.rule.update(self.payload, self.gradients(), Payload(), self.rates, 1)
 
     def evaluate(self) -> object:
-        """Score every client on all images."""
+        """Evaluate every client on all images."""
         return self.cnn.evaluate(self.payload, self.images, self.labels)
 
 
@@ -189,28 +187,28 @@ def main(
         labels,
     )
     loop = Loop(*setting, torch.contiguous_format)
-    sides: dict[str, Loop | Stacked] = {
+    variants: dict[str, Loop | Stacked] = {
         "plain loop": loop,
         "loop, channels last": Loop(*setting, CHANNELS_LAST),
     }
     for count in map(int, together.split("-")):
-        sides[f"vmap, {count} clients"] = Stacked(*setting, count, vmap=True)
-        sides[f"grouped, {count} clients"] = Stacked(*setting, count)
-    default = sides["grouped, the package's"] = Stacked(*setting, None)
-    sides["the same in bfloat16"] = Stacked(replace(cnn, half=True), *setting[1:], None)
-    right = loop.gradients()
-    errors = {name: relative_error(side.gradients(), right) for name, side in sides.items()}
+        variants[f"vmap, {count} clients"] = Stacked(*setting, count, vmap=True)
+        variants[f"grouped, {count} clients"] = Stacked(*setting, count)
+    default = variants["grouped, default"] = Stacked(*setting, None)
+    variants["the same in bfloat16"] = Stacked(replace(cnn, half=True), *setting[1:], None)
+    expected = loop.gradients()
+    errors = {name: relative_error(side.gradients(), expected) for name, side in variants.items()}
     work = flops(loop.gradients)
-    ways: dict[str, Step] = {name: side.step for name, side in sides.items()}
-    product, size_of_it = fastest_product(torch.float32)
-    seconds = interleaved(ways | {"product": product}, repeats)
-    peak = size_of_it / statistics.median(seconds.pop("product"))
+    calls: dict[str, Step] = {name: side.step for name, side in variants.items()}
+    product, product_flops = fastest_product(torch.float32)
+    seconds = interleaved(calls | {"product": product}, repeats)
+    peak = product_flops / statistics.median(seconds.pop("product"))
     base = statistics.median(seconds["plain loop"])
     table = Table(
         title=f"one step of {clients} clients × {batch} images {size}×{size}×{channels}, {widths}; "
-        f"median of {repeats} turns (fastest)"
+        f"median of {repeats} repetitions (fastest)"
     )
-    for column in ("", "gradients' error", "seconds", "faster", "images/s", "of GEMM peak"):
+    for column in ("", "gradient error", "seconds", "faster", "images/s", "of GEMM peak"):
         table.add_column(column, justify="right" if column else "left")
     for name, times in seconds.items():
         median = statistics.median(times)

@@ -1,4 +1,4 @@
-"""The cost of safety: the share of a run's time that goes into commits, brought to the disk.
+"""Measure the share of a run's time spent writing results and checkpoints to disk.
 
 Command: python benchmarks/commit.py
 """
@@ -24,80 +24,80 @@ from fedscale.engine.orchestrator import RoundOrchestrator, Sink
 from fedscale.engine.problems import Problem, load_problem
 from fedscale.records import checkpoint, files, store
 
-PARTS = {
-    "records of rounds and clients": (store, "write_rows"),
-    "record of the run": (store, "write_run"),
-    "state (checkpoint)": (checkpoint, "write"),
+STAGES = {
+    "round and client results": (store, "write_rows"),
+    "run metadata": (store, "write_run"),
+    "checkpoint": (checkpoint, "write"),
 }
 
 
 class Clock:
-    """Seconds and calls of functions, by name; a function's time includes what it calls."""
+    """Accumulates inclusive times and call counts by name."""
 
     def __init__(self) -> None:
         self.seconds: Counter[str] = Counter()
         self.calls: Counter[str] = Counter()
 
     def around(self, name: str, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Return the function with its time taken."""
+        """Wrap a function so that its calls are timed."""
 
         def timed(*args: Any, **kwargs: Any) -> Any:
-            begun = time.perf_counter()
+            start = time.perf_counter()
             try:
                 return function(*args, **kwargs)
             finally:
-                self.seconds[name] += time.perf_counter() - begun
+                self.seconds[name] += time.perf_counter() - start
                 self.calls[name] += 1
 
         return timed
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Take the times of the parts of a commit, and of what brings bytes to the disk."""
-        watched = {**PARTS, "of these: fsync": (os, "fsync")}
-        known = {name: getattr(*place) for name, place in watched.items()}
+        """Time the stages of a commit and all fsync calls within the context."""
+        watched = {**STAGES, "of these: fsync": (os, "fsync")}
+        originals = {name: getattr(*place) for name, place in watched.items()}
         try:
             for name, place in watched.items():
-                setattr(*place, self.around(name, known[name]))
+                setattr(*place, self.around(name, originals[name]))
             yield
         finally:
             for name, place in watched.items():
-                setattr(*place, known[name])
+                setattr(*place, originals[name])
 
 
 def measure(config: RunConfig, problem: Problem, root: str) -> tuple[Clock, float, int]:
-    """Run all rounds; return the times, the seconds of the whole and the bytes written."""
+    """Run all rounds; return the clock, the total seconds and the bytes on disk."""
     clock = Clock()
     sink = Sink(root, f"every-{config.eval_every}")
     run = RoundOrchestrator(config, problem, problem.dataset, pools.make(config, 0.0), sink)
-    begun = time.perf_counter()
+    start = time.perf_counter()
     with clock.watching():
         while not run.done:
             run.advance()
-    seconds = time.perf_counter() - begun
+    seconds = time.perf_counter() - start
     system, folder = files.locate(files.join(root, sink.sweep))
-    found = system.get_file_info(files.fs.FileSelector(folder, recursive=True))
-    return clock, seconds, sum(info.size or 0 for info in found)
+    entries = system.get_file_info(files.fs.FileSelector(folder, recursive=True))
+    return clock, seconds, sum(info.size or 0 for info in entries)
 
 
 def report(clock: Clock, seconds: float, written: int, config: RunConfig) -> Table:
-    """Return the table of one run: per commit and as a share of all its seconds."""
+    """Return a table of each stage's time per commit and share of the run."""
     commits = config.total_steps // config.eval_every
     table = Table("part of a commit", "calls", "ms per commit", "% of the run")
-    whole = sum(clock.seconds[name] for name in PARTS)
+    total = sum(clock.seconds[name] for name in STAGES)
     rows = [(name, clock.calls[name], clock.seconds[name]) for name in clock.seconds]
-    for name, calls, spent in [*rows, ("all of it", commits, whole)]:
+    for name, calls, spent in [*rows, ("total", commits, total)]:
         share = f"{100 * spent / seconds:.2f}"
         table.add_row(name, str(calls), f"{1000 * spent / commits:.1f}", share)
     table.caption = (
-        f"{config.total_steps} rounds, measured every {config.eval_every}: {seconds:.1f} s, "
-        f"{seconds / config.total_steps:.2f} s a round; {written / 1000:.0f} kB lie there after it"
+        f"{config.total_steps} rounds, evaluated every {config.eval_every}: {seconds:.1f} s, "
+        f"{seconds / config.total_steps:.2f} s a round; {written / 1000:.0f} kB on disk"
     )
     return table
 
 
 @click.command()
-@click.option("--results", default="", help="Folder or URI (default: a new folder here, removed).")
+@click.option("--results", default="", help="Folder or URI (default: a temporary folder).")
 @click.option("--rounds", default=10, show_default=True)
 @click.option("--eval-every", default="1,5", show_default=True, help="Rounds between two commits.")
 @click.option("--method", default="dfrost", show_default=True)

@@ -1,9 +1,9 @@
-"""What `--until` finds in simulated sweeps: false differences, right ones, and seeds that it takes.
+"""Simulate `--until` to measure its false-positive rate, power and number of runs.
 
 Command: python benchmarks/deciding.py [--sweeps N]
 
-Accuracy is what all points share at a seed, a point's lead, and noise of one point. Half of the
-sweeps have a reference; in the others the points are compared with the best of them.
+Simulated accuracy is the sum of a shared seed effect, a configuration's lead, and noise of one
+percentage point. Configurations are compared either with a reference or with the best one.
 """
 
 from __future__ import annotations
@@ -22,30 +22,32 @@ POINTS = 4
 def simulate(
     rng: np.random.Generator, lead: float, reference: bool, within: float
 ) -> tuple[bool, int]:
-    """Return whether point 0 was found to differ from another one, and the runs of the sweep."""
+    """Simulate one sweep; return whether it detected a difference, and its number of runs."""
     accuracy = rng.normal(scale=1.0, size=(POINTS, LAST)) + rng.normal(scale=3.0, size=LAST)
     accuracy[0] += lead
     comparisons = POINTS - 1 if reference else POINTS * (POINTS - 1) // 2
     seeds = np.full(POINTS, FIRST)
-    found = False
-    left = set(range(POINTS))
-    while left:
+    detected = False
+    undecided = set(range(POINTS))
+    while undecided:
         shared = int(seeds.min())
         other = POINTS - 1 if reference else int(accuracy[:, :shared].mean(1).argmax())
-        left.discard(other)
-        for point in sorted(left):
+        undecided.discard(other)
+        for point in sorted(undecided):
             count = min(seeds[point], seeds[other])
             verdict = judge(accuracy[point, :count] - accuracy[other, :count], within, comparisons)
             if verdict.word != "open":
-                left.discard(point)
-                found |= verdict.word in ("better", "worse") and (not lead or 0 in (point, other))
-        for point in {*left, other} if left else ():
+                undecided.discard(point)
+                detected |= verdict.word in ("better", "worse") and (
+                    not lead or 0 in (point, other)
+                )
+        for point in {*undecided, other} if undecided else ():
             seeds[point] = min(seeds[point] + 1, LAST)
-    return found, int(seeds.sum())
+    return detected, int(seeds.sum())
 
 
 def fixed(rng: np.random.Generator, lead: float, seeds: int, sweeps: int) -> float:
-    """Return how often a fixed number of seeds finds one lead, by the same share of errors."""
+    """Return the power of a t-test with a fixed number of seeds at the same significance level."""
     noise = rng.normal(scale=2**0.5, size=(sweeps, seeds)) + lead
     values = np.abs(noise.mean(1)) / noise.std(1, ddof=1) * seeds**0.5
     return float((values > student.isf(0.025 / (POINTS - 1), seeds - 1)).mean())
@@ -66,8 +68,8 @@ def main(sweeps: int) -> None:
                 share, runs = np.mean(rows, axis=0)
                 others = [f"{fixed(rng, lead, seeds, sweeps):.2f}" for seeds in (3, 5, 10)]
                 name = "a reference" if reference else "the best"
-                words = [name, f"{within:g}" if within else "decided", f"{lead:g}"]
-                table.add_row(*words, f"{share:.3f}", f"{runs:.1f}", ", ".join(others))
+                cells = [name, f"{within:g}" if within else "decided", f"{lead:g}"]
+                table.add_row(*cells, f"{share:.3f}", f"{runs:.1f}", ", ".join(others))
     Console().print(table)
 
 

@@ -1,34 +1,28 @@
-"""What a GPU makes of this package: training steps, workers that share the card, a whole sweep.
+"""Benchmark training steps, workers that share a device, and a complete sweep on a GPU.
 
 Command: python benchmarks/gpu.py [--small] [--part NAME] [--out FILE]
 
-Takes at most 15 minutes and no network; --part chooses some of it. Every part is a process of its
-own with a limit: if it fails or takes longer, this is told and the next part starts. Without a GPU,
-and with --small, all sizes are tiny and the times say nothing; a processor without bfloat16 of its
-own then computes in float32.
+The benchmark runs offline in about 15 minutes at most. Each section has its own process and time
+limit; failures are reported and the next section starts. With --small or without a GPU, sizes are
+tiny and timings are meaningless. CPUs without native bfloat16 use float32.
 
-The parts named after a network time one step of 50 clients × batch 16 × 10 prompts, as in
-D-FROST's paper, on random images: DINOv2-small at 56 and 224 pixels, ViT-B with patches of 32 and
-of 16. Where weights would have to be downloaded they are random, which takes the same time. The
-gradients of the first and the last client are compared with float64 on the processor. The ways:
+Sections named after a model time one step of 50 clients × batch 16 × 10 prompts, as in the D-FROST
+paper, on random images. Weights that would need a download are random. The gradients of the first
+and last client are checked against float64 on the CPU. The variants are:
 
-- loop: one client at a time, by torch's own modules and Adam
-- cohort: all clients at once, `PromptLearner.gradients` and the cohort's Adam. Also in one pass,
-  replayed as a CUDA graph, and with PyTorch's deterministic algorithms
-- autograd: all clients at once, by torch's own modules. Also compiled by torch.compile
-- training loop: `local.cohort.train`, which is what runs execute
+- loop: one client at a time, with standard PyTorch modules and Adam
+- cohort: all clients through `PromptLearner.gradients`; also in a single pass, as a CUDA graph, and
+  with deterministic algorithms
+- autograd: all clients through standard PyTorch modules; also with torch.compile
+- training loop: `local.cohort.train`, which real runs use
 
-A client-round is 2,000 images × 5 epochs, which takes the paper 42.9 s. "of peak" is the share of
-the speed of a large bfloat16 product on the same card. "repeats" says whether gradients are the
-same bit for bit when they are computed again.
+A client-round is 2,000 images × 5 epochs (42.9 s in the paper). "of peak" compares with a large
+bfloat16 matrix product. "repeats" says whether recomputed gradients are identical.
 
-`distilgpt2` times the same for prompts before a causal model of that size, with random weights and
-texts of 128 tokens. Its loop calls the model for one client at a time.
+`distilgpt2` times prompt tuning of a causal language model on 128-token sequences. `workers` trains
+one run with 1, 2 and 4 workers on one GPU. `sweep` runs sweeps/dfrost_eps.py, 8 runs at a time.
 
-`workers` trains one run by 1, 2 and 4 workers that share the card. `sweep` is the whole of
-sweeps/dfrost_eps.py, 8 runs at a time.
-
-Exit status: 1 if gradients are wrong, else 2 if something failed, else 0.
+The exit status is 1 for wrong gradients, 2 for other failures and 0 otherwise.
 """
 
 from __future__ import annotations
@@ -55,7 +49,16 @@ import torch
 import torch.nn.functional as F
 from rich.console import Console
 from rich.table import Table
-from steps import RATE, Cohort, PlainLoop, Problem, features, flops, problem, relative_error
+from steps import (
+    LEARNING_RATE,
+    Cohort,
+    PlainLoop,
+    Problem,
+    features,
+    flops,
+    problem,
+    relative_error,
+)
 
 import fedscale as fs
 from fedscale.local import cohort
@@ -81,26 +84,26 @@ ALLOWED = {"float32": 1e-3, "bfloat16": 5e-2}
 class Graphed(Cohort):
     """The cohort's gradients, recorded once as a CUDA graph and replayed."""
 
-    def __init__(self, *given: Any) -> None:
-        super().__init__(*given)
-        beside = torch.cuda.Stream()
-        beside.wait_stream(torch.cuda.current_stream())
-        with torch.cuda.stream(beside):
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        side_stream = torch.cuda.Stream()
+        side_stream.wait_stream(torch.cuda.current_stream())
+        with torch.cuda.stream(side_stream):
             for _ in range(3):
                 super().gradients()
-        torch.cuda.current_stream().wait_stream(beside)
+        torch.cuda.current_stream().wait_stream(side_stream)
         self.graph = torch.cuda.CUDAGraph()
         with torch.cuda.graph(self.graph):
-            self.found = super().gradients()
+            self.grads = super().gradients()
 
     def gradients(self) -> Payload:
-        """Replay the graph; the answer lies where the last one did."""
+        """Replay the graph, overwriting the previous gradients."""
         self.graph.replay()
-        return self.found
+        return self.grads
 
 
 class Deterministic(Cohort):
-    """The cohort by operations that add in the same order every time."""
+    """The cohort step with PyTorch's deterministic algorithms."""
 
     def gradients(self) -> Payload:
         """Gradients of all clients."""
@@ -113,13 +116,13 @@ class Deterministic(Cohort):
 
 
 class Autograd(Cohort):
-    """All clients as one batch of torch's own modules."""
+    """Trains all clients as one batch through standard PyTorch modules."""
 
-    def __init__(self, compiled: bool, setting: Problem, *given: Any) -> None:
-        super().__init__(setting, *given)
+    def __init__(self, compiled: bool, setting: Problem, *args: Any) -> None:
+        super().__init__(setting, *args)
         self.module = copy.deepcopy(setting.module).to(DEVICE, self.learner.model.dtype)
         self.batch, self.tokens = setting.batch, self.tokens[..., : self.learner.model.width]
-        # The compiler for processors takes longer than a test may.
+        # Inductor compiles too slowly on CPUs for a test.
         backend = "inductor" if GPU else "eager"
         self.compute = torch.compile(self.loss, backend=backend) if compiled else self.loss
 
@@ -133,12 +136,12 @@ class Autograd(Cohort):
     def gradients(self) -> Payload:
         """Gradients of all clients."""
         leaves = {name: value.detach().requires_grad_() for name, value in self.payload.items()}
-        found = torch.autograd.grad(self.compute(*leaves.values()), list(leaves.values()))
-        return Payload(zip(leaves, found, strict=True))
+        grads = torch.autograd.grad(self.compute(*leaves.values()), list(leaves.values()))
+        return Payload(zip(leaves, grads, strict=True))
 
 
 class Loop(Cohort):
-    """The package's own training loop, several steps at a time."""
+    """fedscale's training loop, timed over several steps."""
 
     steps = 10
 
@@ -151,7 +154,7 @@ class Loop(Cohort):
             cohort.CohortData(
                 self.tokens, self.labels, np.split(np.arange(len(self.rows)), len(clients))
             ),
-            Train(lr=RATE, epochs=self.steps, batch_size=batch),
+            Train(lr=LEARNING_RATE, epochs=self.steps, batch_size=batch),
             self.rule,
             seed=0,
             round=1,
@@ -165,7 +168,7 @@ def plain(setting: Problem, precision: str, chunk: int | None, device: str) -> P
     return PlainLoop(setting, getattr(torch, precision), device)
 
 
-WAYS: dict[str, tuple[str, Callable[..., Any]]] = {
+VARIANTS: dict[str, tuple[str, Callable[..., Any]]] = {
     "loop": ("bfloat16", plain),
     "cohort": ("bfloat16", Cohort),
     "training loop": ("bfloat16", Loop),
@@ -178,22 +181,22 @@ WAYS: dict[str, tuple[str, Callable[..., Any]]] = {
 }
 
 
-def settle() -> None:
-    """Wait until the GPU has done all that it was told."""
+def synchronize() -> None:
+    """Wait for all queued GPU operations."""
     if GPU:
         torch.cuda.synchronize()
 
 
 def timed(step: Callable[[], object], seconds: float) -> float:
-    """Return the seconds of a call, the mean over as many as fit into the time."""
+    """Call `step` repeatedly for `seconds` and return its mean duration."""
     for _ in range(2 if seconds else 0):
         step()
-    settle()
+    synchronize()
     began, count = time.perf_counter(), 0
     while not count or time.perf_counter() - began < seconds:
         step()
         count += 1
-    settle()
+    synchronize()
     return (time.perf_counter() - began) / count
 
 
@@ -204,53 +207,53 @@ def peak(side: int) -> float:
 
 
 def memory(step: Callable[[], object]) -> float:
-    """Return the bytes that a step needs beside what lies on the GPU already."""
-    settle()
+    """Return the additional GPU memory that a step allocates at its peak, in bytes."""
+    synchronize()
     torch.cuda.reset_peak_memory_stats()
     before = torch.cuda.memory_allocated()
     step()
-    settle()
+    synchronize()
     return float(torch.cuda.max_memory_allocated() - before)
 
 
 def steps(
-    name: str, ways: Sequence[str], small: bool, sides: tuple[int, int] = (0, 0)
+    name: str, variants: Sequence[str], small: bool, sides: tuple[int, int] = (0, 0)
 ) -> Iterator[Row]:
-    """Time a step of all clients in several ways.
+    """Time several variants of one training step.
 
     Args:
-        name: of the network.
-        ways: keys of `WAYS`.
-        small: tiny sizes.
-        sides: of the images in pixels, usually and when small; 0 = the network's own.
+        name: The model name.
+        variants: Keys of `VARIANTS`.
+        small: Whether to use tiny sizes.
+        sides: The image size in normal and small mode; 0 selects the model's default.
     """
     torch.backends.cudnn.allow_tf32 = False  # as workers do
     clients, batch, prompts = (2, 2, 2) if small else (50, 16, 10)
     weights = "pretrained" if name in ("nano", "skills") else "random"
     setting = problem(name, clients, batch, prompts, 40, weights, sides[small])
     ends = [0, clients - 1]
-    right = PlainLoop(setting.only(ends), torch.float64).gradients()
-    most = peak(256 if small else 8192)
+    reference = PlainLoop(setting.only(ends), torch.float64).gradients()
+    peak_flops = peak(256 if small else 8192)
     card = torch.cuda.get_device_name() if GPU else "no GPU"
-    yield {"way": f"{card}, torch {torch.__version__}: product", "TFLOP/s": most / 1e12}
+    yield {"variant": f"{card}, torch {torch.__version__}: product", "TFLOP/s": peak_flops / 1e12}
     work = base = 0.0
-    for way in ways:
-        precision, make = WAYS[way]
+    for variant in variants:
+        precision, make = VARIANTS[variant]
         precision = precision if GPU or native_bfloat16() else "float32"
         if make is Graphed and not GPU:
             continue
-        row: Row = {"way": way}
+        row: Row = {"variant": variant}
         try:
             measured = make(
-                setting, precision, len(setting.labels) if "pass" in way else None, DEVICE
+                setting, precision, len(setting.labels) if "pass" in variant else None, DEVICE
             )
-            found, again = (
+            grads, again = (
                 Payload({k: v.cpu().double() for k, v in measured.gradients().at(ends).items()})
                 for _ in range(2)
             )
-            row |= {"error": relative_error(found, right), "allowed": ALLOWED[precision]}
-            row["repeats"] = all(torch.equal(found[k], again[k]) for k in found)
-            if way == "cohort":
+            row |= {"error": relative_error(grads, reference), "allowed": ALLOWED[precision]}
+            row["repeats"] = all(torch.equal(grads[k], again[k]) for k in grads)
+            if variant == "cohort":
                 with suppress(Exception):  # a kernel that the counter does not know
                     work = flops(measured.gradients)
             seconds = timed(measured.step, 0 if small else 1.5) / getattr(measured, "steps", 1)
@@ -258,21 +261,21 @@ def steps(
             row |= {"ms/step": 1e3 * seconds, "faster": base / seconds}
             row["s/client-round"] = seconds / clients * ROUND_STEPS
             if isinstance(measured, Cohort):
-                row |= {"TFLOP/s": work / seconds / 1e12, "of peak": work / seconds / most}
+                row |= {"TFLOP/s": work / seconds / 1e12, "of peak": work / seconds / peak_flops}
             if GPU:
                 row["MB/client"] = memory(measured.step) / clients / 1e6
         except Exception as error:
             row["failed"] = f"{type(error).__name__}: {error}".splitlines()[0][:200]
         yield row
-        if way == "cohort":
+        if variant == "cohort":
             size = 2000 * measured.tokens[0, :, : measured.learner.model.width].nbytes
-            yield {"way": "2,000 images of a client, kept", "MB/client": size / 1e6}
+            yield {"variant": "cache of 2,000 images", "MB/client": size / 1e6}
         measured = None
         torch.cuda.empty_cache()
 
 
 def texts(small: bool) -> Iterator[Row]:
-    """Time a step of prompts before a causal model, one client at a time and all at once."""
+    """Time a prompt-tuning step of a causal language model, per client and batched."""
     from transformers import GPT2Config, GPT2LMHeadModel
 
     clients, batch, length, count = (2, 2, 5, 2) if small else (50, 16, 128, 10)
@@ -281,52 +284,58 @@ def texts(small: bool) -> Iterator[Row]:
     torch.manual_seed(0)
     model = GPT2LMHeadModel(config).eval()
     x = torch.randint(config.vocab_size, (clients * batch, length))
-    first = torch.randn(clients, count, config.n_embd) / 50
+    initial = torch.randn(clients, count, config.n_embd) / 50
 
-    def right(client: int) -> torch.Tensor:
+    def exact_gradient(client: int) -> torch.Tensor:
         """Return a client's gradient in float64."""
         exact = copy.deepcopy(model).double()
-        own, tokens = first[client].double().requires_grad_(), x[client * batch :][:batch]
-        words = torch.cat([own.expand(batch, -1, -1), exact.get_input_embeddings()(tokens)], 1)
-        logits = exact(inputs_embeds=words).logits[:, count:-1]
+        params, tokens = initial[client].double().requires_grad_(), x[client * batch :][:batch]
+        embeddings = torch.cat(
+            [params.expand(batch, -1, -1), exact.get_input_embeddings()(tokens)], 1
+        )
+        logits = exact(inputs_embeds=embeddings).logits[:, count:-1]
         loss = F.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten())
-        return torch.autograd.grad(loss, own)[0]
+        return torch.autograd.grad(loss, params)[0]
 
     ends = [0, clients - 1]
-    expected = Payload({"prompts": torch.stack([right(client) for client in ends])})
+    expected = Payload({"prompts": torch.stack([exact_gradient(client) for client in ends])})
     precision = "bfloat16" if GPU or native_bfloat16() else "float32"
     frozen = PromptedLanguageModel(copy.deepcopy(model), precision=precision, device=DEVICE)
     learner, x = NextToken(frozen, Tokens()), x.to(DEVICE)
-    payload, most = Payload({"prompts": first.to(DEVICE)}), peak(256 if small else 8192)
+    payload, peak_flops = Payload({"prompts": initial.to(DEVICE)}), peak(256 if small else 8192)
 
     def step(at_once: int) -> Payload:
         """Return the gradients of all clients."""
-        found = []
+        grads = []
         for start in range(0, clients, at_once):
-            own, mine = payload.at(slice(start, start + at_once)), x[start * batch :]
-            mine = mine[: at_once * batch]
-            found.append(learner.gradients(own, mine, mine[:, 1:], [batch] * at_once)[0]["prompts"])
-        return Payload({"prompts": torch.cat(found)})
+            params, sequences = payload.at(slice(start, start + at_once)), x[start * batch :]
+            sequences = sequences[: at_once * batch]
+            grads.append(
+                learner.gradients(params, sequences, sequences[:, 1:], [batch] * at_once)[0][
+                    "prompts"
+                ]
+            )
+        return Payload({"prompts": torch.cat(grads)})
 
     base = 0.0
-    for way, at_once in (("loop", 1), ("cohort", clients)):
-        found = Payload({k: v.cpu().double() for k, v in step(at_once).at(ends).items()})
+    for variant, at_once in (("loop", 1), ("cohort", clients)):
+        grads = Payload({k: v.cpu().double() for k, v in step(at_once).at(ends).items()})
         work = flops(partial(step, at_once))
         seconds = timed(partial(step, at_once), 0 if small else 1.5)
         base = base or seconds
         yield {
-            "way": way,
-            "error": relative_error(found, expected),
+            "variant": variant,
+            "error": relative_error(grads, expected),
             "allowed": ALLOWED[precision],
             "ms/step": 1e3 * seconds,
             "faster": base / seconds,
             "tokens/s": x.numel() / seconds,
-            "of peak": work / seconds / most,
+            "of peak": work / seconds / peak_flops,
         }
 
 
 def workers(small: bool) -> Iterator[Row]:
-    """Train one run by several workers that share the card."""
+    """Time one run with several workers that share the GPU."""
     counts = [n for n in (1, 2, 4) if n <= (1 if small else sessions.cpu_count())]
     tiny = {"data.clients": 8, "data.train_size": 20, "data.test_size": 10, "local.epochs": 1}
     cases: dict[str, Row] = (
@@ -346,17 +355,19 @@ def workers(small: bool) -> Iterator[Row]:
         for name, settings in cases.items():
             base = 0.0
             for count in counts:
-                more = {"rounds": 4, "eval_every": 4, "data.test_size": 10, "workers": count}
+                overrides = {"rounds": 4, "eval_every": 4, "data.test_size": 10, "workers": count}
                 if GPU:
-                    more["gpus_per_worker"] = str(1 / count)
-                config = fs.preset("dfrost", "offline", {"backbone.name": name, **more, **settings})
+                    overrides["gpus_per_worker"] = str(1 / count)
+                config = fs.preset(
+                    "dfrost", "offline", {"backbone.name": name, **overrides, **settings}
+                )
                 began = time.perf_counter()
                 run = fs.run(config, address="local")
-                # The workers' seconds are added up in the records; the first round warms up.
+                # Recorded times are summed over workers; the first round is a warm-up.
                 seconds = statistics.median(run.rounds["train_seconds"][1:]) / count
                 base = base or seconds
                 yield {
-                    "way": f"{name}, {count} worker{'s' if count > 1 else ''}",
+                    "variant": f"{name}, {count} worker{'s' if count > 1 else ''}",
                     "device": run.summary["device"],
                     "training, s a round": seconds,
                     "faster": base / seconds,
@@ -366,60 +377,60 @@ def workers(small: bool) -> Iterator[Row]:
 
 def sweep(small: bool) -> Iterator[Row]:
     """Run the sweep over ε."""
-    asked: fs.Sweep = runpy.run_path(str(ROOT / "sweeps" / "dfrost_eps.py"))["SWEEP"]
+    study: fs.Sweep = runpy.run_path(str(ROOT / "sweeps" / "dfrost_eps.py"))["SWEEP"]
     if GPU:
-        asked.overrides["gpus_per_worker"] = "0.125"
+        study.overrides["gpus_per_worker"] = "0.125"
     if small:
-        asked.seeds, asked.references = (0,), {}
-        asked.axes = {"merge.epsilon": fs.Axis((0.1,))}
-        asked.offline = {"rounds": 1, "eval_every": 1, "data.train_size": 20, "data.test_size": 10}
+        study.seeds, study.references = (0,), {}
+        study.axes = {"merge.epsilon": fs.Axis((0.1,))}
+        study.offline = {"rounds": 1, "eval_every": 1, "data.train_size": 20, "data.test_size": 10}
     began = time.perf_counter()
     with tempfile.TemporaryDirectory(prefix="fedscale-gpu-") as folder:
-        asked.run(address="local", results=folder)
-        runs, last = asked.runs, asked.rounds.groupby("run_id").last()
+        study.run(address="local", results=folder)
+        runs, last = study.runs, study.rounds.groupby("run_id").last()
     seconds = time.perf_counter() - began
     bad = runs[runs["status"] != "completed"]
-    row = {"way": f"{len(runs)} runs", "device": runs["device"].iloc[0], "s": seconds}
+    row = {"variant": f"{len(runs)} runs", "device": runs["device"].iloc[0], "s": seconds}
     row["median run, s"] = runs["seconds"].median()
     yield row | ({"failed": str(bad["reason"].iloc[0])} if len(bad) else {})
     groups = last.groupby(["method", "merge.epsilon"], dropna=False)["accuracy_mean"]
     for (method, epsilon), accuracy in groups.mean().items():
-        way = method if np.isnan(epsilon) else f"{method}, ε {epsilon:g}"
-        yield {"way": way, "accuracy": accuracy}
+        variant = method if np.isnan(epsilon) else f"{method}, ε {epsilon:g}"
+        yield {"variant": variant, "accuracy": accuracy}
 
 
-PARTS: dict[str, tuple[float, Callable[[bool], Iterator[Row]]]] = {
-    "nano": (75, partial(steps, "nano", list(WAYS))),
-    "skills": (35, partial(steps, "skills", list(WAYS)[:3])),
-    "dinov2_56": (75, partial(steps, DINO, list(WAYS), sides=(56, 28))),
-    "dinov2_224": (150, partial(steps, DINO, list(WAYS)[:3], sides=(224, 28))),
-    "vit_b32": (150, partial(steps, VIT.format(32), list(WAYS), sides=(224, 64))),
-    "vit_b16": (150, partial(steps, VIT.format(16), list(WAYS)[:3], sides=(224, 64))),
+SECTIONS: dict[str, tuple[float, Callable[[bool], Iterator[Row]]]] = {
+    "nano": (75, partial(steps, "nano", list(VARIANTS))),
+    "skills": (35, partial(steps, "skills", list(VARIANTS)[:3])),
+    "dinov2_56": (75, partial(steps, DINO, list(VARIANTS), sides=(56, 28))),
+    "dinov2_224": (150, partial(steps, DINO, list(VARIANTS)[:3], sides=(224, 28))),
+    "vit_b32": (150, partial(steps, VIT.format(32), list(VARIANTS), sides=(224, 64))),
+    "vit_b16": (150, partial(steps, VIT.format(16), list(VARIANTS)[:3], sides=(224, 64))),
     "distilgpt2": (60, texts),
     "workers": (95, workers),
     "sweep": (115, sweep),
 }
-"""Name → seconds that it may take, and what yields its rows."""
+"""Section name → its time limit in seconds and the function that yields its rows."""
 
 
 def child(name: str, small: bool, file: Path) -> None:
-    """Compute a part, and write every row as soon as it is there."""
+    """Run a section and append each row to a file as it completes."""
     with file.open("a") as out:
         try:
-            for row in PARTS[name][1](small):
+            for row in SECTIONS[name][1](small):
                 print(json.dumps(row, default=float), file=out, flush=True)
         except Exception as error:
             text = f"{type(error).__name__}: {error}".splitlines()[0][:200]
-            print(json.dumps({"way": name, "failed": text}), file=out, flush=True)
+            print(json.dumps({"variant": name, "failed": text}), file=out, flush=True)
 
 
-def supervised(name: str, small: bool, limit: float) -> list[Row]:
-    """Compute a part in a process of its own; return its rows."""
+def run_section(name: str, small: bool, limit: float) -> list[Row]:
+    """Run a section in a subprocess with a time limit and return its rows."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "rows")
         file.touch()
         command = [sys.executable, __file__, "--part", name, "--into", str(file)]
-        # What deterministic products need; it is what Hopper cards take anyway.
+        # Deterministic cuBLAS needs this workspace size, which is the default on Hopper GPUs.
         environment = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", **os.environ}
         process = subprocess.Popen(
             [*command, *(["--small"] if small else [])], env=environment, start_new_session=True
@@ -438,15 +449,15 @@ def supervised(name: str, small: bool, limit: float) -> list[Row]:
                 except subprocess.TimeoutExpired:
                     os.killpg(process.pid, signal.SIGKILL)
         rows = [json.loads(line) for line in file.read_text().splitlines()]
-    return rows + ([{"way": name, "failed": end}] if end else [])
+    return rows + ([{"variant": name, "failed": end}] if end else [])
 
 
 HIDDEN = ("allowed", "failed")
-"""What the tables leave out."""
+"""Row keys that are not shown as columns."""
 
 
-def told(console: Console, name: str, rows: list[Row]) -> int:
-    """Print a part's table and what is wrong; return the exit status that it asks for."""
+def print_section(console: Console, name: str, rows: list[Row]) -> int:
+    """Print a section's table and failures, and return its exit status."""
     keys = [k for k in dict.fromkeys(k for row in rows for k in row) if k not in HIDDEN]
     table = Table(*keys, title=name)
     for row in rows:
@@ -456,11 +467,12 @@ def told(console: Console, name: str, rows: list[Row]) -> int:
     status = 0
     for row in rows:
         if "failed" in row:
-            console.print(f"FAILED {name}, {row['way']}: {row['failed']}", style="red")
+            console.print(f"FAILED {name}, {row['variant']}: {row['failed']}", style="red")
             status = status or 2
         if not row.get("error", 0) <= row.get("allowed", 0):
             console.print(
-                f"WRONG {name}, {row['way']}: gradients differ from float64 by {row['error']:.2g}; "
+                f"WRONG {name}, {row['variant']}: gradient error against float64 is "
+                f"{row['error']:.2g}; "
                 f"allowed is {row['allowed']:g}",
                 style="red",
             )
@@ -469,23 +481,23 @@ def told(console: Console, name: str, rows: list[Row]) -> int:
 
 
 @click.command(help=__doc__)
-@click.option("--small", is_flag=True, help="Tiny sizes; always so without a GPU.")
-@click.option("--part", "parts", multiple=True, type=click.Choice(list(PARTS)))
+@click.option("--small", is_flag=True, help="Use tiny sizes (implied without a GPU).")
+@click.option("--part", "parts", multiple=True, type=click.Choice(list(SECTIONS)))
 @click.option("--out", type=click.Path(path_type=Path), default="results/gpu.json")
 @click.option("--into", type=click.Path(path_type=Path), hidden=True)
 def main(small: bool, parts: tuple[str, ...], out: Path, into: Path | None) -> None:
-    """Run the parts one after the other."""
+    """Run the selected sections in order."""
     small = small or not GPU
     if into is not None:
         child(parts[0], small, into)
         return
-    began, found = time.monotonic(), dict[str, list[Row]]()
-    for name in parts or PARTS:
-        found[name] = supervised(name, small, PARTS[name][0])
+    began, results = time.monotonic(), dict[str, list[Row]]()
+    for name in parts or SECTIONS:
+        results[name] = run_section(name, small, SECTIONS[name][0])
         out.parent.mkdir(parents=True, exist_ok=True)
-        out.write_text(json.dumps(found, indent=1))
+        out.write_text(json.dumps(results, indent=1))
     console = Console(width=150)
-    statuses = [told(console, name, rows) for name, rows in found.items()]
+    statuses = [print_section(console, name, rows) for name, rows in results.items()]
     console.print(f"{time.monotonic() - began:.0f} s; wrote {out}")
     sys.exit(1 if 1 in statuses else max(statuses))
 

@@ -1,12 +1,10 @@
-"""Prompts before a causal model: a step of all clients, and a plain loop over them with `peft`.
+"""Time prompt tuning of a causal language model in fedscale and in a loop that uses `peft`.
 
 Command: python benchmarks/language.py
 
-The loop is what one writes first: `transformers` loads the model, `peft` puts a client's prompts
-before it, one client after the other. Both ways begin with the same prompts and take the same steps
-of Adam on the same pieces of Shakespeare, a speaker per client. They take turns in one process, and
-their losses and prompts are compared at the end. (`peft` also counts the first token, which the
-last prompt predicts; the benchmark leaves it out, as the package does.)
+Both variants start from the same prompts and take the same Adam steps on Shakespeare, with one
+speaker per client. They are interleaved in one process, and their losses and prompts are compared
+at the end. The first token is masked in `peft`, because fedscale excludes it from the loss.
 """
 
 from __future__ import annotations
@@ -34,9 +32,9 @@ from fedscale.models import hub, passes
 from fedscale.payload import Payload
 
 INSTALL = "this benchmark compares with peft: pip install --no-deps peft accelerate"
-RATE = 0.01
-AGREE = 1e-3
-"""Relative difference of losses above which the two ways did not do the same."""
+LEARNING_RATE = 0.01
+TOLERANCE = 1e-3
+"""The allowed relative difference between the losses of the two variants."""
 
 
 def configuration(name: str, clients: int, length: int, prompts: int) -> RunConfig:
@@ -57,64 +55,68 @@ def configuration(name: str, clients: int, length: int, prompts: int) -> RunConf
 
 
 def batches(run: RunConfig, dataset: Any, size: int) -> Tensor:
-    """Return whole pieces of every client, (steps, C, size, T): as many steps as all have."""
+    """Return unpadded token sequences with shape (steps, clients, size, length)."""
     tokens = dataset.train.images[0]
-    whole = [rows[tokens[rows, -1] >= 0] for rows in shared_out(run, dataset)[0]]
-    steps = min(map(len, whole)) // size
+    unpadded = [rows[tokens[rows, -1] >= 0] for rows in shared_out(run, dataset)[0]]
+    steps = min(map(len, unpadded)) // size
     if not steps:
-        raise click.UsageError("a client has fewer pieces than a batch; lower --batch or --length")
+        raise click.UsageError("a client cannot fill one batch; lower --batch or --length")
     return torch.tensor(
-        np.stack([tokens[rows[: steps * size]].reshape(steps, size, -1) for rows in whole], 1)
+        np.stack([tokens[rows[: steps * size]].reshape(steps, size, -1) for rows in unpadded], 1)
     )
 
 
-class Together:
-    """The package's way: the clients' pieces share passes."""
+class Batched:
+    """fedscale's step, which batches the sequences of several clients."""
 
-    def __init__(self, learner: Any, first: Tensor, steps: Tensor) -> None:
+    def __init__(self, learner: Any, initial: Tensor, steps: Tensor) -> None:
         self.learner, self.steps = learner, steps
-        self.payload = Payload({"prompts": first.clone()})
+        self.payload = Payload({"prompts": initial.clone()})
         self.rule = Adam()
         self.moments, self.losses = self.rule.init(self.payload), list[Tensor]()
 
     def step(self) -> None:
         """One Adam step of every client."""
-        pieces = self.steps[len(self.losses) % len(self.steps)]
-        x = pieces.flatten(0, 1)
-        counts = [pieces.shape[1]] * len(pieces)
+        sequences = self.steps[len(self.losses) % len(self.steps)]
+        x = sequences.flatten(0, 1)
+        counts = [sequences.shape[1]] * len(sequences)
         grads, losses = self.learner.gradients(self.payload, x, x[:, 1:], counts)
         self.losses.append(losses)
-        rates = {"prompts": RATE}
+        rates = {"prompts": LEARNING_RATE}
         self.rule.update(self.payload, grads, self.moments, rates, len(self.losses))
 
     @property
     def prompts(self) -> Tensor:
-        """What the clients hold, (C, n, d)."""
+        """The clients' prompts, with shape (clients, prompts, width)."""
         return self.payload["prompts"]
 
 
 class Loop:
-    """One client at a time, by `transformers` and `peft`."""
+    """The baseline, which trains one client at a time with `transformers` and `peft`."""
 
-    def __init__(self, folder: Path, first: Tensor, steps: Tensor) -> None:
+    def __init__(self, folder: Path, initial: Tensor, steps: Tensor) -> None:
         from peft import PromptTuningConfig, get_peft_model
         from transformers import AutoModelForCausalLM
 
         model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
-        asked = PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=first.shape[1])
+        config = PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=initial.shape[1])
         self.steps, self.losses = steps, list[Tensor]()
-        # Without dropout, of which each way would draw its own.
-        self.clients = [get_peft_model(model, asked).eval() for _ in first]
-        self.own = [next(p for p in each.parameters() if p.requires_grad) for each in self.clients]
-        for own, value in zip(self.own, first, strict=True):
-            own.data.copy_(value)
-        self.optimizers = [torch.optim.Adam([own], lr=RATE) for own in self.own]
+        # Dropout is disabled because the variants would draw different masks.
+        self.clients = [get_peft_model(model, config).eval() for _ in initial]
+        self.parameters = [
+            next(p for p in each.parameters() if p.requires_grad) for each in self.clients
+        ]
+        for parameter, value in zip(self.parameters, initial, strict=True):
+            parameter.data.copy_(value)
+        self.optimizers = [
+            torch.optim.Adam([parameter], lr=LEARNING_RATE) for parameter in self.parameters
+        ]
 
     def step(self) -> None:
         """One Adam step of every client."""
         losses = []
-        pieces = self.steps[len(self.losses) % len(self.steps)]
-        for client, optimizer, x in zip(self.clients, self.optimizers, pieces, strict=True):
+        sequences = self.steps[len(self.losses) % len(self.steps)]
+        for client, optimizer, x in zip(self.clients, self.optimizers, sequences, strict=True):
             labels = x.clone()
             labels[:, 0] = -100
             optimizer.zero_grad()
@@ -126,35 +128,35 @@ class Loop:
 
     @property
     def prompts(self) -> Tensor:
-        """What the clients hold, (C, n, d)."""
-        return torch.stack([own.detach() for own in self.own])
+        """The clients' prompts, with shape (clients, prompts, width)."""
+        return torch.stack([parameter.detach() for parameter in self.parameters])
 
 
-def compare(console: Console, first: Tensor, ways: dict[str, Any], repeats: int) -> float:
-    """Print a row per way; return the largest relative difference of their losses."""
-    seconds = interleaved({name: way.step for name, way in ways.items()}, repeats)
-    ours, loop = ways.values()
+def compare(console: Console, initial: Tensor, variants: dict[str, Any], repeats: int) -> float:
+    """Print one row per variant and return the largest relative difference in loss."""
+    seconds = interleaved({name: variant.step for name, variant in variants.items()}, repeats)
+    ours, loop = variants.values()
     tokens = ours.steps[0].numel()
     base = statistics.median(seconds["transformers and peft"])
     table = Table(
-        "", "seconds per step", "tokens/s", "faster", "loss at first", "at last", box=None
+        "", "seconds per step", "tokens/s", "faster", "initial loss", "final loss", box=None
     )
-    for name, way in ways.items():
+    for name, variant in variants.items():
         median = statistics.median(seconds[name])
         table.add_row(
             name,
             f"{median:.2f} ({min(seconds[name]):.2f}–{max(seconds[name]):.2f})",
             f"{tokens / median:.0f}",
             f"{base / median:.2f}×",
-            *(f"{way.losses[at].mean():.4f}" for at in (0, -1)),
+            *(f"{variant.losses[at].mean():.4f}" for at in (0, -1)),
         )
     console.print(table)
-    found, right = (torch.stack(way.losses) for way in (ours, loop))
-    error = float(((found - right).abs() / right).max())
-    apart = float((ours.prompts - loop.prompts).norm() / (loop.prompts - first).norm())
+    actual, expected = (torch.stack(variant.losses) for variant in (ours, loop))
+    error = float(((actual - expected).abs() / expected).max())
+    distance = float((ours.prompts - loop.prompts).norm() / (loop.prompts - initial).norm())
     console.print(
-        f"after {len(right)} steps losses differ by {error:.0e} of their size at most, prompts by "
-        f"{apart:.0e} of the way that they went"
+        f"after {len(expected)} steps losses differ by {error:.0e} (relative), prompts by "
+        f"{distance:.0e} of their total update"
     )
     return error
 
@@ -162,11 +164,13 @@ def compare(console: Console, first: Tensor, ways: dict[str, Any], repeats: int)
 @click.command(help=__doc__)
 @click.option("--model", "name", default="distilbert/distilgpt2", show_default=True)
 @click.option("--clients", type=click.IntRange(1), default=8, show_default=True)
-@click.option("--batch", type=click.IntRange(1), default=4, show_default=True, help="Pieces.")
+@click.option("--batch", type=click.IntRange(1), default=4, show_default=True, help="Batch size.")
 @click.option("--length", type=click.IntRange(2), default=48, show_default=True, help="Tokens.")
 @click.option("--prompts", type=click.IntRange(1), default=10, show_default=True)
 @click.option("--threads", type=click.IntRange(1), multiple=True, help="default: 1, then all cores")
-@click.option("--repeats", type=click.IntRange(1), default=9, show_default=True, help="Turns.")
+@click.option(
+    "--repeats", type=click.IntRange(1), default=9, show_default=True, help="Repetitions."
+)
 def main(
     name: str,
     clients: int,
@@ -185,21 +189,21 @@ def main(
     run = configuration(name, clients, length, prompts)
     problem = load_problem(run)
     learner = run.backbone.learner(run, problem, "float32", "cpu")
-    first = learner.initial(range(clients), count=prompts, init="per_client", seed=0)["prompts"]
+    initial = learner.initial(range(clients), count=prompts, init="per_client", seed=0)["prompts"]
     steps = batches(run, problem.dataset, batch)
-    folder = hub.fetch(name, "config.json").parent  # where the model lies by now
-    console.print(f"{clients} clients × {batch} pieces of {length} tokens × {prompts} prompts")
+    folder = hub.fetch(name, "config.json").parent
+    console.print(f"{clients} clients × {batch} sequences of {length} tokens × {prompts} prompts")
     for count in dict.fromkeys(threads or (1, os.cpu_count() or 1)):
         describe_machine(console, count, kept)
-        passes.use_threads(count)  # of the clients together
-        torch.set_num_threads(count)  # of the loop
-        ways = {
-            "fedscale": Together(learner, first, steps),
-            "transformers and peft": Loop(folder, first, steps),
+        passes.use_threads(count)  # for fedscale
+        torch.set_num_threads(count)  # for the loop
+        variants = {
+            "fedscale": Batched(learner, initial, steps),
+            "transformers and peft": Loop(folder, initial, steps),
         }
-        errors.append(compare(console, first, ways, repeats))
-    if max(errors) > AGREE:
-        sys.exit("the losses do not agree: these ways did not do the same")
+        errors.append(compare(console, initial, variants, repeats))
+    if max(errors) > TOLERANCE:
+        sys.exit("the losses do not agree: the variants computed different updates")
 
 
 if __name__ == "__main__":

@@ -1,14 +1,13 @@
-"""One local step of a cohort against the plain loop: gradients, seconds, share of the GEMM peak.
+"""Compare one batched prompt-tuning step with a plain loop: gradients, time and FLOP/s.
 
 Command: python benchmarks/local_update.py
 
-Plain loop: one client at a time, timm's own forward with the prompts inserted, float32, autograd,
-torch.optim.Adam. Cohort: all clients at once, `PromptLearner.gradients` and the cohort's Adam, on
-cached tokens, in float32 and in bfloat16. Both start from the same images, prompts and heads,
-run in one process with the same allocator settings and threads, and take turns step by step.
-FLOPs are those of the matrix products and convolutions that were really executed, two per
-multiply-add, counted as the operators ran; element-wise work counts as time, not as FLOPs. The
-cohort leaves out products that the loop computes: the last column credits it with them.
+The loop trains one client at a time with timm's modules, autograd and torch.optim.Adam in float32.
+The cohort trains all clients at once on cached tokens, in float32 and bfloat16. Both start from the
+same images, prompts and heads and are interleaved in one process.
+
+FLOPs count the executed matrix products and convolutions, two per multiply-add. The cohort avoids
+some of the loop's products; the last column includes them.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from fedscale.models.prompted.shipped import Shipped
 
 
 def precisions() -> list[str]:
-    """Return what this processor computes in; without bfloat16 of its own that takes minutes."""
+    """Return the precisions that this CPU supports natively."""
     return ["float32", "bfloat16"] if native_bfloat16() else ["float32"]
 
 
@@ -50,22 +49,24 @@ def compare(
     """Measure at one number of threads and print the table."""
     loop = PlainLoop(setting)
     cohorts = {name: Cohort(setting, name, chunk) for name in precisions()}
-    right = loop.gradients()
+    expected = loop.gradients()
     if not isinstance(setting.module, Shipped):
-        cohorts["general way"] = Cohort(setting, "float32", chunk, general=True)
-    errors = {name: relative_error(c.gradients(), right) for name, c in cohorts.items()}
+        cohorts["generic path"] = Cohort(setting, "float32", chunk, general=True)
+    errors = {name: relative_error(c.gradients(), expected) for name, c in cohorts.items()}
     work = {"plain loop": flops(loop.gradients)}
     work |= {name: flops(c.gradients) for name, c in cohorts.items() if name in DTYPES}
-    passes.use_threads(threads)  # of the cohort
-    torch.set_num_threads(threads)  # of the loop
-    ways: dict[str, Step] = {"plain loop": loop.step}
-    ways |= {name: c.step for name, c in cohorts.items()}
+    passes.use_threads(threads)  # for the cohort
+    torch.set_num_threads(threads)  # for the loop
+    variants: dict[str, Step] = {"plain loop": loop.step}
+    variants |= {name: c.step for name, c in cohorts.items()}
     products = {name: fastest_product(DTYPES[name]) for name in precisions()}
-    turns = interleaved(ways | {f"product {k}": way for k, (way, _) in products.items()}, repeats)
-    seconds = {name: turns[name] for name in ways}
-    peaks = {k: n / statistics.median(turns[f"product {k}"]) for k, (_, n) in products.items()}
+    timings = interleaved(
+        variants | {f"product {k}": call for k, (call, _) in products.items()}, repeats
+    )
+    seconds = {name: timings[name] for name in variants}
+    peaks = {k: n / statistics.median(timings[f"product {k}"]) for k, (_, n) in products.items()}
     base = statistics.median(seconds["plain loop"])
-    table = Table(title=f"one step, {threads} thread(s), median of {repeats} turns (fastest)")
+    table = Table(title=f"one step, {threads} thread(s), median of {repeats} repetitions (fastest)")
     for column in (
         "",
         "gradients' relative error",
@@ -94,7 +95,7 @@ def compare(
                     f"{work[name] / median / peak:.0%} of {peak / 1e9:.0f} GFLOP/s",
                     f"{work['plain loop'] / median / peak:.0%}",
                 )
-                if name in work  # torch does not count the general way
+                if name in work  # torch does not count the generic path
                 else ()
             ),
         )
@@ -106,15 +107,15 @@ def compare(
 
 
 def sweep_chunks(console: Console, setting: Problem, threads: int, repeats: int) -> None:
-    """Print the seconds of a step by images per chunk."""
+    """Print the step time for several chunk sizes."""
     torch.set_num_threads(threads)
     sizes = [s for s in (16, 32, 64, 96, 160, 320, 640) if s <= len(setting.labels)]
-    ways: dict[str, Step] = {
+    variants: dict[str, Step] = {
         f"{name} {size}": Cohort(setting, name, size).step
         for name in precisions()
         for size in sizes
     }
-    seconds = interleaved(ways, repeats)
+    seconds = interleaved(variants, repeats)
     table = Table("images per chunk", *map(str, sizes), title=f"seconds, {threads} thread(s)")
     for name in precisions():
         medians = (statistics.median(seconds[f"{name} {size}"]) for size in sizes)
@@ -124,14 +125,14 @@ def sweep_chunks(console: Console, setting: Problem, threads: int, repeats: int)
 
 @click.command(help=__doc__)
 @click.option("--threads", type=click.IntRange(1), multiple=True, help="default: 1, then all cores")
-@click.option("--backbone", "name", default="nano", help="not ConViT, whose CLS token comes late")
-@click.option("--image-size", "side", default=0, help="of timm:NAME and hf:OWNER/NAME")
+@click.option("--backbone", "name", default="nano", help="model name (ConViT is not supported)")
+@click.option("--image-size", "side", default=0, help="image size for timm:NAME and hf:OWNER/NAME")
 @click.option("--clients", type=click.IntRange(1), default=20, show_default=True)
 @click.option("--batch", type=click.IntRange(2), default=16, show_default=True)
 @click.option("--prompts", type=click.IntRange(1), default=10, show_default=True)
 @click.option("--classes", type=click.IntRange(2), default=40, show_default=True)
 @click.option("--repeats", type=click.IntRange(1), default=11, show_default=True)
-@click.option("--chunk", type=click.IntRange(1), help="images per chunk; default: the package's")
+@click.option("--chunk", type=click.IntRange(1), help="images per chunk; default: automatic")
 @click.option("--chunks", is_flag=True, help="measure chunk sizes instead")
 def main(
     threads: tuple[int, ...],
@@ -145,7 +146,7 @@ def main(
     chunk: int | None,
     chunks: bool,
 ) -> None:
-    """Run what the options ask for."""
+    """Run the benchmark for each thread count."""
     console = Console(width=150)
     kept = keep_freed_memory()
     setting = problem(name, clients, batch, prompts, classes, side=side)

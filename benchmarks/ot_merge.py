@@ -1,4 +1,4 @@
-"""OT merge of all clients in one call against one client at a time, and its share of a round.
+"""Time batched optimal-transport aggregation against a loop, and its share of a round.
 
 Command: python benchmarks/ot_merge.py
 """
@@ -38,7 +38,7 @@ Merge = Callable[[], Tensor]
 def plain(
     omega: Tensor, phi: Tensor, steps: int, epsilon: float = 0.01, lam: float = 1e-3
 ) -> Tensor:
-    """Eq. (6), (8), (9) for one client as one would write them first, in the input's dtype."""
+    """Apply Eq. (6), (8) and (9) of D-FROST directly for one client, in the input's dtype."""
     for _ in range(steps):
         cost = (
             omega.square().sum(1, keepdim=True) + phi.square().sum(1) - 2 * omega @ phi.T
@@ -49,7 +49,7 @@ def plain(
 
 
 def merges(clients: int, degree: int, prompts: int, width: int, steps: int) -> dict[str, Merge]:
-    """Return the ways to merge one round of a regular graph, all on the same prompts."""
+    """Return implementations that aggregate the same prompts over a regular graph."""
     rng = np.random.default_rng(0)
     graph = Regular(degree=degree).draw(clients, rng)
     weights = mixing.metropolis(graph)
@@ -57,7 +57,7 @@ def merges(clients: int, degree: int, prompts: int, width: int, steps: int) -> d
     base = rng.uniform(-0.05, 0.05, (prompts, width))
     drift = rng.normal(0, 0.02, (2, clients, prompts, width))
     start, updated = torch.from_numpy((base + drift).astype(np.float32))
-    own = torch.arange(clients)
+    receivers = torch.arange(clients)
 
     def each(merge: Callable[[Tensor, Tensor], Tensor]) -> Tensor:
         return torch.stack(
@@ -65,7 +65,7 @@ def merges(clients: int, degree: int, prompts: int, width: int, steps: int) -> d
         )
 
     return {
-        "batched": lambda: merge_neighbourhoods(support, updated, start, own, steps=steps)[0],
+        "batched": lambda: merge_neighbourhoods(support, updated, start, receivers, steps=steps)[0],
         "ot_merge per client": lambda: each(lambda z, f: ot_merge(z, f, steps=steps).phi),
         "plain loop float64": lambda: each(lambda z, f: plain(z.double(), f.double(), steps)),
         "plain loop float32": lambda: each(lambda z, f: plain(z, f, steps)),
@@ -73,17 +73,16 @@ def merges(clients: int, degree: int, prompts: int, width: int, steps: int) -> d
     }
 
 
-def train_seconds_per_client_round(config: RunConfig, precision: str, most: int) -> float:
-    """Measure local training of one client in one round: its images × epochs.
+def train_seconds_per_client_round(config: RunConfig, precision: str, max_images: int) -> float:
+    """Estimate one client's local training time per round.
 
-    A cohort of all clients trains on images of noise with untrained weights, which cost the same
-    as any others; at most `most` images in all, the rest is proportional.
+    The time is measured on at most `max_images` random images and extrapolated linearly.
     """
     sizes = (d.train_size for d in CATALOGUE[config.data.name])
     cap = config.data.train_size
     images = sum(min(size, cap) if cap else size for size in sizes) / config.data.clients
-    clients = min(config.data.clients, max(1, most // config.local.batch_size))
-    used = max(1, min(math.ceil(images), most // clients))
+    clients = min(config.data.clients, max(1, max_images // config.local.batch_size))
+    used = max(1, min(math.ceil(images), max_images // clients))
     spec = config.backbone.spec
     model = FastPrompted(
         KNOWN[config.backbone.display_name](weights="random").module(),
@@ -109,7 +108,7 @@ def train_seconds_per_client_round(config: RunConfig, precision: str, most: int)
     settings = config.local.model_copy(update={"epochs": 1})
     seconds = []
     for round in range(3):
-        begun = time.perf_counter()
+        started = time.perf_counter()
         cohort.train(
             learner,
             payload,
@@ -121,7 +120,7 @@ def train_seconds_per_client_round(config: RunConfig, precision: str, most: int)
             clients=range(clients),
             active=np.ones(clients, dtype=bool),
         )
-        seconds.append(time.perf_counter() - begun)
+        seconds.append(time.perf_counter() - started)
     return min(seconds) / (clients * used) * images * config.local.epochs
 
 
@@ -150,7 +149,7 @@ def main(
     precision: str,
     images: int,
 ) -> None:
-    """Time the merge of all clients of a round, and set it beside their training at a scale."""
+    """Time the aggregation of one round and compare it with the training time."""
     keep_freed_memory()
     console = Console()
     console.print(
@@ -163,20 +162,20 @@ def main(
     shape = (config.data.clients, config.graph.degree, config.prompts.count, spec.width)
     for count in (int(word) for word in threads.split(",")):
         torch.set_num_threads(count)
-        ways = merges(clients, degree, prompts, width, steps)
-        exact = ways["plain loop float64"]()
+        variants = merges(clients, degree, prompts, width, steps)
+        exact = variants["plain loop float64"]()
         table = Table("merge", "seconds", "per client", "÷ batched", "difference")
-        seconds = interleaved(ways, repeats)
+        seconds = interleaved(variants, repeats)
         for name, each in seconds.items():
             ratio = statistics.median(a / b for a, b in zip(each, seconds["batched"], strict=True))
-            off = float((ways[name]() - exact).abs().max() / exact.abs().max())
-            middle = statistics.median(each)
+            error = float((variants[name]() - exact).abs().max() / exact.abs().max())
+            median = statistics.median(each)
             table.add_row(
                 name,
-                f"{middle:.4f}",
-                f"{1e3 * middle / clients:.2f} ms",
+                f"{median:.4f}",
+                f"{1e3 * median / clients:.2f} ms",
                 f"{ratio:.2f}",
-                "" if "mean" in name else f"{off:.0e}",
+                "" if "mean" in name else f"{error:.0e}",
             )
         console.print(f"\n{count} thread{'s' if count > 1 else ''}")
         console.print(table)
@@ -186,7 +185,7 @@ def main(
         console.print(
             f"round of one client at --scale {scale} ({config.backbone.display_name}, "
             f"{precision}): train {train:.3f} s (fastest of 3, timed on at most {images} "
-            f"images, the rest in proportion), merge {1e3 * merge:.2f} ms, merge share "
+            f"images, then extrapolated), merge {1e3 * merge:.2f} ms, merge share "
             f"{100 * merge / (merge + train):.2g} % (the paper: 0.63 of 42.93 s, 1.5 %)"
         )
 

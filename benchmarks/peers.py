@@ -1,16 +1,14 @@
-"""The same FedAvg here, in Flower, in pfl-research and in a plain PyTorch loop: seconds per round.
+"""Time the same FedAvg run in fedscale, Flower, pfl-research and a plain PyTorch loop.
 
 Command: python benchmarks/peers.py [--times N]
 
-100 clients train a CNN of 16 and 32 channels on 600 images of Fashion-MNIST each, one epoch a
-round in mini-batches of 20, on two cores. All systems are given this package's network (in the
-layout that is fastest on CPUs), its first weights, its images and the order of its mini-batches.
-So they do the same arithmetic, and their final accuracies must agree.
+100 clients train a CNN with 16 and 32 channels on 600 Fashion-MNIST images each, for one epoch per
+round with batch size 20, on two cores. All systems get the same model, initial weights, images and
+batch order, so their final accuracies must agree.
 
-Every run is a process of its own, and the systems take turns. Its first round only warms up. A
-ratio is that of the medians of two runs of the same turn. Flower and pfl-research get environments
-of their own on first use; the PyTorch of this one serves all systems. Images that are not here are
-downloaded, or `fedscale data list` says how to get them.
+The systems are interleaved, each in a new process, and the first round is a warm-up. Ratios compare
+the median round times within one repetition. Flower and pfl-research are installed into separate
+environments on first use and share this environment's PyTorch. The dataset is downloaded if needed.
 """
 
 from __future__ import annotations
@@ -42,42 +40,42 @@ from fedscale.payload import Payload
 ROOT = Path(__file__).resolve().parent.parent
 SCRIPTS = Path(__file__).resolve().parent / "systems"
 IMAGES = 600
-"""Of each client."""
-AGREE = 0.005
-"""Accuracies that differ by less are equal: rounding alone moves a few of the 10,000 answers."""
+"""Training images per client."""
+TOLERANCE = 0.005
+"""The allowed difference in accuracy; rounding alone changes a few of the 10,000 predictions."""
 
 
 @dataclass(frozen=True)
 class System:
-    """How a system is run: its script in `systems`, words after it, what is installed for it."""
+    """A system's script in `systems/`, its arguments, pip requirement and launcher."""
 
     script: str
-    words: tuple[str, ...] = ()
-    needs: str = ""
+    arguments: tuple[str, ...] = ()
+    requirement: str = ""
     launcher: tuple[str, ...] = ()
 
 
 FLOWER = "flwr[simulation]==1.42.0"
-TWO = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
+TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
 SYSTEMS = {
     "fedscale": System("ours.py"),
     "loop": System("loop.py"),
     "flower": System("flower.py", ("messages",), FLOWER),
     "flower-numpy": System("flower.py", ("numpy",), FLOWER),
-    "pfl": System("pfl_research.py", (), "pfl==0.6.0", TWO),
+    "pfl": System("pfl_research.py", (), "pfl==0.6.0", TORCHRUN),
 }
 
 
 @dataclass(frozen=True)
 class Result:
-    """What a run left: seconds of each round after the first, and the last model."""
+    """The duration of each round after the first, and the final model."""
 
     seconds: list[float]
     state: dict[str, np.ndarray]
 
 
 def configuration(clients: int, rounds: int) -> RunConfig:
-    """Return this package's run; its own measuring is kept to a handful of images."""
+    """Return the fedscale configuration, with evaluation limited to ten images."""
     return fs.preset(
         "fedavg",
         rounds=rounds,
@@ -99,8 +97,8 @@ def configuration(clients: int, rounds: int) -> RunConfig:
     )
 
 
-def hand_over(run: RunConfig, path: Path) -> None:
-    """Write a run's images, first weights and order of mini-batches, for `systems/work.py`."""
+def save_workload(run: RunConfig, path: Path) -> None:
+    """Save a run's images, initial weights and batch order for `systems/workload.py`."""
     problem = load_problem(run)
     train = problem.dataset.train
     cnn = run.backbone.learner(run, problem, "float32", "cpu")
@@ -108,7 +106,7 @@ def hand_over(run: RunConfig, path: Path) -> None:
         [
             np.concatenate(
                 cohort.batches(
-                    own,
+                    rows,
                     batch_size=run.local.batch_size,
                     epochs=1,
                     seed=run.seed,
@@ -116,7 +114,7 @@ def hand_over(run: RunConfig, path: Path) -> None:
                     client=client,
                 )
             )
-            for client, own in enumerate(shared_out(run, problem.dataset)[0])
+            for client, rows in enumerate(shared_out(run, problem.dataset)[0])
         ]
         for round in range(1, run.rounds + 1)
     ]
@@ -137,38 +135,34 @@ def accuracy(run: RunConfig, state: dict[str, np.ndarray]) -> float:
     run = run.replace({"data.test_size": 0})
     problem = load_problem(run)
     cnn, test = run.backbone.learner(run, problem, "float32", "cpu"), problem.dataset.test
-    own = Payload({name: torch.from_numpy(value)[None] for name, value in state.items()})
+    payload = Payload({name: torch.from_numpy(value)[None] for name, value in state.items()})
     images = prepared(test, np.arange(len(test)), cnn.inputs)
-    return float(cnn.evaluate(own, images, torch.tensor(test.labels))[0].float().mean())
+    return float(cnn.evaluate(payload, images, torch.tensor(test.labels))[0].float().mean())
 
 
-def environment(envs: Path, needs: str) -> Path:
-    """Return the Python that has what a system needs; its environment is made on first use."""
-    if not needs:
+def environment(envs: Path, requirement: str) -> Path:
+    """Return an interpreter with the requirement installed, creating it on first use."""
+    if not requirement:
         return Path(sys.executable)
-    folder = envs / re.split(r"\W", needs)[0]
-    python, made = folder / "bin" / "python", folder / "made"
-    if not made.exists() or made.read_text() != needs:
-        print(f"installing {needs} into {folder} ...", flush=True)
+    folder = envs / re.split(r"\W", requirement)[0]
+    python, marker = folder / "bin" / "python", folder / "made"
+    if not marker.exists() or marker.read_text() != requirement:
+        print(f"installing {requirement} into {folder} ...", flush=True)
         subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
-        subprocess.run([python, "-m", "pip", "install", "-qq", needs], check=True)
+        subprocess.run([python, "-m", "pip", "install", "-qq", requirement], check=True)
         (site,) = folder.glob("lib/python*/site-packages")
-        # Looked through after the peer's own packages, which keep their versions.
+        # This path is searched last, so the peer's dependencies take precedence.
         (site / "torch.pth").write_text(str(Path(torch.__file__).parent.parent))
-        made.write_text(needs)
+        marker.write_text(requirement)
     return python
 
 
 def measure(system: System, python: Path, work: Path) -> Result:
-    """Run a system in a process of its own.
-
-    Raises:
-        SystemExit: it failed; with the end of what it said.
-    """
-    more = {
+    """Run a system in a new process; if it fails, exit with the end of its output."""
+    variables = {
         "OMP_NUM_THREADS": "1",
-        "PYTHONPATH": str(SCRIPTS if system.needs else ROOT),
-        # As this package sets it for itself: freed memory stays in the process.
+        "PYTHONPATH": str(SCRIPTS if system.requirement else ROOT),
+        # Keep freed memory in the process, as fedscale does.
         "GLIBC_TUNABLES": "glibc.malloc.mmap_threshold=1073741824:"
         "glibc.malloc.trim_threshold=4294967296",
         "RAY_USAGE_STATS_ENABLED": "0",
@@ -176,64 +170,68 @@ def measure(system: System, python: Path, work: Path) -> Result:
         "FLWR_DISABLE_UPDATE_CHECK": "1",
     }
     with tempfile.TemporaryDirectory() as folder:
-        result, more["FLWR_HOME"] = Path(folder, "result.npz"), folder
-        script = [*system.launcher, SCRIPTS / system.script, work, result, *system.words]
-        done = subprocess.run(
-            [python, *script], env={**os.environ, **more}, capture_output=True, text=True
+        result, variables["FLWR_HOME"] = Path(folder, "result.npz"), folder
+        script = [*system.launcher, SCRIPTS / system.script, work, result, *system.arguments]
+        process = subprocess.run(
+            [python, *script], env={**os.environ, **variables}, capture_output=True, text=True
         )
-        if done.returncode or not result.exists():
-            raise SystemExit(f"{system.script}: {done.stdout[-2000:]}\n{done.stderr[-4000:]}")
-        with np.load(result) as found:
-            state = {name: found[name] for name in found.files if name != "ends"}
-            return Result([b - a for a, b in pairwise(found["ends"].tolist())], state)
+        if process.returncode or not result.exists():
+            raise SystemExit(f"{system.script}: {process.stdout[-2000:]}\n{process.stderr[-4000:]}")
+        with np.load(result) as saved:
+            state = {name: saved[name] for name in saved.files if name != "ends"}
+            return Result([b - a for a, b in pairwise(saved["ends"].tolist())], state)
 
 
 def spread(values: Sequence[float]) -> str:
-    """Return the median, and the smallest and largest value."""
+    """Format the median and range of the values."""
     return f"{median(values):.2f} ({min(values):.2f}–{max(values):.2f})"
 
 
-def show(found: dict[str, list[Result]], scores: dict[str, float]) -> None:
+def show(by_system: dict[str, list[Result]], scores: dict[str, float]) -> None:
     """Print a row per system."""
-    ours, *_ = found
+    ours, *_ = by_system
     headings = ("s per round", f"ratio to {ours}", "accuracy %", "weights differ by")
     table = Table("", *headings, box=None)
-    for name, results in found.items():
+    for name, results in by_system.items():
         times = [median(each.seconds) for each in results]
-        ratios = [t / median(own.seconds) for t, own in zip(times, found[ours], strict=True)]
-        last, own = results[0].state, found[ours][0].state
-        gap = max(float(np.abs(last[key] - own[key]).max()) for key in own)
+        ratios = [
+            t / median(baseline.seconds) for t, baseline in zip(times, by_system[ours], strict=True)
+        ]
+        last, baseline = results[0].state, by_system[ours][0].state
+        gap = max(float(np.abs(last[key] - baseline[key]).max()) for key in baseline)
         score = f"{100 * scores[name]:.2f}"
         table.add_row(name, spread(times), spread(ratios), score, f"{gap:.0e}")
     Console(width=100).print(table)
-    print(f"median (smallest–largest) of {len(results)} turns")
+    print(f"median (smallest–largest) of {len(results)} repetitions")
 
 
 @click.command(help=__doc__)
-@click.option("--times", type=click.IntRange(1), default=5, show_default=True, help="Turns.")
-@click.option("--rounds", type=click.IntRange(1), default=5, show_default=True, help="Timed ones.")
+@click.option("--times", type=click.IntRange(1), default=5, show_default=True, help="Repetitions.")
+@click.option(
+    "--rounds", type=click.IntRange(1), default=5, show_default=True, help="Timed rounds."
+)
 @click.option("--clients", type=click.IntRange(2, 100), default=100, show_default=True)
-@click.option("--systems", default=",".join(SYSTEMS), show_default=True, help="The first is 1.")
+@click.option("--systems", default=",".join(SYSTEMS), show_default=True, help="Baseline first.")
 @click.option("--envs", type=click.Path(path_type=Path), default=ROOT / "build" / "peers")
 def main(times: int, rounds: int, clients: int, systems: str, envs: Path) -> None:
     """Print the table; exit with 1 if accuracies differ."""
     names, run = systems.split(","), configuration(clients, rounds + 1)
     if unknown := {*names} - {*SYSTEMS}:
         raise click.BadParameter(f"{', '.join(unknown)}: allowed: {', '.join(SYSTEMS)}")
-    found: dict[str, list[Result]] = {name: [] for name in names}
-    pythons = {name: environment(envs.resolve(), SYSTEMS[name].needs) for name in names}
+    by_system: dict[str, list[Result]] = {name: [] for name in names}
+    pythons = {name: environment(envs.resolve(), SYSTEMS[name].requirement) for name in names}
     with tempfile.TemporaryDirectory() as folder:
         work = Path(folder, "work.npz")
-        hand_over(run, work)
+        save_workload(run, work)
         for turn in range(times):
             first = turn % len(names)
             for name in names[first:] + names[:first]:
-                found[name].append(measure(SYSTEMS[name], pythons[name], work))
-                seconds = median(found[name][-1].seconds)
-                print(f"turn {turn + 1}, {name}: {seconds:.2f} s per round", flush=True)
-    scores = {name: accuracy(run, results[0].state) for name, results in found.items()}
-    show(found, scores)
-    if max(scores.values()) - min(scores.values()) > AGREE:
+                by_system[name].append(measure(SYSTEMS[name], pythons[name], work))
+                seconds = median(by_system[name][-1].seconds)
+                print(f"repetition {turn + 1}, {name}: {seconds:.2f} s per round", flush=True)
+    scores = {name: accuracy(run, results[0].state) for name, results in by_system.items()}
+    show(by_system, scores)
+    if max(scores.values()) - min(scores.values()) > TOLERANCE:
         sys.exit("the accuracies do not agree: these systems did not do the same work")
 
 

@@ -1,10 +1,10 @@
-"""Which rule of `--prune` pays? The same searches with each: best point found, rounds trained.
+"""Compare the `--prune` rules by the best configuration found and the rounds trained.
 
 Command: python benchmarks/pruning.py [--samples N] [--at-once N] [--curves FILE.json]
 
-Every learning rate and momentum of a grid is run once for each of 5 seeds, and its accuracy after
-each round kept. Searches then look the runs up: each takes seconds, and all see the same ones. A
-seed is that of the runs and of Optuna's sampler.
+A grid of learning rates and momenta is trained once for each of 5 seeds. The searches then replay
+these learning curves, so they are fast and see the same data. Each seed also seeds Optuna's
+sampler.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Curves = dict[str, list[float]]
 
 
 def record(curves: Curves, path: Path | None) -> None:
-    """Make the runs that are missing."""
+    """Train the runs whose learning curves are missing."""
     for seed, rate, momentum in product(SEEDS, RATES, MOMENTA):
         name = f"{seed} {rate} {momentum}"
         if name not in curves:
@@ -48,21 +48,17 @@ def record(curves: Curves, path: Path | None) -> None:
 def search(
     curves: Curves, seed: int, rule: str, samples: int, at_once: int
 ) -> tuple[int, float, float]:
-    """Return a search's trained rounds, its best accuracy, and what that point has over all seeds.
+    """Replay a search of `samples` trials, `at_once` at a time; an empty rule disables pruning.
 
-    Args:
-        curves: all runs.
-        seed: of the runs and the sampler.
-        rule: of `--prune`; "" = none.
-        samples: points.
-        at_once: points that are trained side by side.
+    Returns:
+        The rounds trained, the best accuracy, and the best trial's mean accuracy over all seeds.
     """
     study = optuna_study("max", seed, rule, ROUNDS)
     busy: list[tuple[optuna.Trial, str]] = []
-    asked = trained = 0
-    while asked < samples or busy:
-        while asked < samples and len(busy) < at_once:
-            trial, asked = study.ask(), asked + 1
+    started = trained = 0
+    while started < samples or busy:
+        while started < samples and len(busy) < at_once:
+            trial, started = study.ask(), started + 1
             rate = RATES[trial.suggest_int("rate", 0, len(RATES) - 1)]
             momentum = MOMENTA[trial.suggest_int("momentum", 0, len(MOMENTA) - 1)]
             trial.set_user_attr("point", f"{rate} {momentum}")
@@ -84,22 +80,22 @@ def search(
 
 
 @click.command(help=__doc__)
-@click.option("--samples", default=32, show_default=True, help="Suggestions of each search.")
-@click.option("--at-once", default=4, show_default=True, help="Points trained side by side.")
-@click.option("--curves", type=click.Path(path_type=Path), help="Keep the runs in this file.")
+@click.option("--samples", default=32, show_default=True, help="Trials per search.")
+@click.option("--at-once", default=4, show_default=True, help="Concurrent trials.")
+@click.option("--curves", type=click.Path(path_type=Path), help="Cache file for the curves.")
 def main(samples: int, at_once: int, curves: Path | None) -> None:
-    """Print a row per rule: means over the seeds, and the difference to no rule."""
-    known: Curves = json.loads(curves.read_text()) if curves and curves.exists() else {}
-    record(known, curves)
-    half = t.ppf(0.975, len(SEEDS) - 1) / len(SEEDS) ** 0.5
-    whole = np.array([search(known, seed, "", samples, at_once) for seed in SEEDS])
+    """Print each rule's mean results and its difference from a search without pruning."""
+    cached: Curves = json.loads(curves.read_text()) if curves and curves.exists() else {}
+    record(cached, curves)
+    t_factor = t.ppf(0.975, len(SEEDS) - 1) / len(SEEDS) ** 0.5
+    unpruned = np.array([search(cached, seed, "", samples, at_once) for seed in SEEDS])
     for rule in ("", *RULES):
-        found = np.array([search(known, seed, rule, samples, at_once) for seed in SEEDS])
-        rounds, best, over_seeds = found.mean(axis=0)
-        gain = 100 * (found - whole)[:, 2]
+        results = np.array([search(cached, seed, rule, samples, at_once) for seed in SEEDS])
+        rounds, best, over_seeds = results.mean(axis=0)
+        gain = 100 * (results - unpruned)[:, 2]
         print(
             f"{rule or 'none':<10} {rounds:5.0f} rounds, best {100 * best:.1f} %, over all seeds "
-            f"{100 * over_seeds:.1f} % ({gain.mean():+.1f} ± {half * gain.std(ddof=1):.1f})"
+            f"{100 * over_seeds:.1f} % ({gain.mean():+.1f} ± {t_factor * gain.std(ddof=1):.1f})"
         )
 
 

@@ -1,12 +1,10 @@
-"""Records of many runs: seconds to write, read, check for complete runs, and reread elsewhere.
+"""Time writing and reading the results of many runs.
 
 Command: python benchmarks/records.py [--runs N]... [--s3 written|copied] [--json]
 
-Writes runs of 10 rounds with 12 clients, as a sweep does: each run its own files, packed together
-after every hundred. Then reads them back by `fedscale.load`, by plain pandas and, where it is
-installed, by DuckDB. `--s3` uses an S3 that runs on this machine (moto, from the `dev` extra):
-`written` writes the runs there, `copied` measures them on the disk first and copies them, which is
-faster.
+Runs of 10 rounds and 12 clients are written and compacted as in a sweep, then read with
+`fedscale.load`, pandas and, if installed, DuckDB. `--s3` starts a local S3 server (moto, from the
+`dev` extra). `written` writes to it directly; `copied` uploads local files, which is faster.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ ROUNDS, CLIENTS, SWEEP = 10, 12, "many"
 
 
 def write(root: str, runs: int) -> None:
-    """Write so many runs of one sweep over ε, as their own processes and the sweep would."""
+    """Write synthetic results for a sweep over ε with the given number of runs."""
     base = fedscale.preset("dfrost", "offline", {"rounds": ROUNDS, "data.clients": CLIENTS})
     tree = json.loads(base.json_text())
     empty = {name: dict.fromkeys(schemas.SCHEMAS[name].names[1:]) for name in ("rounds", "clients")}
@@ -52,8 +50,8 @@ def write(root: str, runs: int) -> None:
         }
         del record["sweep"]
         store.write_run(root, SWEEP, record)
-        made = {"phase": "gossip", "loss": 0.5, "accuracy_mean": 0.001 * (number % 1000)}
-        rows = [{**empty["rounds"], **made, "round": r + 1} for r in range(ROUNDS)]
+        metrics = {"phase": "gossip", "loss": 0.5, "accuracy_mean": 0.001 * (number % 1000)}
+        rows = [{**empty["rounds"], **metrics, "round": r + 1} for r in range(ROUNDS)]
         store.write_rows(root, SWEEP, run_id, "rounds", rows)
         each = {**empty["clients"], "round": ROUNDS, "accuracy": 0.5}
         last = [{**each, "client": client} for client in range(CLIENTS)]
@@ -63,73 +61,74 @@ def write(root: str, runs: int) -> None:
             packs.pack(root, SWEEP)
 
 
-def copy(here: str, root: str, runs: int) -> None:
-    """Copy the files of runs from a folder of this machine."""
+def copy(source: str, root: str, runs: int) -> None:
+    """Copy results from a local folder to `root`."""
     system, path = files.locate(root)
-    fs.copy_files(here, path, destination_filesystem=system)
+    fs.copy_files(source, path, destination_filesystem=system)
 
 
-def plain(folder: str, table: str) -> int:
-    """Read a table without this package; return its number of rows."""
+def read_with_pandas(folder: str, table: str) -> int:
+    """Read a table with pandas and return its row count."""
     system, path = files.locate(f"{folder}/{table}" if "://" not in folder else folder)
     if "://" in folder:
         path = f"{path}/{table}"
     return len(pd.read_parquet(path, filesystem=None if system.type_name == "local" else system))
 
 
-def duck(folder: str) -> int:
+def read_with_duckdb(folder: str) -> int:
     """Count the rounds with DuckDB."""
     import duckdb
 
-    asked = f"SELECT avg(accuracy_mean), count(*) FROM read_parquet('{folder}/rounds/*.parquet')"
-    ((_, count),) = duckdb.sql(asked).fetchall()
+    query = f"SELECT avg(accuracy_mean), count(*) FROM read_parquet('{folder}/rounds/*.parquet')"
+    ((_, count),) = duckdb.sql(query).fetchall()
     return int(count)
 
 
 def measure(root: str, runs: int, fill: Callable[[str, int], None] = write) -> dict[str, float]:
-    """Let `fill` write so many runs below `root` and read them; return seconds, files and bytes."""
-    folder, found = files.join(root, SWEEP), {"runs": float(runs)}
+    """Write runs with `fill` and read them back; return timings, file count and size."""
+    folder, stats = files.join(root, SWEEP), {"runs": float(runs)}
 
-    def take(name: str, act: Callable[[], Any], right: int | None = None) -> None:
+    def timed(name: str, act: Callable[[], Any], expected: int | None = None) -> None:
         began = time.perf_counter()
         answer = act()
-        found[name] = time.perf_counter() - began
+        stats[name] = time.perf_counter() - began
         count = answer if isinstance(answer, int) else len(answer) if answer is not None else None
-        if right is not None and count != right:
-            raise SystemExit(f"{name}: {count} rows or runs, not {right}")
+        if expected is not None and count != expected:
+            raise SystemExit(f"{name}: {count} rows or runs, not {expected}")
 
-    take("write", lambda: fill(root, runs))
+    timed("write", lambda: fill(root, runs))
     for table, rows in (("rounds", runs * ROUNDS), ("clients", runs * CLIENTS), ("runs", runs)):
-        take(f"load {table}", lambda table=table: fedscale.load(folder, table), rows)  # type: ignore[misc]
-        take(f"pandas {table}", lambda table=table: plain(folder, table), rows)  # type: ignore[misc]
-    take("completed", lambda: reading.completed(root, SWEEP), runs)
+        timed(f"load {table}", lambda table=table: fedscale.load(folder, table), rows)  # type: ignore[misc]
+        timed(f"pandas {table}", lambda table=table: read_with_pandas(folder, table), rows)  # type: ignore[misc]
+    timed("completed", lambda: reading.completed(root, SWEEP), runs)
     try:
         import duckdb  # noqa: F401
     except ImportError:
         pass
     else:
         if "://" not in root:
-            take("duckdb", lambda: duck(folder), runs * ROUNDS)
+            timed("duckdb", lambda: read_with_duckdb(folder), runs * ROUNDS)
     system, path = files.locate(folder)
-    there = system.get_file_info(fs.FileSelector(path, recursive=True))
-    whole = [info for info in there if info.is_file]
-    found["files per table"] = max(
-        sum(info.path.startswith(f"{path}/{table}/") for info in whole) for table in schemas.SCHEMAS
+    entries = system.get_file_info(fs.FileSelector(path, recursive=True))
+    stored = [info for info in entries if info.is_file]
+    stats["files per table"] = max(
+        sum(info.path.startswith(f"{path}/{table}/") for info in stored)
+        for table in schemas.SCHEMAS
     )
-    found["MB"] = sum(info.size for info in whole) / 1e6
-    return found
+    stats["MB"] = sum(info.size for info in stored) / 1e6
+    return stats
 
 
 @contextmanager
 def s3() -> Iterator[str]:
-    """Run an S3 on this machine; yield the URI of a folder in it."""
+    """Start a local S3 server and yield the URI of a folder on it."""
     import boto3
 
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    words = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
+    command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
     quiet = subprocess.DEVNULL
-    server = subprocess.Popen(words, stdout=quiet, stderr=quiet)
+    server = subprocess.Popen(command, stdout=quiet, stderr=quiet)
     key = {"AWS_ACCESS_KEY_ID": "any", "AWS_SECRET_ACCESS_KEY": "any"}
     os.environ.update(key, AWS_EC2_METADATA_DISABLED="true", AWS_DEFAULT_REGION="us-east-1")
     url = f"http://127.0.0.1:{port}"
@@ -149,10 +148,10 @@ def s3() -> Iterator[str]:
 
 @click.command(help=__doc__)
 @click.option("--runs", multiple=True, type=click.IntRange(1), default=(300, 3000, 10_000))
-@click.option("--s3", "remote", type=click.Choice(["written", "copied"]), help="Use an S3.")
+@click.option("--s3", "remote", type=click.Choice(["written", "copied"]), help="Use local S3.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON lines.")
 def main(runs: tuple[int, ...], remote: str | None, as_json: bool) -> None:
-    """Measure every number of runs in a folder of its own."""
+    """Measure each run count in a temporary folder."""
     results: dict[str, dict[str, float]] = {}
     for count in runs:
         with tempfile.TemporaryDirectory(prefix="fedscale-records-") as folder:
@@ -167,7 +166,7 @@ def main(runs: tuple[int, ...], remote: str | None, as_json: bool) -> None:
         return
     table = Table("seconds", *results)
     for name in list(next(iter(results.values())))[1:]:
-        table.add_row(name, *(f"{found.get(name, math.nan):,.3g}" for found in results.values()))
+        table.add_row(name, *(f"{stats.get(name, math.nan):,.3g}" for stats in results.values()))
     Console(width=None if sys.stdout.isatty() else 150).print(table)
 
 

@@ -1,10 +1,9 @@
-"""Seconds until a user sees something: the first round of a run, the first result of a sweep.
+"""Measure start-up time: the seconds until D-FROST's first round or a sweep's results.
 
 Command: python benchmarks/start.py [--against FOLDER] [--times N]
 
-Every measurement is a fresh process, timed from its start to the line on its output. `--against`
-names another checkout of this project; both are then measured in turns. The last row is the cost
-of one more trial: a sweep of 41 runs of one round on 10 images beside one of a single run, per run.
+Each measurement starts a new process. `--against` interleaves another checkout. The last row is the
+overhead per trial, from the difference between sweeps of 41 tiny runs and of one.
 """
 
 from __future__ import annotations
@@ -23,63 +22,74 @@ from rich.console import Console
 from rich.table import Table
 
 ROOT = Path(__file__).resolve().parent.parent
-FEW = "data.test_size=10"
-"""Scoring a network that has just begun takes longer than all else; users choose how much of it."""
-TINY = ["rounds=1", "eval_every=1", "data.clients=4", "graph.name=ring", "data.train_size=10", FEW]
-MORE = 40
+SMALL_TEST = "data.test_size=10"
+"""A small test set, so that evaluation does not dominate the start-up time."""
+TINY = [
+    "rounds=1",
+    "eval_every=1",
+    "data.clients=4",
+    "graph.name=ring",
+    "data.train_size=10",
+    SMALL_TEST,
+]
+EXTRA_RUNS = 40
 
 
-def until(tree: Path, words: Sequence[str], mark: str) -> float:
-    """Run `fedscale` of a checkout; return the seconds until a line has the mark.
-
-    Raises:
-        SystemExit: it ended without such a line.
-    """
+def time_until(checkout: Path, arguments: Sequence[str], marker: str) -> float:
+    """Run a checkout's CLI and return the seconds until it prints `marker`, or exit."""
     code = "from fedscale.cli import main; main()"
-    # As for most users, compiled code is kept from the first run on.
+    # Allow bytecode caching, as in a normal installation.
     environment = {k: v for k, v in os.environ.items() if k != "PYTHONDONTWRITEBYTECODE"}
     began = time.perf_counter()
     process = subprocess.Popen(
-        [sys.executable, "-c", code, *words],
-        cwd=tree,  # where `python -c` looks first
-        env=environment | {"PYTHONPATH": str(tree), "PYTHONUNBUFFERED": "1"},
+        [sys.executable, "-c", code, *arguments],
+        cwd=checkout,  # where `python -c` looks first
+        env=environment | {"PYTHONPATH": str(checkout), "PYTHONUNBUFFERED": "1"},
         stdout=subprocess.PIPE,
         text=True,
     )
     assert process.stdout is not None
     for line in process.stdout:
-        if mark in line:
+        if marker in line:
             seconds = time.perf_counter() - began
             process.communicate()
             return seconds
-    raise SystemExit(f"fedscale {' '.join(words)}: ended without {mark!r}")
+    raise SystemExit(f"fedscale {' '.join(arguments)}: ended without {marker!r}")
 
 
-def first_round(tree: Path, workers: int, *more: str, method: str = "dfrost") -> float:
+def first_round(checkout: Path, workers: int, *settings: str, method: str = "dfrost") -> float:
     """Return the seconds to the end of the first round of a method at the offline scale."""
-    words = ["run", method, "rounds=1", "eval_every=1", f"workers={workers}", *more]
-    return until(tree, [*words, "--address", "local"], "round ")
+    arguments = ["run", method, "rounds=1", "eval_every=1", f"workers={workers}", *settings]
+    return time_until(checkout, [*arguments, "--address", "local"], "round ")
 
 
-def sweep(tree: Path, runs: int, workers: int = 0) -> float:
-    """Return the seconds to the end of a sweep of so many tiny runs."""
+def sweep(checkout: Path, runs: int, workers: int = 0) -> float:
+    """Return the duration of a sweep of tiny runs in seconds."""
     with tempfile.TemporaryDirectory(prefix="fedscale-start-") as folder:
-        words = ["sweep", "davg_adam_pt", *TINY, "--seeds", ",".join(map(str, range(runs)))]
-        words += ["--workers", str(workers), "--address", "local", "--results", folder]
-        return until(tree, words, "records: ")
+        arguments = ["sweep", "davg_adam_pt", *TINY, "--seeds", ",".join(map(str, range(runs)))]
+        arguments += ["--workers", str(workers), "--address", "local", "--results", folder]
+        return time_until(checkout, arguments, ": Parquet)")
 
 
 MEASURES: dict[str, Callable[[Path], float]] = {
-    "a run's first round, in its own process (workers=0)": lambda tree: first_round(tree, 0, FEW),
-    "a run's first round, on Ray (workers=2)": lambda tree: first_round(tree, 2, FEW),
-    "the same of a small CNN, by FedAvg (workers=0)": lambda tree: first_round(
-        tree, 0, FEW, method="fedavg"
+    "D-FROST's first round, in-process (workers=0)": lambda checkout: first_round(
+        checkout, 0, SMALL_TEST
     ),
-    "by FedAvg on Ray (workers=2)": lambda tree: first_round(tree, 2, FEW, method="fedavg"),
-    "in its own process, scored on all images": lambda tree: first_round(tree, 0),
-    "on Ray, scored on all images": lambda tree: first_round(tree, 2),
-    "a sweep of one tiny run, to its table": lambda tree: sweep(tree, 1),
-    "one more trial": lambda tree: (sweep(tree, 1 + MORE) - sweep(tree, 1)) / MORE,
+    "D-FROST's first round, on Ray (workers=2)": lambda checkout: first_round(
+        checkout, 2, SMALL_TEST
+    ),
+    "FedAvg's first round, in-process (workers=0)": lambda checkout: first_round(
+        checkout, 0, SMALL_TEST, method="fedavg"
+    ),
+    "FedAvg's first round, on Ray (workers=2)": lambda checkout: first_round(
+        checkout, 2, SMALL_TEST, method="fedavg"
+    ),
+    "in-process, evaluated on all images": lambda checkout: first_round(checkout, 0),
+    "on Ray, evaluated on all images": lambda checkout: first_round(checkout, 2),
+    "a sweep of one tiny run, to its table": lambda checkout: sweep(checkout, 1),
+    "one more trial": lambda checkout: (
+        (sweep(checkout, 1 + EXTRA_RUNS) - sweep(checkout, 1)) / EXTRA_RUNS
+    ),
 }
 
 
@@ -88,14 +98,14 @@ MEASURES: dict[str, Callable[[Path], float]] = {
 @click.option("--times", default=3, show_default=True, help="Measurements of each kind.")
 def main(against: Path | None, times: int) -> None:
     """Print the medians, and their ratio to the other checkout's."""
-    trees = [ROOT] if against is None else [ROOT, against.resolve()]
+    checkouts = [ROOT] if against is None else [ROOT, against.resolve()]
     table = Table("median seconds", "here", *(["there", "ratio"] if against else []))
     for name, measure in MEASURES.items():
-        found: dict[Path, list[float]] = {tree: [] for tree in trees}
+        timings: dict[Path, list[float]] = {checkout: [] for checkout in checkouts}
         for turn in range(times):
-            for tree in trees if turn % 2 else reversed(trees):
-                found[tree].append(measure(tree))
-        medians = [statistics.median(found[tree]) for tree in trees]
+            for checkout in checkouts if turn % 2 else reversed(checkouts):
+                timings[checkout].append(measure(checkout))
+        medians = [statistics.median(timings[checkout]) for checkout in checkouts]
         ratio = [f"{medians[0] / medians[1]:.2f}"] if against else []
         table.add_row(name, *(f"{seconds:.2f}" for seconds in medians), *ratio)
     Console().print(table)

@@ -1,4 +1,4 @@
-"""What the benchmarks of training steps share: a problem, the plain loop, the cohort, measures."""
+"""Shared inputs, baselines and timers for the training-step benchmarks."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ from fedscale.models.sizes import BackboneSpec
 from fedscale.payload import Payload
 
 Step = Callable[[], object]
-RATE = 1e-3
+LEARNING_RATE = 1e-3
 
 
 @dataclass(frozen=True)
 class Problem:
-    """Clients' batches one after the other: images uint8 (C·b, H, W, 3), labels (C·b,)."""
+    """A model and concatenated client batches: uint8 images (C·b, H, W, 3), labels (C·b,)."""
 
     module: Any
     spec: BackboneSpec
@@ -47,7 +47,7 @@ class Problem:
     batch: int
 
     def only(self, clients: list[int]) -> Problem:
-        """Return the problem of some of the clients."""
+        """Return the problem restricted to the given clients."""
         rows = np.concatenate([np.arange(self.batch) + c * self.batch for c in clients])
         return replace(
             self,
@@ -66,14 +66,14 @@ def problem(
     weights: str = "random",
     side: int = 0,
 ) -> Problem:
-    """Random images, labels and heads; prompts as a run starts them; side: of the images."""
+    """Build a problem with random images of size `side`, random labels and random heads."""
     rng = np.random.default_rng(0)
-    published = {"train": "prompts", "image_size": side} if ":" in name else {}
-    part = find(Backbone, name)(weights=weights, **published)
-    spec = part.spec
+    options = {"train": "prompts", "image_size": side} if ":" in name else {}
+    backbone = find(Backbone, name)(weights=weights, **options)
+    spec = backbone.spec
     side = spec.image_size
     images = rng.integers(0, 256, (clients * batch, side, side, 3), dtype=np.uint8)
-    module = part.module()
+    module = backbone.module()
     payload = PromptLearner(FastPrompted(module, spec)).initial(
         range(clients),
         count=prompts,
@@ -93,14 +93,14 @@ def problem(
 def features(module: Any, x: Tensor, prompts: Tensor) -> Tensor:
     """Return CLS (B, d), float32 or float64, of tokens x (B, T, d) with prompts (B, n, d)."""
     x = torch.cat([x[:, :1], prompts.to(x.dtype), x[:, 1:]], 1)
-    found: Tensor = module.norm(module.blocks(x))[:, 0]
-    return found.to(torch.promote_types(x.dtype, torch.float32))
+    cls: Tensor = module.norm(module.blocks(x))[:, 0]
+    return cls.to(torch.promote_types(x.dtype, torch.float32))
 
 
 class PlainLoop:
-    """One client at a time, as one would write it first.
+    """The baseline, which trains one client at a time.
 
-    dtype is that of the frozen network; prompts and heads are float32, or float64 with it.
+    `dtype` applies to the frozen model; prompts and heads use at least float32.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class PlainLoop:
             }
             for c in range(len(setting.payload["prompts"]))
         ]
-        self.optimizers = [torch.optim.Adam(c.values(), lr=RATE) for c in self.clients]
+        self.optimizers = [torch.optim.Adam(c.values(), lr=LEARNING_RATE) for c in self.clients]
 
     def embed(self, rows: slice) -> Tensor:
         """Return the tokens of some images."""
@@ -136,19 +136,19 @@ class PlainLoop:
     def loss(self, client: int) -> Tensor:
         """Mean cross-entropy of a client's batch."""
         rows = slice(client * self.batch, (client + 1) * self.batch)
-        own = self.clients[client]
-        prompts = own["prompts"].expand(self.batch, -1, -1)
-        found = features(self.vit, self.embed(rows), prompts)
-        logits = F.linear(found, own["head.weight"], own["head.bias"])
+        params = self.clients[client]
+        prompts = params["prompts"].expand(self.batch, -1, -1)
+        cls = features(self.vit, self.embed(rows), prompts)
+        logits = F.linear(cls, params["head.weight"], params["head.bias"])
         return F.cross_entropy(logits, self.labels[rows])
 
     def gradients(self) -> Payload:
         """Gradients of all clients, stacked like the payload."""
-        found = [
-            torch.autograd.grad(self.loss(c), list(own.values()))
-            for c, own in enumerate(self.clients)
+        grads = [
+            torch.autograd.grad(self.loss(c), list(params.values()))
+            for c, params in enumerate(self.clients)
         ]
-        stacked = (torch.stack(each) for each in zip(*found, strict=True))
+        stacked = (torch.stack(each) for each in zip(*grads, strict=True))
         return Payload(zip(self.clients[0], stacked, strict=True))
 
     def step(self) -> None:
@@ -160,7 +160,7 @@ class PlainLoop:
 
 
 class Cohort:
-    """All clients as one batch."""
+    """fedscale's step, which trains all clients as one batch."""
 
     def __init__(
         self,
@@ -170,7 +170,7 @@ class Cohort:
         device: str = "cpu",
         general: bool = False,
     ) -> None:
-        """General: the way of transformers whose blocks the fast one does not know."""
+        """Prepare the inputs; `general` selects the generic transformer implementation."""
         module = copy.deepcopy(setting.module)
         kind = SlowPrompted if general else FastPrompted
         model: Any = kind(module, setting.spec, precision=precision, device=device)
@@ -178,13 +178,13 @@ class Cohort:
         tokens = model.tokens(setting.images)
         self.tokens = model.project(tokens) if device == "cpu" else tokens
         self.labels, self.chunk = setting.labels.to(device), chunk
-        held = {name: v.to(device, copy=True) for name, v in setting.payload.items()}
-        self.payload = Payload(held)
+        copies = {name: v.to(device, copy=True) for name, v in setting.payload.items()}
+        self.payload = Payload(copies)
         self.counts = [setting.batch] * len(self.payload["prompts"])
         self.rows = torch.arange(len(self.labels), device=device)
         self.rule = Adam()
-        self.moments, self.taken = self.rule.init(self.payload), 0
-        self.rates = dict.fromkeys(self.payload, RATE)
+        self.moments, self.step_count = self.rule.init(self.payload), 0
+        self.rates = dict.fromkeys(self.payload, LEARNING_RATE)
 
     def gradients(self) -> Payload:
         """Gradients of all clients."""
@@ -198,20 +198,22 @@ class Cohort:
 
     def step(self) -> None:
         """One Adam step of every client."""
-        self.taken += 1
+        self.step_count += 1
         grads = self.gradients()
-        self.rule.update(self.payload, grads, self.moments, self.rates, self.taken)
+        self.rule.update(self.payload, grads, self.moments, self.rates, self.step_count)
 
     def evaluate(self) -> object:
-        """Score every client on all images."""
+        """Evaluate every client on all images."""
         return self.learner.evaluate(self.payload, self.tokens, self.labels, chunk=self.chunk)
 
 
-def relative_error(found: Payload, right: Payload) -> float:
+def relative_error(actual: Payload, expected: Payload) -> float:
     """Largest relative error, in norm, over clients and tensors."""
     errors = [
-        ((found[k] - right[k]).flatten(1).norm(dim=1) / right[k].flatten(1).norm(dim=1)).max()
-        for k in right
+        (
+            (actual[k] - expected[k]).flatten(1).norm(dim=1) / expected[k].flatten(1).norm(dim=1)
+        ).max()
+        for k in expected
     ]
     return float(torch.stack(errors).max())
 
@@ -220,7 +222,7 @@ def flops(run: Step) -> float:
     """FLOPs of the matrix products and convolutions that `run` executes."""
 
     def linear(x: Any, weight: Any, *_: Any, out_shape: Any = None, **__: Any) -> int:
-        # The weight is packed: its shape says nothing, those of input and output do.
+        # The weight is packed, so its dimensions come from the input and output.
         rows = int(np.prod(out_shape[:-1]))
         return 2 * rows * int(x[-1]) * int(out_shape[-1])
 
@@ -231,39 +233,38 @@ def flops(run: Step) -> float:
 
 
 def fastest_product(dtype: torch.dtype) -> tuple[Step, float]:
-    """Return the fastest of several large products, oneDNN's and the default ones, and its FLOPs.
+    """Return the fastest of several large matrix products, and its FLOPs.
 
-    The peak of a processor that others use, too, changes from second to second: so the product
-    takes turns with what is compared to it.
+    A shared CPU's peak speed varies, so callers interleave this product with their measurements.
     """
-    found: list[tuple[float, Step, float]] = []
+    candidates: list[tuple[float, Step, float]] = []
     for m, k, n in ((2048, 2048, 2048), (8192, 768, 192), (4096, 1024, 1024)):
         x, w = torch.randn(m, k).to(dtype), torch.randn(n, k).to(dtype)
-        ways: list[Step] = [partial(F.linear, x, w)]
+        variants: list[Step] = [partial(F.linear, x, w)]
         if torch.backends.mkldnn.is_available():
             packed = torch.ops.mkldnn._reorder_linear_weight(w, None)
             product = torch.ops.mkldnn._linear_pointwise
-            ways.append(partial(product, x, packed, None, "none", [], ""))
-        for way in ways:
-            (times,) = interleaved({"": way}, 5).values()
-            found.append((2 * m * k * n / min(times), way, 2 * m * k * n))
-    return max(found, key=lambda each: each[0])[1:]
+            variants.append(partial(product, x, packed, None, "none", [], ""))
+        for call in variants:
+            (times,) = interleaved({"": call}, 5).values()
+            candidates.append((2 * m * k * n / min(times), call, 2 * m * k * n))
+    return max(candidates, key=lambda each: each[0])[1:]
 
 
-def interleaved(ways: dict[str, Step], repeats: int) -> dict[str, list[float]]:
-    """Wall seconds of each call, the ways taking turns, after two turns to warm up."""
-    seconds: dict[str, list[float]] = {name: [] for name in ways}
+def interleaved(variants: dict[str, Step], repeats: int) -> dict[str, list[float]]:
+    """Call the variants in rotation and return their wall times, after two warm-up calls."""
+    seconds: dict[str, list[float]] = {name: [] for name in variants}
     for turn in range(repeats + 2):
-        for name, way in ways.items():
-            begun = time.perf_counter()
-            way()
+        for name, call in variants.items():
+            start = time.perf_counter()
+            call()
             if turn > 1:
-                seconds[name].append(time.perf_counter() - begun)
+                seconds[name].append(time.perf_counter() - start)
     return seconds
 
 
 def describe_machine(console: Console, threads: int, kept: bool) -> None:
-    """Print what the numbers depend on."""
+    """Print the hardware, library versions, thread count and load."""
     cpu = Path("/proc/cpuinfo")
     lines = cpu.read_text().splitlines() if cpu.exists() else []
     facts = {key.strip(): value.strip() for key, _, value in (x.partition(":") for x in lines)}

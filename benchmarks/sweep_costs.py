@@ -1,9 +1,9 @@
-"""What a sweep costs beside the steps of its runs: one row per cause.
+"""Break down a sweep's time into training, evaluation and overhead.
 
 Command: python benchmarks/sweep_costs.py [METHOD] [KEY=VALUE...] [--runs N]
 
-A sweep of N seeds in a fresh process, from the command to its table and figure. The seconds of all
-processors together are split by what the records say of each run.
+A sweep of N seeds runs in a new process. Its core-seconds are attributed using the recorded
+timings.
 """
 
 from __future__ import annotations
@@ -27,30 +27,27 @@ ROOT = Path(__file__).resolve().parent.parent
 
 
 def causes(runs: pd.DataFrame, rounds: pd.DataFrame, began: float, ended: float) -> pd.Series:
-    """Return cause → seconds of all processors.
+    """Return the core-seconds spent on each activity, assuming one core per run.
 
-    Args:
-        runs: of the sweep, one row each, with one processor for each run.
-        rounds: of these runs.
-        began, ended: of the whole command, seconds since 1970.
+    `began` and `ended` are the Unix timestamps of the whole command.
     """
     cores = sessions.cpu_count()
     starts = pd.to_datetime(runs["start"], utc=True).map(datetime.timestamp)
     ends = (starts + runs["seconds"]).sort_values()
     first, last = starts.min(), ends.max()
     idle = (last - ends.tail(cores)).sum()
-    inside = rounds[["train_seconds", "merge_seconds", "measure_seconds"]].sum()
-    found = {
-        "training": inside["train_seconds"],
-        "merging": inside["merge_seconds"],
-        "scoring": inside["measure_seconds"],
-        "the rest of the runs: data, network, records, state": runs["seconds"].sum() - inside.sum(),
+    recorded = rounds[["train_seconds", "merge_seconds", "measure_seconds"]].sum()
+    costs = {
+        "training": recorded["train_seconds"],
+        "aggregation": recorded["merge_seconds"],
+        "evaluation": recorded["measure_seconds"],
+        "loading, results and checkpoints": runs["seconds"].sum() - recorded.sum(),
         "between the runs": cores * (last - first) - runs["seconds"].sum() - idle,
-        "a processor is done before the other": idle,
+        "idle cores at the end": idle,
         "before the first run": cores * (first - began),
         "after the last run: table, figure": cores * (ended - last),
     }
-    return pd.Series(found)
+    return pd.Series(costs)
 
 
 @click.command(help=__doc__)
@@ -59,18 +56,18 @@ def causes(runs: pd.DataFrame, rounds: pd.DataFrame, began: float, ended: float)
 def main(words: tuple[str, ...], count: int) -> None:
     """Run the sweep and print the table."""
     with tempfile.TemporaryDirectory(prefix="fedscale-costs-") as folder:
-        asked = words or ("dfrost", "rounds=8")
+        arguments = words or ("dfrost", "rounds=8")
         code = "from fedscale.cli import main; main()"
-        command = [sys.executable, "-c", code, "sweep", *asked, "--seeds", f"0-{count - 1}"]
+        command = [sys.executable, "-c", code, "sweep", *arguments, "--seeds", f"0-{count - 1}"]
         began = time.time()
         subprocess.run([*command, "--name", "costs", "--results", folder], cwd=ROOT, check=True)
         ended = time.time()
         runs = fs.load(f"{folder}/costs", "runs")
-        found = causes(runs, fs.load(f"{folder}/costs"), began, ended)
+        costs = causes(runs, fs.load(f"{folder}/costs"), began, ended)
     title = f"{len(runs)} runs of {runs['seconds'].median():.1f} s in {ended - began:.0f} s"
-    table = Table("", "seconds of a run", "share", title=title)
-    for cause, seconds in found.items():
-        table.add_row(str(cause), f"{seconds / len(runs):.2f}", f"{seconds / found.sum():.1%}")
+    table = Table("", "seconds per run", "share", title=title)
+    for cause, seconds in costs.items():
+        table.add_row(str(cause), f"{seconds / len(runs):.2f}", f"{seconds / costs.sum():.1%}")
     Console().print(table)
 
 

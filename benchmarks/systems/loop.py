@@ -1,32 +1,32 @@
-"""A plain PyTorch loop over clients, in two processes. loop.py WORK RESULT"""
+"""Run the workload as a plain PyTorch loop in two processes. Usage: loop.py WORKLOAD RESULT"""
 
 import sys
 import time
 from multiprocessing import get_context
 
-import work
+import workload
 
 PROCESSES = 2
 
 
-def trained(path, state, round, clients):
+def train_clients(path, state, round, clients):
     """Return the sum of the clients' weights after a round."""
-    found = work.load(path)
-    each = [found.train(state, round, client) for client in clients]
-    return {name: sum(own[name] for own in each) for name in state}
+    work = workload.load(path)
+    updates = [work.train(state, round, client) for client in clients]
+    return {name: sum(update[name] for update in updates) for name in state}
 
 
 def main(path, result):
     """Run all rounds."""
-    given, ends = work.load(path), []
-    state = given.first
-    shares = [range(start, given.clients, PROCESSES) for start in range(PROCESSES)]
+    work, ends = workload.load(path), []
+    state = work.first
+    groups = [range(start, work.clients, PROCESSES) for start in range(PROCESSES)]
     with get_context("spawn").Pool(PROCESSES) as pool:
-        for round in range(given.rounds):
-            sums = pool.starmap(trained, [(path, state, round, own) for own in shares], 1)
-            state = {name: sum(part[name] for part in sums) / given.clients for name in state}
+        for round in range(work.rounds):
+            sums = pool.starmap(train_clients, [(path, state, round, group) for group in groups], 1)
+            state = {name: sum(part[name] for part in sums) / work.clients for name in state}
             ends.append(time.perf_counter())
-    work.save(result, ends, state)
+    workload.save(result, ends, state)
 
 
 if __name__ == "__main__":

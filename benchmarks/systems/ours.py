@@ -1,4 +1,4 @@
-"""This package, with its two workers. ours.py WORK RESULT"""
+"""Run the workload in fedscale with two workers. Usage: ours.py WORKLOAD RESULT"""
 
 import sys
 import time
@@ -10,9 +10,9 @@ from fedscale.config import from_json
 
 
 def main(path, result):
-    """Run all rounds; each is measured on a few images and committed, as in every run."""
-    with np.load(path) as found:
-        run, ends = from_json(str(found["run"])), []
+    """Run all rounds, evaluating a few images after each."""
+    with np.load(path) as saved:
+        run, ends = from_json(str(saved["run"])), []
     done = fs.run(run, address="local", on_measure=lambda _: ends.append(time.perf_counter()))
     np.savez(result, ends=ends, **{name: value[0] for name, value in done.payload.items()})
 

@@ -1,4 +1,4 @@
-"""pfl-research's simulation, started by torchrun in two processes. pfl_research.py WORK RESULT"""
+"""Run the workload in pfl-research under torchrun. Usage: pfl_research.py WORKLOAD RESULT"""
 
 import os
 import sys
@@ -6,7 +6,7 @@ import time
 
 import torch
 import torch.nn.functional as F
-import work
+import workload
 from pfl.aggregate.simulate import SimulatedBackend
 from pfl.aggregate.weighting import WeightByUser
 from pfl.algorithm.base import NNAlgorithmParams
@@ -20,8 +20,8 @@ from pfl.metrics import Metrics, Weighted
 from pfl.model.pytorch import PyTorchModel
 
 
-class Net(work.Net):
-    """The network with the methods that pfl calls."""
+class Net(workload.Net):
+    """The model with the methods that pfl requires."""
 
     def loss(self, x, y, eval=False):
         """Return the mean cross-entropy."""
@@ -33,47 +33,47 @@ class Net(work.Net):
         return {"loss": Weighted(self.loss(x, y).item() * len(y), len(y))}
 
 
-class Ends(TrainingProcessCallback):
-    """Notes when each round ended; their number is that of the next one."""
+class RoundTimer(TrainingProcessCallback):
+    """A callback that records when each round ends."""
 
     def __init__(self):
         self.times = []
 
     def after_central_iteration(self, aggregate_metrics, model, *, central_iteration):
-        """Note a round."""
+        """Record the time and continue training."""
         self.times.append(time.perf_counter())
         return False, Metrics()
 
 
 def main(path, result):
     """Run all rounds."""
-    given, ends, net = work.load(path), Ends(), Net()
-    net.load_state_dict({name: torch.from_numpy(v) for name, v in given.first.items()})
+    work, timer, net = workload.load(path), RoundTimer(), Net()
+    net.load_state_dict({name: torch.from_numpy(v) for name, v in work.first.items()})
     model = PyTorchModel(net, torch.optim.SGD, torch.optim.SGD(net.parameters(), lr=1.0))
 
     def user(client):
-        return PyTorchTensorDataset(given.data(len(ends.times), client), user_id=str(client))
+        return PyTorchTensorDataset(work.data(len(timer.times), client), user_id=str(client))
 
-    data = FederatedDataset(user, get_user_sampler("minimize_reuse", range(given.clients)))
+    data = FederatedDataset(user, get_user_sampler("minimize_reuse", range(work.clients)))
     FederatedAveraging().run(
         algorithm_params=NNAlgorithmParams(
-            central_num_iterations=given.rounds,
+            central_num_iterations=work.rounds,
             evaluation_frequency=10**6,
-            train_cohort_size=given.clients,
+            train_cohort_size=work.clients,
             val_cohort_size=0,
         ),
         backend=SimulatedBackend(data, data, postprocessors=[WeightByUser()]),
         model=model,
         model_train_params=NNTrainHyperParams(
-            local_num_epochs=1, local_learning_rate=given.lr, local_batch_size=given.batch
+            local_num_epochs=1, local_learning_rate=work.lr, local_batch_size=work.batch
         ),
-        model_eval_params=NNEvalHyperParams(local_batch_size=given.order.shape[2]),
-        callbacks=[ends],
+        model_eval_params=NNEvalHyperParams(local_batch_size=work.order.shape[2]),
+        callbacks=[timer],
         send_metrics_to_platform=False,
     )
     if int(os.environ.get("RANK", 0)) == 0:
-        work.save(result, ends.times, work.arrays(net))
-    if torch.distributed.is_initialized():  # left open, it may abort at the exit
+        workload.save(result, timer.times, workload.arrays(net))
+    if torch.distributed.is_initialized():  # An open process group can abort at exit.
         torch.distributed.barrier()
         torch.distributed.destroy_process_group()
 

@@ -26,14 +26,14 @@ def gpu(monkeypatch):
 
 
 def assert_section_passes(gpu, name):
-    rows = list(gpu.PARTS[name][1](True))
-    assert gpu.told(Console(), name, rows) == 0
+    rows = list(gpu.SECTIONS[name][1](True))
+    assert gpu.print_section(Console(), name, rows) == 0
     assert len(rows) > 1 or name == "workers"
 
 
-@pytest.mark.parametrize("network", ["nano", "dinov2_56", "distilgpt2"])
-def test_gpu_benchmark_times_training_steps(gpu, network):
-    assert_section_passes(gpu, network)
+@pytest.mark.parametrize("model", ["nano", "dinov2_56", "distilgpt2"])
+def test_gpu_benchmark_times_training_steps(gpu, model):
+    assert_section_passes(gpu, model)
 
 
 @pytest.mark.slow
@@ -44,10 +44,13 @@ def test_gpu_benchmark_times_workers_and_sweeps(gpu):
 
 
 def test_wrong_gradients_and_timeouts_are_reported(gpu, capsys):
-    passing = {"way": "loop", "error": 0.01, "allowed": 0.05}
+    passing = {"variant": "loop", "error": 0.01, "allowed": 0.05}
     for error in (0.06, float("nan")):
-        assert gpu.told(Console(width=200), "nano", [passing, passing | {"error": error}]) == 1
-        assert "WRONG nano, loop: gradients differ from float64 by" in capsys.readouterr().out
-    rows = gpu.supervised("nano", True, 0.1)
-    assert gpu.told(Console(width=200), "nano", rows) == 2
+        assert (
+            gpu.print_section(Console(width=200), "nano", [passing, passing | {"error": error}])
+            == 1
+        )
+        assert "WRONG nano, loop: gradient error against float64 is" in capsys.readouterr().out
+    rows = gpu.run_section("nano", True, 0.1)
+    assert gpu.print_section(Console(width=200), "nano", rows) == 2
     assert "FAILED nano, nano: took longer than" in capsys.readouterr().out

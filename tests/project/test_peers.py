@@ -23,7 +23,7 @@ def test_a_plain_loop_trains_the_same_model_as_fedscale(peers, tmp_path):
     """Training is short, so that rounding differences cannot flip a ReLU and grow."""
     small = {"data.name": "fashion", "data.train_size": 200, "data.test_size": 10, "workers": 0}
     run = peers.configuration(4, 2).replace(small)
-    peers.hand_over(run, tmp_path / "work.npz")
+    peers.save_workload(run, tmp_path / "work.npz")
     loop = peers.measure(peers.SYSTEMS["loop"], Path(sys.executable), tmp_path / "work.npz")
     result = fs.run(run)
     assert len(loop.seconds) == 1 and loop.state.keys() == result.payload.keys()

@@ -1,9 +1,8 @@
-"""Networks of a user's own: clients computed in one pass against a plain loop over them.
+"""Time the gradients of custom models with torch.func.vmap and with a loop over clients.
 
-Command: python benchmarks/own_networks.py
+Command: python benchmarks/custom_models.py
 
-Both ways compute the gradients of the same batches with `whole.stacked`, which passes through
-torch.func.vmap or calls one client after the other. They take turns; the median counts.
+Both variants process the same batches. They are interleaved, and the median time is reported.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from fedscale.engine.problems import load_problem
 
 
 def cnn(num_classes: int) -> nn.Module:
-    """The package's CNN with channels 8-16."""
+    """Return a CNN with 8 and 16 channels."""
     return nn.Sequential(
         *(nn.Conv2d(1, 8, 3, padding=1), nn.MaxPool2d(2), nn.ReLU()),
         *(nn.Conv2d(8, 16, 3, padding=1), nn.MaxPool2d(2), nn.ReLU()),
@@ -32,12 +31,12 @@ def cnn(num_classes: int) -> nn.Module:
 
 
 def mlp(num_classes: int) -> nn.Module:
-    """Two layers."""
+    """Return a two-layer MLP."""
     return nn.Sequential(nn.Flatten(), nn.Linear(784, 32), nn.ReLU(), nn.Linear(32, num_classes))
 
 
-def normed(num_classes: int) -> nn.Module:
-    """A small network with batch norm and dropout."""
+def batch_norm_cnn(num_classes: int) -> nn.Module:
+    """Return a small CNN with batch normalization and dropout."""
     return nn.Sequential(
         *(nn.Conv2d(1, 8, 3, padding=1), nn.BatchNorm2d(8), nn.MaxPool2d(4), nn.ReLU()),
         *(nn.Flatten(), nn.Dropout(0.2), nn.Linear(392, num_classes)),
@@ -62,22 +61,22 @@ def main(clients: int, batch: int, steps: int, threads: int) -> None:
     """Print milliseconds per step of all clients, and the ratio."""
     torch.set_num_threads(threads)
     device = "cuda" if torch.cuda.is_available() else "cpu"
-    table = Table("network", "one by one, ms", "together, ms", "ratio", box=None)
-    for make in (mlp, cnn, normed):
+    table = Table("model", "loop, ms", "vmap, ms", "ratio", box=None)
+    for make in (mlp, cnn, batch_norm_cnn):
         run = fs.preset("fedavg", backbone=make, **{"data.train_size": clients * batch})
         problem = load_problem(run)
         model = run.backbone.learner(run, problem, "float32", device)
         payload = model.initial(range(clients), init="shared")
         inputs = model.inputs(problem.dataset.train.images[0])
         labels = torch.tensor(problem.dataset.train.labels, device=device)
-        taken: dict[bool, list[float]] = {True: [], False: []}
+        timings: dict[bool, list[float]] = {True: [], False: []}
         for _ in range(steps + 2):
-            for alone, found in taken.items():
-                model.one_by_one = alone
-                found.append(
+            for sequential, times in timings.items():
+                model.one_by_one = sequential
+                times.append(
                     seconds(lambda: model.gradients(payload, inputs, labels, [batch] * clients))  # noqa: B023
                 )
-        slow, fast = (1000 * statistics.median(found[2:]) for found in taken.values())
+        slow, fast = (1000 * statistics.median(times[2:]) for times in timings.values())
         table.add_row(make.__name__, f"{slow:.1f}", f"{fast:.1f}", f"{slow / fast:.2f}")
     console = Console()
     console.print(f"{clients} clients, batches of {batch}, {device}, {threads} thread(s)")

@@ -1,11 +1,9 @@
-"""What prompts add to a head on published transformers: one client with all data.
+"""Compare prompt tuning with a linear probe on pretrained transformers, trained centrally.
 
-    python benchmarks/published.py
-    python benchmarks/published.py --model hf:facebook/dinov2-small --side 56 --data cifar10
+Command: python benchmarks/pretrained.py [--model NAME] [--side PIXELS] [--data NAME]
 
-A row is a model, a size of pictures and a dataset: the test accuracy of a head alone (logistic
-regression) and of prompts with a head, and the processor's seconds for a picture in a step of
-training and when it is looked at. Weights and CIFAR-10 are downloaded.
+Each row gives both test accuracies and the CPU seconds per image for training and inference. The
+weights and CIFAR-10 are downloaded.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ TEST, EPOCHS, PROMPTS = 300, 5, 10
 
 
 def model(name: str, side: int) -> FastPrompted:
-    """Return a frozen published transformer for pictures of this size."""
+    """Return a frozen pretrained transformer for the given image size."""
     run = preset("local", **{"backbone.name": name, "backbone.image_size": side})
     weights = run.backbone.arrays()
     return FastPrompted(run.backbone.module(weights), run.backbone.spec)
@@ -39,46 +37,46 @@ def model(name: str, side: int) -> FastPrompted:
 
 @torch.no_grad()
 def features(frozen: FastPrompted, images: np.ndarray) -> np.ndarray:
-    """Return what a head alone reads, (N, d)."""
+    """Return the features without prompts, with shape (images, width)."""
     parts = np.split(images, range(50, len(images), 50))
     return np.concatenate([frozen.features(frozen.tokens(part)).numpy() for part in parts])
 
 
-def row(name: str, side: int, dataset: str, train: int, begin: str) -> str:
-    """Measure a model at a size on a dataset; return its line."""
+def row(name: str, side: int, dataset: str, train: int, init: str) -> str:
+    """Evaluate one model, image size and dataset, and return the formatted row."""
     frozen, data = model(name, side), catalogue.load(dataset, train, TEST)
     start = time.process_time()
     fit, test = (features(frozen, split.images[0]) for split in (data.train, data.test))
-    seen = (time.process_time() - start) / (len(fit) + len(test))
+    inference = (time.process_time() - start) / (len(fit) + len(test))
     head, _ = linear_probe(fit, data.train.labels, test, data.test.labels)
     start = time.process_time()
     rng = seeds.stream(0, "prompts")
-    first = None if begin == "noise" else patches.drawn(frozen, PROMPTS, rng)
+    first = None if init == "noise" else patches.drawn(frozen, PROMPTS, rng)
     prompted = with_prompts(frozen, data, PROMPTS, epochs=EPOCHS, batch=16, first=first)[0]
-    step = (time.process_time() - start - seen * len(test)) / (EPOCHS * len(fit))
+    step = (time.process_time() - start - inference * len(test)) / (EPOCHS * len(fit))
     return (
         f"{name.partition('/')[2]:24} {side:4} {dataset:9} {train:5} {100 * head:6.1f} "
-        f"{100 * prompted:6.1f} {100 * (prompted - head):+6.1f}   {step:.3f}   {seen:.3f}"
+        f"{100 * prompted:6.1f} {100 * (prompted - head):+6.1f}   {step:.3f}   {inference:.3f}"
     )
 
 
 @click.command()
 @click.option("--model", "models", multiple=True, default=[*SIDES], help="Values of backbone.name.")
-@click.option("--side", "sides", multiple=True, type=int, help="Sizes of pictures, pixels.")
+@click.option("--side", "sides", multiple=True, type=int, help="Image sizes in pixels.")
 @click.option("--data", multiple=True, default=["cifar10", "fashion"], help="Datasets.")
-@click.option("--size", default=1000, show_default=True, help="Training pictures.")
+@click.option("--size", default=1000, show_default=True, help="Training images.")
 @click.option(
     "--start",
     default="patches",
     type=click.Choice(["patches", "noise"]),
-    help="What prompts begin as.",
+    help="Prompt initialization.",
 )
 def main(
     models: tuple[str, ...], sides: tuple[int, ...], data: tuple[str, ...], size: int, start: str
 ) -> None:
     """Print a line for each model, size and dataset."""
     torch.set_num_threads(1)
-    print("model                    side data      train   head prompts  gain   step    look")
+    print("model                    side data      train   head prompts  gain   step   infer")
     for dataset in data:
         for name in models:
             for side in sides or SIDES.get(name, (224,)):

@@ -1,4 +1,4 @@
-"""The work of benchmarks/peers.py, as the peers get it; needs NumPy and PyTorch alone."""
+"""The workload that the baseline systems run; it needs only NumPy and PyTorch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ State = dict[str, np.ndarray]
 
 
 class Net(nn.Module):
-    """The package's CNN for grey images of 28 × 28, in the layout that is fastest on CPUs."""
+    """fedscale's CNN for 28 × 28 greyscale images, in channels-last layout for CPU speed."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -30,27 +30,26 @@ class Net(nn.Module):
         return self.head(x.flatten(1))
 
 
-class Work:
-    """What `peers.hand_over` wrote.
+class Workload:
+    """The contents of a file written by `peers.save_workload`.
 
     Attributes:
-        first: the weights that all clients start from.
-        rounds, clients: their numbers.
-        order: (rounds, clients, n), the images of a client as its mini-batches follow each other.
+        first: The initial weights.
+        order: Sample indices in batch order, with shape (rounds, clients, samples).
     """
 
     def __init__(self, path: str) -> None:
-        with np.load(path) as found:
-            self.first = {k[6:]: found[k] for k in found.files if k.startswith("first.")}
+        with np.load(path) as saved:
+            self.first = {k[6:]: saved[k] for k in saved.files if k.startswith("first.")}
             self.images, self.labels, self.order = (
-                torch.from_numpy(found[key]) for key in ("images", "labels", "order")
+                torch.from_numpy(saved[key]) for key in ("images", "labels", "order")
             )
-            self.lr, self.batch = float(found["lr"]), int(found["batch"])
+            self.lr, self.batch = float(saved["lr"]), int(saved["batch"])
         self.rounds, self.clients = self.order.shape[:2]
         self.net = Net()
 
     def data(self, round: int, client: int) -> tuple[Tensor, Tensor]:
-        """Return a client's images and labels in the order of a round, from 0."""
+        """Return a client's images and labels in batch order; rounds count from 0."""
         rows = self.order[round, client]
         return self.images[rows], self.labels[rows]
 
@@ -67,14 +66,14 @@ class Work:
 
 
 def arrays(net: nn.Module) -> State:
-    """Return a copy of a network's weights."""
+    """Return a copy of a model's weights."""
     return {name: value.numpy().copy() for name, value in net.state_dict().items()}
 
 
-load = functools.cache(Work)
-"""Once per process. Here and not in a script: processes that unpickle a call must find it."""
+load = functools.cache(Workload)
+"""Load a workload once per process. It is defined here so that worker processes can import it."""
 
 
 def save(path: str, ends: list[float], state: State) -> None:
-    """Write what `peers.py` reads: when each round ended (seconds of one clock), the last model."""
+    """Save the end time of each round and the final model."""
     np.savez(path, ends=ends, **state)
