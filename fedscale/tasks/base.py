@@ -123,7 +123,8 @@ class Task(Part):
         """Return the secondary metrics of C clients, by name.
 
         Args:
-            scores, losses: (C,) means over the test samples.
+            scores: (C,) mean scores on the test samples.
+            losses: (C,) mean losses on the test samples.
             data: The `Dataset`.
         """
         return {}
