@@ -9,7 +9,7 @@ import pandas as pd
 
 import fedscale as fs
 from fedscale.records import store
-from fedscale.report import reports, scores, tables
+from fedscale.report import dispatch, scores, tables
 
 
 def load_completed(folder: str, table: str = "rounds") -> tuple[pd.DataFrame, list[str]]:
@@ -21,9 +21,9 @@ def load_completed(folder: str, table: str = "rounds") -> tuple[pd.DataFrame, li
     rounds = fs.load(folder, where={"status": "completed"})
     _, keys = tables.compared_runs(rounds)
     rows = rounds if table == "rounds" else fs.load(folder, table, {"status": "completed"})
-    rows = rows.assign(name=tables.run_names(rows), metric=scores.by_run(rows))
+    rows = rows.assign(name=tables.run_names(rows), metric=scores.metric_names(rows))
     if table == "rounds":
-        rows["score"] = scores.measured(rows)
+        rows["score"] = scores.round_scores(rows)
     return rows, ["metric", "name", *keys]
 
 
@@ -34,9 +34,14 @@ def main(analyse: Callable[[str], pd.DataFrame], arguments: Sequence[str] | None
     root = parser.parse_args(arguments).folder
     try:
         single = store.is_sweep(root)
-        for folder in [root] if single else [store.join(root, n) for n in reports.recorded(root)]:
+        for folder in (
+            [root] if single else [store.join(root, n) for n in dispatch.find_sweeps(root)]
+        ):
             runs, rounds = fs.load(folder, "runs"), fs.load(folder, where={"status": "completed"})
-            print(f"{store.shown(folder)}: {tables.endings(runs)}; {scores.split_name(runs)} set")
+            print(
+                f"{store.display_path(folder)}: {tables.format_statuses(runs)}; "
+                f"{scores.split_name(runs)} set"
+            )
             table = analyse(folder) if len(rounds) else pd.DataFrame()
             text = table.to_string(index=False, na_rep="–", float_format="{:.4g}".format)
             print(text if len(table) else "No completed runs to compare.")

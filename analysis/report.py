@@ -1,7 +1,7 @@
-"""Re-exports `fedscale.report.report`."""
+"""Re-exports `fedscale.report.build`."""
 
-import fedscale.report.report as _module
-from fedscale.report.report import *  # noqa: F403
+import fedscale.report.build as _module
+from fedscale.report.build import *  # noqa: F403
 
 
 def __getattr__(name: str) -> object:

@@ -1,7 +1,7 @@
-"""Re-exports `fedscale.report.reports`."""
+"""Re-exports `fedscale.report.dispatch`."""
 
-import fedscale.report.reports as _module
-from fedscale.report.reports import *  # noqa: F403
+import fedscale.report.dispatch as _module
+from fedscale.report.dispatch import *  # noqa: F403
 
 
 def __getattr__(name: str) -> object:

@@ -188,7 +188,7 @@ def differences(a: Path, b: Path) -> list[str]:
             problems.append(f"{place.name}: rounds are repeated up to {counts.max()} times")
         runs = fedscale.load(place / SWEEP, "runs")
         ended = set(runs["run_id"][runs["status"] == "completed"])
-        if short := ended - reading.completed(place, SWEEP):
+        if short := ended - reading.completed_run_ids(place, SWEEP):
             problems.append(f"{place.name}: rounds are missing from {', '.join(sorted(short))}")
     return problems
 

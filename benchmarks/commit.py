@@ -69,7 +69,7 @@ def measure(config: RunConfig, problem: Problem, root: str) -> tuple[Clock, floa
     """Run all rounds; return the clock, the total seconds and the bytes on disk."""
     clock = Clock()
     sink = Sink(root, f"every-{config.eval_every}")
-    run = RoundOrchestrator(config, problem, problem.dataset, pools.make(config, 0.0), sink)
+    run = RoundOrchestrator(config, problem, problem.dataset, pools.make_pool(config, 0.0), sink)
     start = time.perf_counter()
     with clock.watching():
         while not run.done:

@@ -14,7 +14,7 @@ from rich.console import Console
 from rich.table import Table
 from scipy.stats import t as student
 
-from fedscale.report.sequential import FIRST, LAST, judge
+from fedscale.report.sequential import MAX_SEEDS, MIN_SEEDS, judge
 
 POINTS = 4
 
@@ -23,10 +23,12 @@ def simulate(
     rng: np.random.Generator, lead: float, reference: bool, within: float
 ) -> tuple[bool, int]:
     """Simulate one sweep; return whether it detected a difference, and its number of runs."""
-    accuracy = rng.normal(scale=1.0, size=(POINTS, LAST)) + rng.normal(scale=3.0, size=LAST)
+    accuracy = rng.normal(scale=1.0, size=(POINTS, MAX_SEEDS)) + rng.normal(
+        scale=3.0, size=MAX_SEEDS
+    )
     accuracy[0] += lead
     comparisons = POINTS - 1 if reference else POINTS * (POINTS - 1) // 2
-    seeds = np.full(POINTS, FIRST)
+    seeds = np.full(POINTS, MIN_SEEDS)
     detected = False
     undecided = set(range(POINTS))
     while undecided:
@@ -42,7 +44,7 @@ def simulate(
                     not lead or 0 in (point, other)
                 )
         for point in {*undecided, other} if undecided else ():
-            seeds[point] = min(seeds[point] + 1, LAST)
+            seeds[point] = min(seeds[point] + 1, MAX_SEEDS)
     return detected, int(seeds.sum())
 
 

@@ -64,7 +64,7 @@ import fedscale as fs
 from fedscale.local import cohort
 from fedscale.local.base import Train
 from fedscale.models.language.prompted import NextToken, PromptedLanguageModel
-from fedscale.models.prompted.fast import native_bfloat16
+from fedscale.models.prompted.fast import has_native_bfloat16
 from fedscale.payload import Payload
 from fedscale.placement import sessions
 from fedscale.tasks.causal_lm import Tokens
@@ -239,7 +239,7 @@ def steps(
     work = base = 0.0
     for variant in variants:
         precision, make = VARIANTS[variant]
-        precision = precision if GPU or native_bfloat16() else "float32"
+        precision = precision if GPU or has_native_bfloat16() else "float32"
         if make is Graphed and not GPU:
             continue
         row: Row = {"variant": variant}
@@ -299,7 +299,7 @@ def texts(small: bool) -> Iterator[Row]:
 
     ends = [0, clients - 1]
     expected = Payload({"prompts": torch.stack([exact_gradient(client) for client in ends])})
-    precision = "bfloat16" if GPU or native_bfloat16() else "float32"
+    precision = "bfloat16" if GPU or has_native_bfloat16() else "float32"
     frozen = PromptedLanguageModel(copy.deepcopy(model), precision=precision, device=DEVICE)
     learner, x = NextToken(frozen, Tokens()), x.to(DEVICE)
     payload, peak_flops = Payload({"prompts": initial.to(DEVICE)}), peak(256 if small else 8192)

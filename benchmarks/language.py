@@ -26,7 +26,7 @@ from torch import Tensor
 import fedscale as fs
 from fedscale.config import RunConfig
 from fedscale.engine.devices import keep_freed_memory
-from fedscale.engine.problems import load_problem, shared_out
+from fedscale.engine.problems import load_problem, partition_data
 from fedscale.local.optimizers import Adam
 from fedscale.models import hub, passes
 from fedscale.payload import Payload
@@ -57,7 +57,7 @@ def configuration(name: str, clients: int, length: int, prompts: int) -> RunConf
 def batches(run: RunConfig, dataset: Any, size: int) -> Tensor:
     """Return unpadded token sequences with shape (steps, clients, size, length)."""
     tokens = dataset.train.images[0]
-    unpadded = [rows[tokens[rows, -1] >= 0] for rows in shared_out(run, dataset)[0]]
+    unpadded = [rows[tokens[rows, -1] >= 0] for rows in partition_data(run, dataset)[0]]
     steps = min(map(len, unpadded)) // size
     if not steps:
         raise click.UsageError("a client cannot fill one batch; lower --batch or --length")

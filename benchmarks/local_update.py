@@ -34,13 +34,13 @@ from steps import (
 
 from fedscale.engine.devices import keep_freed_memory
 from fedscale.models import passes
-from fedscale.models.prompted.fast import DTYPES, native_bfloat16
-from fedscale.models.prompted.shipped import Shipped
+from fedscale.models.prompted.bundled import BundledViT
+from fedscale.models.prompted.fast import DTYPES, has_native_bfloat16
 
 
 def precisions() -> list[str]:
     """Return the precisions that this CPU supports natively."""
-    return ["float32", "bfloat16"] if native_bfloat16() else ["float32"]
+    return ["float32", "bfloat16"] if has_native_bfloat16() else ["float32"]
 
 
 def compare(
@@ -50,7 +50,7 @@ def compare(
     loop = PlainLoop(setting)
     cohorts = {name: Cohort(setting, name, chunk) for name in precisions()}
     expected = loop.gradients()
-    if not isinstance(setting.module, Shipped):
+    if not isinstance(setting.module, BundledViT):
         cohorts["generic path"] = Cohort(setting, "float32", chunk, general=True)
     errors = {name: relative_error(c.gradients(), expected) for name, c in cohorts.items()}
     work = {"plain loop": flops(loop.gradients)}

@@ -27,7 +27,7 @@ from fedscale.graphs.base import Regular
 from fedscale.local import cohort
 from fedscale.merge.ot import merge_neighbourhoods
 from fedscale.merge.transport import ot_merge
-from fedscale.models.base import KNOWN
+from fedscale.models.base import FROZEN_BACKBONES
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.learner import PromptLearner
 from fedscale.payload import mean_merge
@@ -85,7 +85,7 @@ def train_seconds_per_client_round(config: RunConfig, precision: str, max_images
     used = max(1, min(math.ceil(images), max_images // clients))
     spec = config.backbone.spec
     model = FastPrompted(
-        KNOWN[config.backbone.display_name](weights="random").module(),
+        FROZEN_BACKBONES[config.backbone.display_name](weights="random").module(),
         spec,
         precision="bfloat16" if precision == "bfloat16" else "float32",
     )

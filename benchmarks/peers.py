@@ -32,9 +32,9 @@ from rich.table import Table
 
 import fedscale as fs
 from fedscale.config import RunConfig
-from fedscale.engine.problems import load_problem, shared_out
+from fedscale.engine.problems import load_problem, partition_data
 from fedscale.local import cohort
-from fedscale.local.ondemand import prepared
+from fedscale.local.ondemand import preprocess_rows
 from fedscale.payload import Payload
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -114,14 +114,14 @@ def save_workload(run: RunConfig, path: Path) -> None:
                     client=client,
                 )
             )
-            for client, rows in enumerate(shared_out(run, problem.dataset)[0])
+            for client, rows in enumerate(partition_data(run, problem.dataset)[0])
         ]
         for round in range(1, run.rounds + 1)
     ]
     np.savez(
         path,
         run=run.json_text(),
-        images=prepared(train, np.arange(len(train)), cnn.inputs).numpy(),
+        images=preprocess_rows(train, np.arange(len(train)), cnn.inputs).numpy(),
         labels=train.labels,
         order=order,
         lr=run.local.lr,
@@ -136,7 +136,7 @@ def accuracy(run: RunConfig, state: dict[str, np.ndarray]) -> float:
     problem = load_problem(run)
     cnn, test = run.backbone.learner(run, problem, "float32", "cpu"), problem.dataset.test
     payload = Payload({name: torch.from_numpy(value)[None] for name, value in state.items()})
-    images = prepared(test, np.arange(len(test)), cnn.inputs)
+    images = preprocess_rows(test, np.arange(len(test)), cnn.inputs)
     return float(cnn.evaluate(payload, images, torch.tensor(test.labels))[0].float().mean())
 
 

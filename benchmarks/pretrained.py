@@ -19,7 +19,7 @@ from fedscale.config import preset
 from fedscale.data import catalogue
 from fedscale.models.prompted import patches
 from fedscale.models.prompted.fast import FastPrompted
-from fedscale.models.recipes.probe import linear_probe, with_prompts
+from fedscale.models.recipes.probe import linear_probe, tune_prompts
 
 SIDES = {
     "hf:facebook/dinov2-small": (42, 56, 112),
@@ -51,8 +51,8 @@ def row(name: str, side: int, dataset: str, train: int, init: str) -> str:
     head, _ = linear_probe(fit, data.train.labels, test, data.test.labels)
     start = time.process_time()
     rng = seeds.stream(0, "prompts")
-    first = None if init == "noise" else patches.drawn(frozen, PROMPTS, rng)
-    prompted = with_prompts(frozen, data, PROMPTS, epochs=EPOCHS, batch=16, first=first)[0]
+    first = None if init == "noise" else patches.sample_prompts(frozen, PROMPTS, rng)
+    prompted = tune_prompts(frozen, data, PROMPTS, epochs=EPOCHS, batch=16, first=first)[0]
     step = (time.process_time() - start - inference * len(test)) / (EPOCHS * len(fit))
     return (
         f"{name.partition('/')[2]:24} {side:4} {dataset:9} {train:5} {100 * head:6.1f} "

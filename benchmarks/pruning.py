@@ -19,7 +19,7 @@ import optuna
 from scipy.stats import t
 
 import fedscale
-from fedscale.sweep.request import RULES
+from fedscale.sweep.request import PRUNING_RULES
 from fedscale.sweep.search import optuna_study
 
 ROUNDS = 27
@@ -89,7 +89,7 @@ def main(samples: int, at_once: int, curves: Path | None) -> None:
     record(cached, curves)
     t_factor = t.ppf(0.975, len(SEEDS) - 1) / len(SEEDS) ** 0.5
     unpruned = np.array([search(cached, seed, "", samples, at_once) for seed in SEEDS])
-    for rule in ("", *RULES):
+    for rule in ("", *PRUNING_RULES):
         results = np.array([search(cached, seed, rule, samples, at_once) for seed in SEEDS])
         rounds, best, over_seeds = results.mean(axis=0)
         gain = 100 * (results - unpruned)[:, 2]

@@ -100,7 +100,7 @@ def measure(root: str, runs: int, fill: Callable[[str, int], None] = write) -> d
     for table, rows in (("rounds", runs * ROUNDS), ("clients", runs * CLIENTS), ("runs", runs)):
         timed(f"load {table}", lambda table=table: fedscale.load(folder, table), rows)  # type: ignore[misc]
         timed(f"pandas {table}", lambda table=table: read_with_pandas(folder, table), rows)  # type: ignore[misc]
-    timed("completed", lambda: reading.completed(root, SWEEP), runs)
+    timed("completed", lambda: reading.completed_run_ids(root, SWEEP), runs)
     try:
         import duckdb  # noqa: F401
     except ImportError:

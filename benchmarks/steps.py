@@ -20,13 +20,13 @@ from rich.console import Console
 from torch import Tensor
 from torch.utils.flop_counter import FlopCounterMode
 
-from fedscale.config.settings import find
+from fedscale.config.settings import find_component_class
 from fedscale.local.optimizers import Adam
 from fedscale.models.base import Backbone
+from fedscale.models.prompted.bundled import BundledViT
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.general import SlowPrompted
 from fedscale.models.prompted.learner import PromptLearner
-from fedscale.models.prompted.shipped import Shipped
 from fedscale.models.prompted.timm import embed
 from fedscale.models.sizes import BackboneSpec
 from fedscale.payload import Payload
@@ -69,7 +69,7 @@ def problem(
     """Build a problem with random images of size `side`, random labels and random heads."""
     rng = np.random.default_rng(0)
     options = {"train": "prompts", "image_size": side} if ":" in name else {}
-    backbone = find(Backbone, name)(weights=weights, **options)
+    backbone = find_component_class(Backbone, name)(weights=weights, **options)
     spec = backbone.spec
     side = spec.image_size
     images = rng.integers(0, 256, (clients * batch, side, side, 3), dtype=np.uint8)
@@ -127,7 +127,7 @@ class PlainLoop:
         pixels = self.images[rows].permute(0, 3, 1, 2).to(self.exact) / 255
         pixels = ((pixels - self.mean) / self.std).to(self.dtype)
         tokens: Tensor
-        if isinstance(self.vit, Shipped):
+        if isinstance(self.vit, BundledViT):
             tokens = self.vit.embed(pixels)
         else:
             tokens = embed(self.vit, pixels)

@@ -131,4 +131,4 @@ def __getattr__(name: str) -> Any:
 
 
 _check_environment()
-aliases.open_doors()
+aliases.install_import_hook()

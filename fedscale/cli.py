@@ -22,11 +22,11 @@ from fedscale.data.custom import plays
 from fedscale.install import install_command
 from fedscale.methods import METHODS
 from fedscale.placement import sessions
-from fedscale.records.files import StoreError, absolute_path, check_writable, join, shown
+from fedscale.records.files import StoreError, absolute_path, check_writable, display_path, join
 from fedscale.records.keys import RUNS
 from fedscale.sweep.command import sweep_
 from fedscale.sweep.options import FAILED, legend_options, run_command
-from fedscale.sweep.parse import sweep_instead
+from fedscale.sweep.parse import suggest_sweep_command
 from fedscale.tasks import measures
 
 
@@ -75,8 +75,8 @@ def run_(
             results = absolute_path(results)
             check_writable(join(results, RUNS))
         except StoreError as error:
-            raise ConfigError(f"results={shown(results)}: {error}") from None
-    resolved_address = sessions.place(config, address)
+            raise ConfigError(f"results={display_path(results)}: {error}") from None
+    resolved_address = sessions.resolve_for_run(config, address)
     sessions.preflight(config, resolved_address)
     console = Console(soft_wrap=True, highlight=False, markup=False, emoji=False)
     if dry_run:
@@ -84,7 +84,7 @@ def run_(
         return 0
 
     from fedscale.engine.api import run
-    from fedscale.engine.orchestrator import ENDS
+    from fedscale.engine.orchestrator import RUN_ERRORS
 
     if save_model is not None:
         from fedscale.engine import saved_models  # loads torch
@@ -100,7 +100,7 @@ def run_(
         _print_evaluation_interval(config, console)
     try:
         result = run(config, address=resolved_address, results=results, on_measure=print_evaluation)
-    except ENDS as error:
+    except RUN_ERRORS as error:
         print(f"{config.run_id}: {error}", file=sys.stderr)
         return FAILED
     if result.summary["warnings"]:
@@ -111,7 +111,7 @@ def run_(
         console.print(f"clusters: {len(chosen)}, with {sizes} clients")
     console.print(f"run_id {result.summary['run_id']}: {result.summary['status']}")
     if results:
-        console.print(f"results: {shown(join(results, RUNS))}")
+        console.print(f"results: {display_path(join(results, RUNS))}")
     if save_model is not None:
         saved_models.save_model(result, save_model)
         console.print(f"models:  {save_model}")
@@ -120,7 +120,7 @@ def run_(
 
 def _describe_run(config: RunConfig, address: str, console: Console) -> None:
     """Print a run's settings and ID, then its memory estimate, which takes a few seconds."""
-    descriptions = help_texts.of_run(config)
+    descriptions = help_texts.settings_help(config)
     for key, value in config.flat().items():
         setting = f"{key} = {value}"
         console.print(f"{setting:<36} # {descriptions[key]}" if key in descriptions else setting)
@@ -136,7 +136,7 @@ def _parse_config(method: str, scale: str, words: Sequence[str]) -> RunConfig:
     try:
         return preset(method, scale, parse_overrides(words))
     except ConfigError as error:
-        if command := sweep_instead(method, scale, words):
+        if command := suggest_sweep_command(method, scale, words):
             raise ConfigError(f"{error}; to compare several values, run {command}") from None
         raise
 
@@ -153,7 +153,7 @@ cli.add_command(sweep_)
 
 def _format_evaluation(record: dict[str, Any], config: RunConfig) -> str:
     """Format one evaluation: mean score, confidence interval, client range and other metrics."""
-    score, *others = measures.of(config.flat())
+    score, *others = measures.task_metrics(config.flat())
     values = (record[f"{score.name}_{kind}"] for kind in ("mean", "min", "max", "ci"))
     mean, low, high, error = (math.nan if v is None else score.factor * v for v in values)
     digits, unit = (1, " %") if score.percent else (3, "")
@@ -186,8 +186,8 @@ def models() -> None:
 
     from fedscale.models import hub
 
-    for name, size, folder in hub.listed():
-        print(f"{hub.HUB}{name}  {size / 1e6:,.0f} MB  {folder}")
+    for name, size, folder in hub.list_cached_models():
+        print(f"{hub.HUB_PREFIX}{name}  {size / 1e6:,.0f} MB  {folder}")
     print(f"models are downloaded to {constants.HF_HUB_CACHE}; set HF_HOME to change this")
 
 
@@ -233,7 +233,7 @@ def data_fetch(names: Sequence[str]) -> int:
             continue
         try:
             print(f"{name}: {sources.fetch(name)}")
-        except sources.DataUnavailable as error:
+        except sources.DataUnavailableError as error:
             failed = True
             print(error, file=sys.stderr)
     return FAILED if failed else 0
@@ -262,9 +262,9 @@ def data_check(names: Sequence[str]) -> int:
 @click.option("--out", help="Output file: .png, .pdf or .svg.  [default: NAME-PARTITION.png]")
 def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> int:
     """Print the client sizes and save a plot of the partition."""
-    from fedscale.config.settings import changed
-    from fedscale.config.user_errors import fault
-    from fedscale.data.show import Shares
+    from fedscale.config.settings import apply_overrides
+    from fedscale.config.user_errors import wrap_component_error
+    from fedscale.data.show import PartitionSummary
 
     overrides = {"data.name": name, **parse_overrides(words)}
     for key, value in overrides.items():
@@ -273,16 +273,16 @@ def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> in
                 f"{key}={value}: this command takes one dataset name followed by data.* settings"
             )
     settings = {key.removeprefix("data."): value for key, value in overrides.items()}
-    part = changed(Dirichlet(clients=20), Data, settings)
+    part = apply_overrides(Dirichlet(clients=20), Data, settings)
     assert isinstance(part, Data)
     try:
-        shares = Shares.of(part, seed)
-    except (ValueError, sources.DataUnavailable) as error:
+        shares = PartitionSummary.of(part, seed)
+    except (ValueError, sources.DataUnavailableError) as error:
         raise ConfigError(str(error)) from None
     except Exception as error:
         if part.origin is None:
             raise
-        raise fault(part, error) from None
+        raise wrap_component_error(part, error) from None
     path = Path(out or f"{shares.dataset.name}-{shares.data.display_name.partition(':')[0]}.png")
     if path.suffix not in (".png", ".pdf", ".svg"):
         raise ConfigError(f"--out {out}: the file name must end in .png, .pdf or .svg")
@@ -331,19 +331,19 @@ def report(
     color: Sequence[tuple[str, str]],
 ) -> None:
     """Print each sweep's table and save its figures, or write the HTML report."""
-    from fedscale.report import canvas, html_report, legends, reports
+    from fedscale.report import canvas, dispatch, html_report, legends
 
     if label or color:
-        for sweep in reports.recorded(results, name):
-            legends.give(join(results, sweep), dict(label), dict(color))
+        for sweep in dispatch.find_sweeps(results, name):
+            legends.update_legend(join(results, sweep), dict(label), dict(color))
 
     if html and form != "png":
         raise ConfigError(f"--format {form}: cannot be combined with --html; use one of them")
     if html:
-        print(shown(html_report.write(results, reports.recorded(results, name))))
+        print(display_path(html_report.write(results, dispatch.find_sweeps(results, name))))
         return
-    with canvas.drawn_for(form):
-        reports.report_all(results, name)
+    with canvas.output_format(form):
+        dispatch.report_all(results, name)
 
 
 @cli.command("watch", help="Show live progress, best scores and failures of the sweeps in RESULTS.")
@@ -355,11 +355,11 @@ def report(
 @click.option("--once", is_flag=True, help="Print once and exit.")
 def watch_(results: str, name: str | None, every: float, once: bool) -> None:
     """Poll the saved results and show progress; works on any machine that can read them."""
-    from fedscale.report.reports import recorded
+    from fedscale.report.dispatch import find_sweeps
     from fedscale.report.watch import watch
 
     with contextlib.suppress(KeyboardInterrupt):
-        watch(results, recorded(results, name), every, once)
+        watch(results, find_sweeps(results, name), every, once)
 
 
 @cli.command("dashboard", help="Open Optuna's dashboard for the hyperparameter search in FOLDER.")

@@ -70,7 +70,7 @@ def no_grad(function: Function) -> Function:
     return inner  # type: ignore[return-value]
 
 
-def plain_floats(function: Function) -> Function:
+def with_float32_default(function: Function) -> Function:
     """Decorate a function to run with float32 as PyTorch's default dtype."""
 
     @wraps(function)

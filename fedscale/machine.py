@@ -15,14 +15,16 @@ from pathlib import Path
 
 from fedscale.lazy import torch
 
-GROUPS = Path("/sys/fs/cgroup")
+CGROUP_ROOT = Path("/sys/fs/cgroup")
 """Mount point of the cgroup file system."""
-OWN = Path("/proc/self/cgroup")
+CGROUP_MEMBERSHIP = Path("/proc/self/cgroup")
 """File that lists the cgroups of this process."""
 GPU_FILES = ("nvidia", "nvhost", "nvmap", "kfd", "dxg")
 """Prefixes of GPU device files in /dev: NVIDIA (including Jetson), AMD and WSL."""
 
-ADVICE = "close other programs or start fewer runs at once (cpus_per_worker=2 halves their number)"
+OUT_OF_MEMORY_ADVICE = (
+    "close other programs or start fewer runs at once (cpus_per_worker=2 halves their number)"
+)
 """Remedy appended to out-of-memory messages."""
 
 
@@ -84,7 +86,7 @@ def memory_kills() -> int:
     return count
 
 
-def full_memory(text: str) -> str:
+def describe_out_of_memory(text: str) -> str:
     """Describe the out-of-memory kill behind Ray's error `text`; return "" for other errors."""
     numbers = re.search(r"was ([\d.]+)GB used / ([\d.]+)GB limit", text)
     largest = re.search(r"MEM\(GB\)\s+COMMAND\s+\d+\s+([\d.]+)\s+(.+)", text)
@@ -92,12 +94,12 @@ def full_memory(text: str) -> str:
         detail = f"{numbers[1]} of {numbers[2]} GB were in use"
         if largest:
             detail += f", {largest[1]} GB by: {largest[2].strip()[:80]}"
-    elif memory_kills() > KILLS:
+    elif memory_kills() > INITIAL_OOM_KILLS:
         limit = memory_limit()
         detail = "Linux killed a process" + (f" at {limit / 1e9:.1f} GB" if limit else "")
     else:
         return ""
-    return f"out of memory ({detail}); {ADVICE}"
+    return f"out of memory ({detail}); {OUT_OF_MEMORY_ADVICE}"
 
 
 def _groups(controller: str) -> Iterator[Path]:
@@ -106,13 +108,13 @@ def _groups(controller: str) -> Iterator[Path]:
     A container may see its own cgroup as the root, or a host path that does not exist inside it.
     """
     paths = {"": "", controller: ""}
-    for line in _lines(OWN):
+    for line in _lines(CGROUP_MEMBERSHIP):
         _, names, path = (*line.split(":", 2), "", "")[:3]
         for name in names.split(","):
             if name in paths and ".." not in path:
                 paths[name] = path.strip("/")
     for name, path in paths.items():
-        root = GROUPS / name
+        root = CGROUP_ROOT / name
         folder = root / path
         yield from (folder, *folder.parents[: len(folder.parts) - len(root.parts)])
 
@@ -178,5 +180,5 @@ def _warn_once(message: str) -> None:
     print(f"warning: {message}", file=sys.stderr)
 
 
-KILLS = memory_kills()
+INITIAL_OOM_KILLS = memory_kills()
 """Value of the out-of-memory kill counter when this process started."""

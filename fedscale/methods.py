@@ -63,24 +63,24 @@ def _method(family: str, common: Mapping[str, Any]) -> Callable[..., Method]:
 
 
 gossip = _method("prompts", {"regime": Gossip(), "head": Trained()})
-carried = {"optimizer": Adam(carry=True)}
-by_adam = partial(gossip, optimizer=Adam(), offline=carried, pretrained=carried)
-by_sgd = partial(gossip, merge=Mean())
+CARRY_MOMENTS = {"optimizer": Adam(carry=True)}
+with_adam = partial(gossip, optimizer=Adam(), offline=CARRY_MOMENTS, pretrained=CARRY_MOMENTS)
+with_mean = partial(gossip, merge=Mean())
 # On the pretrained model, heads need about 1/10 of the learning rate and prompts 1/100 or less.
-by_momentum = partial(
-    by_sgd,
+with_momentum = partial(
+    with_mean,
     optimizer=SGD(momentum=0.99),
     offline={"local": Train(lr=0.01, prompt_lr=3.0)},
     pretrained={"local": Train(lr=0.0005, prompt_lr=0.003)},
 )
-by_sam = partial(
-    by_sgd,
+with_sam = partial(
+    with_mean,
     optimizer=SAM(rho=0.01),
     offline={"local": Train(lr=0.01, prompt_lr=10.0)},
     pretrained={"local": Train(lr=0.003, prompt_lr=0.03)},
 )
-by_epoch = partial(
-    by_sgd,
+with_one_epoch = partial(
+    with_mean,
     optimizer=SGD(),
     local=Train(epochs=1),
     offline={"local": Train(lr=0.03, prompt_lr=10.0)},
@@ -88,57 +88,61 @@ by_epoch = partial(
 )
 POOL = Pool(pool=20, count=10)
 cycles = _method("cycles", {"optimizer": Mixed(), "merge": Mean(), "head": Trained()})
-once = _method("oneshot", {"rounds": 1, "merge": Mean(), "regime": Server()})
-networks = _method("networks", {"optimizer": SGD(), "merge": Mean(), "head": Trained()})
-sampling = partial(networks, regime=Server(average="uniform"))
-mixing = partial(networks, regime=Gossip())
-served = partial(
-    once, rounds=10, eval_every=5, offline={"local": Train(lr=0.02, prompt_lr=0, epochs=1)}
+one_shot = _method("oneshot", {"rounds": 1, "merge": Mean(), "regime": Server()})
+full_model = _method("networks", {"optimizer": SGD(), "merge": Mean(), "head": Trained()})
+sampling = partial(full_model, regime=Server(average="uniform"))
+mixing = partial(full_model, regime=Gossip())
+prompt_server = partial(
+    one_shot, rounds=10, eval_every=5, offline={"local": Train(lr=0.02, prompt_lr=0, epochs=1)}
 )
-untrained = partial(once, prompts=Prompts(count=0), regime=Server(average="uniform"))
-FEW = {"head.lam": 1e3}
+training_free = partial(one_shot, prompts=Prompts(count=0), regime=Server(average="uniform"))
+STRONG_RIDGE = {"head.lam": 1e3}
 """Stronger ridge regularization, for 384 features with only 1,000 training images."""
-SLOW, SLOWER = {"local.prompt_lr": 0.001}, {"local.prompt_lr": 0.0003}
+LOW_PROMPT_LR, LOWER_PROMPT_LR = {"local.prompt_lr": 0.001}, {"local.prompt_lr": 0.0003}
 """Low learning rates keep prompts similar, so clients' statistics fit the averaged prompts."""
 
 distilled = _method("distilled", {"rounds": 1, "optimizer": SGD(momentum=0.9), "regime": Server()})
 
-QUICK: dict[str, Any] = {
+SHORT_DISTILLATION: dict[str, Any] = {
     "epochs": 20,
     "generator_steps": 10,
     "generator_width": 16,
     "student_steps": 20,
 }
 
-ALIKE = {"local": Train(prompt_lr=1e-4)}
+PFPT_PROMPT_LR = {"local": Train(prompt_lr=1e-4)}
 """PFPT merges only similar prompts. At higher learning rates their number can quadruple per round.
 """
 
 
 def _distilled(kind: type[Dense | Coboosting]) -> Method:
-    return distilled(merge=kind(epochs=200), offline={"merge": kind(**QUICK)})
+    return distilled(merge=kind(epochs=200), offline={"merge": kind(**SHORT_DISTILLATION)})
 
 
 _DEFINITIONS = {
     # D-FROST and its baselines: prompt tuning (pt) or a prompt pool (pp)
-    "dfrost": by_adam(merge=OT()),
-    "davg_adam_pt": by_adam(merge=Mean()),
-    "dfedavgm_pt": by_momentum(),
-    "dfedsam_pt": by_sam(),
-    "dpsgd_pt": by_epoch(),
-    "dfrost_pp": by_adam(merge=OT(), prompts=POOL),
-    "davg_adam_pp": by_adam(merge=Mean(), prompts=POOL),
-    "dfedavgm_pp": by_momentum(prompts=POOL),
-    "dfedsam_pp": by_sam(prompts=POOL),
-    "dpsgd_pp": by_epoch(prompts=POOL),
+    "dfrost": with_adam(merge=OT()),
+    "davg_adam_pt": with_adam(merge=Mean()),
+    "dfedavgm_pt": with_momentum(),
+    "dfedsam_pt": with_sam(),
+    "dpsgd_pt": with_one_epoch(),
+    "dfrost_pp": with_adam(merge=OT(), prompts=POOL),
+    "davg_adam_pp": with_adam(merge=Mean(), prompts=POOL),
+    "dfedavgm_pp": with_momentum(prompts=POOL),
+    "dfedsam_pp": with_sam(prompts=POOL),
+    "dpsgd_pp": with_one_epoch(prompts=POOL),
     "pfpt_dec": gossip(
         optimizer=Adam(),
         merge=PFPT(),
-        offline=ALIKE | {"rounds": 3, "eval_every": 1},
-        pretrained=ALIKE,
+        offline=PFPT_PROMPT_LR | {"rounds": 3, "eval_every": 1},
+        pretrained=PFPT_PROMPT_LR,
     ),
     "pfpt": gossip(
-        optimizer=Adam(), merge=PFPT(), regime=Server(), offline=ALIKE, pretrained=ALIKE
+        optimizer=Adam(),
+        merge=PFPT(),
+        regime=Server(),
+        offline=PFPT_PROMPT_LR,
+        pretrained=PFPT_PROMPT_LR,
     ),
     # SSD-FL and its baselines
     "ssdfl": cycles(regime=SSDFL()),
@@ -148,48 +152,48 @@ _DEFINITIONS = {
     "cstc": cycles(regime=CSTC()),
     "tthf": cycles(regime=TTHF()),
     # FedOPAL and its baselines, in one round
-    "fedopal": once(
+    "fedopal": one_shot(
         local=FedProx(mu=0.1, on="prompts"),
         regime=Server(average="uniform"),
         head=Ridge(),
-        offline=SLOW,
-        pretrained=FEW | SLOWER,
+        offline=LOW_PROMPT_LR,
+        pretrained=STRONG_RIDGE | LOWER_PROMPT_LR,
     ),
-    "fedopal_restat": once(
+    "fedopal_restat": one_shot(
         local=FedProx(mu=0.1, on="prompts"),
         regime=Server(average="uniform", restat=True),
         head=Ridge(),
-        offline=SLOW,
-        pretrained=FEW | SLOW,
+        offline=LOW_PROMPT_LR,
+        pretrained=STRONG_RIDGE | LOW_PROMPT_LR,
     ),
-    "fedopal_gossip": once(
+    "fedopal_gossip": one_shot(
         rounds=12,
         local=FedProx(mu=0.1, on="prompts"),
         regime=Gossip(train_rounds=1),
         head=Ridge(),
-        offline=SLOW,
-        pretrained=FEW | SLOWER,
+        offline=LOW_PROMPT_LR,
+        pretrained=STRONG_RIDGE | LOWER_PROMPT_LR,
     ),
-    "afl": untrained(head=Ridge(), pretrained=FEW),
-    "fedcgs": untrained(head=FedCGS(lam=1e-3), pretrained={"head.lam": 3.0}),
-    "fedpft": untrained(head=FedPFT()),
-    "fedavg_oneshot": once(),
-    "local": once(regime=Server(average="none")),
+    "afl": training_free(head=Ridge(), pretrained=STRONG_RIDGE),
+    "fedcgs": training_free(head=FedCGS(lam=1e-3), pretrained={"head.lam": 3.0}),
+    "fedpft": training_free(head=FedPFT()),
+    "fedavg_oneshot": one_shot(),
+    "local": one_shot(regime=Server(average="none")),
     # Multi-round prompt tuning with a server
-    "fedprompt": served(merge=Mean(head="local"), offline={"local": Train(epochs=1)}),
-    "promptfl": served(prompts=Text(count=16)),
-    "fedotp": served(prompts=Aligned(count=16)),
+    "fedprompt": prompt_server(merge=Mean(head="local"), offline={"local": Train(epochs=1)}),
+    "promptfl": prompt_server(prompts=Text(count=16)),
+    "fedotp": prompt_server(prompts=Aligned(count=16)),
     # One-shot distillation
     "dense": _distilled(Dense),
     "coboosting": _distilled(Coboosting),
     # Multi-round training of full models, with client sampling on a server or with gossip
-    "fedavg": networks(regime=Server()),
-    "fedprox": networks(regime=Server(), local=FedProx(mu=0.01)),
-    "fedavgm": networks(regime=Server(), server=ServerSGD(momentum=0.9)),
-    "fedadam": networks(regime=Server(), server=ServerAdam()),
-    "fedyogi": networks(regime=Server(), server=ServerYogi()),
-    "fedadagrad": networks(regime=Server(), server=ServerAdagrad()),
-    "fedbn": networks(regime=Server(), merge=FedBN(), backbone=MLP(batch_norm=True)),
+    "fedavg": full_model(regime=Server()),
+    "fedprox": full_model(regime=Server(), local=FedProx(mu=0.01)),
+    "fedavgm": full_model(regime=Server(), server=ServerSGD(momentum=0.9)),
+    "fedadam": full_model(regime=Server(), server=ServerAdam()),
+    "fedyogi": full_model(regime=Server(), server=ServerYogi()),
+    "fedadagrad": full_model(regime=Server(), server=ServerAdagrad()),
+    "fedbn": full_model(regime=Server(), merge=FedBN(), backbone=MLP(batch_norm=True)),
     "scaffold": sampling(local=Scaffold()),
     "feddyn": sampling(local=FedDyn(alpha=0.1)),
     "ditto": sampling(local=Ditto(lam=0.1)),
@@ -290,7 +294,7 @@ def _with_description(name: str, method: Method) -> Method:
 METHODS = {name: _with_description(name, method) for name, method in _DEFINITIONS.items()}
 """All built-in methods, by name."""
 
-PUBLISHED: dict[str, Any] = {
+PRETRAINED_SETUP: dict[str, Any] = {
     "backbone.name": "hf:facebook/dinov2-small",
     "backbone.image_size": 56,
     "data": Dirichlet(name="cifar10", clients=8, train_size=1000, test_size=300, eval_size=60),
@@ -310,7 +314,7 @@ SCALES: dict[str, dict[str, dict[str, Any]]] = {
             "eval_every": 6,
         },
         "pretrained": {
-            **PUBLISHED,
+            **PRETRAINED_SETUP,
             "local": Train(lr=0.005, prompt_lr=0.01, decay=0.9, epochs=1, batch_size=2, steps=16),
             "graph": Regular(degree=5),
             "rounds": 10,
@@ -353,7 +357,7 @@ SCALES: dict[str, dict[str, dict[str, Any]]] = {
             "graph": Regular(degree=4),
         },
         "pretrained": {
-            **PUBLISHED,
+            **PRETRAINED_SETUP,
             "local": Train(lr=0.003, prompt_lr=0.01, epochs=5, batch_size=8),
             "graph": Regular(degree=4),
         },

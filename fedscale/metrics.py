@@ -13,7 +13,7 @@ from fedscale.payload import KEPT, PROMPT_COUNTS, SENT
 MAX_ALTERNATIONS = 100
 
 
-def load() -> None:
+def preload_scipy() -> None:
     """Preload the SciPy modules that the prompt metrics need, which takes half a second."""
     import scipy.optimize
     import scipy.spatial.distance  # noqa: F401
@@ -50,7 +50,7 @@ def consensus_error(prompts: np.ndarray) -> float:
     return float(np.square(matched - atoms).sum(axis=2).mean())
 
 
-def receivers(weights: np.ndarray) -> np.ndarray:
+def count_receivers(weights: np.ndarray) -> np.ndarray:
     """Return the number of other clients that each client sends to in a round, (M,).
 
     Args:
@@ -59,7 +59,7 @@ def receivers(weights: np.ndarray) -> np.ndarray:
     return np.count_nonzero(weights, axis=0) - (np.diagonal(weights) != 0)
 
 
-def interval(values: np.ndarray, total: int) -> float:
+def confidence_half_width(values: np.ndarray, total: int) -> float:
     """Return the half-width of a 95% confidence interval for a finite population's mean.
 
     It is t · s / √n · √(1 − n / total) for n values sampled without replacement, with Student's t
@@ -143,7 +143,7 @@ class Moments:
         return {k: (total / self.count).astype(self.dtypes[k]) for k, total in self.sums.items()}
 
 
-def spread(prompts: np.ndarray, counts: np.ndarray) -> float:
+def prompt_spread(prompts: np.ndarray, counts: np.ndarray) -> float:
     """Return the diversity of prompts within a client, which is 0 if they have collapsed.
 
     It is the root-mean-square distance from the client's mean prompt, averaged over clients.
@@ -159,7 +159,7 @@ def spread(prompts: np.ndarray, counts: np.ndarray) -> float:
     return float(np.sqrt(distances.sum(axis=1) / count[:, 0]).mean())
 
 
-def network(payload: Mapping[str, np.ndarray]) -> dict[str, float | None]:
+def consensus_metrics(payload: Mapping[str, np.ndarray]) -> dict[str, float | None]:
     """Compute the consensus metrics and prompt statistics of a group of clients.
 
     Args:
@@ -178,7 +178,7 @@ def network(payload: Mapping[str, np.ndarray]) -> dict[str, float | None]:
     counts = payload.get(PROMPT_COUNTS, np.full(len(prompts), prompts.shape[1]))
     lengths = np.linalg.norm(prompts, axis=-1)
     measures["prompt_norm"] = float(lengths.sum() / counts.sum())
-    measures["prompt_spread"] = spread(prompts, counts)
+    measures["prompt_spread"] = prompt_spread(prompts, counts)
     if (counts == counts[0]).all():
         measures["disagreement"] = disagreement(payload)
         measures["consensus_error"] = consensus_error(prompts[:, : int(counts[0])])

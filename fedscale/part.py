@@ -21,7 +21,7 @@ from fedscale.steps.step import Step
 if TYPE_CHECKING:
     import torch
 
-CORRECTED = "corrected: "
+CORRECTION_PREFIX = "corrected: "
 """The prefix of a corrected built-in component's code version; custom ones have a hash instead."""
 
 
@@ -416,12 +416,12 @@ class Part(BaseModel):
         )
 
 
-def base_of(kind: type[Part]) -> type[Part]:
+def slot_base_class(kind: type[Part]) -> type[Part]:
     """Return the base class of a component's slot, such as `Merge` for `OT`."""
     return next(each for each in kind.__mro__ if issubclass(each, Part) and "slot" in vars(each))
 
 
-def owner_of(kind: type[Part], setting: str) -> type | None:
+def declaring_class(kind: type[Part], setting: str) -> type | None:
     """Return the class in the MRO of `kind` that declares a setting, or None."""
     return next(
         (base for base in kind.__mro__ if setting in vars(base).get("__annotations__", ())), None
@@ -434,6 +434,6 @@ def has_custom_hook(part: Part, method: str) -> bool:
     return not getattr(hook, "__module__", "").startswith("fedscale.")
 
 
-def writes(part: Part, method: str) -> bool:
+def overrides_hook(part: Part, method: str) -> bool:
     """Return whether a component overrides a hook of its slot's base class."""
-    return getattr(type(part), method) is not getattr(base_of(type(part)), method)
+    return getattr(type(part), method) is not getattr(slot_base_class(type(part)), method)

@@ -176,7 +176,9 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
     return mixed.to(received.dtype).reshape(matrix.shape[0], *received.shape[1:])
 
 
-def distinct(payload: Mapping[str, torch.Tensor | np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
+def find_distinct_models(
+    payload: Mapping[str, torch.Tensor | np.ndarray],
+) -> tuple[np.ndarray, np.ndarray]:
     """Return the first client with each distinct model, and every client's index into those."""
     seen: dict[bytes, int] = {}
     values = [np.asarray(value) for value in payload.values()]

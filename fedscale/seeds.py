@@ -65,14 +65,14 @@ def stream(seed: int, purpose: str, round: int = 0, client: int = 0) -> np.rando
     return np.random.Generator(np.random.PCG64(sequence))
 
 
-def first_draws(
+def initialization_streams(
     seed: int, purpose: str, clients: Sequence[int], init: Literal["shared", "per_client"]
 ) -> list[np.random.Generator]:
     """Return each client's generator for initialization; with "shared" they are all identical."""
     return [stream(seed, purpose, 0, 0 if init == "shared" else client) for client in clients]
 
 
-def own_stream(seed: int, name: str, round: int = 0, client: int = 0) -> np.random.Generator:
+def component_stream(seed: int, name: str, round: int = 0, client: int = 0) -> np.random.Generator:
     """Return a generator keyed by a component's name; the other arguments match `stream`."""
     word = int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "big")
     key = (2**32 + word, round, client)  # The offset avoids the indices of PURPOSES.

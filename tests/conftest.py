@@ -11,7 +11,7 @@ from safetensors.numpy import save_file
 from fedscale.data.custom import loading
 from fedscale.engine import api
 from fedscale.models import registry, weights
-from fedscale.models.registry import Network
+from fedscale.models.registry import VisionModelSpec
 from fedscale.sweep import duration
 
 pytest_plugins = ["tests.support.selection"]
@@ -23,22 +23,24 @@ def pytest_configure(config):
     os.fsync = lambda handle: None  # slow, and no test simulates a power failure
     duration.BUDGET = 0.0
     if hasattr(config, "workerinput"):  # pytest -n
-        api.MOST_CPUS = 1
+        api.MAX_DEFAULT_CPUS = 1
 
 
 @pytest.fixture(scope="module")
 def small_transformers(tmp_path_factory):
     """Replace the bundled transformers with small, randomly initialized ones in this process."""
-    from fedscale.models.prompted.shipped import Shipped  # imports torch, which takes seconds
+    from fedscale.models.prompted.bundled import BundledViT  # imports torch, which takes seconds
 
     file = tmp_path_factory.mktemp("small") / "weights.safetensors"
 
     def small(name):
-        return Network(name, lambda _: Shipped(width=32, depth=2, heads=2), 32, file=str(file))
+        return VisionModelSpec(
+            name, lambda _: BundledViT(width=32, depth=2, heads=2), 32, file=str(file)
+        )
 
-    save_file(weights.arrays(weights.drawn(small("small"))), file)
+    save_file(weights.to_arrays(weights.build_random(small("small"))), file)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(registry.LIBRARIES, registry.OURS, small)
+        patch.setitem(registry.LIBRARIES, registry.BUNDLED_PREFIX, small)
         registry.find.cache_clear()
         yield
     registry.find.cache_clear()

@@ -39,7 +39,7 @@ MODULES = {
     "local.learner": "models.learner",
     "local.memory": "engine.devices",
     "local.prompting": "models.prompted.learner",
-    "models.backbone": "compat.backbones models.weights models.sizes models.prompted.shipped",
+    "models.backbone": "compat.backbones models.weights models.sizes models.prompted.bundled",
     "models.cnn": "models.full.cnn",
     "models.convit": "models.prompted.timm",
     "models.dropout": "models.full.dropout",
@@ -55,7 +55,7 @@ MODULES = {
     "models.prompting": "models.prompted.learner",
     "models.published": "models.weights models.sizes",
     "models.scenes": "models.recipes.scenes",
-    "models.shipped": "models.prompted.shipped",
+    "models.shipped": "models.prompted.bundled",
     "models.skills": "models.recipes.skills",
     "models.stacked": "models.full.stacked",
     "models.text": "models.prompted.text",
@@ -178,16 +178,16 @@ NAMES |= {
 }
 
 
-def open_doors() -> None:
+def install_import_hook() -> None:
     """Install the import hook. An alias imports its target only when it is used."""
-    if not any(isinstance(finder, Doors) for finder in sys.meta_path):
-        sys.meta_path.insert(0, Doors())
+    if not any(isinstance(finder, AliasFinder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, AliasFinder())
     for name, module in list(sys.modules.items()):  # modules imported before the hook
         if name.startswith(f"{PACKAGE}."):
             _with_old_names(module)
 
 
-class Doors(MetaPathFinder):
+class AliasFinder(MetaPathFinder):
     """Import hook that creates alias modules and lets existing modules resolve old names."""
 
     def find_spec(
@@ -210,7 +210,9 @@ class Doors(MetaPathFinder):
 
 
 def _with_old_names(module: ModuleType) -> ModuleType:
-    vars(module).setdefault("__getattr__", partial(attribute, module.__name__.partition(".")[2]))
+    vars(module).setdefault(
+        "__getattr__", partial(resolve_old_name, module.__name__.partition(".")[2])
+    )
     return module
 
 
@@ -237,7 +239,7 @@ class _AliasLoader(Loader):
         return compile(f"import runpy\nrunpy.{call}", fullname, "exec")
 
 
-def attribute(module: str, name: str) -> Any:
+def resolve_old_name(module: str, name: str) -> Any:
     """Return the object that an older release offered as `fedscale.<module>.<name>`.
 
     Raises:

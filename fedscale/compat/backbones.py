@@ -6,16 +6,18 @@ from pathlib import Path
 from typing import Any
 
 from fedscale.models import weights as files
-from fedscale.models.base import KNOWN, Frozen, Weights
+from fedscale.models.base import FROZEN_BACKBONES, Frozen, Weights
 from fedscale.models.sizes import BackboneSpec
 
-BACKBONES = {name: kind().spec for name, kind in KNOWN.items()}
+BACKBONES = {name: kind().spec for name, kind in FROZEN_BACKBONES.items()}
 
 
 def _part(name: str, weights: str | Path = "pretrained") -> Frozen:
-    if name not in KNOWN:
-        raise ValueError(f"backbone.name={name!r} is unknown; allowed: {', '.join(KNOWN)}")
-    return KNOWN[name](weights=str(weights))
+    if name not in FROZEN_BACKBONES:
+        raise ValueError(
+            f"backbone.name={name!r} is unknown; allowed: {', '.join(FROZEN_BACKBONES)}"
+        )
+    return FROZEN_BACKBONES[name](weights=str(weights))
 
 
 def spec_of(name: str) -> BackboneSpec:
@@ -26,7 +28,7 @@ def spec_of(name: str) -> BackboneSpec:
 def build(name: str, weights: str | Path = "pretrained", *, seed: int = 0) -> Any:
     """Return a frozen transformer. `seed` applies only to `weights="random"`."""
     part = _part(name, weights)
-    return files.drawn(part.network, seed) if str(weights) == "random" else part.module()
+    return files.build_random(part.network, seed) if str(weights) == "random" else part.module()
 
 
 def available(name: str) -> tuple[bool, str]:
@@ -41,7 +43,7 @@ def arrays(name: str, weights: str | Path = "pretrained") -> Weights:
 
 def to_arrays(module: Any) -> Weights:
     """Return the state of a module as arrays."""
-    return files.arrays(module)
+    return files.to_arrays(module)
 
 
 def from_arrays(name: str, arrays: Weights) -> Any:

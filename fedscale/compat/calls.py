@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from fedscale.config import RunConfig
 
 Settings = Mapping[str, Any]
-SUBJECT = ("backbone.", "data.", "task.")
+MODEL_INPUT_PREFIXES = ("backbone.", "data.", "task.")
 """Prefixes of the settings that a language model needs to form a valid configuration."""
 PARTITIONS = ("dirichlet", "extreme", "labels_per_client", "iid")
 
@@ -49,26 +49,30 @@ def preset(
             run = make(network, [])
         except ConfigError:
             rest = {
-                k: v for k, v in changes.items() if k.startswith(SUBJECT) and not _is_legacy_key(k)
+                k: v
+                for k, v in changes.items()
+                if k.startswith(MODEL_INPUT_PREFIXES) and not _is_legacy_key(k)
             }
             run = make(rest, [])
         changes = _translate(changes, run)
     try:
-        with_parts = not changes.keys().isdisjoint(settings.EVERY)  # a9610d0 had no components
+        with_parts = not changes.keys().isdisjoint(
+            settings.UNIVERSAL_SETTINGS
+        )  # a9610d0 had no components
         return _build_leniently(make, changes, spare, with_parts or called_by_package())
     except ConfigError as error:
         before = {
-            key: settings.replaced(key) for key in overrides or () if key not in settings.REUSED
+            key: settings.current_key(key) for key in overrides or () if key not in settings.REUSED
         }
         notes = [f"{key} is now {new_key}" for key, new_key in before.items() if key != new_key]
-        if method in settings.ANOTHER and any(key.startswith("prompts.") for key in changes):
-            notes.append(f"{method} is {settings.ANOTHER[method]}")
+        if method in settings.METHOD_NOTES and any(key.startswith("prompts.") for key in changes):
+            notes.append(f"{method} is {settings.METHOD_NOTES[method]}")
         raise ConfigError(f"{error} ({'; '.join(notes)})" if notes else str(error)) from None
 
 
 def _is_legacy_key(key: str) -> bool:
     """Return whether a key was renamed, or used to imply a choice of component."""
-    return key in ("prompts.init", "prompts.pool", "local.mu") or settings.replaced(key) != key
+    return key in ("prompts.init", "prompts.pool", "local.mu") or settings.current_key(key) != key
 
 
 def replace(
@@ -96,7 +100,9 @@ def _means_server_optimizer(changes: Settings, run: RunConfig) -> bool:
 def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
     """Translate overrides to current keys, given the configuration they will be applied to."""
     current = settings.REUSED if _means_server_optimizer(changes, run) else ()
-    translated = settings.today({key: changes[key] for key in changes if key not in current})
+    translated = settings.translate_keys(
+        {key: changes[key] for key in changes if key not in current}
+    )
     translated |= {key: changes[key] for key in current if key in changes}
     if run.prompts is None and "prompts.init" in translated:
         translated["backbone.init"] = translated.pop("prompts.init")
@@ -147,7 +153,7 @@ def _build_leniently(
             raise refused from None
         lacking = ["diagnostics"]
         run = make({key: v for key, v in changes.items() if key != "diagnostics"}, lacking)
-    if not all(settings.had_by_all(key) for key in lacking):
+    if not all(settings.was_universal(key) for key in lacking):
         raise refused from None
     if spare is None:
         warn_once(f"{run.method} has no use for {', '.join(lacking)}; ignoring these settings")
@@ -158,14 +164,14 @@ def _build_leniently(
 
 def check_key(original: Any, key: str, value: Any = "") -> None:
     """Accept renamed keys as valid."""
-    if settings.replaced(key) == key:
+    if settings.current_key(key) == key:
         original(key, value)
 
 
 def run_config(original: Any, run: RunConfig, **values: Any) -> None:
     """Accept the nested settings of release a9610d0 in the `RunConfig` constructor."""
-    if settings.is_first(values):
-        made = configuration(values)
+    if settings.is_first_release(values):
+        made = upgrade_configuration(values)
         fields = {name: getattr(made, name) for name in type(made).model_fields}
         values = {name: value for name, value in fields.items() if value is not None}
     original(run, **values)
@@ -173,17 +179,23 @@ def run_config(original: Any, run: RunConfig, **values: Any) -> None:
 
 def from_json(original: Any, text: str, **own: Any) -> RunConfig:
     """Also read configurations stored by release a9610d0."""
-    tree = settings.tree(text)
-    return original(text, **own) if own or not settings.is_first(tree) else configuration(tree)
+    tree = settings.parse_config(text)
+    return (
+        original(text, **own)
+        if own or not settings.is_first_release(tree)
+        else upgrade_configuration(tree)
+    )
 
 
-def configuration(tree: Settings) -> RunConfig:
+def upgrade_configuration(tree: Settings) -> RunConfig:
     """Convert a configuration of release a9610d0 to the equivalent `RunConfig`."""
     from fedscale.config import preset
 
     skipped = ("method", "scale", "cpus_per_worker", "backbone.sha256")
     flat = dict(settings.leaves(tree))
-    translated = settings.today({key: value for key, value in flat.items() if key not in skipped})
+    translated = settings.translate_keys(
+        {key: value for key, value in flat.items() if key not in skipped}
+    )
     complete = {"data.eval_size": 0, "local.decay": 1.0, "local.steps": 0} | translated
     method = str(flat.get("method", "dfrost"))
     method = settings.METHODS.get(method, method)
@@ -194,13 +206,13 @@ def from_flat(values: Settings) -> RunConfig:
     """Build a configuration from dotted keys, with D-FROST's defaults for missing ones."""
     from fedscale.config import build
 
-    return build({}, settings.today(values), [])
+    return build({}, settings.translate_keys(values), [])
 
 
 def help_texts(original: Any, run: RunConfig) -> dict[str, str]:
     """Add a note to the help if the method's name used to mean another method."""
     texts = original(run)
-    note = settings.ANOTHER.get(run.method)
+    note = settings.METHOD_NOTES.get(run.method)
     return {**texts, "method": note} if note else texts
 
 
@@ -210,7 +222,7 @@ def part_attribute(original: Any, part: Any, name: str) -> Any:
         return part.display_name
     if (value := clusters.attribute(part, name)) is not None:
         return value
-    new_key = settings.replaced(f"{part.slot}.{name}")
+    new_key = settings.current_key(f"{part.slot}.{name}")
     if new_key != f"{part.slot}.{name}":
         raise AttributeError(f"{part.slot}.{name} is now {new_key}")
     return original(part, name)
@@ -228,7 +240,7 @@ def request(original: Any, self: Any, *args: Any, resume: bool = False, **kwargs
     original(self, *args, **kwargs)
 
 
-POSITIONS = """name methods report space cases paper_cases seeds references overrides
+SWEEP_PARAMETERS = """name methods report space cases paper_cases seeds references overrides
 paper_overrides metric mode penalty about advice""".split()  # noqa: SIM905
 """Positional parameters of `Sweep` in release a9610d0."""
 
@@ -236,9 +248,9 @@ paper_overrides metric mode penalty about advice""".split()  # noqa: SIM905
 def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
     """Accept the `Sweep` arguments of a9610d0, where `overrides` applied only at offline scale."""
     if len(args) > 1 or "methods" in kwargs:
-        kwargs, args = {**dict(zip(POSITIONS, args, strict=False)), **kwargs}, ()
+        kwargs, args = {**dict(zip(SWEEP_PARAMETERS, args, strict=False)), **kwargs}, ()
     is_legacy = not kwargs.keys().isdisjoint({"space", "paper_overrides"})
-    looks_legacy = not args and {"name", "overrides"} <= kwargs.keys() <= {*POSITIONS}
+    looks_legacy = not args and {"name", "overrides"} <= kwargs.keys() <= {*SWEEP_PARAMETERS}
     if not (is_legacy or looks_legacy):
         return original(self, *args, **kwargs)
     if not is_legacy:
@@ -247,9 +259,9 @@ def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
             "use offline= for that, or Sweep(METHODS, overrides=…) for every scale"
         )
     methods = args[0] if args else kwargs.pop("methods")
-    for method in {*methods, *kwargs.get("references", {}).values()} & settings.ANOTHER.keys():
-        warn_once(f"{method} is {settings.ANOTHER[method]}")
-    axes = {settings.replaced(key): axis for key, axis in kwargs.pop("space", {}).items()}
+    for method in {*methods, *kwargs.get("references", {}).values()} & settings.METHOD_NOTES.keys():
+        warn_once(f"{method} is {settings.METHOD_NOTES[method]}")
+    axes = {settings.current_key(key): axis for key, axis in kwargs.pop("space", {}).items()}
     scales = {"offline": kwargs.pop("overrides", {}), "paper": kwargs.pop("paper_overrides", {})}
     original(self, methods, grid=axes, **scales, **kwargs)
 
@@ -291,7 +303,7 @@ def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto"
         )
     if method == "auto" or not by.connected(A):
         return original(A, spectrum(A).order)
-    return by.exact(A) if method == "exact" else by.swept(A, spectrum(A).order)
+    return by.exact(A) if method == "exact" else by.sweep_conductance(A, spectrum(A).order)
 
 
 def cheeger_bound(A: Any) -> float:
@@ -313,12 +325,12 @@ def _matrix(A: Any) -> Any:
 
 def split(labels: Any, domains: Any, *, name: str, seed: int, **how: Any) -> list[Any]:
     """Return each client's sample indices under the partition `name` with the settings `how`."""
-    from fedscale.config.settings import choices, make
+    from fedscale.config.settings import choices, make_component
     from fedscale.data.base import Data
 
     kind = choices(Data)[name]
     known = {key: value for key, value in how.items() if key in kind.model_fields}
-    return list(make(kind, known).rows(labels, domains, seed))
+    return list(make_component(kind, known).rows(labels, domains, seed))
 
 
 def payload_bytes(payload: Settings, prefix: str = "") -> int:
@@ -330,7 +342,7 @@ def locked(folder: str) -> AbstractContextManager[None]:
     """Return a context manager that holds the write lock of a sweep's folder."""
     from fedscale.records import lock
 
-    return lock.claimed(folder, lambda: None)
+    return lock.hold_lock(folder, lambda: None)
 
 
 def settings_of_a_part(**values: Any) -> Settings:
@@ -347,9 +359,9 @@ def choices(part: Any, field: str) -> tuple[Any, ...]:
 
 def resume_command() -> str:
     """Return the shell command that resumes the current sweep."""
-    from fedscale.sweep.interrupt import same_command
+    from fedscale.sweep.interrupt import build_resume_command
 
-    return same_command(False)
+    return build_resume_command(False)
 
 
 def read_state(root: str, sweep: str, run_id: str | None = None) -> Any:
@@ -375,9 +387,15 @@ def load(original: Any, *args: Any, **kwargs: Any) -> Any:
 
     where = kwargs.get("where") or (args[2] if len(args) > 2 else None) or {}
     # These columns may exist only under another name, so they are filtered after loading.
-    deferred = {key: where[key] for key in (*clusters.GONE, *settings.REUSED) if key in where}
-    if deferred or not where.keys().isdisjoint({*settings.RENAMED, *settings.CHOSEN, *SPELLINGS}):
-        where = settings.today({key: value for key, value in where.items() if key not in deferred})
+    deferred = {
+        key: where[key] for key in (*clusters.REMOVED_KEYS, *settings.REUSED) if key in where
+    }
+    if deferred or not where.keys().isdisjoint(
+        {*settings.RENAMED, *settings.OLD_SELECTORS, *SPELLINGS}
+    ):
+        where = settings.translate_keys(
+            {key: value for key, value in where.items() if key not in deferred}
+        )
         for key in where.keys() & SPELLINGS:
             where[key] = [SPELLINGS[key].get(name, name) for name in _as_list(where[key])]
         args, kwargs = args[:2], {**kwargs, "where": where}

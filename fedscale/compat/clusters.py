@@ -9,11 +9,11 @@ import pyarrow as pa
 
 from fedscale.part import ConfigError
 
-BEFORE = ("rule", "accept", "split", "order")
-NOW = ("clustering", "split", "order")
+OLD_SETTINGS = ("rule", "accept", "split", "order")
+CURRENT_SETTINGS = ("clustering", "split", "order")
 """The old and the current names of SSD-FL's clustering settings."""
-GONE = ("regime.rule", "regime.accept")
-TODAY = {
+REMOVED_KEYS = ("regime.rule", "regime.accept")
+EQUIVALENTS = {
     ("sound", "by_rule"): ("planted", "by_rule", "by_rule"),
     ("sound", "first"): ("planted", "by_rule", "by_rule"),
     ("sound", "score"): ("paper", "cut", "cure"),
@@ -26,58 +26,66 @@ TODAY = {
 """(rule, accept) → the equivalent clustering, and the implied defaults of split and order."""
 
 
-def former(now: Mapping[str, Any]) -> dict[str, Any]:
+def to_old_settings(now: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the three current clustering settings to the four old ones."""
-    for pair, equivalent in sorted(TODAY.items(), key=lambda each: each[1].count("by_rule")):
-        named = dict(zip(NOW, equivalent, strict=True))
+    for pair, equivalent in sorted(EQUIVALENTS.items(), key=lambda each: each[1].count("by_rule")):
+        named = dict(zip(CURRENT_SETTINGS, equivalent, strict=True))
         fixed = {name: value for name, value in named.items() if value != "by_rule"}
         if fixed.items() <= now.items():
-            others = {name: "by_rule" if name in fixed else now[name] for name in BEFORE[2:]}
-            return {**dict(zip(BEFORE, pair, strict=False)), **others}
+            others = {name: "by_rule" if name in fixed else now[name] for name in OLD_SETTINGS[2:]}
+            return {**dict(zip(OLD_SETTINGS, pair, strict=False)), **others}
     raise AssertionError(f"{now}: these clustering settings have no old equivalent")
 
 
-def today(before: Mapping[str, Any]) -> dict[str, Any] | None:
+def to_current_settings(before: Mapping[str, Any]) -> dict[str, Any] | None:
     """Convert the four old clustering settings to the current ones, or None if they are invalid."""
-    equivalent = TODAY.get((before["rule"], before["accept"]))
+    equivalent = EQUIVALENTS.get((before["rule"], before["accept"]))
     if equivalent is None:
         return None
-    given = {name: before[name] for name in BEFORE[2:] if before[name] != "by_rule"}
-    return dict(zip(NOW, equivalent, strict=True)) | given
+    given = {name: before[name] for name in OLD_SETTINGS[2:] if before[name] != "by_rule"}
+    return dict(zip(CURRENT_SETTINGS, equivalent, strict=True)) | given
 
 
-def changed(own: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
+def translate_overrides(own: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
     """Replace `rule` and `accept` in `settings`, given the current clustering settings `own`.
 
     Invalid values are left in place so that validation reports them.
     """
-    if settings.keys().isdisjoint(BEFORE[:2]):
+    if settings.keys().isdisjoint(OLD_SETTINGS[:2]):
         return {**settings}
-    result = today({**former(own), **{name: settings[name] for name in BEFORE if name in settings}})
-    others = {name: value for name, value in settings.items() if name not in BEFORE}
+    result = to_current_settings(
+        {
+            **to_old_settings(own),
+            **{name: settings[name] for name in OLD_SETTINGS if name in settings},
+        }
+    )
+    others = {name: value for name, value in settings.items() if name not in OLD_SETTINGS}
     return {**settings} if result is None else {**others, **result}
 
 
-PLAIN = dict(zip(NOW, TODAY["sound", "by_rule"], strict=True))
+DEFAULT_CLUSTERING = dict(zip(CURRENT_SETTINGS, EQUIVALENTS["sound", "by_rule"], strict=True))
 
 
 def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
     """Accept `regime.rule` and `regime.accept` as overrides for protocols that form clusters."""
-    if not typed.keys().isdisjoint(GONE):
-        from fedscale.config.settings import find
+    if not typed.keys().isdisjoint(REMOVED_KEYS):
+        from fedscale.config.settings import find_component_class
         from fedscale.regimes.base import Regime
         from fedscale.regimes.ssdfl.cycles import SSDFL
 
         regime = typed.get("regime", values["regime"])
-        kind = find(Regime, typed.get("regime.name", type(regime)))
-        if issubclass(kind, SSDFL) and kind.model_fields.keys().isdisjoint(BEFORE[:2]):
-            current = {name: getattr(regime, name, value) for name, value in PLAIN.items()}
+        kind = find_component_class(Regime, typed.get("regime.name", type(regime)))
+        if issubclass(kind, SSDFL) and kind.model_fields.keys().isdisjoint(OLD_SETTINGS[:2]):
+            current = {
+                name: getattr(regime, name, value) for name, value in DEFAULT_CLUSTERING.items()
+            }
             overrides = {key[7:]: value for key, value in typed.items() if key[:7] == "regime."}
             others = {key: value for key, value in typed.items() if key[:7] != "regime."}
             result = {
-                f"regime.{name}": value for name, value in changed(current, overrides).items()
+                f"regime.{name}": value
+                for name, value in translate_overrides(current, overrides).items()
             }
-            if invalid := " ".join(f"{key}={result[key]}" for key in GONE if key in result):
+            if invalid := " ".join(f"{key}={result[key]}" for key in REMOVED_KEYS if key in result):
                 raise ConfigError(f"{invalid}: unknown value for an old key; use regime.clustering")
             typed = {**others, **result}
     return original(values, typed, spare)
@@ -85,8 +93,8 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
 
 def part(original: Any, slot: str, written: Any, own: Any = None) -> Any:
     """Translate the old clustering settings in a stored configuration."""
-    if slot == "regime" and isinstance(written, Mapping) and {*BEFORE} <= {*written}:
-        written = changed(PLAIN, written)
+    if slot == "regime" and isinstance(written, Mapping) and {*OLD_SETTINGS} <= {*written}:
+        written = translate_overrides(DEFAULT_CLUSTERING, written)
     return original(slot, written, own)
 
 
@@ -96,28 +104,32 @@ def content(original: Any, run: Any) -> dict[str, Any]:
 
     result: dict[str, Any] = original(run)
     if isinstance(run.regime, SSDFL):
-        current = {name: result[f"regime.{name}"] for name in NOW}
+        current = {name: result[f"regime.{name}"] for name in CURRENT_SETTINGS}
         del result["regime.clustering"]
-        result |= {f"regime.{name}": value for name, value in former(current).items()}
+        result |= {f"regime.{name}": value for name, value in to_old_settings(current).items()}
     return result
 
 
 def attribute(part: Any, name: str) -> Any:
     """Return a component's equivalent `rule` or `accept` value, or None if it has none."""
-    current = {each: vars(part).get(each) for each in NOW}
-    return former(current)[name] if name in BEFORE[:2] and None not in current.values() else None
+    current = {each: vars(part).get(each) for each in CURRENT_SETTINGS}
+    return (
+        to_old_settings(current)[name]
+        if name in OLD_SETTINGS[:2] and None not in current.values()
+        else None
+    )
 
 
 def columns(rows: pa.Table) -> pa.Table:
     """Convert the old clustering columns of a `runs` table to the current ones."""
-    if not {*GONE} <= {*rows.column_names}:
+    if not {*REMOVED_KEYS} <= {*rows.column_names}:
         return rows
-    keys = [f"regime.{name}" for name in ("clustering", *BEFORE)]
+    keys = [f"regime.{name}" for name in ("clustering", *OLD_SETTINGS)]
     by_key = {key: rows[key].to_pylist() for key in keys if key in rows.column_names}
     by_key.setdefault(keys[0], [None] * len(rows))
     for index, name in enumerate(map(str, rows["regime.name"].to_pylist())):
-        before = {each: by_key[f"regime.{each}"][index] for each in BEFORE}
-        if (result := today(before)) is None:
+        before = {each: by_key[f"regime.{each}"][index] for each in OLD_SETTINGS}
+        if (result := to_current_settings(before)) is None:
             continue  # a custom protocol's own settings, or a run without them
         # Release a9610d0 stored these settings even for runs that formed no clusters.
         formed = name in ("ssdfl", "tthf") or ":" in name
@@ -126,16 +138,19 @@ def columns(rows: pa.Table) -> pa.Table:
     for key, values in by_key.items():
         if key in rows.column_names:
             rows = rows.drop_columns(key)
-        if key not in GONE or any(value is not None for value in values):
-            rows = rows.append_column(key, pa.array(values, None if key in GONE else pa.string()))
+        if key not in REMOVED_KEYS or any(value is not None for value in values):
+            rows = rows.append_column(
+                key, pa.array(values, None if key in REMOVED_KEYS else pa.string())
+            )
     return rows
 
 
 def column(key: str, frame: Any) -> list[Any]:
     """Compute the `regime.rule` or `regime.accept` column from the current columns."""
-    rows = frame[[f"regime.{name}" for name in NOW]].itertuples(index=False)
-    per_run = (dict(zip(NOW, row, strict=True)) for row in rows)
-    known = {equivalent[0] for equivalent in TODAY.values()}
+    rows = frame[[f"regime.{name}" for name in CURRENT_SETTINGS]].itertuples(index=False)
+    per_run = (dict(zip(CURRENT_SETTINGS, row, strict=True)) for row in rows)
+    known = {equivalent[0] for equivalent in EQUIVALENTS.values()}
     return [
-        former(current)[key[7:]] if current["clustering"] in known else None for current in per_run
+        to_old_settings(current)[key[7:]] if current["clustering"] in known else None
+        for current in per_run
     ]

@@ -11,7 +11,7 @@ import pandas as pd
 from fedscale.compat import clusters, settings
 from fedscale.compat.decorators import warn_once
 
-KEPT = {f"regime.{name}" for name in clusters.NOW}
+KEPT = {f"regime.{name}" for name in clusters.CURRENT_SETTINGS}
 
 
 class Records(pd.DataFrame):
@@ -32,11 +32,11 @@ def _add_old_columns(frame: pd.DataFrame, requested: Iterable[Any]) -> pd.DataFr
     for name in names:
         if not isinstance(name, str) or name in frame.columns:
             continue
-        new_name = settings.replaced(name)
-        if name in clusters.GONE and {*frame.columns} >= KEPT:
+        new_name = settings.current_key(name)
+        if name in clusters.REMOVED_KEYS and {*frame.columns} >= KEPT:
             new_name, values = "regime.clustering", clusters.column(name, frame)
         elif new_name != name and new_name in frame.columns:
-            values = settings.before(name, frame[new_name])
+            values = settings.to_old_column(name, frame[new_name])
         else:
             continue
         warn_once(f"{name} is now {new_name}")

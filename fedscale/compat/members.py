@@ -50,7 +50,7 @@ def legacy_members(cls: Definition) -> Definition:
         if existing_hook is not None:
             existing_hook.__func__(subclass, **options)
         _link_renamed_members(subclass)
-        if not is_ours(subclass):
+        if not is_builtin_class(subclass):
             _separate_custom_fields(subclass)
 
     base.__pydantic_init_subclass__ = classmethod(on_subclass)
@@ -59,7 +59,7 @@ def legacy_members(cls: Definition) -> Definition:
     return cls
 
 
-def is_ours(kind: type) -> bool:
+def is_builtin_class(kind: type) -> bool:
     """Return whether a class is defined in fedscale."""
     return kind.__module__.partition(".")[0] == PACKAGE
 
@@ -74,7 +74,7 @@ def is_neutral_addition(model: Any, name: str) -> bool:
     if key in ALWAYS_OMITTED or not (key in LATER or key in OPTIONAL_SLOTS):
         return False
     owner = next(base for base in type(model).__mro__ if name in inspect.get_annotations(base))
-    return is_ours(owner) and bool(value == LATER.get(key))
+    return is_builtin_class(owner) and bool(value == LATER.get(key))
 
 
 class Member:
@@ -85,7 +85,10 @@ class Member:
 
     def __get__(self, instance: Any, cls: type) -> Any:
         # A look-up through super() in a built-in class must reach the built-in member.
-        if not is_ours(cls) and next(b for b in cls.__mro__ if self.name in vars(b)) is self.owner:
+        if (
+            not is_builtin_class(cls)
+            and next(b for b in cls.__mro__ if self.name in vars(b)) is self.owner
+        ):
             for base in cls.__mro__[: cls.__mro__.index(self.owner)]:
                 override = vars(base).get(self.old_name, _MISSING)
                 if override is not _MISSING and not isinstance(override, CustomField):
@@ -101,7 +104,7 @@ def _link_renamed_members(cls: type) -> None:
     """Give a built-in class its members' old names, or warn if a custom class defines one."""
     for base in cls.__mro__:
         for old_name, name in RENAMED.get(base.__name__, {}).items():
-            if not is_ours(cls):
+            if not is_builtin_class(cls):
                 if old_name in vars(cls):
                     warn_once(f"{cls.__name__}.{old_name} is now called {name}")
             elif name in vars(cls):
@@ -136,7 +139,9 @@ class CustomField:
 
 
 def _builtin_member(cls: type, name: str) -> Any:
-    members = (vars(base)[name] for base in cls.__mro__ if is_ours(base) and name in vars(base))
+    members = (
+        vars(base)[name] for base in cls.__mro__ if is_builtin_class(base) and name in vars(base)
+    )
     member = next(members, _MISSING)
     return member.value if isinstance(member, Member) else member
 
@@ -153,7 +158,7 @@ def _collides(cls: Any, name: str) -> bool:
     if member is not _MISSING:
         return hasattr(member, "__get__") or not _has_type_of(field, member)
     key = f"{getattr(cls, 'slot', '')}.{name}"
-    bases = filter(is_ours, cls.__mro__)
+    bases = filter(is_builtin_class, cls.__mro__)
     if key not in LATER or not any(name in inspect.get_annotations(base) for base in bases):
         return False
     # A class that never reads the field can only mean to change the built-in default.

@@ -15,15 +15,15 @@ from itertools import combinations
 from typing import Any
 
 from fedscale.config.run import RunConfig, run_id_of
-from fedscale.identity.fingerprint import FORMER_LENGTH
+from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH
 from fedscale.identity.source_hash import source_hash
 from fedscale.lazy import nx
-from fedscale.part import CORRECTED
+from fedscale.part import CORRECTION_PREFIX
 from fedscale.records import checkpoint, files, packs
 from fedscale.records.keys import LATER
-from fedscale.records.listing import LIVE, folder_of, look, without_overlaps
-from fedscale.records.schemas import rewritten
-from fedscale.records.tables import joined, only, read_file
+from fedscale.records.listing import LIVE, folder_of, list_results, without_overlaps
+from fedscale.records.schemas import update_run_row
+from fedscale.records.tables import concatenate_tables, read_file, select_runs
 
 CHANGED_DEFAULTS: tuple[tuple[str, Any, Any, tuple[str, ...]], ...] = (
     ("graph.connect", "allow", "bridge", ("ssdfl", "sdfl", "pdfl", "stc", "cstc", "tthf")),
@@ -82,7 +82,7 @@ def _hint(defaults: dict[str, Any], is_corrected: bool) -> str:
 
 def _has_source_hash(config: str) -> bool:
     components = (each for each in json.loads(config).values() if isinstance(each, dict))
-    return any(len(str(each.get("code", ""))) == FORMER_LENGTH for each in components)
+    return any(len(str(each.get("code", ""))) == SOURCE_HASH_LENGTH for each in components)
 
 
 def _older_ids(run: RunConfig, by_source: bool) -> Iterator[tuple[str, dict[str, Any], bool]]:
@@ -93,7 +93,9 @@ def _older_ids(run: RunConfig, by_source: bool) -> Iterator[tuple[str, dict[str,
         for key, old, current, methods in CHANGED_DEFAULTS
         if content.get(key) == current and (not methods or run.method in methods)
     ]
-    corrections = {key for key, value in content.items() if str(value).startswith(CORRECTED)}
+    corrections = {
+        key for key, value in content.items() if str(value).startswith(CORRECTION_PREFIX)
+    }
     variants = [content, content | _source_hashes(run)] if by_source else [content]
     for count in range(len(changes) + 1):
         for defaults in map(dict, combinations(changes, count)):
@@ -128,22 +130,22 @@ def _is_equivalent(run: RunConfig, defaults: dict[str, Any]) -> bool:
 def _adopt(root: str, sweep: str, old_id: str, run: RunConfig) -> None:
     """Copy a run's checkpoint and rows to its current ID. Only a completed original is kept."""
     system, folder = folder_of(root, sweep)
-    listing = look(system, folder)
+    listing = list_results(system, folder)
     pack = next((name for name, ids in packs.members(listing).items() if old_id in ids), None)
     if pack:
-        tables = packs.of_pack(listing, pack)
+        tables = packs.read_pack(listing, pack)
     else:
         tables = {
-            table: joined([read_file(system, table, file) for file in run_files])
+            table: concatenate_tables([read_file(system, table, file) for file in run_files])
             for table in packs.ORDER
             if (run_files := without_overlaps(listing.run_files[table], [old_id]))
         }
-    (row,) = only(tables["runs"], [old_id]).to_pylist()
-    tables["runs"] = rewritten(row, config=run.json_text())
+    (row,) = select_runs(tables["runs"], [old_id]).to_pylist()
+    tables["runs"] = update_run_row(row, config=run.json_text())
     if saved := checkpoint.read(files.join(root, sweep), old_id):
         checkpoint.write(root, sweep, run.run_id, saved)
     # The `runs` row is written last, so an interrupted copy is simply repeated.
-    packs.give_back(system, f"{folder}/{LIVE}/{run.run_id}", old_id, tables, run.run_id)
+    packs.unpack_run(system, f"{folder}/{LIVE}/{run.run_id}", old_id, tables, run.run_id)
     if row["status"] != "completed":
-        packs.take_out(root, sweep, anew=[old_id])
+        packs.remove_or_unpack(root, sweep, anew=[old_id])
         checkpoint.remove(root, sweep, old_id)

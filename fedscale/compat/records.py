@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 from pyarrow import fs
 
 from fedscale.compat import clusters, settings
-from fedscale.compat.calls import configuration
+from fedscale.compat.calls import upgrade_configuration
 from fedscale.compat.decorators import warn_once
 from fedscale.compat.older_runs import match_older_runs
 from fedscale.part import ConfigError
@@ -28,11 +28,11 @@ from fedscale.records.listing import (
     Listing,
     RunFile,
     folder_of,
-    look,
+    list_results,
     without_overlaps,
 )
-from fedscale.records.schemas import common, rewritten
-from fedscale.records.tables import joined, read_file
+from fedscale.records.schemas import unify_schemas, update_run_row
+from fedscale.records.tables import concatenate_tables, read_file
 
 if TYPE_CHECKING:
     from fedscale.config import RunConfig
@@ -54,26 +54,30 @@ def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
     reused = {key: rows[key] for key in settings.REUSED if key in names}
     has_old_columns = not (settings.RENAMED.keys() - settings.REUSED).isdisjoint(names)
     if "config" in names and has_old_columns:
-        first = pa.array([settings.is_first(settings.tree(t.as_py())) for t in rows["config"]])
+        first = pa.array(
+            [settings.is_first_release(settings.parse_config(t.as_py())) for t in rows["config"]]
+        )
         for before, now in settings.METHODS.items():
             matching = pc.and_(first, pc.equal(rows["method"], before))
             if pc.any(matching).as_py():
                 warn_once(f"the method stored as {before} in these results is now called {now}")
                 rows = _set_column(rows, "method", pc.if_else(matching, now, rows["method"]))
-    for before in (name for name in (*settings.RENAMED, *settings.CHOSEN) if name in names):
+    for before in (name for name in (*settings.RENAMED, *settings.OLD_SELECTORS) if name in names):
         if before in reused and not has_old_columns:
             continue
-        values, now = rows[before], settings.replaced(before)
-        chosen, counts = before in settings.CHOSEN, first
+        values, now = rows[before], settings.current_key(before)
+        chosen, counts = before in settings.OLD_SELECTORS, first
         if chosen:  # the old key takes precedence unless it has its neutral value
-            counts = pc.and_(first, pc.not_equal(values, settings.CHOSEN[before][1]))
+            counts = pc.and_(first, pc.not_equal(values, settings.OLD_SELECTORS[before][1]))
         values = pc.if_else(pc.fill_null(counts, False), values, pa.scalar(None, values.type))
         if now in rows.column_names:
             known = rows[now].cast(values.type, safe=False)
             values = pc.coalesce(*((values, known) if chosen else (known, values)))
         rows = _set_column(rows.drop_columns(before), now, values)
     if "config" in names and has_old_columns:  # restore the settings of server optimizers
-        has_server = pa.array(["server" in settings.tree(text.as_py()) for text in rows["config"]])
+        has_server = pa.array(
+            ["server" in settings.parse_config(text.as_py()) for text in rows["config"]]
+        )
         is_current = pc.and_not(has_server, first)
         for key, values in reused.items() if pc.any(is_current).as_py() else ():
             rows = rows.append_column(key, pc.if_else(is_current, values, None))
@@ -94,7 +98,9 @@ def write_columns(
         chosen = fs.FileSelector(place, recursive=True, allow_not_found=True)
         matching = [info.path for info in system.get_file_info(chosen) if "/run_id=" in info.path]
         paths = [path for path in matching if path.endswith(".parquet")]
-        columns = common([columns, *(pq.read_schema(path, filesystem=system) for path in paths)])
+        columns = unify_schemas(
+            [columns, *(pq.read_schema(path, filesystem=system) for path in paths)]
+        )
     original(system, folder, table, columns)
 
 
@@ -116,7 +122,7 @@ def upgrade(root: str, sweep: str) -> None:
         StoreError: a file cannot be read or written.
     """
     system, folder = folder_of(root, sweep)
-    listing = look(system, folder)
+    listing = list_results(system, folder)
     run_files = listing.run_files["runs"]
     unpacked = {file.run_id: file for file in run_files if f"/{LIVE}/" in file.path}
     old = [file for file in run_files if file.run_id not in unpacked]
@@ -124,7 +130,7 @@ def upgrade(root: str, sweep: str) -> None:
     for file in old:
         (row,) = read_file(system, "runs", file).to_pylist()
         with suppress(ConfigError):
-            run = configuration(settings.tree(row["config"]))
+            run = upgrade_configuration(settings.parse_config(row["config"]))
             if any(part.correction for part in run.parts):
                 continue  # its results were wrong, so it is rerun
             if run.run_id not in packed | unpacked.keys():
@@ -149,14 +155,14 @@ def _write_rows(listing: Listing, old: str, row: Mapping[str, Any], run: RunConf
     for table in packs.ORDER[:-1]:
         own_files = without_overlaps(listing.run_files[table], [old])
         if own_files:
-            rows[table] = joined([read_file(system, table, file) for file in own_files])
-    now = rewritten(row, method=run.method, config=run.json_text())
+            rows[table] = concatenate_tables([read_file(system, table, file) for file in own_files])
+    now = update_run_row(row, method=run.method, config=run.json_text())
     # Keep the old columns for programs that read the Parquet files directly.
-    for name in settings.RENAMED | settings.CHOSEN:
+    for name in settings.RENAMED | settings.OLD_SELECTORS:
         if row.get(name) is not None:
             now = now.append_column(name, pa.array([row[name]]))
     folder = f"{listing.folder}/{LIVE}/{run.run_id}"
-    packs.give_back(system, folder, old, {**rows, "runs": now}, run.run_id)
+    packs.unpack_run(system, folder, old, {**rows, "runs": now}, run.run_id)
 
 
 def _move_checkpoint(root: str, sweep: str, old: str, run: RunConfig) -> None:
@@ -183,10 +189,10 @@ def _search(search: Mapping[str, Any]) -> dict[str, Any]:
     if "local.optimizer" not in about:
         return dict(search)
     others = ("metric", "seeds", "mode", "space")
-    run = configuration({key: value for key, value in about.items() if key not in others})
-    space = {settings.replaced(key): axis for key, axis in about["space"].items()}
+    run = upgrade_configuration({key: value for key, value in about.items() if key not in others})
+    space = {settings.current_key(key): axis for key, axis in about["space"].items()}
     events = [
-        [kind, number, settings.today(value) if kind == "ask" else value]
+        [kind, number, settings.translate_keys(value) if kind == "ask" else value]
         for kind, number, value in search["events"]
     ]
     now = {key: about[key] for key in others} | {"space": space}

@@ -23,7 +23,7 @@ RENAMED = {
 }
 """Old key → current key. The values are unchanged."""
 
-CHOSEN = {"server.name": ("merge.name", "none"), "local.devices": ("optimizer.name", "same")}
+OLD_SELECTORS = {"server.name": ("merge.name", "none"), "local.devices": ("optimizer.name", "same")}
 """Old key → the current key that it overrides, and the neutral value that overrides nothing."""
 
 REUSED = ("server.name", "server.lr")
@@ -33,13 +33,13 @@ DISTILLATION = ("dense", "coboosting")
 METHODS = {"fedavg": "fedavg_oneshot"}
 """Method name in release a9610d0 → its current name, where the old name was reused."""
 
-ANOTHER = {
+METHOD_NOTES = {
     "fedavg": "multi-round training of a full model; the one-round prompt averaging that used to "
     "have this name is now fedavg_oneshot"
 }
 """Explanations for method names whose meaning has changed."""
 
-EVERY = {
+UNIVERSAL_SETTINGS = {
     "data": "name partition alpha labels_per_client clients train_size test_size min_size "
     "allow_empty",
     "backbone": "name weights sha256 channels",
@@ -56,10 +56,10 @@ EVERY = {
 """The settings that release a9610d0 accepted for every method, by their current names."""
 
 
-def had_by_all(key: str) -> bool:
+def was_universal(key: str) -> bool:
     """Return whether release a9610d0 accepted a setting for every method."""
     slot, _, name = key.partition(".")
-    return key == "diagnostics" or name in EVERY.get(slot, "").split()
+    return key == "diagnostics" or name in UNIVERSAL_SETTINGS.get(slot, "").split()
 
 
 def leaves(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
@@ -71,7 +71,7 @@ def leaves(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any
             yield f"{prefix}{key}", value
 
 
-def tree(text: str) -> dict[str, Any]:
+def parse_config(text: str) -> dict[str, Any]:
     """Parse a stored configuration, or return an empty dictionary if it is not a JSON object."""
     try:
         result = json.loads(text)
@@ -80,28 +80,28 @@ def tree(text: str) -> dict[str, Any]:
     return result if isinstance(result, dict) else {}
 
 
-def is_first(tree: Mapping[str, Any]) -> bool:
+def is_first_release(tree: Mapping[str, Any]) -> bool:
     """Return whether a nested configuration uses the keys of release a9610d0."""
     settings = dict(leaves({key: v for key, v in tree.items() if isinstance(v, Mapping)}))
-    old_keys = (RENAMED | CHOSEN).keys() - REUSED
+    old_keys = (RENAMED | OLD_SELECTORS).keys() - REUSED
     return not old_keys.isdisjoint(settings) or settings.get("server.name") in DISTILLATION
 
 
-def today(settings: Mapping[str, Any]) -> dict[str, Any]:
+def translate_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings with old keys replaced by current ones."""
-    result = {RENAMED.get(key, key): v for key, v in settings.items() if key not in CHOSEN}
-    for key, (new_key, neutral) in CHOSEN.items():
+    result = {RENAMED.get(key, key): v for key, v in settings.items() if key not in OLD_SELECTORS}
+    for key, (new_key, neutral) in OLD_SELECTORS.items():
         if settings.get(key, neutral) != neutral:
             result[new_key] = settings[key]
     return result
 
 
-def replaced(key: str) -> str:
+def current_key(key: str) -> str:
     """Return the current name of a key, which is the key itself unless it was renamed."""
-    return RENAMED.get(key) or (CHOSEN[key][0] if key in CHOSEN else key)
+    return RENAMED.get(key) or (OLD_SELECTORS[key][0] if key in OLD_SELECTORS else key)
 
 
-def before(key: str, values: Any) -> Any:
+def to_old_column(key: str, values: Any) -> Any:
     """Convert a current column (a pandas Series) to the values that the old `key` had."""
     if key == "local.devices":
         return values.eq("mixed").map({True: "mixed", False: "same"})

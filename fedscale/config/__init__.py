@@ -8,7 +8,7 @@ from fedscale.config.presets import preset, scales
 from fedscale.config.recorded import from_json
 from fedscale.config.run import RunConfig, build, check_key
 from fedscale.config.settings import ConfigError, gpu_share
-from fedscale.config.slots import BASES, fill
+from fedscale.config.slots import BASES, fill_slot
 from fedscale.records.keys import LAYOUT_KEYS
 
 __all__ = [
@@ -18,7 +18,7 @@ __all__ = [
     "RunConfig",
     "build",
     "check_key",
-    "fill",
+    "fill_slot",
     "from_json",
     "gpu_share",
     "parse_overrides",

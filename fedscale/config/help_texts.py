@@ -43,7 +43,7 @@ MAIN_METHODS = ("fedavg", "dfrost", "ssdfl", "fedopal")
 
 
 @lru_cache(maxsize=256)
-def of_class(kind: type[BaseModel]) -> dict[str, str]:
+def field_help(kind: type[BaseModel]) -> dict[str, str]:
     """Return each field's docstring as one line. Classes without source code are skipped."""
     texts: dict[str, str] = {}
     for base in reversed(kind.__mro__):
@@ -62,22 +62,22 @@ def of_class(kind: type[BaseModel]) -> dict[str, str]:
 
 
 @backward_compatible("calls.help_texts")
-def of_run(run: RunConfig) -> dict[str, str]:
+def settings_help(run: RunConfig) -> dict[str, str]:
     """Return the help text of each of a run's settings, by dotted key."""
-    texts = of_class(RunConfig)
+    texts = field_help(RunConfig)
     return texts | {
-        f"{p.slot}.{name}": text for p in run.parts for name, text in of_class(type(p)).items()
+        f"{p.slot}.{name}": text for p in run.parts for name, text in field_help(type(p)).items()
     }
 
 
-def page() -> str:
+def render_reference() -> str:
     """Render the settings reference, docs/settings.md."""
     runs = {method: preset(method) for method in dict.fromkeys((*MAIN_METHODS, *METHODS))}
     lines = [START, "## Run\n", "| Key | Default | Description |", "|---|---|---|"]
     for key, field in RunConfig.model_fields.items():
         if key not in (*BASES, "method", "scale"):
             default = _defaults(field.default, {m: getattr(run, key) for m, run in runs.items()})
-            lines.append(_row(f"`{key}`", default, of_class(RunConfig)[key]))
+            lines.append(_row(f"`{key}`", default, field_help(RunConfig)[key]))
     for slot in BASES:
         lines += _slot_section(slot, {method: getattr(run, slot) for method, run in runs.items()})
     return "\n".join(lines) + "\n"
@@ -96,7 +96,9 @@ def _slot_section(slot: str, components: dict[str, Any]) -> list[str]:
         lines.append(_row(f"`{name}`", ", ".join(_representatives(users)), _first_line(cls)))
         for key, field in cls.model_fields.items():
             if key not in cls.derived:
-                groups.setdefault((key, field.default, of_class(cls).get(key, "")), []).append(name)
+                groups.setdefault((key, field.default, field_help(cls).get(key, "")), []).append(
+                    name
+                )
     if groups:
         lines += ["", "| Key | Applies to | Default | Description |", "|---|---|---|---|"]
     for (key, base, text), names in groups.items():
@@ -135,4 +137,4 @@ def _first_line(kind: type[BaseModel]) -> str:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(page())
+    sys.stdout.write(render_reference())

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fedscale.config.user_errors import where
+from fedscale.config.user_errors import locate_user_error
 from fedscale.identity import modules
 from fedscale.identity.source_hash import remember_source
 from fedscale.part import ConfigError, Origin, Part
@@ -78,14 +78,14 @@ def load(text: str, base: type[Part]) -> type[Part]:
         alternatives = f", {base.others}" if base.others else ""
         raise ConfigError(f"{name} is not a subclass of fs.{base.__name__}{alternatives}")
     if "origin" not in vars(kind):
-        check_used(kind)
+        check_overrides_hook(kind)
         kind.origin = Origin(f"{Path(location).name}:{name}")
         file = _files.get(vars(module).get("__file__", "")) if location.endswith(".py") else None
         remember_source(kind, module, *(file.imported_at_load if file else ()))
     return kind
 
 
-def check_used(kind: type[Part]) -> None:
+def check_overrides_hook(kind: type[Part]) -> None:
     """Reject a class that defines methods but overrides no hook, as with a misspelled `merge`.
 
     Raises:
@@ -128,12 +128,12 @@ def _from_file(location: str) -> types.ModuleType:
     code = hashlib.sha256(content).hexdigest()
     module = types.ModuleType(f"{path.stem}_{code[:12]}")
     file = _File(module)
-    vars(module).update({"__file__": str(path), modules.BESIDE: file.beside, modules.HASH: code})
+    vars(module).update({"__file__": str(path), modules.SIBLINGS: file.beside, modules.HASH: code})
     linecache.checkcache(str(path))
     # Pydantic resolves annotations through sys.modules while the classes are created.
     sys.modules[module.__name__] = module
     try:
-        with modules.beside(str(path.parent), file.beside):
+        with modules.import_from_folder(str(path.parent), file.beside):
             try:
                 exec(compile(content, str(path), "exec", dont_inherit=True), vars(module))
             except NameError:  # possibly a forward reference: retry with lazy annotations
@@ -141,7 +141,7 @@ def _from_file(location: str) -> types.ModuleType:
     except SystemExit:
         raise ConfigError(f"{location}: {_EXITS_ON_IMPORT}") from None
     except Exception as error:
-        raise ConfigError(where(error, str(path)) or f"{location}: {error}") from None
+        raise ConfigError(locate_user_error(error, str(path)) or f"{location}: {error}") from None
     finally:
         sys.modules.pop(module.__name__, None)
     file.imported_at_load = tuple(file.beside.values())
@@ -160,7 +160,7 @@ def _from_package(location: str) -> types.ModuleType:
         raise ConfigError(f"{location}: {type(error).__name__}: {error}") from None
 
 
-def seal(kind: type[Part]) -> None:
+def register_custom_class(kind: type[Part]) -> None:
     """Validate a custom class and record its origin, unless that was already done.
 
     Raises:
@@ -168,7 +168,7 @@ def seal(kind: type[Part]) -> None:
     """
     if "origin" in vars(kind) or kind.__module__.startswith("fedscale."):
         return
-    check_used(kind)
+    check_overrides_hook(kind)
     is_unimportable = "source" in vars(kind) or kind.__module__ not in sys.modules
     location = "" if is_unimportable or kind.__module__ == "__main__" else f"{kind.__module__}:"
     kind.origin = Origin(f"{location}{kind.__qualname__}")

@@ -11,7 +11,7 @@ from fedscale.config.settings import ConfigError
 from fedscale.methods import METHODS
 
 DASHES = "‐‑‒–—−－"
-PLAIN = str.maketrans({**dict.fromkeys(DASHES, "-"), **dict.fromkeys("，‚､、", ","), "＝": "="})
+TO_ASCII = str.maketrans({**dict.fromkeys(DASHES, "-"), **dict.fromkeys("，‚､、", ","), "＝": "="})
 QUOTES = {
     '"': '"',
     "'": "'",
@@ -27,7 +27,7 @@ QUOTES = {
 BRACKETS = {"[": "]", "(": ")", "{": "}"}
 NUMBERS = re.compile(r"[\d.eE+,:-]+(:log)?")
 
-USUAL = {
+COMMON_KEY_NAMES = {
     "data": "data.name",
     "dataset": "data.name",
     "clients": "data.clients",
@@ -51,7 +51,7 @@ USUAL = {
 FLAGS = ("seeds", "results", "name", "search", "num_samples", "address", "save", "track")
 
 
-def plain_flag(word: str) -> str:
+def normalize_flag(word: str) -> str:
     """Restore the two leading hyphens of a flag that an editor turned into a dash."""
     dashes = re.match(rf"[-{DASHES}]+", word)
     if dashes is None or dashes[0].strip("-") == "":
@@ -66,9 +66,9 @@ def parse_overrides(words: Iterable[str]) -> dict[str, str]:
         ConfigError: an argument has no '=', or a key is unknown or repeated.
     """
     overrides: dict[str, str] = {}
-    for word in joined([*words]):
+    for word in join_split_arguments([*words]):
         key, sign, value = word.partition("=")
-        key, value = key.strip(), plain_value(value)
+        key, value = key.strip(), normalize_value(value)
         if not sign or not key:
             raise ConfigError(f"{word!r}: {_advice(word)}")
         if key in overrides:
@@ -78,7 +78,7 @@ def parse_overrides(words: Iterable[str]) -> dict[str, str]:
     return overrides
 
 
-def joined(words: Sequence[str]) -> list[str]:
+def join_split_arguments(words: Sequence[str]) -> list[str]:
     """Rejoin settings that the shell split at spaces, such as `lr = 0.1` or `lr=[0.1 0.2]`."""
     settings: list[str] = []
     for word in words:
@@ -102,7 +102,7 @@ def _unquoted(text: str) -> str:
     return inside.strip() if is_quoted and not {text[0], text[-1]} & {*inside} else text
 
 
-def plain_value(text: str) -> str:
+def normalize_value(text: str) -> str:
     """Strip quotes and brackets from a value, and convert numeric punctuation to ASCII."""
     text = text.strip()
     if os.path.exists(os.path.expanduser(text)):
@@ -112,10 +112,10 @@ def plain_value(text: str) -> str:
         text = text[1:-1].strip()
         if re.fullmatch(r"[\d.eE+-]+(\s+[\d.eE+-]+)+", text):  # as NumPy prints them
             text = ",".join(text.split())
-    if "," in text.translate(PLAIN):
+    if "," in text.translate(TO_ASCII):
         parts = [_unquoted(part.strip()) for part in re.split("[,，‚､、]", text)]
         text = ",".join(parts)
-    plain = re.sub(r"\s*(,|:|\.\.)\s*", r"\1", text.translate(PLAIN))  # 5 10 is not 510
+    plain = re.sub(r"\s*(,|:|\.\.)\s*", r"\1", text.translate(TO_ASCII))  # 5 10 is not 510
     if not NUMBERS.fullmatch(plain):
         return text
     return ",".join(_expand_integer(word) for word in plain.split(","))
@@ -131,7 +131,7 @@ def _expand_integer(word: str) -> str:
 def _check(key: str, value: str) -> None:
     """Reject an unknown key and suggest the intended key or flag."""
     normalized = key.lower().replace("-", "_")
-    if suggestion := USUAL.get(normalized, ""):
+    if suggestion := COMMON_KEY_NAMES.get(normalized, ""):
         raise ConfigError(f"{key}={value}: unknown key; use {suggestion}={value}")
     if normalized in FLAGS:
         flag = normalized.replace("_", "-")

@@ -14,16 +14,16 @@ from pydantic import ValidationError
 
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config.run import RunConfig
-from fedscale.config.settings import ConfigError, choices, make, one_line
-from fedscale.config.slots import BASES, DEFAULTS, given
-from fedscale.identity.fingerprint import FORMER_LENGTH
+from fedscale.config.settings import ConfigError, choices, format_validation_error, make_component
+from fedscale.config.slots import BASES, DEFAULTS, resolve_component
+from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH
 from fedscale.identity.source_hash import source_hash
-from fedscale.part import CORRECTED, Part
-from fedscale.records.keys import LATER, filled
+from fedscale.part import CORRECTION_PREFIX, Part
+from fedscale.records.keys import LATER, fill_added_settings
 
 
 @backward_compatible("clusters.part")
-def part(slot: str, written: Any, own: Any = None) -> Part:
+def restore_component(slot: str, written: Any, own: Any = None) -> Part:
     """Rebuild one component from its stored settings.
 
     Args:
@@ -40,12 +40,12 @@ def part(slot: str, written: Any, own: Any = None) -> Part:
     name = str(written.get(base.selector))
     key, kind = f"{slot}.{base.selector}={name}", None
     code = str(written.get("code") or "")
-    if not code or code.startswith(CORRECTED):  # any other code marks a custom component
+    if not code or code.startswith(CORRECTION_PREFIX):  # any other code marks a custom component
         kind = choices(base).get(name) or base.class_for(name)
     if own is not None:
         if kind is not None:
             raise ConfigError(f"{slot}={own}: the run used the built-in {key}; omit this argument")
-        kind = type(given(slot, DEFAULTS[slot], own))
+        kind = type(resolve_component(slot, DEFAULTS[slot], own))
     if kind is None:
         raise ConfigError(f"{key}: results do not store custom code; pass it again as {slot}=…")
     inapplicable = [
@@ -54,7 +54,7 @@ def part(slot: str, written: Any, own: Any = None) -> Part:
         if key not in kind.model_fields and LATER.get(f"{slot}.{key}") == value
     ]
     skipped = (base.selector, "code", *inapplicable)
-    component: Part = make(
+    component: Part = make_component(
         kind, {key: value for key, value in written.items() if key not in skipped}
     )
     if not code and hasattr(component, "without_correction"):
@@ -78,15 +78,19 @@ def from_json(text: str, **own: Any) -> RunConfig:
         tree = json.loads(text)
         if not isinstance(tree, dict):
             raise ConfigError("the text is not a configuration; expected a JSON object")
-        tree = filled(tree) if isinstance(tree.get("data"), dict) else tree
+        tree = fill_added_settings(tree) if isinstance(tree.get("data"), dict) else tree
         if unexpected := sorted(own.keys() - (tree.keys() & BASES.keys())):
             raise ConfigError(
                 f"{unexpected[0]}={own[unexpected[0]]}: the run has no such component"
             )
-        parts = {slot: part(slot, tree[slot], own.get(slot)) for slot in BASES if slot in tree}
+        parts = {
+            slot: restore_component(slot, tree[slot], own.get(slot))
+            for slot in BASES
+            if slot in tree
+        }
         return RunConfig(**{**tree, **parts})
     except ValidationError as error:
-        raise ConfigError(one_line(error)) from None
+        raise ConfigError(format_validation_error(error)) from None
     except ValueError as error:
         raise ConfigError(str(error)) from None
 
@@ -102,7 +106,7 @@ def changed_components(config: RunConfig, stored: str) -> list[str]:
     for component in config.parts:
         old_code = tree.get(component.slot, {}).get("code", "")
         code = settings.get(f"{component.slot}.code", "")
-        if config.code(component.slot) and len(old_code) == FORMER_LENGTH:
+        if config.code(component.slot) and len(old_code) == SOURCE_HASH_LENGTH:
             code = source_hash(type(component)).code
         if code != old_code:
             slots.append(component.slot)

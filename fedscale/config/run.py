@@ -23,25 +23,25 @@ from fedscale.compat.members import is_neutral_addition, legacy_members
 from fedscale.config.settings import (
     ConfigError,
     Leaf,
-    changed,
+    apply_overrides,
     check_needs,
     choices,
-    find,
+    find_component_class,
+    format_validation_error,
     gpu_share,
-    one_line,
     suggest_keys,
 )
 from fedscale.config.slots import (
     BASES,
     DEFAULTS,
-    agreed,
-    asked,
+    call_config_hook,
     check_columns,
-    fill,
-    given,
+    component_settings,
+    fill_slot,
     is_switched_off,
-    named,
-    task_of,
+    reconcile_task_and_data,
+    requested_task,
+    resolve_component,
     with_defaults,
 )
 from fedscale.data.base import Data
@@ -49,25 +49,31 @@ from fedscale.graphs.base import Graph
 from fedscale.graphs.rounds import uses_custom_weights
 from fedscale.heads.base import Head
 from fedscale.heads.metric import Metric
-from fedscale.identity.portable import Carried
+from fedscale.identity.portable import PortableModel
 from fedscale.local.base import Local
 from fedscale.local.optimizers import Optimizer
 from fedscale.merge.base import Merge
 from fedscale.models.base import Backbone, Prompts
 from fedscale.part import Part
-from fedscale.records.keys import ALWAYS_OMITTED, IN_ONE_PIECE, LATER, LAYOUT_KEYS, OPTIONAL_SLOTS
+from fedscale.records.keys import (
+    ALWAYS_CONNECTED,
+    ALWAYS_OMITTED,
+    LATER,
+    LAYOUT_KEYS,
+    OPTIONAL_SLOTS,
+)
 from fedscale.regimes.base import Regime
 from fedscale.server_optimizers.base import ServerOptimizer
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
 
-MOST_STEPS = 99_999
+MAX_STEPS = 99_999
 """Maximum steps per run, limited by the five digits in result file names."""
 
 
 @legacy_members
 @renamed_attributes(analytic="head.from_statistics", cycles="regime.cycles")
-class RunConfig(Carried):
+class RunConfig(PortableModel):
     """The complete, immutable configuration of one run. Usually created with `preset`.
 
     A slot that the run does not use is None. For example, a run with a server has no graph.
@@ -139,10 +145,12 @@ class RunConfig(Carried):
         for key in ("clients_per_worker", "gpus_per_worker"):
             if isinstance(values.get(key), int | float) and not isinstance(values[key], bool):
                 values[key] = repr(values[key])
-        parts = {slot: fill(slot, value) for slot, value in with_defaults(values).items()}
-        parts["task"], parts["data"] = agreed(parts["task"], parts["data"])  # type: ignore[arg-type]
+        parts = {slot: fill_slot(slot, value) for slot, value in with_defaults(values).items()}
+        parts["task"], parts["data"] = reconcile_task_and_data(parts["task"], parts["data"])  # type: ignore[arg-type]
         parts["prompts"] = parts["prompts"].suited(parts["backbone"])  # type: ignore[attr-defined]
-        unused = {slot for part in parts.values() for slot in asked(part.unused_slots, parts)}
+        unused = {
+            slot for part in parts.values() for slot in call_config_hook(part.unused_slots, parts)
+        }
         return values | {slot: None if slot in unused else parts.get(slot) for slot in BASES}
 
     @model_validator(mode="after")
@@ -155,14 +163,14 @@ class RunConfig(Carried):
                 f"rounds=0: must be at least 1 when {self.regime.as_setting} (0 is only "
                 "valid for methods that form clusters, such as ssdfl)"
             )
-        if self.total_steps > MOST_STEPS:
+        if self.total_steps > MAX_STEPS:
             raise ValueError(
                 f"rounds={self.rounds}: the run would have {self.total_steps} steps, but at most "
-                f"{MOST_STEPS} are supported; reduce rounds, regime.tau_a or regime.tau_r"
+                f"{MAX_STEPS} are supported; reduce rounds, regime.tau_a or regime.tau_r"
             )
         check_needs(self.parts)
         for part in self.parts:
-            asked(part.check, self)
+            call_config_hook(part.check, self)
             if part.origin and part.columns:
                 check_columns(part, type(self).model_fields.keys() - OPTIONAL_SLOTS)
         observed = type(self.regime).observer is not Regime.observer
@@ -245,7 +253,7 @@ class RunConfig(Carried):
 
     def rng(self, part: Part, round: int = 0, client: int = 0) -> np.random.Generator:
         """Return a random generator determined by the seed, component class, round and client."""
-        return seeds.own_stream(self.seed, type(part).__name__, round, client)
+        return seeds.component_stream(self.seed, type(part).__name__, round, client)
 
     def flat(self) -> dict[str, Leaf]:
         """Return every setting under its dotted key, in declaration order."""
@@ -256,14 +264,15 @@ class RunConfig(Carried):
                 settings[key] = value
             elif value is not None:
                 settings |= {
-                    f"{key}.{name}": leaf for name, leaf in named(value, self.code(key)).items()
+                    f"{key}.{name}": leaf
+                    for name, leaf in component_settings(value, self.code(key)).items()
                 }
         return settings
 
     def json_text(self) -> str:
         """Return the canonical JSON: sorted keys, no spaces."""
         tree = {
-            key: named(value, self.code(key)) if isinstance(value, Part) else value
+            key: component_settings(value, self.code(key)) if isinstance(value, Part) else value
             for key in type(self).model_fields
             if (value := getattr(self, key)) is not None
         }
@@ -279,7 +288,7 @@ class RunConfig(Carried):
         for slot in self._identities:
             part = getattr(self, slot)
             settings[f"{slot}.{part.selector}"] = type(part).__name__
-        if settings.get("graph.name") in IN_ONE_PIECE and "graph" not in self._identities:
+        if settings.get("graph.name") in ALWAYS_CONNECTED and "graph" not in self._identities:
             settings["graph.connect"] = "allow"
         if "graph" in self._identities and uses_custom_weights(self):
             settings["graph.mixing"] = "as drawn"  # older releases replaced these weights
@@ -365,13 +374,13 @@ def build(
     values, typed = _switch_optional_slots(values, typed, spare)
     parts = with_defaults(values)
     run_settings = {key: value for key, value in values.items() if key not in BASES}
-    if task := task_of(typed):  # the task determines how labels are parsed
+    if task := requested_task(typed):  # the task determines how labels are parsed
         parts["data"] = parts["data"].reading(task.takes == "numbers")
     by_slot: dict[str, dict[str, Any]] = {}
     for key, value in typed.items():
         slot, dot, name = key.partition(".")
         if slot in BASES and not dot:
-            parts[slot] = given(slot, parts[slot], value)
+            parts[slot] = resolve_component(slot, parts[slot], value)
             by_slot.setdefault(slot, {})
             continue
         check_key(key, value)
@@ -422,11 +431,11 @@ def _override(component: Part, settings: Mapping[str, Any], spare: list[str] | N
     if spare is not None:
         known = {
             base.selector,
-            *find(base, settings.get(base.selector, type(component))).model_fields,
+            *find_component_class(base, settings.get(base.selector, type(component))).model_fields,
         }
         spare += [f"{base.slot}.{name}" for name in settings if name not in known]
         settings = {name: value for name, value in settings.items() if name in known}
-    return changed(component, base, settings)
+    return apply_overrides(component, base, settings)
 
 
 def _switch_optional_slots(
@@ -475,7 +484,7 @@ def _validate(
     try:
         run = RunConfig(**run_settings, **parts)
     except ValidationError as error:
-        raise ConfigError(one_line(error)) from None
+        raise ConfigError(format_validation_error(error)) from None
     if task and type(run.task) is not type(task):
         raise ConfigError(
             f"{task.as_setting}: the labels of {run.data.name} have fractions; use "

@@ -17,11 +17,11 @@ from typing import Any, Literal, get_args, get_origin
 from pydantic import ValidationError
 
 from fedscale import methods
-from fedscale.compat.members import is_ours
+from fedscale.compat.members import is_builtin_class
 from fedscale.config import loading
 from fedscale.data.component import Data
-from fedscale.models.factories import denial, is_open
-from fedscale.part import CORRECTED, ConfigError, Part, base_of, owner_of
+from fedscale.models.factories import unsettable_reason, uses_function_default
+from fedscale.part import CORRECTION_PREFIX, ConfigError, Part, declaring_class, slot_base_class
 from fedscale.records.keys import SPELLINGS
 
 Leaf = int | float | str | bool
@@ -51,7 +51,7 @@ def _choices(base: type[Part]) -> tuple[tuple[str, type[Part]], ...]:
     return tuple(sorted(kinds.items()))
 
 
-def find(base: type[Part], name: Any) -> type[Part]:
+def find_component_class(base: type[Part], name: Any) -> type[Part]:
     """Return the component class for a built-in name, FILE.py:Class or package.module:Class.
 
     Raises:
@@ -78,7 +78,7 @@ def find(base: type[Part], name: Any) -> type[Part]:
     )
 
 
-def make(kind: type[Part], values: Mapping[str, Any]) -> Any:
+def make_component(kind: type[Part], values: Mapping[str, Any]) -> Any:
     """Instantiate a component class with validated settings.
 
     Raises:
@@ -90,8 +90,8 @@ def make(kind: type[Part], values: Mapping[str, Any]) -> Any:
     try:
         part = kind(**{name: _option(kind, name, value) for name, value in values.items()})
     except ValidationError as error:
-        raise ConfigError(one_line(error, f"{kind.slot}.")) from None
-    for name, value in leaves(part):
+        raise ConfigError(format_validation_error(error, f"{kind.slot}.")) from None
+    for name, value in iter_settings(part):
         if type(value) not in (bool, int, float, str):
             raise ConfigError(
                 f"{kind.slot}.{name}={value!r}: a setting of {part.display_name} must be a "
@@ -111,10 +111,10 @@ def _option(kind: type[Part], name: str, value: Any) -> Any:
 
 def _explain_unknown_setting(kind: type[Part], name: str) -> str:
     """Explain why a component rejects a setting, and suggest alternatives."""
-    base = base_of(kind)
+    base = slot_base_class(kind)
     chosen = f"{base.selector}={kind.origin.name if kind.origin else kind.key}"
     names_with_it = [key for key, other in choices(base).items() if name in other.model_fields]
-    if reason := denial(kind, name):
+    if reason := unsettable_reason(kind, name):
         return f"cannot be set: it {reason}"
     if not names_with_it:
         keys = [f"{kind.slot}.{field}" for field in (base.selector, *kind.model_fields)]
@@ -137,16 +137,16 @@ def suggest_keys(key: str, known: Sequence[str]) -> str:
     return f"did you mean {best}?" + (f" Other close keys: {', '.join(rest)}" if rest else "")
 
 
-def leaves(part: Part) -> Iterator[tuple[str, Any]]:
+def iter_settings(part: Part) -> Iterator[tuple[str, Any]]:
     """Yield a component's settings as (name, value), plus its `correction` marker if any."""
     for name in type(part).model_fields:
-        if not is_open(part, name):
+        if not uses_function_default(part, name):
             yield name, vars(part)[name]
-    if is_ours(type(part)) and part.correction:
-        yield "code", CORRECTED + part.correction
+    if is_builtin_class(type(part)) and part.correction:
+        yield "code", CORRECTION_PREFIX + part.correction
 
 
-def inherited(old: Part, kind: type[Part], new: Mapping[str, Any]) -> dict[str, Any]:
+def inherited_settings(old: Part, kind: type[Part], new: Mapping[str, Any]) -> dict[str, Any]:
     """Return the explicitly set values that carry over when a component is replaced.
 
     Args:
@@ -157,7 +157,8 @@ def inherited(old: Part, kind: type[Part], new: Mapping[str, Any]) -> dict[str, 
     shared = {
         name: vars(old)[name]
         for name in old.model_fields_set.difference(old.derived)
-        if name in kind.model_fields and owner_of(type(old), name) is owner_of(kind, name)
+        if name in kind.model_fields
+        and declaring_class(type(old), name) is declaring_class(kind, name)
     }
     return kind.inherit(old, shared, new)
 
@@ -167,10 +168,10 @@ def combine(old: Part | None, new: Part) -> Part:
     if old is None:
         return new
     settings = {name: vars(new)[name] for name in new.model_fields_set}
-    return make(type(new), {**inherited(old, type(new), settings), **settings})
+    return make_component(type(new), {**inherited_settings(old, type(new), settings), **settings})
 
 
-def changed(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Part:
+def apply_overrides(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Part:
     """Return a copy of a slot's component with overrides applied.
 
     Args:
@@ -182,11 +183,15 @@ def changed(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Part:
         ConfigError: the class or a setting is unknown, or a value is invalid.
     """
     settings = {**old.implied_settings(typed), **typed} if isinstance(old, Data) else dict(typed)
-    kind = find(base, settings.pop(base.selector)) if base.selector in settings else type(old)
+    kind = (
+        find_component_class(base, settings.pop(base.selector))
+        if base.selector in settings
+        else type(old)
+    )
     for name, value in settings.items():
-        if denial(kind, name):  # ambiguous if a built-in setting has the same name
+        if unsettable_reason(kind, name):  # ambiguous if a built-in setting has the same name
             raise ConfigError(f"{base.slot}.{name}={value}: {_explain_unknown_setting(kind, name)}")
-    return make(kind, {**inherited(old, kind, settings), **settings})
+    return make_component(kind, {**inherited_settings(old, kind, settings), **settings})
 
 
 def check_needs(parts: Sequence[Part]) -> None:
@@ -211,7 +216,7 @@ def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
         if remedy := _setting_that_offers(part, capability):
             return remedy
     remedies = []
-    for base in map(base_of, map(type, parts)):
+    for base in map(slot_base_class, map(type, parts)):
         for name, kind in choices(base).items():
             part = kind.model_construct()
             if capability in part.offers or _setting_that_offers(part, capability):
@@ -230,7 +235,7 @@ def _setting_that_offers(part: Part, capability: str) -> str:
     return ""
 
 
-def one_line(error: ValidationError, prefix: str = "") -> str:
+def format_validation_error(error: ValidationError, prefix: str = "") -> str:
     """Format a pydantic validation error as one line of `key=value: reason` entries."""
     messages = []
     for item in error.errors():

@@ -10,14 +10,14 @@ from fedscale.config import loading
 from fedscale.config.settings import (
     ConfigError,
     Leaf,
-    changed,
+    apply_overrides,
     choices,
     combine,
-    find,
-    leaves,
-    make,
+    find_component_class,
+    iter_settings,
+    make_component,
 )
-from fedscale.config.user_errors import fault
+from fedscale.config.user_errors import wrap_component_error
 from fedscale.data.base import Data, Dirichlet
 from fedscale.data.catalogue import CATALOGUE
 from fedscale.graphs.base import Graph, Regular
@@ -94,7 +94,7 @@ def with_defaults(values: Mapping[str, Any]) -> dict[str, Any]:
     return {slot: values.get(slot, DEFAULTS[slot]) for slot in slots}
 
 
-def fill(slot: str, value: Any) -> Part:
+def fill_slot(slot: str, value: Any) -> Part:
     """Return a validated component for a slot, given a component or a mapping of settings.
 
     Raises:
@@ -103,35 +103,37 @@ def fill(slot: str, value: Any) -> Part:
     base = BASES[slot]
     if isinstance(value, Mapping):
         settings = {**value}
-        value = make(find(base, settings.pop(base.selector, DEFAULTS[slot].key)), settings)
+        value = make_component(
+            find_component_class(base, settings.pop(base.selector, DEFAULTS[slot].key)), settings
+        )
     if not isinstance(value, base):
         kind = value.__name__ if isinstance(value, type) else type(value).__name__
         raise ValueError(f"{slot}={kind}: expected an instance of a subclass of fs.{base.__name__}")
     try:
-        loading.seal(type(value))
+        loading.register_custom_class(type(value))
     except ConfigError as error:
         raise ValueError(f"{slot}: {error}") from None
     return value
 
 
-def task_of(typed: Mapping[str, Any]) -> Task | None:
+def requested_task(typed: Mapping[str, Any]) -> Task | None:
     """Return the task that the overrides request, or None if they request none."""
     value = typed.get("task", typed.get("task.name"))
-    return None if value is None else given("task", DEFAULTS["task"], value)  # type: ignore[return-value]
+    return None if value is None else resolve_component("task", DEFAULTS["task"], value)  # type: ignore[return-value]
 
 
-def agreed(task: Task, data: Data) -> tuple[Task, Data]:
+def reconcile_task_and_data(task: Task, data: Data) -> tuple[Task, Data]:
     """Return the task and the data, adjusted to interpret the labels in the same way.
 
     Labels with fractional values turn the default task into regression.
     """
     unread = data.labels_are is None and not data.sha256
     if unread or (task.takes == "numbers" and data.labels_are == "classes"):
-        data = changed(data.reading(task.takes == "numbers"), Data, {})  # type: ignore[assignment]
+        data = apply_overrides(data.reading(task.takes == "numbers"), Data, {})  # type: ignore[assignment]
     return (Numbers() if task == CLASSES and data.labels_are == "numbers" else task), data
 
 
-def given(slot: str, old: Part, value: Any) -> Part:
+def resolve_component(slot: str, old: Part, value: Any) -> Part:
     """Return the component for a user's value (name, object or mapping) that replaces `old`."""
     try:
         if isinstance(value, str):
@@ -140,12 +142,12 @@ def given(slot: str, old: Part, value: Any) -> Part:
                     f"data={value}: this argument selects the partition, not the dataset; use "
                     f'**{{"data.name": "{value}"}}'
                 )
-            value = make(find(BASES[slot], value), {})
+            value = make_component(find_component_class(BASES[slot], value), {})
         elif not isinstance(value, BASES[slot] | Mapping) or (
             slot == "data" and _contains_data(value)
         ):
-            return changed(old, BASES[slot], BASES[slot].settings_for(value))
-        return combine(old, fill(slot, value))
+            return apply_overrides(old, BASES[slot], BASES[slot].settings_for(value))
+        return combine(old, fill_slot(slot, value))
     except ConfigError:
         raise
     except ValueError as error:
@@ -164,13 +166,13 @@ def _names_dataset(value: str) -> bool:
     return value in CATALOGUE or os.path.exists(value)
 
 
-def named(part: Part, code: str) -> dict[str, Leaf]:
+def component_settings(part: Part, code: str) -> dict[str, Leaf]:
     """Return a component's name and settings, plus the `code` hash if it is a custom one."""
     settings = {"code": code} if part.origin else {}
-    return {part.selector: part.display_name, **settings, **dict(leaves(part))}
+    return {part.selector: part.display_name, **settings, **dict(iter_settings(part))}
 
 
-def asked(method: Any, argument: Any) -> Any:
+def call_config_hook(method: Any, argument: Any) -> Any:
     """Call a component's hook, turning a custom component's exception into a one-line error."""
     part = method.__self__
     try:
@@ -178,7 +180,7 @@ def asked(method: Any, argument: Any) -> Any:
     except Exception as error:
         if part.origin is None:
             raise
-        raise fault(part, error) from None
+        raise wrap_component_error(part, error) from None
 
 
 def check_columns(part: Part, settings: Iterable[str]) -> None:

@@ -11,14 +11,14 @@ from fedscale.identity.modules import is_users_file
 from fedscale.part import ConfigError, Part
 
 
-def fault(part: Part, error: Exception) -> ConfigError:
+def wrap_component_error(part: Part, error: Exception) -> ConfigError:
     """Wrap a custom component's exception. A ValueError keeps its text; others get a location."""
     prefix = f"{part.as_setting}: "
-    text = str(error if isinstance(error, ValueError) else where(error) or repr(error))
+    text = str(error if isinstance(error, ValueError) else locate_user_error(error) or repr(error))
     return ConfigError(prefix + text.removeprefix(prefix))
 
 
-def where(error: BaseException, file: str = "") -> str:
+def locate_user_error(error: BaseException, file: str = "") -> str:
     """Return "FILE:LINE: CAUSE" for an exception, or "" if no user code was involved.
 
     Args:

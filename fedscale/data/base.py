@@ -23,7 +23,7 @@ MAX_CLIENTS_TO_REDRAW = 20_000
 MAX_CLIENTS_PER_SAMPLE = 10
 """With `allow_empty`, a large population may exceed the number of samples by this factor."""
 LARGE_POPULATION = 20_000
-OWNED = 0.99
+OWNER_FRACTION = 0.99
 """Fraction of each class that `extreme` assigns to the clients that own the class."""
 
 log = logging.getLogger(__name__)
@@ -76,23 +76,23 @@ class Dirichlet(_MayBeEmpty):
         If a client gets too few samples, the weights are redrawn up to 100 times. The best draw is
         then completed with samples from the largest clients.
         """
-        by_class, rng = partitioning.shuffled(labels, clients, self.floor, seed, domain)
+        by_class, rng = partitioning.shuffle_by_class(labels, clients, self.floor, seed, domain)
         sizes = np.array([len(rows) for rows in by_class])
         best = partitioning.dirichlet_counts(sizes, clients, self.alpha, rng)
-        deficit = partitioning.lacking(best, self.floor)
+        deficit = partitioning.count_deficit(best, self.floor)
         for _ in range(REDRAWS if clients <= MAX_CLIENTS_TO_REDRAW else 0):
             if not deficit:
                 break
             drawn = partitioning.dirichlet_counts(sizes, clients, self.alpha, rng)
-            if partitioning.lacking(drawn, self.floor) < deficit:
-                best, deficit = drawn, partitioning.lacking(drawn, self.floor)
+            if partitioning.count_deficit(drawn, self.floor) < deficit:
+                best, deficit = drawn, partitioning.count_deficit(drawn, self.floor)
         if deficit:
             log.warning(
                 "data.partition=dirichlet: some clients of domain %d fell below data.min_size=%d; "
                 "moved %d of %d samples to them from the largest clients",
                 domain, self.floor, deficit, len(labels),
             )  # fmt: skip
-        return partitioning.fill(partitioning.top_up(best, self.floor), by_class)
+        return partitioning.assign_samples(partitioning.top_up(best, self.floor), by_class)
 
 
 class Extreme(_MayBeEmpty):
@@ -108,7 +108,7 @@ class Extreme(_MayBeEmpty):
         Owners are chosen at random. With more clients than classes, several owners share a class
         equally; with fewer, a client owns several classes.
         """
-        by_class, rng = partitioning.shuffled(labels, clients, self.floor, seed, domain)
+        by_class, rng = partitioning.shuffle_by_class(labels, clients, self.floor, seed, domain)
         order, classes = rng.permutation(clients), rng.permutation(len(by_class))
         table = np.zeros((clients, len(by_class)), np.int64)
         for position, column in enumerate(classes):
@@ -117,19 +117,19 @@ class Extreme(_MayBeEmpty):
             first = position % clients
             owners = order[first :: len(classes)] if clients > len(classes) else order[[first]]
             rest = np.delete(np.arange(clients), owners)
-            spread = round((1 - OWNED) * total) if len(rest) else 0
+            spread = round((1 - OWNER_FRACTION) * total) if len(rest) else 0
             table[owners, column] = partitioning.apportion(total - spread, np.ones(len(owners)))
             if len(rest):
                 table[rest, column] = partitioning.apportion(
                     spread, rng.dirichlet(np.ones(len(rest)))
                 )
-        if deficit := partitioning.lacking(table, self.floor):
+        if deficit := partitioning.count_deficit(table, self.floor):
             log.warning(
                 "data.partition=extreme: some classes of domain %d have too few samples; "
                 "moved %d of %d samples from the largest clients to the empty ones",
                 domain, deficit, len(labels),
             )  # fmt: skip
-        return partitioning.fill(partitioning.top_up(table, self.floor), by_class)
+        return partitioning.assign_samples(partitioning.top_up(table, self.floor), by_class)
 
 
 class LabelsPerClient(Data):
@@ -166,7 +166,7 @@ class LabelsPerClient(Data):
         Shards of a class differ by at most one sample. Clients have equal sizes if the classes do
         and the number of classes divides M·k.
         """
-        by_class, rng = partitioning.shuffled(labels, clients, 1, seed, domain)
+        by_class, rng = partitioning.shuffle_by_class(labels, clients, 1, seed, domain)
         sizes, k = np.array([len(rows) for rows in by_class]), self.labels_per_client
         self._check_classes(len(sizes), clients)
         limits = np.minimum(clients, sizes)
@@ -184,7 +184,7 @@ class LabelsPerClient(Data):
             table[order[slots // k], column] = partitioning.apportion(
                 int(sizes[column]), np.ones(len(slots))
             )
-        return partitioning.fill(table, by_class)
+        return partitioning.assign_samples(table, by_class)
 
 
 def _allot_shards(sizes: np.ndarray, limits: np.ndarray, total: int) -> np.ndarray:
@@ -222,7 +222,7 @@ class IID(_MayBeEmpty):
 
     def _partition_samples(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Partition:
         # The per-class shuffle is unused, but it advances the stream that defines the partition.
-        rng = partitioning.shuffled(labels, self.clients, self.floor, seed, 0)[1]
+        rng = partitioning.shuffle_by_class(labels, self.clients, self.floor, seed, 0)[1]
         size, extra = divmod(len(labels), self.clients)
         sizes = size + (np.arange(self.clients) < extra)
         return partitioning.sort_rows(Partition.from_sizes(rng.permutation(len(labels)), sizes))

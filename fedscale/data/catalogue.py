@@ -16,14 +16,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedscale.data import offline, scenes, sources
-from fedscale.data.custom.values import USUAL, BlackWhite, of_side
-from fedscale.data.formats import Read
+from fedscale.data.custom.values import UINT8_RANGE, PixelRange, resize_to_square
+from fedscale.data.formats import RawSplit
 from fedscale.data.layouts import SOURCES
-from fedscale.data.partitioning import balanced, held_out
-from fedscale.data.scaling import Scale, Spread
-from fedscale.data.sources import DataUnavailable
+from fedscale.data.partitioning import balanced_subset, stratified_holdout
+from fedscale.data.scaling import FeatureStatistics, Scale
+from fedscale.data.sources import DataUnavailableError
 
-__all__ = ["CATALOGUE", "DataUnavailable", "Dataset", "Domain", "Split", "available", "load"]
+__all__ = ["CATALOGUE", "DataUnavailableError", "Dataset", "Domain", "Split", "available", "load"]
 
 log = logging.getLogger(__name__)
 
@@ -164,7 +164,7 @@ class Dataset:
     train: Split
     test: Split
     named: tuple[str, ...] = field(default=(), kw_only=True)
-    black_white: BlackWhite = field(default=USUAL, kw_only=True)
+    black_white: PixelRange = field(default=UINT8_RANGE, kw_only=True)
     vocabulary: int = field(default=0, kw_only=True)
     preprocessing: str = field(default="", kw_only=True)
 
@@ -179,7 +179,7 @@ class Dataset:
         The selection is deterministic, and every class keeps at least one training sample.
         """
         train = self.train
-        testing = held_out(train.labels, lambda n: min(max(1, round(share * n)), n - 1))
+        testing = stratified_holdout(train.labels, lambda n: min(max(1, round(share * n)), n - 1))
         kept, tested = (train.at(np.flatnonzero(chosen)) for chosen in (~testing, testing))
         return replace(self, train=kept, test=tested)
 
@@ -187,14 +187,14 @@ class Dataset:
         """Return a dataset whose features are standardized with the training set's statistics."""
         rows = self.train.rows
         rows = np.arange(len(self.train)) if rows is None else rows
-        scale = Spread.of(self.train.images[0], rows).scale()
+        scale = FeatureStatistics.of(self.train.images[0], rows).scale()
         train, test = (replace(split, scale=scale) for split in (self.train, self.test))
         return replace(self, train=train, test=test)
 
     def resized(self, side: int) -> Dataset:
         """Return a dataset whose images are cropped and resized to `side` × `side`."""
         train, test = (
-            replace(split, images=tuple(of_side(images, side) for images in split.images))
+            replace(split, images=tuple(resize_to_square(images, side) for images in split.images))
             for split in (self.train, self.test)
         )
         return replace(self, train=train, test=test)
@@ -309,7 +309,7 @@ def _domains(name: str) -> tuple[Domain, ...]:
     return CATALOGUE[name]
 
 
-def read(domain: Domain, train: bool, size: int = 0) -> Read:
+def read(domain: Domain, train: bool, size: int = 0) -> RawSplit:
     """Read one split of a domain; the reader may stop at `size` balanced images (0 = all).
 
     Raises:
@@ -317,11 +317,11 @@ def read(domain: Domain, train: bool, size: int = 0) -> Read:
     """
     if domain.name in _OFFLINE:
         images, labels = _OFFLINE[domain.name](train)
-        return Read(images, labels, len(labels))
+        return RawSplit(images, labels, len(labels))
     return sources.read(domain.name, train, size)
 
 
-def shortage(domain: Domain, train: bool, size: int, split: Read) -> str:
+def describe_shortage(domain: Domain, train: bool, size: int, split: RawSplit) -> str:
     """Return a message if a split has fewer than `size` images or an empty class, otherwise ""."""
     counts = np.bincount(split.labels, minlength=domain.classes)
     empty = np.flatnonzero(counts == 0)
@@ -331,7 +331,7 @@ def shortage(domain: Domain, train: bool, size: int, split: Read) -> str:
     return f"holds {split.there:,} {_KINDS[train]} images{without}; {size:,} are needed"
 
 
-def uneven(domain: Domain, train: bool, size: int, split: Read) -> str:
+def describe_imbalance(domain: Domain, train: bool, size: int, split: RawSplit) -> str:
     """Return a message if some classes are too small for a balanced subset, otherwise ""."""
     share = size // domain.classes
     counts = np.bincount(split.labels, minlength=domain.classes)
@@ -350,15 +350,15 @@ def _load_domain(
 ) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
     size = domain.size(train, asked)
     split = read(domain, train, size)
-    if text := shortage(domain, train, size, split):
-        raise DataUnavailable(
+    if text := describe_shortage(domain, train, size, split):
+        raise DataUnavailableError(
             f"{domain.name}: {sources.find(domain.name)} {text}; lower data.{_KEYS[train]}, or "
             f"complete the files: {sources.how_to_get(domain.name)}"
         )
-    if text := uneven(domain, train, size, split):
+    if text := describe_imbalance(domain, train, size, split):
         log.warning("%s: the balanced subset has %s", domain.name, text)
     images, labels, _ = split
     if domain.whole and len(labels) == size:
         return images, labels
-    chosen = balanced(labels, size)
+    chosen = balanced_subset(labels, size)
     return (images, labels) if len(chosen) == len(labels) else (images[chosen], labels[chosen])

@@ -12,7 +12,7 @@ import numpy as np
 from fedscale.data import catalogue, sources, synthetic
 from fedscale.data.catalogue import CATALOGUE, Domain
 from fedscale.data.download import checksums
-from fedscale.data.formats import Read, unpacked
+from fedscale.data.formats import RawSplit, read_decompressed
 from fedscale.data.layouts import SOURCES
 
 NAMES = (*CATALOGUE, *(name for name in SOURCES if name not in CATALOGUE))
@@ -21,7 +21,7 @@ sources."""
 
 
 @dataclass(frozen=True)
-class Finding:
+class CheckResult:
     """The result of checking one domain, with a one-line description."""
 
     name: str
@@ -50,7 +50,7 @@ def domains(names: Sequence[str]) -> list[tuple[str, Domain]]:
     return domains
 
 
-def check(names: Sequence[str]) -> Iterator[Finding]:
+def check(names: Sequence[str]) -> Iterator[CheckResult]:
     """Open every image of the named datasets and yield one result per domain; never downloads.
 
     This verifies the image counts, that no class is empty, and any known MD5 checksums. One split
@@ -63,26 +63,29 @@ def check(names: Sequence[str]) -> Iterator[Finding]:
         yield _check_domain(label, domain)
 
 
-def _check_domain(label: str, domain: Domain) -> Finding:
+def _check_domain(label: str, domain: Domain) -> CheckResult:
     shipped = domain.name not in SOURCES
     folder = None if shipped else sources.find(domain.name)
     if not shipped and folder is None:
-        return Finding(label, False, f"missing: {sources.how_to_get(domain.name)}")
+        return CheckResult(label, False, f"missing: {sources.how_to_get(domain.name)}")
     if folder is not None and SOURCES[domain.name].read is None:
         known, wrong = _verify_checksums(domain.name, folder)
         text = "MD5 mismatch" if wrong else "ok: MD5 verified" if known else "ok"
-        return Finding(label, not wrong, f"{text}, in {folder}")
+        return CheckResult(label, not wrong, f"{text}, in {folder}")
     problems, splits = [], []
     for train in (True, False):
         try:
             images = catalogue.read(domain, train)
-        except catalogue.DataUnavailable as error:
-            return Finding(label, False, str(error))
+        except catalogue.DataUnavailableError as error:
+            return CheckResult(label, False, str(error))
         size = domain.size(train)
         text, incomplete = _describe_split(domain, train, images)
         splits.append(text)
-        problems += [*incomplete, *filter(None, [catalogue.shortage(domain, train, size, images)])]
-        if not incomplete and (note := catalogue.uneven(domain, train, size, images)):
+        problems += [
+            *incomplete,
+            *filter(None, [catalogue.describe_shortage(domain, train, size, images)]),
+        ]
+        if not incomplete and (note := catalogue.describe_imbalance(domain, train, size, images)):
             splits[-1] += f", of which a balanced subset has {note}"
     text = f"{', '.join(splits)}; "
     if folder is None:
@@ -91,12 +94,12 @@ def _check_domain(label: str, domain: Domain) -> Finding:
         known, wrong = _verify_checksums(domain.name, folder)
         problems += [f"{file} has the wrong MD5" for file in wrong]
         text += f"{'MD5 verified, ' if known and not wrong else ''}in {folder}"
-    return Finding(
+    return CheckResult(
         label, not problems, f"{'; '.join(problems)}: {text}" if problems else f"ok: {text}"
     )
 
 
-def _describe_split(domain: Domain, train: bool, split: Read) -> tuple[str, list[str]]:
+def _describe_split(domain: Domain, train: bool, split: RawSplit) -> tuple[str, list[str]]:
     """Return a description of a split, and a problem if it is smaller than the published one."""
     images, labels, files = split
     kind = "train" if train else "test"
@@ -120,5 +123,6 @@ def _verify_checksums(name: str, folder: Path) -> tuple[bool, list[str]]:
     return bool(known), [
         file
         for file, digest in known.items()
-        if hashlib.md5(unpacked(folder / file), usedforsecurity=False).hexdigest() != digest
+        if hashlib.md5(read_decompressed(folder / file), usedforsecurity=False).hexdigest()
+        != digest
     ]

@@ -11,7 +11,7 @@ from pydantic import BeforeValidator, Field, model_validator
 from fedscale import seeds
 from fedscale.data import catalogue, partitioning, synthetic
 from fedscale.data.custom import loading
-from fedscale.data.custom.values import FLAT
+from fedscale.data.custom.values import FLAT_IMAGE_SHAPES
 from fedscale.data.partitioning import Partition
 from fedscale.part import Part, RunSettings
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
 Rows = list[np.ndarray]
-STANDARDISED = (
+STANDARDIZATION_NOTE = (
     "features are standardized with the training set's mean and standard deviation; set "
     "data.scale=none to disable this"
 )
@@ -113,7 +113,7 @@ class Data(Part):
             self.__dict__["clients"] = self.clients or synthetic.DEFAULT_CLIENTS
             facts = synthetic.describe(self._synthetic_parameters())
             self.__dict__["sha256"] = facts.sha256
-            loading.say(self.name, facts, *facts.notes)
+            loading.report_once(self.name, facts, *facts.notes)
         if self.sha256:
             return self._resolve_scale(self.facts)
         if not loading.exists(self.name):
@@ -123,19 +123,19 @@ class Data(Part):
                 ".parquet, .npz or .json file, or hf:NAME"
             )
         try:
-            facts = loading.look(self.name, self.read_options)
-        except loading.BadData as error:
+            facts = loading.inspect_dataset(self.name, self.read_options)
+        except loading.BadDataError as error:
             raise ValueError(f"data.name={self.name}: {error}") from None
         self.__dict__["sha256"] = facts.sha256  # Bypasses model_fields_set: not inherited.
         return self._resolve_scale(facts)
 
-    def _resolve_scale(self, facts: loading.Facts | None) -> Data:
+    def _resolve_scale(self, facts: loading.DatasetMetadata | None) -> Data:
         """Resolve `scale="auto"` for this dataset, without marking it as set by the user."""
         if self.scale == "auto":
             self.__dict__["scale"] = "standard" if facts and not facts.in_scale else "none"
             self.model_fields_set.discard("scale")
             if self.scale == "standard" and facts:
-                loading.say(self.name, facts, STANDARDISED)
+                loading.report_once(self.name, facts, STANDARDIZATION_NOTE)
         return self
 
     def _synthetic_parameters(self) -> synthetic.Synthetic:
@@ -161,8 +161,8 @@ class Data(Part):
     def settings_for(cls, value: Any) -> Mapping[str, Any]:
         """Register in-memory arrays or a dataset object and return the settings that select it."""
         try:
-            return {"name": loading.give(value)}
-        except loading.BadData as error:
+            return {"name": loading.register_dataset(value)}
+        except loading.BadDataError as error:
             raise ValueError(f"data: {error}") from None
 
     @classmethod
@@ -213,11 +213,11 @@ class Data(Part):
         return self.facts.labels_are if self.facts else None
 
     @property
-    def facts(self) -> loading.Facts | None:
+    def facts(self) -> loading.DatasetMetadata | None:
         """Metadata of custom or synthetic data; None for other datasets or if unavailable here."""
         if self.sha256 and (spec := self._synthetic):
             return synthetic.describe(spec)
-        return loading.known(self.sha256, self.read_options) if self.sha256 else None
+        return loading.cached_metadata(self.sha256, self.read_options) if self.sha256 else None
 
     def load(self) -> catalogue.Dataset:
         """Load the dataset.
@@ -303,7 +303,7 @@ class Data(Part):
     def _partition_domain(
         self, labels: np.ndarray, clients: int, seed: int, domain: int
     ) -> Partition:
-        rng = seeds.own_stream(seed, type(self).__name__, 0, domain)
+        rng = seeds.component_stream(seed, type(self).__name__, 0, domain)
         arrays = [np.asarray(rows) for rows in self.share(labels, clients, rng)]
         hook = f"{self.display_name}: share()"
         if len(arrays) != clients:
@@ -344,7 +344,7 @@ class Data(Part):
                 f"{run.backbone.as_setting}: needs text, but data.name={self.name} has none; {hint}"
             )
         if facts and run.backbone.pictures and not facts.pictures:
-            flat = FLAT.get(facts.shape[0]) if len(facts.shape) == 1 else None
+            flat = FLAT_IMAGE_SHAPES.get(facts.shape[0]) if len(facts.shape) == 1 else None
             hint = f", or data.image_size={flat[1]} if these are pixels" if flat else ""
             hint = ", or shape (N, 1, H, W) for grayscale images" if len(facts.shape) == 2 else hint
             raise ValueError(

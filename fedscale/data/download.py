@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-ANSWER_SECONDS = 20.0
-LOOK_SECONDS = 5.0
+DOWNLOAD_TIMEOUT = 20.0
+HEAD_TIMEOUT = 5.0
 AGENT = {"User-Agent": "fedscale"}
 
 Listing = list[tuple[str, list[str], str]]
@@ -111,13 +111,13 @@ def checksums(kind: str) -> dict[str, str]:
     return {}
 
 
-def weight(kind: str) -> int:
+def download_size(kind: str) -> int:
     """Return the download size of a dataset in bytes, or 0 if the server does not report it."""
     total = 0
     for _, addresses, _ in remote(kind):
         request = urllib.request.Request(addresses[0], headers=AGENT, method="HEAD")
         try:
-            with urllib.request.urlopen(request, timeout=LOOK_SECONDS) as response:
+            with urllib.request.urlopen(request, timeout=HEAD_TIMEOUT) as response:
                 total += int(response.headers["Content-Length"])
         except (OSError, http.client.HTTPException, TypeError, ValueError):
             return 0
@@ -136,7 +136,7 @@ def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str]
         md5 = hashlib.md5(usedforsecurity=False)
         try:
             with (
-                urllib.request.urlopen(request, timeout=ANSWER_SECONDS) as response,
+                urllib.request.urlopen(request, timeout=DOWNLOAD_TIMEOUT) as response,
                 path.open("wb") as out,
             ):
                 length = response.headers.get("Content-Length") or ""

@@ -15,17 +15,17 @@ from pathlib import Path
 import numpy as np
 
 from fedscale import seeds
-from fedscale.data.formats import LETTERS, Images, Labels, Read, Reader, rgb
-from fedscale.data.partitioning import balanced
+from fedscale.data.formats import LETTERS, Images, Labels, RawSplit, Reader, rgb
+from fedscale.data.partitioning import balanced_subset
 
 log = logging.getLogger(__name__)
 
-PICTURES = (".png", ".jpg", ".jpeg")
+IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg")
 DTD_CLASSES = 47
 _HELD_OUT = 3  # key of the random streams, see offline.py for the others
 
 
-def picture(path: Path, side: int = 0) -> Images:
+def read_image(path: Path, side: int = 0) -> Images:
     """Read one image as uint8 RGB (H, W, 3).
 
     If `side` is given, the image is center-cropped to a square and resized bicubically.
@@ -47,14 +47,14 @@ def picture(path: Path, side: int = 0) -> Images:
     return np.asarray(colour)
 
 
-def pictures(paths: Sequence[Path], side: int = 0) -> Images:
+def read_images(paths: Sequence[Path], side: int = 0) -> Images:
     """Read images as uint8 (N, H, W, 3); their sizes must match unless `side` is given."""
     if not paths:
         raise ValueError("its folders contain no images")
-    first = picture(paths[0], side)
+    first = read_image(paths[0], side)
     images = np.empty((len(paths), *first.shape), np.uint8)
     for index, path in enumerate(paths):
-        image = first if index == 0 else picture(path, side)
+        image = first if index == 0 else read_image(path, side)
         if image.shape != first.shape:
             raise ValueError(
                 f"{path.parent.name}/{path.name} is {image.shape[1]}x{image.shape[0]}, "
@@ -64,7 +64,7 @@ def pictures(paths: Sequence[Path], side: int = 0) -> Images:
     return images
 
 
-def names(folder: Path, endings: tuple[str, ...] = PICTURES) -> list[str]:
+def list_file_names(folder: Path, endings: tuple[str, ...] = IMAGE_SUFFIXES) -> list[str]:
     """Return the sorted names of a folder's files with these endings."""
     with os.scandir(folder) as entries:
         return sorted(
@@ -74,20 +74,22 @@ def names(folder: Path, endings: tuple[str, ...] = PICTURES) -> list[str]:
         )
 
 
-def chosen(paths: Sequence[Path], labels: Labels, size: int, side: int = 0) -> Read:
+def read_subset(paths: Sequence[Path], labels: Labels, size: int, side: int = 0) -> RawSplit:
     """Read a class-balanced subset of `size` images, or all of them if `size` is 0."""
-    indices = balanced(labels, size) if 0 < size < len(labels) else np.arange(len(labels))
-    return Read(pictures([paths[i] for i in indices], side), labels[indices], len(labels))
+    indices = balanced_subset(labels, size) if 0 < size < len(labels) else np.arange(len(labels))
+    return RawSplit(read_images([paths[i] for i in indices], side), labels[indices], len(labels))
 
 
 def class_folders(classes: Sequence[str], side: int = 0) -> Reader:
     """Return a reader for train/<class>/ and test/<class>/ that resizes to `side`, if given."""
 
-    def read(folder: Path, train: bool, size: int) -> Read:
+    def read(folder: Path, train: bool, size: int) -> RawSplit:
         split = folder / ("train" if train else "test")
-        paths = [[split / name / file for file in names(split / name)] for name in classes]
+        paths = [
+            [split / name / file for file in list_file_names(split / name)] for name in classes
+        ]
         labels = np.repeat(np.arange(len(classes), dtype=np.int64), [len(files) for files in paths])
-        return chosen([path for files in paths for path in files], labels, size, side)
+        return read_subset([path for files in paths for path in files], labels, size, side)
 
     return read
 
@@ -99,9 +101,9 @@ def dtd(side: int) -> Reader:
     test1 for testing. The images differ in size and are resized to `side`.
     """
 
-    def read(folder: Path, train: bool, size: int) -> Read:
+    def read(folder: Path, train: bool, size: int) -> RawSplit:
         listed = {
-            name: [_parse_entry(line) for line in lines(folder / "labels" / f"{name}.txt")]
+            name: [_parse_entry(line) for line in read_lines(folder / "labels" / f"{name}.txt")]
             for name in ("train1", "val1", "test1")
         }
         classes = sorted({line[0] for lines in listed.values() for line in lines})
@@ -110,12 +112,14 @@ def dtd(side: int) -> Reader:
         number = {name: label for label, name in enumerate(classes)}
         entries = [*listed["train1"], *listed["val1"]] if train else listed["test1"]
         labels = np.array([number[name] for name, _ in entries], np.int64)
-        return chosen([folder / "images" / name / file for name, file in entries], labels, size, side)
+        return read_subset(
+            [folder / "images" / name / file for name, file in entries], labels, size, side
+        )
 
     return read
 
 
-def letters(folder: Path, train: bool, size: int) -> Read:
+def read_notmnist(folder: Path, train: bool, size: int) -> RawSplit:
     """Read notMNIST from the folders A-J, using a fixed random 90 % of each for training.
 
     At most size // 10 images per letter are opened (0 = all). The published archives contain a few
@@ -123,7 +127,7 @@ def letters(folder: Path, train: bool, size: int) -> Read:
     """
     images, labels, total = [], [], 0
     for label, letter in enumerate(LETTERS):
-        files = np.array(names(folder / letter, (".png",)))
+        files = np.array(list_file_names(folder / letter, (".png",)))
         seeds.stream(0, "images", round=_HELD_OUT, client=label).shuffle(files)
         boundary = len(files) * 9 // 10
         files = files[:boundary] if train else files[boundary:]
@@ -133,7 +137,7 @@ def letters(folder: Path, train: bool, size: int) -> Read:
             if wanted == 0:
                 break
             try:
-                images.append(picture(folder / letter / file)[..., 0])
+                images.append(read_image(folder / letter / file)[..., 0])
             except ValueError as error:
                 log.info("%s, skipped", error)
                 continue
@@ -143,10 +147,10 @@ def letters(folder: Path, train: bool, size: int) -> Read:
         raise ValueError(
             f"its folders contain no PNG files for {'training' if train else 'testing'}"
         )
-    return Read(rgb(np.stack(images)), np.array(labels, np.int64), total)
+    return RawSplit(rgb(np.stack(images)), np.array(labels, np.int64), total)
 
 
-def lines(file: Path) -> list[str]:
+def read_lines(file: Path) -> list[str]:
     """Return a text file's lines, without the empty ones."""
     return [line.strip() for line in file.read_text("utf-8").splitlines() if line.strip()]
 

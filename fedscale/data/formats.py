@@ -21,7 +21,7 @@ Labels = NDArray[np.int64]
 LETTERS = "ABCDEFGHIJ"
 
 
-class Read(NamedTuple):
+class RawSplit(NamedTuple):
     """One split as read from disk: uint8 images (N, H, W, 3) and int64 labels (N,).
 
     `there` is the number of images on disk. It exceeds N if only a subset was read or some files
@@ -33,7 +33,7 @@ class Read(NamedTuple):
     there: int
 
 
-Reader = Callable[[Path, bool, int], Read]
+Reader = Callable[[Path, bool, int], RawSplit]
 
 
 def rgb(gray: Images) -> Images:
@@ -41,16 +41,16 @@ def rgb(gray: Images) -> Images:
     return np.repeat(gray[..., None], 3, axis=-1)
 
 
-def mnist(folder: Path, train: bool, size: int) -> Read:
+def mnist(folder: Path, train: bool, size: int) -> RawSplit:
     """Read MNIST's four IDX files, gzip-compressed or not."""
     prefix = "train" if train else "t10k"
     images = _idx(folder, f"{prefix}-images-idx3-ubyte", 3)
     labels = _idx(folder, f"{prefix}-labels-idx1-ubyte", 1)
-    return Read(rgb(images), labels.astype(np.int64), len(labels))
+    return RawSplit(rgb(images), labels.astype(np.int64), len(labels))
 
 
 def _idx(folder: Path, name: str, dimensions: int) -> NDArray[np.uint8]:
-    content = unpacked(folder / name)
+    content = read_decompressed(folder / name)
     start = 4 + 4 * dimensions
     if content[:4] != bytes((0, 0, 8, dimensions)) or len(content) < start:
         raise ValueError(f"{name} is not an IDX file of bytes in {dimensions} dimensions")
@@ -60,7 +60,7 @@ def _idx(folder: Path, name: str, dimensions: int) -> NDArray[np.uint8]:
     return np.frombuffer(content, np.uint8, offset=start).reshape(shape)
 
 
-def unpacked(path: Path) -> bytes:
+def read_decompressed(path: Path) -> bytes:
     """Return the decompressed contents of `path`.gz if it exists, otherwise those of `path`."""
     packed = path.with_name(f"{path.name}.gz")
     content = gzip.decompress(packed.read_bytes()) if packed.exists() else b""
@@ -70,7 +70,7 @@ def unpacked(path: Path) -> bytes:
 def cifar(files: Mapping[bool, Sequence[str]], key: str) -> Reader:
     """Return a reader for CIFAR's "python version" batches, whose labels are stored under `key`."""
 
-    def read(folder: Path, train: bool, size: int) -> Read:
+    def read(folder: Path, train: bool, size: int) -> RawSplit:
         pixels, labels = [], []
         for file in files[train]:
             with (folder / file).open("rb") as stream:
@@ -78,7 +78,7 @@ def cifar(files: Mapping[bool, Sequence[str]], key: str) -> Reader:
             pixels.append(np.asarray(batch["data"], np.uint8))
             labels.append(np.asarray(batch[key], np.int64))
         images = np.concatenate(pixels).reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1)
-        return Read(np.ascontiguousarray(images), np.concatenate(labels), len(images))
+        return RawSplit(np.ascontiguousarray(images), np.concatenate(labels), len(images))
 
     return read
 
@@ -94,10 +94,10 @@ class _ArraysOnly(pickle.Unpickler):
         raise pickle.UnpicklingError(f"{module}.{name} is not allowed in a dataset file")
 
 
-def svhn(folder: Path, train: bool, size: int) -> Read:
+def svhn(folder: Path, train: bool, size: int) -> RawSplit:
     """Read SVHN's cropped digits from MATLAB files, where digit 0 has label 10."""
     from scipy.io import loadmat
 
     content = loadmat(folder / f"{'train' if train else 'test'}_32x32.mat")
     labels = content["y"].astype(np.int64).ravel() % 10
-    return Read(np.ascontiguousarray(content["X"].transpose(3, 0, 1, 2)), labels, len(labels))
+    return RawSplit(np.ascontiguousarray(content["X"].transpose(3, 0, 1, 2)), labels, len(labels))

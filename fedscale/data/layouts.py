@@ -130,7 +130,7 @@ SOURCES: dict[str, Source] = {
         len(LETTERS),
         ("notmnist", "notMNIST_large", "notMNIST_small"),
         (tuple(f"{letter}/" for letter in LETTERS),),
-        folders.letters,
+        folders.read_notmnist,
         kind="notmnist",
         layout="folders A to J of PNG files (notMNIST)",
     ),

@@ -14,16 +14,16 @@ from numpy.typing import NDArray
 
 from fedscale import seeds
 from fedscale.data import formats
-from fedscale.data.folders import PICTURES, chosen, lines, picture
-from fedscale.data.formats import Images, Read
-from fedscale.data.partitioning import balanced
+from fedscale.data.folders import IMAGE_SUFFIXES, read_image, read_lines, read_subset
+from fedscale.data.formats import Images, RawSplit
+from fedscale.data.partitioning import balanced_subset
 
 _CROPS, _TEST_PHOTOGRAPHS = 4, 5  # keys of the random streams, see offline.py for the others
 _SIDE = 28
 _TEST_SHARE = 5  # One photograph in five is reserved for the test set.
 
 
-def read(folder: Path, train: bool, size: int) -> Read:
+def read(folder: Path, train: bool, size: int) -> RawSplit:
     """Read MNIST-M from mnist_m_<split>.pt, or from an image folder and its _labels.txt file.
 
     The .pt file holds uint8 images (N, H, W, 3) and labels (N,), and is loaded with `weights_only`.
@@ -36,16 +36,16 @@ def read(folder: Path, train: bool, size: int) -> Read:
     if (folder / f"{split}.pt").exists():
         return _read_tensors(folder / f"{split}.pt")
     paths, labels = [], []
-    for line in lines(folder / f"{split}_labels.txt"):
+    for line in read_lines(folder / f"{split}_labels.txt"):
         name, _, label = line.rpartition(" ")
         if Path(name).name != name or not name or label not in set("0123456789"):
             raise ValueError(f"{split}_labels.txt: {line[:80]!r} is not <name> <digit>")
         paths.append(folder / split / name)
         labels.append(int(label))
-    return chosen(paths, np.array(labels, np.int64), size)
+    return read_subset(paths, np.array(labels, np.int64), size)
 
 
-def _read_tensors(file: Path) -> Read:
+def _read_tensors(file: Path) -> RawSplit:
     import torch
 
     with warnings.catch_warnings():
@@ -62,10 +62,10 @@ def _read_tensors(file: Path) -> Read:
         )
     if labels.dtype.kind not in "iu":
         raise ValueError(f"{file.name} has labels of {labels.dtype}, not integers")
-    return Read(images, labels.astype(np.int64), len(labels))
+    return RawSplit(images, labels.astype(np.int64), len(labels))
 
 
-def blended(mnist: Path, photographs: Path, train: bool, size: int) -> Read:
+def generate_from_mnist(mnist: Path, photographs: Path, train: bool, size: int) -> RawSplit:
     """Make MNIST-M from MNIST's files and a folder of photographs: images (N, 28, 28, 3).
 
     A fixed random fifth of the photographs is reserved for the test set. A digit's background
@@ -77,7 +77,7 @@ def blended(mnist: Path, photographs: Path, train: bool, size: int) -> Read:
     """
     digits = formats.mnist(mnist, train, size)
     count = len(digits.labels)
-    indices = balanced(digits.labels, size) if 0 < size < count else np.arange(count)
+    indices = balanced_subset(digits.labels, size) if 0 < size < count else np.arange(count)
     backgrounds = _photographs(photographs, train)
     position = seeds.stream(0, "images", round=_CROPS, client=int(train)).random((count, 3))[
         indices
@@ -88,11 +88,11 @@ def blended(mnist: Path, photographs: Path, train: bool, size: int) -> Read:
         selected = np.flatnonzero(photo_ids == number)
         images[selected] = _blend(
             images[selected],
-            picture(backgrounds[number]),
+            read_image(backgrounds[number]),
             position[selected, 1:],
             backgrounds[number],
         )
-    return Read(images, digits.labels[indices], count)
+    return RawSplit(images, digits.labels[indices], count)
 
 
 def _blend(digits: Images, photograph: Images, position: NDArray[np.float64], path: Path) -> Images:
@@ -110,7 +110,7 @@ def _photographs(folder: Path, train: bool) -> list[Path]:
     paths = sorted(
         path
         for path in folder.rglob("*")
-        if path.suffix.lower() in PICTURES and not path.name.startswith(".")
+        if path.suffix.lower() in IMAGE_SUFFIXES and not path.name.startswith(".")
     )
     if len(paths) < 2:
         raise ValueError(f"found {len(paths)} photographs (PNG or JPEG); at least 2 are needed")

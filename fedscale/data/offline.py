@@ -17,7 +17,7 @@ import numpy as np
 
 from fedscale import seeds
 from fedscale.data.formats import LETTERS, Images, Labels, rgb
-from fedscale.data.partitioning import balanced
+from fedscale.data.partitioning import balanced_subset
 
 ASSETS = Path(__file__).parent / "assets"
 FASHION = {True: 6000, False: 1000}
@@ -114,7 +114,7 @@ def _digits() -> dict[bool, tuple[Images, Labels]]:
     weight = np.maximum(0, 8 - np.abs(8 * position[:, None] - 8 * np.arange(8))).astype(np.int64)
     scaled = weight @ small @ weight.T
     gray = ((scaled * 255 + 512) // 1024).astype(np.uint8)
-    chosen = balanced(labels, DIGITS[True])
+    chosen = balanced_subset(labels, DIGITS[True])
     testing = np.setdiff1d(np.arange(len(labels)), chosen)
     labels.flags.writeable = False
     return {True: (gray[chosen], labels[chosen]), False: (gray[testing], labels[testing])}
@@ -190,7 +190,7 @@ def build(folder: Path = ASSETS) -> list[Path]:
     subsets = []
     for train in (True, False):
         images, labels = sources.load("fmnist", train)
-        chosen = balanced(labels, FASHION[train])
+        chosen = balanced_subset(labels, FASHION[train])
         subsets.append(images[chosen[np.argsort(labels[chosen], kind="stable")], :, :, 0])
     sheets = {
         "fashion": (np.concatenate(subsets), 100),

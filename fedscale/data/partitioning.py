@@ -141,7 +141,7 @@ def check_enough_samples(samples: int, clients: int, floor: int) -> None:
         )
 
 
-def shuffled(
+def shuffle_by_class(
     labels: NDArray[np.integer], clients: int, floor: int, seed: int, domain: int
 ) -> tuple[list[Indices], np.random.Generator]:
     """Return the shuffled sample indices of each class and the generator for further draws.
@@ -157,7 +157,7 @@ def shuffled(
     return by_class, rng
 
 
-def balanced(labels: NDArray[np.integer], size: int) -> Indices:
+def balanced_subset(labels: NDArray[np.integer], size: int) -> Indices:
     """Return the sorted indices of a subset with size // K samples of each of the K classes.
 
     Each class is shuffled with a fixed seed, so smaller subsets are nested in larger ones. A class
@@ -169,7 +169,9 @@ def balanced(labels: NDArray[np.integer], size: int) -> Indices:
     return np.sort(np.concatenate([rows[: size // len(by_class)] for rows in by_class]))
 
 
-def held_out(labels: NDArray[np.integer], many: Callable[[int], int]) -> NDArray[np.bool_]:
+def stratified_holdout(
+    labels: NDArray[np.integer], many: Callable[[int], int]
+) -> NDArray[np.bool_]:
     """Return a stratified holdout mask (N,) that selects `many(n)` of a class's n samples.
 
     The selection is random with a fixed seed, because the data may be sorted by client.
@@ -213,7 +215,7 @@ def apportion(total: int, weights: NDArray[np.floating]) -> NDArray[np.int64]:
     return shares
 
 
-def lacking(table: Table, floor: int) -> int:
+def count_deficit(table: Table, floor: int) -> int:
     """Return the number of samples needed to bring every client up to `floor`."""
     return int(np.maximum(floor - table.sum(axis=1), 0).sum())
 
@@ -242,7 +244,7 @@ def top_up(table: Table, floor: int) -> Table:
     return table
 
 
-def fill(table: Table, samples: list[Indices]) -> Partition:
+def assign_samples(table: Table, samples: list[Indices]) -> Partition:
     """Assign each class's shuffled sample indices to clients according to a count table."""
     sizes = table.sum(axis=1)
     parts = Partition.from_sizes(np.empty(sizes.sum(), np.int64), sizes)
@@ -258,7 +260,7 @@ def _histograms(values: NDArray[np.integer], chunk: Partition, width: int) -> Ta
     return np.bincount(cells, minlength=len(chunk) * width).reshape(len(chunk), width)
 
 
-def home_domains(parts: Sequence[Indices], domains: NDArray[np.integer]) -> NDArray[np.int64]:
+def majority_domains(parts: Sequence[Indices], domains: NDArray[np.integer]) -> NDArray[np.int64]:
     """Return the most frequent domain of each client, or -1 for a client without samples."""
     packed, width = Partition.of(parts), int(domains.max(initial=0)) + 1
     homes = np.zeros(len(packed), np.int64)
@@ -269,7 +271,7 @@ def home_domains(parts: Sequence[Indices], domains: NDArray[np.integer]) -> NDAr
     return homes
 
 
-def counts(
+def count_labels(
     labels: NDArray[np.integer], parts: Sequence[Indices], classes: int
 ) -> NDArray[np.int64]:
     """Return the number of samples per client and class, (clients, classes)."""

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-LIMIT = 10.0
+CLIP_LIMIT = 10.0
 """Standardized values are clipped to this magnitude, so that one outlier cannot ruin a run."""
 CHANNELS = 32
 """Longest axis of a multidimensional sample that is treated as a channel axis."""
@@ -27,7 +27,7 @@ class Scale:
     def __call__(self, samples: np.ndarray) -> np.ndarray:
         """Standardize and clip a batch of samples (N, …), returning float32."""
         scaled = (samples - self.mean) / self.std
-        return np.clip(scaled, -LIMIT, LIMIT, out=scaled).astype(np.float32, copy=False)
+        return np.clip(scaled, -CLIP_LIMIT, CLIP_LIMIT, out=scaled).astype(np.float32, copy=False)
 
     def written(self) -> dict[str, Any]:
         """Return the statistics as a JSON-serializable dictionary."""
@@ -44,7 +44,7 @@ class Scale:
 
 
 @dataclass(frozen=True, eq=False)
-class Spread:
+class FeatureStatistics:
     """Summary statistics of each feature.
 
     For tables, each column is a feature. For multidimensional samples, each channel is one if the
@@ -62,7 +62,7 @@ class Spread:
     binary: np.ndarray
 
     @staticmethod
-    def of(items: np.ndarray, rows: np.ndarray) -> Spread:
+    def of(items: np.ndarray, rows: np.ndarray) -> FeatureStatistics:
         """Compute the statistics over the given rows of a sample array (N, …)."""
         axes = (0, *(axis + 1 for axis in _pooled_axes(items.shape[1:])))
 
@@ -78,7 +78,7 @@ class Spread:
             [np.abs(chunk).max(axes, keepdims=True) for chunk in _chunks(items, rows)], axis=0
         )
         binary = total(lambda chunk: (chunk != 0) & (chunk != 1)) == 0
-        return Spread(*(each[0] for each in (mean, std, most, binary)))
+        return FeatureStatistics(*(each[0] for each in (mean, std, most, binary)))
 
     @property
     def in_scale(self) -> bool:

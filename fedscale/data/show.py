@@ -16,15 +16,15 @@ from fedscale.data.custom.texts import Texts
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-BUBBLES = 60
+MAX_BUBBLE_CLIENTS = 60
 """Largest number of clients drawn as a bubble chart; more are drawn as a heat map."""
 MAX_COLUMNS = 1000
 """Largest number of clients in the heat map; of more clients, an evenly spaced sample is drawn."""
-LISTED = 30
+MAX_LISTED_CLIENTS = 30
 """Largest number of clients whose sizes are listed individually."""
-NAMES = 12
+MAX_LISTED_CLASSES = 12
 """Number of class names that are printed."""
-WIDEST = 0.2
+MAX_BUBBLE_INCHES = 0.2
 """Maximum bubble diameter in inches."""
 LABELS = {
     "classes": "classes",
@@ -36,7 +36,7 @@ _HIDDEN_SETTINGS = ("allow_empty", "min_size")
 
 
 @dataclass(frozen=True)
-class Shares:
+class PartitionSummary:
     """A partition's training sample counts by client and class, (M, K)."""
 
     data: Data
@@ -45,7 +45,7 @@ class Shares:
     classes: tuple[str, ...]
 
     @staticmethod
-    def of(data: Data, seed: int) -> Shares:
+    def of(data: Data, seed: int) -> PartitionSummary:
         """Load a dataset and partition it exactly as a run with this seed would.
 
         Raises:
@@ -55,8 +55,8 @@ class Shares:
         data.check_images()
         dataset = data.load()
         parts = data.partition_of(dataset.train, seed)
-        counts = partitioning.counts(dataset.train.labels, parts, dataset.num_classes)
-        return Shares(data, dataset, counts, dataset.class_names)
+        counts = partitioning.count_labels(dataset.train.labels, parts, dataset.num_classes)
+        return PartitionSummary(data, dataset, counts, dataset.class_names)
 
     @property
     def how(self) -> str:
@@ -80,14 +80,14 @@ class Shares:
         else:
             kind = f"samples of {train.images[0].dtype} {next(iter(shapes))}"
             kind += ", standardized" * (train.scale is not None)
-        more = f", … {self.classes[-1]}" if len(self.classes) > NAMES else ""
+        more = f", … {self.classes[-1]}" if len(self.classes) > MAX_LISTED_CLASSES else ""
         sizes, distinct = self.counts.sum(1), (self.counts > 0).sum(1)
         columns = self.data.facts.about if self.data.facts else ""
         labels = LABELS[self.data.labels_are or "classes"]
         lines = [
             f"{self.dataset.name}: {len(train):,} {kind} for training, {len(test):,} for testing",
             *filter(None, [columns]),
-            f"{len(self.classes)} {labels}: {', '.join(self.classes[:NAMES])}{more}"
+            f"{len(self.classes)} {labels}: {', '.join(self.classes[:MAX_LISTED_CLASSES])}{more}"
             if len(self.classes) > 1
             else "no labels",
             f"{len(sizes):,} clients ({self.how}): {sizes.min():,} to {sizes.max():,} samples "
@@ -95,7 +95,7 @@ class Shares:
         ]
         if isinstance(self.data, Natural) and self.data.facts:
             lines[-1] += f"; the dataset has {self.data.facts.clients:,} clients"
-        if len(sizes) <= LISTED:
+        if len(sizes) <= MAX_LISTED_CLIENTS:
             lines.append(f"samples of each client: {', '.join(f'{size:,}' for size in sizes)}")
         return lines + _size_warnings(self.data, self.dataset, sizes)
 
@@ -107,7 +107,9 @@ class Shares:
         width = min(12.0, max(4.5, 1.8 + 0.16 * clients))
         figure = Figure((width, min(9.0, max(2.6, 1.1 + 0.2 * classes))), layout="constrained")
         axes = figure.add_subplot()
-        (_draw_bubbles if clients <= BUBBLES else _draw_heat_map)(figure, axes, self.counts)
+        (_draw_bubbles if clients <= MAX_BUBBLE_CLIENTS else _draw_heat_map)(
+            figure, axes, self.counts
+        )
         step = -(-classes // 40)
         longest = max(len(name) for name in self.classes)
         names = [name[:18] for name in self.classes[::step]]
@@ -118,7 +120,7 @@ class Shares:
         return figure
 
 
-def remarks(data: Data, dataset: Dataset, samples: np.ndarray) -> list[str]:
+def partition_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> list[str]:
     """Return the warnings about a dataset and its partition that are stored with a run.
 
     Args:
@@ -127,7 +129,7 @@ def remarks(data: Data, dataset: Dataset, samples: np.ndarray) -> list[str]:
         samples: (M,) the number of training samples of each client.
     """
     warnings = data.facts.warnings if data.facts else ()
-    prefix = f"data.name={loading.short(data.name)}"
+    prefix = f"data.name={loading.short_name(data.name)}"
     return [*(f"{prefix}: {text}" for text in warnings), *_size_warnings(data, dataset, samples)]
 
 
@@ -161,7 +163,7 @@ def _draw_bubbles(figure: Any, axes: Any, counts: np.ndarray) -> None:
     largest = int(counts.max())
     # The largest bubble is as wide as a row or a column, whichever is narrower.
     cell = (figure.get_figwidth() - 1.8) / clients, (figure.get_figheight() - 1) / classes
-    full = (72 * min(*cell, WIDEST)) ** 2
+    full = (72 * min(*cell, MAX_BUBBLE_INCHES)) ** 2
     drawn = axes.scatter(
         client, label, s=full * counts[client, label] / largest, color="#0072b2", linewidths=0
     )

@@ -21,14 +21,14 @@ from pathlib import Path
 
 from fedscale.data import mnist_m
 from fedscale.data.download import download, remote, unpack
-from fedscale.data.formats import Images, Labels, Read
+from fedscale.data.formats import Images, Labels, RawSplit
 from fedscale.data.layouts import SOURCES
 
 LOCK_SECONDS = 1800.0
 _PHOTOGRAPHS = ("photographs", "BSR/BSDS500/data/images", "BSDS500/data/images")
 
 
-class DataUnavailable(RuntimeError):
+class DataUnavailableError(RuntimeError):
     """A dataset is missing or damaged; the message explains how to get it."""
 
 
@@ -46,7 +46,7 @@ def load(name: str, train: bool, size: int = 0) -> tuple[Images, Labels]:
     return read(name, train, size)[:2]
 
 
-def read(name: str, train: bool, size: int = 0) -> Read:
+def read(name: str, train: bool, size: int = 0) -> RawSplit:
     """Like `load`, but also return the total number of images in the split."""
     folder = find(name) or fetch(name)
     reader = SOURCES[name].read
@@ -54,13 +54,13 @@ def read(name: str, train: bool, size: int = 0) -> Read:
     if name == "mnist_m" and _missing_files(
         name, folder
     ):  # The folder holds background photographs.
-        reader = partial(mnist_m.blended, find("mnist") or fetch("mnist"))
+        reader = partial(mnist_m.generate_from_mnist, find("mnist") or fetch("mnist"))
     try:
         return _validate(reader(folder, train, size), SOURCES[name].classes)
     except MemoryError:
         raise
     except Exception as error:  # parsers raise anything on damaged files
-        raise DataUnavailable(
+        raise DataUnavailableError(
             f"{name}: the files in {folder} are damaged ({_one_line(error)}); "
             f"remove them, then {how_to_get(name)}"
         ) from error
@@ -114,7 +114,7 @@ def fetch(name: str, tell: Callable[[str], None] = _print_progress) -> Path:
     target = root / source.folders[0]
     absent = f"{name} was not found in {', '.join(str(path) for path in _search_paths(name))}"
     if not source.kind:
-        raise DataUnavailable(f"{absent}; {how_to_get(name)}")
+        raise DataUnavailableError(f"{absent}; {how_to_get(name)}")
     try:
         root.mkdir(parents=True, exist_ok=True)
         with FileLock(root / f".{name}.lock", timeout=LOCK_SECONDS):
@@ -136,14 +136,14 @@ def fetch(name: str, tell: Callable[[str], None] = _print_progress) -> Path:
                     raise OSError(f"the download lacks {_abbreviate(missing)}")
                 os.rename(complete, target)
     except (OSError, EOFError, zlib.error, tarfile.TarError, zipfile.BadZipFile, Timeout) as error:
-        raise DataUnavailable(
+        raise DataUnavailableError(
             f"{absent}; download failed ({_one_line(error)}); "
             f"{how_to_get(name)} with network access"
         ) from error
     return target
 
 
-def _validate(split: Read, classes: int) -> Read:
+def _validate(split: RawSplit, classes: int) -> RawSplit:
     images, labels, _ = split
     if len(images) != len(labels):
         raise ValueError(f"there are {len(images)} images and {len(labels)} labels")
@@ -154,7 +154,7 @@ def _validate(split: Read, classes: int) -> Read:
     return split
 
 
-def cache() -> Path:
+def cache_directory() -> Path:
     """Return the user's cache folder, or a temporary one if the home folder is not writable."""
     if folder := os.environ.get("XDG_CACHE_HOME"):
         return Path(os.path.expanduser(folder), "fedscale")
@@ -167,7 +167,7 @@ def cache() -> Path:
 
 def _roots() -> list[Path]:
     folders = os.environ.get("FEDSCALE_DATA")
-    return [Path(root).expanduser() for root in (folders, cache()) if root]
+    return [Path(root).expanduser() for root in (folders, cache_directory()) if root]
 
 
 def _search_paths(name: str) -> list[Path]:

@@ -19,9 +19,9 @@ from typing import NamedTuple
 import numpy as np
 
 from fedscale import machine, seeds
-from fedscale.data.catalogue import Dataset, DataUnavailable, Split
-from fedscale.data.custom.metadata import Facts
-from fedscale.data.partitioning import balanced
+from fedscale.data.catalogue import Dataset, DataUnavailableError, Split
+from fedscale.data.custom.metadata import DatasetMetadata
+from fedscale.data.partitioning import balanced_subset
 
 NAME = "synthetic"
 FEATURES, CLASSES, DEFAULT_CLIENTS = 60, 10, 30
@@ -81,7 +81,7 @@ class Synthetic(NamedTuple):
         needed = (facts.train + facts.test) * _BYTES_PER_SAMPLE
         physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         if needed > 0.8 * min(physical, machine.memory_limit() or physical):
-            raise DataUnavailable(
+            raise DataUnavailableError(
                 f"data.clients={self.clients}: the synthetic dataset needs {needed / 1e9:,.1f} GB, "
                 "which does not fit in memory; lower data.clients or data.synthetic_samples"
             )
@@ -93,7 +93,7 @@ class Synthetic(NamedTuple):
         for number, requested in enumerate((train_size, test_size)):
             size, split = facts.domain(NAME).size(number == 0, requested), splits[number]
             if size < len(split):
-                splits[number] = split.at(balanced(split.labels, size))
+                splits[number] = split.at(balanced_subset(split.labels, size))
         return Dataset(NAME, (NAME,), (CLASSES,), *splits)
 
     def _distributions(self) -> Iterator[tuple[int, np.ndarray, np.ndarray]]:
@@ -120,7 +120,7 @@ class Synthetic(NamedTuple):
 
 
 @lru_cache(maxsize=256)
-def describe(spec: Synthetic) -> Facts:
+def describe(spec: Synthetic) -> DatasetMetadata:
     """Return the metadata of a synthetic dataset without generating its samples."""
     notes = []
     if spec.reduced:
@@ -135,7 +135,7 @@ def describe(spec: Synthetic) -> Facts:
         )
     train, test = (int(sizes.sum()) for sizes in spec.sizes())
     classes = tuple(map(str, range(CLASSES)))
-    return Facts(
+    return DatasetMetadata(
         spec.sha256,
         classes,
         train,

@@ -11,10 +11,10 @@ import torch
 from fedscale.engine import blocks
 from fedscale.engine.context import RunContext
 from fedscale.engine.guards import GuardedNear
-from fedscale.engine.hooks import ask
+from fedscale.engine.hooks import call_hook
 from fedscale.engine.rows import StageReport
 from fedscale.local.clients import Near
-from fedscale.part import Part, has_custom_hook, writes
+from fedscale.part import Part, has_custom_hook, overrides_hook
 from fedscale.payload import BUFFERS, SENT, Payload, mean_merge
 from fedscale.records.state import Block, Rows
 from fedscale.steps.step import Step
@@ -83,7 +83,7 @@ def aggregate(context: RunContext, step: Step, exchange: Exchange, report: Stage
     """
     run, near = context.run, _near(context, step, exchange)
     state = Payload(near.payload)
-    merged = _call(run.merge, "merge", near) if writes(run.merge, "merge") else Payload()
+    merged = _call(run.merge, "merge", near) if overrides_hook(run.merge, "merge") else Payload()
     by_rule = {*merged}
     merged |= blocks.views(exchange.means or {})
     for name, value in near.received.items():
@@ -97,11 +97,11 @@ def aggregate(context: RunContext, step: Step, exchange: Exchange, report: Stage
             elif step.train and name not in by_rule:
                 # Keep the local estimate: mean plus change could be a negative variance.
                 merged[name] = near.payload[name]
-    if run.local is not None and writes(run.local, "receive"):
+    if run.local is not None and overrides_hook(run.local, "receive"):
         merged |= _call(run.local, "receive", near, merged)
     if run.server is not None and step.train:
         near.chunked = False  # A server optimizer never depends on the layout.
-        merged |= ask(run.server, "apply", near, near.before, merged)
+        merged |= call_hook(run.server, "apply", near, near.before, merged)
     report.notes.append(near.notes)
     report.extra_scalars = len(near.asked)
     if near.on_server or not _has_custom_hooks(context):
@@ -139,4 +139,4 @@ def _near(context: RunContext, step: Step, exchange: Exchange) -> Near:
 
 def _call(part: Part, method: str, near: Near, *arguments: Payload) -> Payload:
     guarded = near.chunked and has_custom_hook(part, method) and not type(part).cohort_aware
-    return ask(part, method, near, *arguments, guard=GuardedNear if guarded else None)
+    return call_hook(part, method, near, *arguments, guard=GuardedNear if guarded else None)

@@ -15,10 +15,10 @@ from fedscale.config import ConfigError, RunConfig, from_json
 from fedscale.config.recorded import changed_components
 from fedscale.data.catalogue import Dataset
 from fedscale.engine import pools
-from fedscale.engine.orchestrator import ENDS, RoundOrchestrator, Sink
-from fedscale.engine.problems import check, check_data, load_problem
+from fedscale.engine.orchestrator import RUN_ERRORS, RoundOrchestrator, Sink
+from fedscale.engine.problems import check_data, check_partition, load_problem
 from fedscale.identity import fingerprint
-from fedscale.lazy import plain_floats
+from fedscale.lazy import with_float32_default
 from fedscale.payload import Facts
 from fedscale.placement import capacity, sessions
 from fedscale.records import checkpoint, files, packs, provenance, reading, schemas
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 
-MOST_CPUS = 8
+MAX_DEFAULT_CPUS = 8
 """The most CPUs that an in-process run uses by default; more hardly speed it up."""
 
 
@@ -97,7 +97,7 @@ class _Session:
         )
 
 
-@plain_floats
+@with_float32_default
 def run(
     config: RunConfig,
     workers: int | None = None,
@@ -133,9 +133,9 @@ def run(
     """
     if workers is not None or config.own_parts:  # Custom code may have changed; hash it again.
         config = config.replace({} if workers is None else {"workers": workers})
-    place = sessions.place(config, address or "auto")
+    place = sessions.resolve_for_run(config, address or "auto")
     gpu_share = sessions.preflight(config, place)
-    with fingerprint.running(config.parts):
+    with fingerprint.pin_fingerprints(config.parts):
         return _run(config, place, gpu_share, results, on_measure)
 
 
@@ -143,14 +143,14 @@ def _run(
     config: RunConfig, place: str, gpu_share: float, results: str | None, on_measure: Any
 ) -> Run:
     # Import Ray or torch while the data loads.
-    Thread(target=sessions.load if config.uses_ray else pools.load).start()
+    Thread(target=sessions.import_ray if config.uses_ray else pools.import_worker).start()
     problem = load_problem(config)
-    check(config, problem.dataset)
+    check_partition(config, problem.dataset)
     check_data(config, problem)
     sink = Sink() if results is None else Sink(files.absolute_path(results))
     try:
         if not config.uses_ray:
-            cpus = config.cpus_per_worker or min(sessions.cpu_count(), MOST_CPUS)
+            cpus = config.cpus_per_worker or min(sessions.cpu_count(), MAX_DEFAULT_CPUS)
             pool = pools.InlinePool(cpus, "cuda" if gpu_share else "cpu")
             try:
                 session = _Session(config, (problem,), problem.dataset, pool, sink)
@@ -179,7 +179,7 @@ def _with_saved_payload(result: Run, sink: Sink) -> Run:
     saved = checkpoint.read(folder, result.config.run_id)
     if saved is None:
         raise files.StoreError(
-            f"{files.shown(folder)}: the final checkpoint was deleted; run again"
+            f"{files.display_path(folder)}: the final checkpoint was deleted; run again"
         )
     return replace(result, payload=PopulationPayload.of(saved.payload).load())
 
@@ -210,7 +210,8 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
     tables = {name: reading.load(folder, name, {"run_id": run_id}) for name in schemas.SCHEMAS}
     if not saved or not saved.samples or saved.round not in {*tables["rounds"]["round"]}:
         raise ConfigError(
-            f"{files.shown(folder)}: there is no checkpoint of the run {run_id!r}; use the ID of a "
+            f"{files.display_path(folder)}: there is no checkpoint of the run {run_id!r}; "
+            f"use the ID of a "
             "run that has reached an evaluation"
         )
     record = tables["runs"].to_dict("records")[0]
@@ -227,7 +228,7 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
         if (
             "backbone" in changed_parts
             and not changed
-            and not provenance.changed(record["versions"])
+            and not provenance.changed_versions(record["versions"])
         ):
             raise ConfigError(
                 f"{text}; pass the original code, or changed=True if it computes the same"
@@ -262,20 +263,20 @@ def _run_on_ray(config: RunConfig, problem: Any, place: str, sink: Sink, on_meas
     if "://" not in sink.root:
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
     actor = ray.remote(_Session).options(num_cpus=0, scheduling_strategy=here)
-    pool = pools.make(config, gpu_share, capacity.GROWTH_S)  # Workers start in the background.
+    pool = pools.make_pool(config, gpu_share, capacity.GROWTH_S)  # Workers start in the background.
     # Ray does not resolve a reference inside a tuple, so only the workers load the weights.
-    problem_ref = ray.put(problem.sent(capacity.most_machines(place)))
+    problem_ref = ray.put(problem.sent(capacity.max_node_count(place)))
     session: Any = actor.remote(config, (problem_ref,), problem.labels, pool, sink)
 
     def call(method: str) -> Any:
         try:
             return ray.get(getattr(session, method).remote())
         except ray.exceptions.RayTaskError as error:
-            if isinstance(error.cause, (*ENDS, ConfigError)):
+            if isinstance(error.cause, (*RUN_ERRORS, ConfigError)):
                 raise error.cause from None
             raise
         except ray.exceptions.RayError as error:  # The orchestrator's process died.
-            raise pools.WorkerLost(pools.first_line(error)) from None
+            raise pools.WorkerLostError(pools.summarize_ray_error(error)) from None
 
     try:
         return _drive_session(call, on_measure)

@@ -11,7 +11,7 @@ from fedscale.part import Part
 from fedscale.payload import BUFFERS, KEPT, PROMPT_COUNTS, ROWS, SENT, Payload
 from fedscale.records.state import Block
 
-NETWORK = "body.", "head.", "lora.", BUFFERS
+MODEL_PREFIXES = "body.", "head.", "lora.", BUFFERS
 """The name prefixes of a model's parameters and buffers."""
 
 LOSS = f"{KEPT}<loss>"
@@ -70,19 +70,21 @@ def modified(payload: Mapping[str, torch.Tensor], block: Block) -> Block:
     }
 
 
-def misfits(current: Mapping[str, tuple[int, ...]], saved: Mapping[str, tuple[int, ...]]) -> str:
+def describe_shape_mismatch(
+    current: Mapping[str, tuple[int, ...]], saved: Mapping[str, tuple[int, ...]]
+) -> str:
     """Describe the first model entry whose shape differs in a checkpoint, or return "".
 
     Other entries are ignored, because components may add them or resize them during a run.
     """
     for key in sorted(current.keys() | saved.keys()):
         now, then = current.get(key), saved.get(key)
-        if key.startswith(NETWORK) and now != then and (now or not key.startswith("head.")):
+        if key.startswith(MODEL_PREFIXES) and now != then and (now or not key.startswith("head.")):
             return f"{key} had the shape {then} and now has {now}".replace("None", "none")
     return ""
 
 
-def ragged(block: Mapping[str, np.ndarray]) -> bool:
+def is_ragged(block: Mapping[str, np.ndarray]) -> bool:
     """Return whether a block has entries whose number of rows varies between clients."""
     return any(key.startswith(ROWS) for key in block)
 

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from fedscale.records import checkpoint, files
-from fedscale.records.checkpoint import Saved, Shards
+from fedscale.records.checkpoint import Checkpoint, Shards
 from fedscale.records.state import (
     Block,
     ClientStore,
@@ -97,16 +97,16 @@ class Checkpointer:
         changed = sum(len(each.changed) * each.row_bytes for each in inventories)
         stored = sum(self.shards.rows.values())
         append = 0 < stored < 2 * live - changed and not any(each.dropped for each in inventories)
-        saved = Saved(round, self._payload(inventories, append), past, samples, facts)
+        saved = Checkpoint(round, self._payload(inventories, append), past, samples, facts)
         base = self.shards if append else replace(self.shards, rows={})
         self.shards = checkpoint.write(*self.location, saved, base)
 
-    def latest(self) -> Saved | None:
+    def latest(self) -> Checkpoint | None:
         """Read the run's checkpoint, if it has one."""
         root, sweep, run_id = self.location
         return checkpoint.read(files.join(root, sweep), run_id) if root else None
 
-    def restore(self, saved: Saved | None) -> None:
+    def restore(self, saved: Checkpoint | None) -> None:
         """Reset the workers to a checkpoint, or to the initial state if `saved` is None."""
         self.shards = saved.shards if saved else Shards()
         if saved is None:

@@ -16,8 +16,8 @@ from fedscale.engine import devices, scheduling
 from fedscale.engine.problems import Problem, precomputes_features
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import CohortData
-from fedscale.local.ondemand import OnDemand, inputs_of
-from fedscale.models.side_effects import Watch
+from fedscale.local.ondemand import OnDemand, load_inputs
+from fedscale.models.side_effects import StateWatcher
 from fedscale.payload import Facts, Payload
 from fedscale.steps.step import Step
 
@@ -45,7 +45,7 @@ class RunContext:
     partition: Partition
     facts: Facts
     dense: bool = False
-    side_effects: Watch = field(default_factory=Watch)
+    side_effects: StateWatcher = field(default_factory=StateWatcher)
     warnings: set[str] = field(default_factory=set)
 
     @property
@@ -72,7 +72,7 @@ class RunContext:
     def inputs(self, split: Split, rows: np.ndarray) -> torch.Tensor | OnDemand:
         """Preprocess samples, as far as they fit into this worker's share of the device."""
         share = devices.reserved_share(self.device)
-        return inputs_of(split, rows, self.learner.inputs, share, self.warnings.add)
+        return load_inputs(split, rows, self.learner.inputs, share, self.warnings.add)
 
     def _load(self, rows: Partition, preprocess: bool) -> CohortData:
         # If no client has data, one unused sample gives the inputs their shape.

@@ -9,10 +9,10 @@ import numpy as np
 
 from fedscale.engine import blocks
 from fedscale.engine.context import RunContext
-from fedscale.engine.hooks import ask
+from fedscale.engine.hooks import call_hook
 from fedscale.local.personal import current_buffers
 from fedscale.metrics import Moments
-from fedscale.part import has_custom_hook, writes
+from fedscale.part import has_custom_hook, overrides_hook
 from fedscale.payload import BUFFERS, ROWS, Payload
 from fedscale.records.state import Block, ClientStore, Rows, as_rows, assemble, broadcast
 
@@ -33,7 +33,7 @@ class ModelReader:
 
     def __init__(self, context: RunContext, store: ClientStore) -> None:
         self.context, self.store = context, store
-        self.hooks = [part for part in context.run.parts if writes(part, "deploy")]
+        self.hooks = [part for part in context.run.parts if overrides_hook(part, "deploy")]
         self.names = list(store.shared if self.hooks else model_entries(store.shared))
         self.individual = any(has_custom_hook(part, "deploy") for part in self.hooks)
 
@@ -48,7 +48,7 @@ class ModelReader:
         if self.hooks:
             me = self.context.view(ids, blocks.tensors(block, "cpu", len(ids)))
             for part in self.hooks:
-                entries |= ask(part, "deploy", me)
+                entries |= call_hook(part, "deploy", me)
             entries = current_buffers(me.payload) | entries
         return blocks.arrays(entries)
 

@@ -9,11 +9,11 @@ import sys
 import torch
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
-KEPT_BLOCK = 2**30
+MAX_RETAINED_BLOCK = 2**30
 """Freed memory blocks below this size in bytes are reused instead of returned to the system."""
 
 
-def settle() -> None:
+def configure_process() -> None:
     """Configure the process to reuse freed memory and to run deterministic float32 convolutions.
 
     By default, cuDNN uses TF32 (a 10-bit mantissa) and sums in a nondeterministic order.
@@ -36,11 +36,11 @@ def keep_freed_memory() -> bool:
         return False
     mallopt = ctypes.CDLL(None).mallopt
     # Older versions reject an mmap threshold above half a heap, 32 MiB.
-    mapping = mallopt(M_MMAP_THRESHOLD, KEPT_BLOCK) or mallopt(M_MMAP_THRESHOLD, 2**25)
-    return bool(mapping and mallopt(M_TRIM_THRESHOLD, KEPT_BLOCK))
+    mapping = mallopt(M_MMAP_THRESHOLD, MAX_RETAINED_BLOCK) or mallopt(M_MMAP_THRESHOLD, 2**25)
+    return bool(mapping and mallopt(M_TRIM_THRESHOLD, MAX_RETAINED_BLOCK))
 
 
-def name_of(device: str) -> str:
+def device_name(device: str) -> str:
     """Return the device name that is stored in the results."""
     return torch.cuda.get_device_name(device) if device.startswith("cuda") else device
 
@@ -57,13 +57,13 @@ def reserved_share(device: str) -> float:
     return min(1.0, float(resources.get("GPU") or 1))
 
 
-def free(device: str) -> None:
+def release_cache(device: str) -> None:
     """Release cached GPU memory for other workers on the same card."""
     if device.startswith("cuda"):
         torch.cuda.empty_cache()
 
 
-def answers(device: str) -> bool:
+def is_usable(device: str) -> bool:
     """Return whether the device is still usable; some CUDA errors disable it for the process."""
     if device.startswith("cuda"):
         try:

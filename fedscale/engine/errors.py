@@ -6,33 +6,33 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from fedscale.config.user_errors import where
+from fedscale.config.user_errors import locate_user_error
 from fedscale.part import ConfigError
-from fedscale.records.files import cause
+from fedscale.records.files import describe_error
 
 
-class PartFailed(ValueError):
+class ComponentError(ValueError):
     """A component raised an exception or returned an invalid result."""
 
 
-class Diverged(RuntimeError):
+class DivergedError(RuntimeError):
     """A client's loss or parameters are no longer finite."""
 
 
-class ClientFailed(RuntimeError):
+class ClientFailedError(RuntimeError):
     """Training, aggregation or evaluation raised an exception."""
 
 
-class DenseLayoutError(ClientFailed):
+class DenseLayoutError(ClientFailedError):
     """A custom hook cannot run on a chunk of clients; the run can continue with all clients."""
 
 
-WORKER_ERRORS = (Diverged, ClientFailed, ConfigError)
+WORKER_ERRORS = (DivergedError, ClientFailedError, ConfigError)
 """Errors with a complete message for the user, which workers pass on unchanged."""
 
 
 @contextmanager
-def while_doing(activity: str, clients: Any) -> Iterator[None]:
+def error_context(activity: str, clients: Any) -> Iterator[None]:
     """Add the activity and the IDs of the clients to any exception raised in the block.
 
     Raises:
@@ -44,22 +44,22 @@ def while_doing(activity: str, clients: Any) -> Iterator[None]:
     except WORKER_ERRORS:
         raise
     except FloatingPointError as error:
-        raise Diverged(str(error)) from error
+        raise DivergedError(str(error)) from error
     except Exception as error:
-        raise ClientFailed(failure_text(activity, clients, error)) from error
+        raise ClientFailedError(failure_text(activity, clients, error)) from error
 
 
 def failure_text(activity: str, clients: Any, error: Exception) -> str:
     """Format a one-line message from the activity, the sorted client IDs and the exception."""
-    text = str(error) if isinstance(error, PartFailed) else cause(error)
-    if error.__cause__ is not None and not isinstance(error, PartFailed):
-        text += f": {reason(error.__cause__)}"
+    text = str(error) if isinstance(error, ComponentError) else describe_error(error)
+    if error.__cause__ is not None and not isinstance(error, ComponentError):
+        text += f": {describe_exception(error.__cause__)}"
     if text.startswith("client "):
         return f"{activity}, {text}"
     who = f"clients {clients[0]}–{clients[-1]}" if len(clients) > 1 else f"client {clients[0]}"
-    return f"{activity}, {who}{', ' if isinstance(error, PartFailed) else ': '}{text}"
+    return f"{activity}, {who}{', ' if isinstance(error, ComponentError) else ': '}{text}"
 
 
-def reason(error: BaseException) -> str:
+def describe_exception(error: BaseException) -> str:
     """Describe an exception, with its location if it was raised in the user's code."""
-    return where(error) or cause(error)
+    return locate_user_error(error) or describe_error(error)

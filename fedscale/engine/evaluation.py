@@ -15,20 +15,20 @@ from fedscale import metrics
 from fedscale.data.base import Natural
 from fedscale.engine import blocks
 from fedscale.engine.deployment import ModelReader, model_entries
-from fedscale.engine.hooks import blamed
-from fedscale.local.ondemand import OnDemand, evaluate, some
+from fedscale.engine.hooks import attribute_errors
+from fedscale.local.ondemand import OnDemand, evaluate, select_inputs
 from fedscale.metrics import Moments
-from fedscale.models.passes import TOGETHER
-from fedscale.part import writes
-from fedscale.payload import Payload, distinct
+from fedscale.models.passes import CLIENTS_PER_PASS
+from fedscale.part import overrides_hook
+from fedscale.payload import Payload, find_distinct_models
 from fedscale.records.state import Block, Rows, as_rows, assemble, broadcast
 
-LOGITS = 2**26
+MAX_METRIC_LOGITS = 2**26
 """The most logits that are held at once for a custom metric."""
 
 
 @dataclass(frozen=True)
-class Sample:
+class EvaluationSet:
     """The test samples of one evaluation, which are the same for all clients.
 
     Attributes:
@@ -76,14 +76,17 @@ class Evaluator:
         size = self.run.data.eval_size
         if 0 < size < len(labels) and round != self.run.total_steps:
             rows = np.sort(self.run.stream("evaluation", round).choice(len(labels), size, False))
-            inputs, labels = some(inputs, torch.from_numpy(rows)), labels[torch.from_numpy(rows)]
+            inputs, labels = (
+                select_inputs(inputs, torch.from_numpy(rows)),
+                labels[torch.from_numpy(rows)],
+            )
             classes, clients = classes[rows], None if clients is None else clients[rows]
-        self.tests = Sample(inputs, labels, classes, clients)
+        self.tests = EvaluationSet(inputs, labels, classes, clients)
 
     def clients(self, ids: np.ndarray) -> tuple[list[dict[str, Any]], Summary]:
         """Evaluate the given clients; return one report per chunk and the worker's summary."""
         reader, store, reports, summary = self.reader, self.reader.store, [], Summary()
-        ragged = blocks.ragged(store.shared)
+        ragged = blocks.is_ragged(store.shared)
         equal = reader.all_equal and len(ids) > 0
         for chunk in [ids] if equal else self.context.chunks(ids, store.row_bytes):
             read = chunk[:1] if equal else chunk
@@ -92,7 +95,7 @@ class Evaluator:
             reports.append(self._report(chunk, model_entries(block | deployed)))
             names = model_entries(block) if ragged else block.keys() & {"prompts"}
             summary.prompts.append(as_rows({name: block[name] for name in names}, chunk))
-            if writes(self.run.head, "measure"):
+            if overrides_hook(self.run.head, "measure"):
                 summary.deployed.append(as_rows(deployed, chunk))
         if equal:
             summary.shared_score = float(reports[0]["score"][0])
@@ -105,9 +108,12 @@ class Evaluator:
         store = self.reader.store
         equal = all(summary.shared_score is not None for summary in summaries)
         prompts = _gather(ids, (summary.prompts for summary in summaries))
-        result: dict[str, Any] = metrics.network(prompts) | {"head_error": None, "averaged": None}
+        result: dict[str, Any] = metrics.consensus_metrics(prompts) | {
+            "head_error": None,
+            "averaged": None,
+        }
         result |= {"measure": self.run.task.main_measure.name, "images": len(self.all_labels)}
-        if blocks.ragged(store.shared):
+        if blocks.is_ragged(store.shared):
             return result
         mean, result["disagreement"] = {k: store.shared[k] for k in self.reader.names}, 0.0
         if not equal:
@@ -128,7 +134,9 @@ class Evaluator:
     def _report(self, ids: np.ndarray, models: Block) -> dict[str, Any]:
         """Score a chunk of clients, evaluating each distinct model once."""
         private = {name: value for name, value in models.items() if len(value) > 1}
-        first, which = distinct(private) if private else (np.arange(1), np.zeros(len(ids), int))
+        first, which = (
+            find_distinct_models(private) if private else (np.arange(1), np.zeros(len(ids), int))
+        )
         models = broadcast(models, len(ids))
         payload = blocks.views({k: v[first] for k, v in models.items()}, self.context.device)
         raw, loss, notes = self._score(payload)
@@ -151,9 +159,9 @@ class Evaluator:
         if self.tests.clients is None or origins is None:
             labels = self.context.facts["labels"][ids]
             classes = np.eye(labels.shape[1], dtype=np.float32)[self.tests.classes]
-            return on_own_labels((scores @ classes)[which], classes.sum(0), labels)
+            return score_on_local_labels((scores @ classes)[which], classes.sum(0), labels)
         natural = [origins[rows[0]] if len(rows) else -1 for rows in self.context.partition[ids]]
-        return on_own_samples(scores, which, self.tests.clients, np.array(natural))
+        return score_on_local_samples(scores, which, self.tests.clients, np.array(natural))
 
     def _score(self, payload: Payload) -> tuple[Tensor, Tensor, dict[str, np.ndarray]]:
         """Return the per-sample scores, mean losses and custom metrics of U models."""
@@ -167,12 +175,12 @@ class Evaluator:
             return *evaluate(learner, payload, tests.inputs, tests.labels), {}
         pairs, noted = [], []
         count, classes = len(next(iter(payload.values()))), task.outputs(self.dataset)
-        size = max(TOGETHER, LOGITS // (len(tests.labels) * classes))
+        size = max(CLIENTS_PER_PASS, MAX_METRIC_LOGITS // (len(tests.labels) * classes))
         for start in range(0, count, size):
             part = slice(start, min(start + size, count))
             logits = torch.empty(part.stop - start, len(tests.labels), classes)
             pairs.append(evaluate(learner, payload.at(part), tests.inputs, tests.labels, logits))
-            with blamed(metric, "measure"):
+            with attribute_errors(metric, "measure"):
                 unit = task.unit(self.dataset)
                 labels, outputs = (task.in_unit(x.numpy(), unit) for x in (tests.labels, logits))
                 noted += [metric.numbers(labels, output) for output in outputs]
@@ -184,7 +192,7 @@ def _gather(ids: np.ndarray, per_worker: Iterable[list[Rows]]) -> Block:
     return assemble({}, ids, [rows for chunks in per_worker for rows in chunks])
 
 
-def on_own_labels(scores: np.ndarray, tested: np.ndarray, owned: np.ndarray) -> np.ndarray:
+def score_on_local_labels(scores: np.ndarray, tested: np.ndarray, owned: np.ndarray) -> np.ndarray:
     """Return each client's per-class test scores weighted by its training label distribution.
 
     Classes without test samples are ignored; a client that has no other class gets NaN.
@@ -201,7 +209,7 @@ def on_own_labels(scores: np.ndarray, tested: np.ndarray, owned: np.ndarray) -> 
     return np.divide(weighted, total, out=np.full(len(total), np.nan), where=total > 0)
 
 
-def on_own_samples(
+def score_on_local_samples(
     scores: np.ndarray, model: np.ndarray, sample_clients: np.ndarray, clients: np.ndarray
 ) -> np.ndarray:
     """Return each natural client's mean score on its own test samples, or NaN if it has none.

@@ -12,7 +12,7 @@ from fedscale.config import RunConfig
 from fedscale.engine import rows, scheduling
 from fedscale.engine.pools import Pool
 from fedscale.engine.problems import precomputes_features
-from fedscale.part import writes
+from fedscale.part import overrides_hook
 from fedscale.steps.step import Step
 
 MOVED_CHUNKS = 4
@@ -85,7 +85,9 @@ class StepExecutor:
             return False
         if not cohort or (step.describe and cohort < run.data.clients):
             return False
-        hooks = writes(run.merge, "merge") or (run.trains and writes(run.local, "receive"))
+        hooks = overrides_hook(run.merge, "merge") or (
+            run.trains and overrides_hook(run.local, "receive")
+        )
         return run.regime.server or not hooks
 
     def _submit_to_server(self, step: Step, reports: list[Any]) -> list[Any]:
@@ -139,7 +141,7 @@ class StepExecutor:
         # Waiting in the order of submission raises the first error, not one that follows from it.
         facts = self.survey(pending.survey) if pending.survey else None
         reports = [report for report in map(self.pool.get, pending.reports) if report is not None]
-        row = rows.of_step(pending.step, reports, always_rho=self.observer is not None)
+        row = rows.step_row(pending.step, reports, always_rho=self.observer is not None)
         if self.observer is not None:
             watched = self.pool.get(pending.diagnostics)
             row |= self.observer.columns(pending.step, watched, row["rho"], facts)

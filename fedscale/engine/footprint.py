@@ -9,7 +9,7 @@ from typing import Any
 
 from fedscale.config import ConfigError, RunConfig
 from fedscale.engine import blocks, scheduling
-from fedscale.part import has_custom_hook, writes
+from fedscale.part import has_custom_hook, overrides_hook
 from fedscale.records import state
 from fedscale.records.state import Block
 from fedscale.regimes.base import cohort_size
@@ -87,7 +87,7 @@ class MemoryEstimate:
 
 def dense_reason(run: RunConfig) -> str:
     """Return why a server must update every client separately, or "" if it need not."""
-    if not (run.regime.server and run.trains and writes(run.local, "receive")):
+    if not (run.regime.server and run.trains and overrides_hook(run.local, "receive")):
         return ""
     if getattr(run.prompts or run.backbone, "init", "") == "per_client":
         return f"{run.local.as_setting} starts from a different model on every client"
@@ -121,7 +121,7 @@ def footprint(
         private = min(population, cohort * run.rounds) * sizes.private
         disk = private if owned * sizes.private > state.MEMORY_BUDGET else 0
         clients = min(private // workers, state.MEMORY_BUDGET)
-        gathered = 3 * cohort * sizes.sent * writes(run.merge, "merge")
+        gathered = 3 * cohort * sizes.sent * overrides_hook(run.merge, "merge")
         fewer_clients = "lower regime.clients_per_round"
     else:
         neighbours = min(population, chunk * (1 + getattr(run.graph, "degree", 4)))

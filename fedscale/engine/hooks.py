@@ -12,17 +12,17 @@ import numpy as np
 import torch
 
 from fedscale import seeds
-from fedscale.engine.errors import DenseLayoutError, PartFailed, reason
+from fedscale.engine.errors import ComponentError, DenseLayoutError, describe_exception
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import Fit
 from fedscale.local.personal import personal_buffers
-from fedscale.models.full.dropout import own_draws
+from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.part import Part, has_custom_hook
 from fedscale.payload import KEPT, ROWS, SENT, Payload
 
 
 @contextmanager
-def turn(part: Part, method: str, me: Clients) -> Iterator[None]:
+def seed_hook(part: Part, method: str, me: Clients) -> Iterator[None]:
     """Seed `me.rng` and the global generators of torch, NumPy and Python for one hook call.
 
     The global generators are restored afterwards. A hook that calls `torch.randn` is therefore
@@ -31,9 +31,9 @@ def turn(part: Part, method: str, me: Clients) -> Iterator[None]:
     me.part = part
     me.noticed.look(part)
     name = f"{type(part).__name__}.{method}"
-    stream = seeds.own_stream(me.run.seed, name, me.step.round, me.ids[0])
+    stream = seeds.component_stream(me.run.seed, name, me.step.round, me.ids[0])
     key, before = int(stream.integers(2**32)), (random.getstate(), np.random.get_state())
-    with own_draws(me.model.device):
+    with preserve_rng_state(me.model.device):
         torch.default_generator.manual_seed(key)  # torch.manual_seed looks for GPUs each time.
         if me.model.device.type == "cuda":
             torch.cuda.manual_seed(key)
@@ -46,17 +46,17 @@ def turn(part: Part, method: str, me: Clients) -> Iterator[None]:
             np.random.set_state(before[1])
 
 
-Adds = Literal["nothing", "beside", "any"]
+NewEntries = Literal["nothing", "beside", "any"]
 """Which new entries a hook may return; "beside" allows only `sent.*` and `kept.*`."""
 Guard = Callable[[Any], Any] | None
 
 
-def ask(
+def call_hook(
     part: Part,
     method: str,
     me: Clients,
     *arguments: Payload,
-    adds: Adds = "nothing",
+    adds: NewEntries = "nothing",
     guard: Guard = None,
 ) -> Payload:
     """Call a hook that returns payload entries, and validate them.
@@ -75,15 +75,17 @@ def ask(
     """
     call = _call_batched if part.batched else _call_per_client
     try:
-        with blamed(part, method, me):
+        with attribute_errors(part, method, me):
             entries = call(part, method, me, arguments, guard)
         return _validate(part, method, me, entries, adds)
     except DenseLayoutError:
         raise
     except Exception as error:
         if suspects := _chunk_unaware(part, method, me):
-            located = isinstance(error, PartFailed)
-            text = str(error) if located else f"{suspects[0].as_setting}: {reason(error)}"
+            located = isinstance(error, ComponentError)
+            text = (
+                str(error) if located else f"{suspects[0].as_setting}: {describe_exception(error)}"
+            )
             raise DenseLayoutError(f"round {me.step.round}, {text}") from error
         raise
 
@@ -120,7 +122,7 @@ def _generator_states(device: torch.device) -> tuple[Any, ...]:
 
 
 @contextmanager
-def blamed(part: Part, method: str, me: Clients | None = None) -> Iterator[None]:
+def attribute_errors(part: Part, method: str, me: Clients | None = None) -> Iterator[None]:
     """Attribute an exception raised in the block to a custom component's hook.
 
     Raises:
@@ -132,7 +134,9 @@ def blamed(part: Part, method: str, me: Clients | None = None) -> Iterator[None]
         if part.origin is None or isinstance(error, DenseLayoutError):
             raise
         client = f"client {me.busy}, " if me and me.busy >= 0 else ""
-        raise PartFailed(f"{client}{_name(part, method)}: {reason(error)}") from error
+        raise ComponentError(
+            f"{client}{_name(part, method)}: {describe_exception(error)}"
+        ) from error
 
 
 def _name(part: Part, method: str) -> str:
@@ -142,7 +146,7 @@ def _name(part: Part, method: str) -> str:
 def _call_batched(
     part: Part, method: str, me: Clients, arguments: tuple[Payload, ...], guard: Guard
 ) -> Any:
-    with turn(part, method, me), _detect_global_draws(part, method, me):
+    with seed_hook(part, method, me), _detect_global_draws(part, method, me):
         entries = getattr(part, method)(guard(me) if guard else me, *arguments)
     if me.fits and isinstance(entries, Mapping):
         me.buffers = personal_buffers(me.payload, me.fits, entries, me.personalizes)
@@ -185,31 +189,31 @@ def _concatenate_fits(fits: tuple[Fit, ...]) -> Fit:
     )
 
 
-def _validate(part: Part, method: str, me: Clients, entries: Any, adds: Adds) -> Payload:
+def _validate(part: Part, method: str, me: Clients, entries: Any, adds: NewEntries) -> Payload:
     name, payload = _name(part, method), me.payload
     if not isinstance(entries, Mapping):
-        raise PartFailed(f"{name}: returned {type(entries).__name__}, not a payload")
+        raise ComponentError(f"{name}: returned {type(entries).__name__}, not a payload")
     for key, value in entries.items():
         if not isinstance(value, torch.Tensor):
-            raise PartFailed(f"{name}: {key} is {type(value).__name__}, not a tensor")
+            raise ComponentError(f"{name}: {key} is {type(value).__name__}, not a tensor")
         if key not in payload and adds == "nothing":
             known = ", ".join(payload) or "none"
-            raise PartFailed(f"{name}: returned the unknown entry {key}; there are {known}")
+            raise ComponentError(f"{name}: returned the unknown entry {key}; there are {known}")
         shape = (len(me.ids), *payload.get(key, value).shape[1:])
         if value.shape != shape and ROWS + key not in payload:
-            raise PartFailed(f"{name}: {key} has the shape {tuple(value.shape)}, not {shape}")
+            raise ComponentError(f"{name}: {key} has the shape {tuple(value.shape)}, not {shape}")
         # Non-finite results of training are reported separately, as divergence.
         if part.origin is not None and method != "train" and value.is_floating_point():
             broken = ~value.isfinite().reshape(len(value), -1).all(dim=1)
             if broken.any():
                 client = me.ids[int(broken.nonzero()[0])]
-                raise PartFailed(f"client {client}, {name}: {key} is not finite")
+                raise ComponentError(f"client {client}, {name}: {key} is not finite")
         if key in payload and value.is_floating_point() and not payload[key].is_floating_point():
-            raise PartFailed(
+            raise ComponentError(
                 f"{name}: {key} was initialized as {payload[key].dtype} but is now a float; "
                 "initialize it with 1.0, not 1"
             )
         if adds == "beside" and not key.startswith((SENT, KEPT)):
-            raise PartFailed(f"{name}: {key} must be named kept.* or sent.*: it is not trained")
+            raise ComponentError(f"{name}: {key} must be named kept.* or sent.*: it is not trained")
     # Entries keep their dtype and device.
     return Payload({k: v.to(payload[k]) if k in payload else v for k, v in entries.items()})

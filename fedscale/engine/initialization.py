@@ -8,11 +8,11 @@ import numpy as np
 
 from fedscale.engine import blocks, scheduling
 from fedscale.engine.context import RunContext
-from fedscale.engine.errors import DenseLayoutError, PartFailed
+from fedscale.engine.errors import ComponentError, DenseLayoutError
 from fedscale.engine.guards import AnonymousClients
-from fedscale.engine.hooks import Guard, ask
+from fedscale.engine.hooks import Guard, call_hook
 from fedscale.local.clients import Clients
-from fedscale.part import Part, has_custom_hook, writes
+from fedscale.part import Part, has_custom_hook, overrides_hook
 from fedscale.payload import Payload
 from fedscale.records.state import Block, ClientStore, as_rows
 
@@ -42,7 +42,7 @@ class InitialState:
             # Two clients cannot reveal a hook that singles out, say, the first three.
             chunk = scheduling.chunk_size(sum(value.nbytes for value in state.shared.values()))
             return cls._probe(context, np.arange(min(max(2, chunk), population)))
-        except PartFailed:
+        except ComponentError:
             if not context.dense:
                 raise
             return cls._probe(context, context.ids)  # A hook may insist on all clients.
@@ -53,7 +53,7 @@ class InitialState:
         individual: list[Part] = []
         private: list[str] = []
         for part in sorted(context.run.parts, key=lambda part: part.slot != "backbone"):
-            if part.slot in ("backbone", "server") or writes(part, "initial"):
+            if part.slot in ("backbone", "server") or overrides_hook(part, "initial"):
                 entries = None if individual or context.dense else _shared_entries(part, me)
                 if entries is None:
                     entries = _call_initial(part, me)
@@ -81,7 +81,7 @@ class InitialState:
 
 
 def _call_initial(part: Part, me: Clients, guard: Guard = None) -> Payload:
-    return ask(
+    return call_hook(
         part, "initial", me, adds="any" if part.slot == "backbone" else "beside", guard=guard
     )
 

@@ -8,10 +8,10 @@ import numpy as np
 
 from fedscale.config import RunConfig
 from fedscale.engine import pools
-from fedscale.engine.errors import ClientFailed
+from fedscale.engine.errors import ClientFailedError
 from fedscale.engine.footprint import MemoryEstimate, PayloadSizes, dense_reason, footprint
-from fedscale.engine.problems import Problem, learner_key, shared_out
-from fedscale.lazy import plain_floats
+from fedscale.engine.problems import Problem, learner_key, partition_data
+from fedscale.lazy import with_float32_default
 
 _sizes: dict[tuple[Any, ...], PayloadSizes] = {}
 
@@ -39,13 +39,13 @@ def estimate(run: RunConfig, problem: Problem) -> MemoryEstimate:
     return footprint(run, _sizes[key], bool(dense_reason(run)), data + weights, weights)
 
 
-@plain_floats
+@with_float32_default
 def _measure_payload(run: RunConfig, problem: Problem) -> PayloadSizes:
-    worker = pools.load()(0, "cpu")
+    worker = pools.import_worker()(0, "cpu")
     try:
-        worker.setup(run, problem, range(run.data.clients), *shared_out(run, problem.dataset))
+        worker.setup(run, problem, range(run.data.clients), *partition_data(run, problem.dataset))
         return worker.probe(dense=False)
-    except ClientFailed:  # The run itself reports and records the errors of custom code.
+    except ClientFailedError:  # The run itself reports and records the errors of custom code.
         return PayloadSizes({}, 0, 0, 0)
 
 

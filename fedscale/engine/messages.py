@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from fedscale.config import RunConfig
-from fedscale.engine.hooks import blamed
+from fedscale.engine.hooks import attribute_errors
 from fedscale.part import ConfigError, Part, has_custom_hook
 from fedscale.payload import BATCH_NORM, BUFFERS, KEPT, SENT
 from fedscale.steps.step import Step
@@ -24,7 +24,7 @@ def sent_entries(run: RunConfig, learner: Any, step: Step, entries: Iterable[str
     paths = _module_paths(learner, names)
     personal: set[str] = set()
     for part in run.parts:
-        with blamed(part, "not_sent"):
+        with attribute_errors(part, "not_sent"):
             patterns = part.not_sent(step)
         for pattern in [patterns] if isinstance(patterns, str) else patterns:
             if pattern == BATCH_NORM:

@@ -21,14 +21,14 @@ from fedscale.data import partitioning, show
 from fedscale.data.catalogue import Dataset
 from fedscale.engine import blocks, problems, rows, scheduling
 from fedscale.engine.checkpointing import Checkpointer
-from fedscale.engine.errors import ClientFailed, DenseLayoutError, Diverged
+from fedscale.engine.errors import ClientFailedError, DenseLayoutError, DivergedError
 from fedscale.engine.execution import PendingStep, StepExecutor
 from fedscale.engine.footprint import dense_reason, footprint
-from fedscale.engine.pools import NotStarted, Pool, WorkerLost
-from fedscale.engine.steps import regime_asked, steps
-from fedscale.engine.worker_group import Crew
+from fedscale.engine.pools import Pool, WorkerLostError, WorkerStartError
+from fedscale.engine.steps import protocol_error_context, steps
+from fedscale.engine.worker_group import WorkerGroup
 from fedscale.graphs.rounds import topology_warnings
-from fedscale.graphs.topology import NotConnected
+from fedscale.graphs.topology import NotConnectedError
 from fedscale.records import checkpoint, files, provenance, reading, schemas, store
 from fedscale.records.files import StoreError
 from fedscale.records.keys import RUNS
@@ -40,7 +40,14 @@ WINDOW = 4
 DENSE_WARNING_BYTES = 2**27
 """The dense layout gets a warning when the state and mixing weights of all clients exceed this."""
 
-ENDS = (Diverged, ClientFailed, WorkerLost, NotStarted, StoreError, NotConnected)
+RUN_ERRORS = (
+    DivergedError,
+    ClientFailedError,
+    WorkerLostError,
+    WorkerStartError,
+    StoreError,
+    NotConnectedError,
+)
 """The errors that end a run with a message that the user can act on."""
 
 
@@ -113,10 +120,10 @@ class RoundOrchestrator:
     def _partition(self, dataset: Dataset) -> None:
         """Partition the training data and choose the clients to evaluate."""
         run = self.config
-        self.parts, self.facts = problems.shared_out(run, dataset)
+        self.parts, self.facts = problems.partition_data(run, dataset)
         self.shares = dict(self.facts)
         self.evaluated = problems.evaluated_clients(run)
-        domains = partitioning.home_domains(self.parts[self.evaluated], dataset.train.domains)
+        domains = partitioning.majority_domains(self.parts[self.evaluated], dataset.train.domains)
         self.client_columns = [
             {
                 "client": client,
@@ -130,15 +137,15 @@ class RoundOrchestrator:
             for part in run.parts
             if not part.batched
         ]
-        self.warnings += show.remarks(run.data, dataset, self.facts["samples"])
+        self.warnings += show.partition_warnings(run.data, dataset, self.facts["samples"])
         self.warnings += topology_warnings(run)
 
     def _set_up_workers(self, problem: Any) -> None:
         setups = [(self.config, problem, owned, self.parts, self.shares) for owned in self.layout]
-        self.workers = Crew(self.pool, setups)
+        self.workers = WorkerGroup(self.pool, setups)
         self.machines = self.workers.guarded(lambda: self.workers.all("setup", setups))
         self.machine = self.machines[0]
-        self.warnings += rows.warned(self.machines, self.warnings)
+        self.warnings += rows.new_warnings(self.machines, self.warnings)
         if len({machine["precision"] for machine in self.machines}) > 1:
             self._warn("workers compute at different precisions; set precision=float32 or bfloat16")
 
@@ -177,7 +184,7 @@ class RoundOrchestrator:
         chunk = scheduling.chunk_size(self.sizes.total)
         self.executor = StepExecutor(run, self.pool, self.shares["samples"], chunk, bool(reason))
 
-    def _accept(self, saved: checkpoint.Saved) -> checkpoint.Saved | None:
+    def _accept(self, saved: checkpoint.Checkpoint) -> checkpoint.Checkpoint | None:
         """Adopt the history of a checkpoint, or discard it if it does not fit this process.
 
         Installed packages and files that custom code reads are not part of the run ID.
@@ -192,15 +199,17 @@ class RoundOrchestrator:
             conflict = (
                 f"the checkpoint used {before}, so the run restarted in {now} (precision=auto)"
             )
-        elif mismatch := blocks.misfits(self.sizes.shapes, shapes):
+        elif mismatch := blocks.describe_shape_mismatch(self.sizes.shapes, shapes):
             conflict = f"the checkpoint has a different model, so the run restarted ({mismatch})"
         if conflict:
             self._warn(conflict)
-            store.forget(*self.location)
+            store.delete_live_run(*self.location)
             return None
         self.committed = saved.round
         self.past |= {**saved.past, "dense": self.past["dense"]}
-        if changed := provenance.changed(saved.past.get("versions", provenance.versions())):
+        if changed := provenance.changed_versions(
+            saved.past.get("versions", provenance.versions())
+        ):
             self.past["notes"] = [*self.past["notes"], f"started with other versions: {changed}"]
         self._warn(*self.past["notes"])
         return saved
@@ -211,7 +220,7 @@ class RoundOrchestrator:
         if regime.needs_survey(run):
             self.checkpoints.restore(None)
             facts |= self.executor.survey()
-        with regime_asked(run, "before round 1"):
+        with protocol_error_context(run, "before round 1"):
             groups = regime.groups(run, facts)
             if groups is not None:
                 facts["cluster"] = groups.places(run.data.clients)
@@ -221,7 +230,7 @@ class RoundOrchestrator:
         self.facts = facts
         self.observer = regime.observer(run, facts, groups) if run.diagnostics else None
 
-    def _restore(self, saved: checkpoint.Saved | None) -> None:
+    def _restore(self, saved: checkpoint.Checkpoint | None) -> None:
         """Bring the workers to the last committed round, replaying rounds that `saved` lacks."""
         saved = saved if saved and saved.round <= self.committed else None
         self.checkpoints.restore(saved)
@@ -272,9 +281,9 @@ class RoundOrchestrator:
     def _commit(self, step: Step, records: list[dict[str, Any]]) -> dict[str, Any]:
         """Evaluate, write the results since the last commit, and then write the checkpoint."""
         reports, population = self.executor.evaluate(step.round, self.evaluated)
-        self.warnings += rows.warned(reports, self.warnings, records)
-        records[-1] |= rows.measured(reports, population)
-        clients = rows.of_clients(step.round, reports, population["measure"], self.client_columns)
+        self.warnings += rows.new_warnings(reports, self.warnings, records)
+        records[-1] |= rows.evaluation_columns(reports, population)
+        clients = rows.client_rows(step.round, reports, population["measure"], self.client_columns)
         tables = {"rounds": records, "clients": clients}
         if self.sink.root:
             for table, new in tables.items():
@@ -301,9 +310,9 @@ class RoundOrchestrator:
         """Store the status of a run that ends with an error. A run without workers stays open."""
         try:
             yield
-        except NotStarted:
+        except WorkerStartError:
             raise
-        except Diverged as error:
+        except DivergedError as error:
             self._record("diverged", str(error))
             raise
         except Exception as error:

@@ -6,28 +6,28 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from fedscale.config import RunConfig
-from fedscale.engine.errors import WORKER_ERRORS, ClientFailed
+from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError
 from fedscale.lazy import quick_imports
-from fedscale.machine import full_memory
+from fedscale.machine import describe_out_of_memory
 from fedscale.placement import output
 
 if TYPE_CHECKING:
     from fedscale.engine.worker import ClientWorker
 
 
-START_S = 180.0
+START_TIMEOUT_S = 180.0
 """The timeout for starting workers, in seconds."""
 
 
-class WorkerLost(RuntimeError):
+class WorkerLostError(RuntimeError):
     """A worker process died or its data was lost; the run can resume from its last checkpoint."""
 
 
-class NotStarted(RuntimeError):
+class WorkerStartError(RuntimeError):
     """Workers did not start in time, for example because a lost node was not replaced."""
 
 
-def load() -> type[ClientWorker]:
+def import_worker() -> type[ClientWorker]:
     """Import and return the worker class. This also imports torch, which takes seconds."""
     with quick_imports():
         from fedscale.engine.worker import ClientWorker
@@ -39,7 +39,7 @@ class InlinePool:
     """A pool with a single worker in the current process (`workers=0`)."""
 
     def __init__(self, threads: int, device: str) -> None:
-        worker = load()
+        worker = import_worker()
         import torch
 
         self.threads_before = torch.get_num_threads()
@@ -76,8 +76,8 @@ class ClientWorkerActor:
 
     def __init__(self, threads: int, device: str) -> None:
         """Create a worker with the given thread count and device."""
-        output.settle()
-        self.worker = load()(threads, device)
+        output.ignore_write_errors()
+        self.worker = import_worker()(threads, device)
 
     def ready(self) -> None:
         """Return once the actor has started."""
@@ -95,8 +95,8 @@ class RayPool:
         count: int,
         cpus: int,
         gpus: float,
-        timeout_s: float = START_S,
-        room_s: float = START_S,
+        timeout_s: float = START_TIMEOUT_S,
+        room_s: float = START_TIMEOUT_S,
     ) -> None:
         """Start the workers. `timeout_s` limits their start, and `room_s` that of replacements."""
         self.cpus, self.gpus, self.timeout_s, self.room_s = cpus, gpus, timeout_s, room_s
@@ -124,7 +124,7 @@ class RayPool:
         if waiting:
             count = len(self.workers)
             self.close()
-            raise NotStarted(
+            raise WorkerStartError(
                 f"{len(waiting)} of {count} workers (each {self.cpus} CPUs, {self.gpus:g} GPUs) "
                 f"did not start within {timeout_s:.0f} s; the cluster has "
                 f"{ray.cluster_resources()}"
@@ -151,10 +151,12 @@ class RayPool:
             if isinstance(cause, WORKER_ERRORS):
                 raise cause from None
             if isinstance(cause, _loss_errors()):
-                raise WorkerLost(first_line(cause)) from None
-            raise ClientFailed(f"{error.function_name}: {first_line(cause)}") from None
+                raise WorkerLostError(summarize_ray_error(cause)) from None
+            raise ClientFailedError(
+                f"{error.function_name}: {summarize_ray_error(cause)}"
+            ) from None
         except _loss_errors() as error:
-            raise WorkerLost(first_line(error)) from None
+            raise WorkerLostError(summarize_ray_error(error)) from None
 
     def replace(self) -> list[int]:
         """Replace the lost workers and return their indices.
@@ -204,9 +206,9 @@ def _loss_errors() -> tuple[type[BaseException], ...]:
     )
 
 
-def first_line(error: BaseException) -> str:
+def summarize_ray_error(error: BaseException) -> str:
     """Summarize a Ray error in one line, including the process's exit reason if it is known."""
-    if full := full_memory(str(error)):
+    if full := describe_out_of_memory(str(error)):
         return full
     lines = str(error).strip().splitlines() or [""]
     details = (line.partition("exit detail: ")[2] for line in lines)
@@ -214,7 +216,7 @@ def first_line(error: BaseException) -> str:
     return f"{type(error).__name__}: {lines[0][:200]}{why}"
 
 
-def make(config: RunConfig, gpus: float, room_s: float = START_S) -> Pool:
+def make_pool(config: RunConfig, gpus: float, room_s: float = START_TIMEOUT_S) -> Pool:
     """Create a run's worker pool with `gpus` GPUs per worker, without waiting for it to start."""
     if config.uses_ray:
         return RayPool(len(config.blocks()), config.cpus, gpus, room_s=room_s)

@@ -11,7 +11,7 @@ from fedscale.config import ConfigError, RunConfig
 from fedscale.data import catalogue, partitioning
 from fedscale.data.catalogue import Dataset
 from fedscale.data.custom import loading
-from fedscale.lazy import plain_floats
+from fedscale.lazy import with_float32_default
 from fedscale.models.problem import Problem
 from fedscale.payload import Facts
 from fedscale.records import files
@@ -27,27 +27,27 @@ def load_problem(run: RunConfig) -> Problem:
     Raises:
         ConfigError: the data or weights are unavailable, or unsuitable for the task.
     """
-    from fedscale.models.registry import Unknown
-    from fedscale.models.weights import WeightsUnavailable
+    from fedscale.models.registry import UnknownModelError
+    from fedscale.models.weights import WeightsUnavailableError
 
     try:
         dataset = run.data.load()
         weights = run.backbone.arrays()
-    except (catalogue.DataUnavailable, WeightsUnavailable, Unknown) as error:
+    except (catalogue.DataUnavailableError, WeightsUnavailableError, UnknownModelError) as error:
         raise ConfigError(str(error)) from None
     try:
         dataset, note = run.backbone.read(run, dataset)
         run.task.check_data(dataset)
-    except WeightsUnavailable as error:
+    except WeightsUnavailableError as error:
         raise ConfigError(str(error)) from None
     except ValueError as error:
         raise ConfigError(f"data.name={run.data.name}: {error}") from None
     if note and run.data.facts:
-        loading.say(run.data.name, run.data.facts, note)
+        loading.report_once(run.data.name, run.data.facts, note)
     return Problem(dataset, weights, dataset.train.grey and dataset.test.grey)
 
 
-def described(run: RunConfig, problem: Problem) -> dict[str, Any]:
+def describe_dataset(run: RunConfig, problem: Problem) -> dict[str, Any]:
     """Return the dataset metadata that is needed to rebuild a model without the data."""
     data = problem.dataset
     kinds = [[str(array.dtype), list(array.shape[1:])] for array in data.train.images]
@@ -90,7 +90,7 @@ def evaluated_clients(run: RunConfig) -> np.ndarray:
     return np.sort(run.stream("evaluation_clients").choice(run.data.clients, size, replace=False))
 
 
-def shared_out(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Partition, Facts]:
+def partition_data(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Partition, Facts]:
     """Return the partition of the training data and each client's sample and label counts.
 
     The last partition of a dataset is cached, because validation and training both need it.
@@ -100,20 +100,20 @@ def shared_out(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Partition
         weakref.finalize(train, _partitions.pop, id(train), None)
     if _partitions.get(id(train), (None,))[0] != key:
         rows = run.data.partition_of(train, run.seed)
-        labels = partitioning.counts(train.labels, rows, dataset.num_classes)
+        labels = partitioning.count_labels(train.labels, rows, dataset.num_classes)
         _partitions[id(train)] = key, rows, labels
     _, rows, labels = _partitions[id(train)]
     return rows, {"samples": rows.sizes.copy(), "labels": labels.copy()}
 
 
-def check(run: RunConfig, dataset: Dataset) -> None:
+def check_partition(run: RunConfig, dataset: Dataset) -> None:
     """Validate the partition and the clients' label counts before any worker starts.
 
     Raises:
         ConfigError: the data cannot be partitioned, or a component rejects the partition.
     """
     try:
-        facts = shared_out(run, dataset)[1]
+        facts = partition_data(run, dataset)[1]
         for part in run.parts:
             part.check_labels(run, facts["labels"])
     except ValueError as error:
@@ -121,26 +121,28 @@ def check(run: RunConfig, dataset: Dataset) -> None:
     except Exception as error:
         if run.data.origin is None:
             raise
-        from fedscale.config.user_errors import fault
+        from fedscale.config.user_errors import wrap_component_error
 
-        raise fault(run.data, error) from None
+        raise wrap_component_error(run.data, error) from None
 
 
-@plain_floats
+@with_float32_default
 def check_data(run: RunConfig, problem: Problem) -> None:
     """Try the model and the metric on the data before any worker starts.
 
     Raises:
         ConfigError: either one fails; for custom code, the message names the file and line.
     """
-    from fedscale.config.user_errors import fault, where
+    from fedscale.config.user_errors import locate_user_error, wrap_component_error
 
     on_cpu = run.model_copy(update={"precision": precision_of(run, "cpu")})
     try:
         run.backbone.check_data(on_cpu, problem)
     except ValueError as error:
         cause = error.__cause__ or error
-        text = where(cause) or (files.cause(cause) if cause is not error else "")
+        text = locate_user_error(cause) or (
+            files.describe_error(cause) if cause is not error else ""
+        )
         raise ConfigError(f"{error}{': ' if text else ''}{text}") from None
     if run.metric is not None:
         labels: np.ndarray = problem.dataset.test.labels
@@ -156,7 +158,7 @@ def check_data(run: RunConfig, problem: Problem) -> None:
         try:
             run.metric.numbers(labels, logits)
         except Exception as error:
-            raise fault(run.metric, error) from None
+            raise wrap_component_error(run.metric, error) from None
 
 
 def precision_of(run: RunConfig, device: str) -> str:
@@ -172,10 +174,10 @@ def resolve_precision(precision: str, device: str) -> str:
     """Return "float32" or "bfloat16" for a device; `auto` takes bfloat16 where it is native."""
     import torch
 
-    from fedscale.models.prompted.fast import native_bfloat16
+    from fedscale.models.prompted.fast import has_native_bfloat16
 
     if precision != "auto":
         return precision
     if device.startswith("cuda"):
         return "bfloat16" if torch.cuda.is_bf16_supported(False) else "float32"
-    return "bfloat16" if native_bfloat16() else "float32"
+    return "bfloat16" if has_native_bfloat16() else "float32"

@@ -15,12 +15,12 @@ from fedscale.graphs import mixing
 from fedscale.records.schemas import SCHEMAS
 from fedscale.steps.step import Step
 
-COLUMNS, OF_CLIENTS = (
+COLUMNS, CLIENT_COLUMNS = (
     tuple(name for name in SCHEMAS[table].names if name != "run_id")
     for table in ("rounds", "clients")
 )
 
-EXPLODED = 10_000
+LOSS_WARNING_THRESHOLD = 10_000
 """The mean training loss above which a run gets a divergence warning."""
 RHO_EVERY_ROUND = 512
 """Above this many clients, the mixing factor ρ is computed only in evaluated rounds."""
@@ -52,7 +52,9 @@ class StageReport:
         self.merge_seconds += time.perf_counter() - started
 
 
-def of_step(step: Step, reports: Sequence[StageReport], always_rho: bool = False) -> dict[str, Any]:
+def step_row(
+    step: Step, reports: Sequence[StageReport], always_rho: bool = False
+) -> dict[str, Any]:
     """Return a step's row of the `rounds` table, without evaluation results."""
     loss = np.concatenate([losses for report in reports for losses in report.losses])
     scalars = max(report.extra_scalars for report in reports) * step.message_counts.values.sum()
@@ -88,7 +90,9 @@ def _mean_notes(notes: Sequence[dict[str, np.ndarray]]) -> dict[str, float | Non
     return means
 
 
-def measured(reports: Sequence[dict[str, Any]], population: dict[str, Any]) -> dict[str, Any]:
+def evaluation_columns(
+    reports: Sequence[dict[str, Any]], population: dict[str, Any]
+) -> dict[str, Any]:
     """Return the evaluation columns of the `rounds` table from `StepExecutor.evaluate`'s result."""
     chunks = [chunk for report in reports for chunk in report["chunks"]]
     scores, local, prompts = (
@@ -105,7 +109,7 @@ def measured(reports: Sequence[dict[str, Any]], population: dict[str, Any]) -> d
         f"{name}_std": float(scores.std()),
         f"{name}_own_mean": None if np.isnan(local).all() else float(np.nanmean(local)),
         f"{name}_averaged": population["averaged"],
-        f"{name}_ci": metrics.interval(per_sample, population["images"]),
+        f"{name}_ci": metrics.confidence_half_width(per_sample, population["images"]),
         **{column: population[column] for column in copied},
         "prompts_mean": float(prompts.mean()),
         "evaluated_clients": len(scores),
@@ -114,17 +118,19 @@ def measured(reports: Sequence[dict[str, Any]], population: dict[str, Any]) -> d
     }
 
 
-def warned(
+def new_warnings(
     reports: Sequence[dict[str, Any]], known: Sequence[str], rounds: Sequence[dict[str, Any]] = ()
 ) -> list[str]:
     """Return the workers' new warnings, and a warning if the loss exploded in any of `rounds`."""
     texts = [text for report in reports for text in report["warnings"]]
-    if any((row["loss"] or 0) > EXPLODED for row in rounds):
-        texts.append(f"the training loss rose above {EXPLODED:,}; use a smaller local.lr")
+    if any((row["loss"] or 0) > LOSS_WARNING_THRESHOLD for row in rounds):
+        texts.append(
+            f"the training loss rose above {LOSS_WARNING_THRESHOLD:,}; use a smaller local.lr"
+        )
     return [text for text in dict.fromkeys(texts) if text not in known]
 
 
-def of_clients(
+def client_rows(
     round: int, reports: Sequence[dict[str, Any]], name: str, clients: Sequence[dict[str, Any]]
 ) -> list[dict[str, Any]]:
     """Return the rows of the `clients` table for one evaluation.
@@ -142,7 +148,7 @@ def of_clients(
         columns[column] = np.concatenate([c["notes"][column] for c in chunks]).astype(float)
     return [
         {
-            **dict.fromkeys(OF_CLIENTS),
+            **dict.fromkeys(CLIENT_COLUMNS),
             "round": round,
             **client,
             **{column: values[index].item() for column, values in columns.items()},

@@ -29,11 +29,11 @@ from fedscale.engine.deployment import ModelReader
 from fedscale.engine.problems import Problem
 from fedscale.engine.worker import ClientWorker
 from fedscale.heads.base import Trained
-from fedscale.lazy import plain_floats
+from fedscale.lazy import with_float32_default
 from fedscale.merge.mean import Mean
 from fedscale.models.base import Weights
 from fedscale.models.full.custom import Own
-from fedscale.models.weights import WeightsUnavailable
+from fedscale.models.weights import WeightsUnavailableError
 from fedscale.payload import Facts, Payload
 from fedscale.records import files
 from fedscale.records.state import PopulationPayload
@@ -119,7 +119,7 @@ class Model(nn.Module):
         return logits[0]
 
 
-@plain_floats
+@with_float32_default
 def load_model(
     source: Run | str | Path, client: int = 0, backbone: Any = None, device: str = "cpu"
 ) -> Model:
@@ -145,7 +145,7 @@ def load_model(
         torch.Size([5, 4])
     """
     if isinstance(source, Run):
-        run, (tensors, metadata) = source.config, packed(source, client)
+        run, (tensors, metadata) = source.config, pack_models(source, client)
     else:
         tensors, metadata = _read(Path(source))
         regression = json.loads(metadata["samples"]).get("unit") is not None
@@ -190,7 +190,7 @@ def save_model(run: Run, path: str | Path) -> None:
         >>> fs.load_model("model.safetensors").backbone
         'linear'
     """
-    tensors, metadata = packed(run)
+    tensors, metadata = pack_models(run)
     file = Path(path).absolute()
     try:
         files.write_bytes(file.parent, file.name, save(tensors, metadata))
@@ -218,7 +218,9 @@ def check_path(path: str) -> None:
         raise ConfigError(f"save-model={path}: {error}") from None
 
 
-def packed(run: Run, client: int | None = None) -> tuple[dict[str, np.ndarray], dict[str, str]]:
+def pack_models(
+    run: Run, client: int | None = None
+) -> tuple[dict[str, np.ndarray], dict[str, str]]:
     """Return the tensors and metadata of a run's model file, optionally for a single client."""
     worker = _worker(run.config, run.samples, "cpu", run.facts)
     reader = ModelReader(worker.context, PopulationPayload.of(run.payload).store)
@@ -257,7 +259,7 @@ def _worker(
     dataset = Dataset("samples", ("",) * len(classes), classes, split, split, vocabulary=words)
     try:
         weights = run.backbone.arrays() if weights is None else weights
-    except WeightsUnavailable as error:
+    except WeightsUnavailableError as error:
         raise ConfigError(str(error)) from None
     worker = ClientWorker(0, device)
     problem = Problem(dataset, weights, samples["grey"])
@@ -280,14 +282,14 @@ def _read(path: Path) -> tuple[dict[str, np.ndarray], dict[str, str]]:
 
 def _inference_config(settings: dict[str, Any], backbone: Any, regression: bool) -> RunConfig:
     """Build a minimal run configuration from the model and task settings of a saved file."""
-    values = {"backbone": recorded.part("backbone", settings["backbone"], backbone)}
+    values = {"backbone": recorded.restore_component("backbone", settings["backbone"], backbone)}
     if "prompts" in settings:
-        values["prompts"] = recorded.part("prompts", settings["prompts"])
+        values["prompts"] = recorded.restore_component("prompts", settings["prompts"])
     values["head"] = Trained(normalise=settings["head"]["normalise"])
     task = settings.get("task", {"name": "classes"})
     if task.get("code"):  # Inference does not need a custom task's loss.
         task = {"name": "numbers" if regression else "classes"}
     placeholder = Dirichlet(name="samples", sha256="0" * 64)  # Never loaded.
     base = {"merge": Mean(), "regime": Server(), "seed": settings["seed"], "data": placeholder}
-    base["task"] = recorded.part("task", task)
+    base["task"] = recorded.restore_component("task", task)
     return build({**base, "precision": settings["precision"]}, values)

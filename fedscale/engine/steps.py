@@ -8,14 +8,14 @@ from contextlib import contextmanager
 import numpy as np
 
 from fedscale.config import RunConfig
-from fedscale.engine.errors import ClientFailed, reason
-from fedscale.graphs.topology import NotConnected
+from fedscale.engine.errors import ClientFailedError, describe_exception
+from fedscale.graphs.topology import NotConnectedError
 from fedscale.part import Step
 from fedscale.payload import Facts
 
 
 @contextmanager
-def regime_asked(run: RunConfig, when: str) -> Iterator[None]:
+def protocol_error_context(run: RunConfig, when: str) -> Iterator[None]:
     """Add the round and source location to an exception that the protocol raises in the block.
 
     Raises:
@@ -23,11 +23,11 @@ def regime_asked(run: RunConfig, when: str) -> Iterator[None]:
     """
     try:
         yield
-    except NotConnected:
+    except NotConnectedError:
         raise
     except Exception as error:
-        text = reason(error)
-        raise ClientFailed(f"{when}, {run.regime.as_setting}: {text}") from error
+        text = describe_exception(error)
+        raise ClientFailedError(f"{when}, {run.regime.as_setting}: {text}") from error
 
 
 def steps(
@@ -50,22 +50,22 @@ def steps(
     for round in range(start, total + 1):
         if look is not None:
             known |= look()
-        with regime_asked(run, f"round {round}"):
+        with protocol_error_context(run, f"round {round}"):
             stream = run.regime.steps(run, known, start) if round == start else stream
             step = next(stream, None)
         step = step.replace() if isinstance(step, Step) else step  # Drop cached sparse views.
         if fault := _find_step_error(step, round, run.data.clients, run.regime.columns):
-            raise ClientFailed(f"round {round}, {name}: steps() yielded {fault}")
+            raise ClientFailedError(f"round {round}, {name}: steps() yielded {fault}")
         assert step is not None
         step = step.replace(weights=step.mixing, active=step.cohort)
         if step.measure is None:
             due = round % run.eval_every == 0 or round == total
             step = step.replace(measure=due)
         elif round == total and not step.measure:
-            raise ClientFailed(f"round {round}, {name}: the last step must have measure=True")
+            raise ClientFailedError(f"round {round}, {name}: the last step must have measure=True")
         described = described or step.describe
         if step.measure and not described:
-            raise ClientFailed(
+            raise ClientFailedError(
                 f"round {round}, {name}: {run.head.as_setting} needs statistics before it is "
                 "evaluated; yield a step with describe=True"
             )

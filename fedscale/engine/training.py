@@ -12,12 +12,12 @@ from fedscale.engine import blocks, devices
 from fedscale.engine.context import RunContext
 from fedscale.engine.errors import (
     WORKER_ERRORS,
-    ClientFailed,
+    ClientFailedError,
     DenseLayoutError,
-    Diverged,
+    DivergedError,
     failure_text,
 )
-from fedscale.engine.hooks import ask
+from fedscale.engine.hooks import call_hook
 from fedscale.engine.messages import sent_entries
 from fedscale.engine.rows import StageReport
 from fedscale.local.clients import MOMENTS, Clients
@@ -66,7 +66,7 @@ class LocalTrainer:
                 payload = blocks.tensors(block | result.changed, context.device, len(ids))
                 me = context.view(ids, payload, step, uses_data=True)
                 result.changed |= blocks.arrays(
-                    ask(context.run.head, "describe", me, adds="beside")
+                    call_hook(context.run.head, "describe", me, adds="beside")
                 )
             result.sent = sent_entries(context.run, context.learner, step, block | result.changed)
             self._record(ids, block, result)
@@ -74,7 +74,7 @@ class LocalTrainer:
             raise
         except Exception as error:
             culprit = self._find_culprit(ids, block)
-            raise ClientFailed(failure_text(f"round {step.round}", culprit, error)) from error
+            raise ClientFailedError(failure_text(f"round {step.round}", culprit, error)) from error
         if step.train or step.describe:
             self.report.train_seconds += time.perf_counter() - started
         return result
@@ -90,13 +90,13 @@ class LocalTrainer:
 
     def _find_culprit(self, ids: np.ndarray, block: Block) -> np.ndarray:
         """Return the first client whose training fails on its own, or all of `ids`."""
-        if not self.step.train or not devices.answers(self.context.device):
+        if not self.step.train or not devices.is_usable(self.context.device):
             return ids
         for client in ids[self.step.cohort.at(ids), None]:
             alone = SparseVector(self.step.cohort.size, client, np.ones(1, bool))
             try:
                 self._train(self.step.replace(active=alone), ids, block)
-            except Diverged:
+            except DivergedError:
                 continue
             except Exception:
                 return client
@@ -108,7 +108,7 @@ class LocalTrainer:
         payload = (blocks.tensors if custom else blocks.views)(block, context.device, len(ids))
         me = context.view(ids, payload, step, uses_data=True)
         me.trains = True
-        returned = ask(run.local, "train", me)
+        returned = call_hook(run.local, "train", me)
         changed = me.buffers | returned
         if not me.active.all():
             active = torch.from_numpy(me.active).to(context.device)
@@ -151,7 +151,7 @@ def _check_finite(
             finite &= np.isfinite(array).reshape(len(array), -1).all(axis=1)
     if not finite.all():
         first = int(np.argmin(finite))
-        raise Diverged(
+        raise DivergedError(
             f"round {step.round}, client {ids[first]}: loss {loss[first]:.4g}"
             + ", payload not finite" * bool(np.isfinite(loss[first]))
         )

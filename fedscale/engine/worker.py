@@ -22,18 +22,18 @@ from fedscale.engine.aggregation import Exchange, Upload, aggregate
 from fedscale.engine.checkpointing import Inventory
 from fedscale.engine.context import NO_STEP, RunContext
 from fedscale.engine.deployment import ModelReader
-from fedscale.engine.errors import while_doing
+from fedscale.engine.errors import error_context
 from fedscale.engine.evaluation import Evaluator, Summary
 from fedscale.engine.footprint import PayloadSizes, spills
-from fedscale.engine.hooks import ask, turn
+from fedscale.engine.hooks import call_hook, seed_hook
 from fedscale.engine.initialization import InitialState
 from fedscale.engine.messages import sent_entries
-from fedscale.engine.problems import Problem, described, learner_key, precision_of
+from fedscale.engine.problems import Problem, describe_dataset, learner_key, precision_of
 from fedscale.engine.rows import StageReport
 from fedscale.engine.training import LocalTrainer
 from fedscale.local.clients import MOMENTS
 from fedscale.models import passes
-from fedscale.part import writes
+from fedscale.part import overrides_hook
 from fedscale.payload import Facts, Payload
 from fedscale.records.state import Block, ClientStore, Rows, as_rows, assemble, select
 from fedscale.steps.step import Step
@@ -59,7 +59,7 @@ class ClientWorker:
         if threads:
             passes.use_threads(threads)
         self.threads = threads if device == "cpu" else 1
-        devices.settle()
+        devices.configure_process()
         self.device = device
         self.key: tuple[Any, ...] | None = None
         self.learner: Any = None
@@ -89,15 +89,17 @@ class ClientWorker:
             The device, threads, precision, warnings, data description, and the host's capacity.
         """
         if clients.start == 0 and run.prompts and run.prompts.count > 0:
-            Thread(target=metrics.load).start()  # The first worker computes the prompt metrics.
-        with while_doing("before round 1", clients):
+            Thread(
+                target=metrics.preload_scipy
+            ).start()  # The first worker computes the prompt metrics.
+        with error_context("before round 1", clients):
             precision = precision_of(run, self.device)
             vars(self).pop("context", None)  # Free the previous run's data first.
             self.state = self.outbox = ClientStore(range(0))
             self.initial = None
             if (key := learner_key(run, precision)) != self.key:
                 self.key = self.learner = self.test_inputs = None
-                devices.free(self.device)
+                devices.release_cache(self.device)
                 self.learner = run.backbone.learner(run, problem, precision, self.device)
                 self.key = key
             partition = Partition.of(rows)
@@ -105,11 +107,11 @@ class ClientWorker:
                 run, problem, self.learner, self.device, clients, partition, facts
             )
         return {
-            "device": devices.name_of(self.device),
+            "device": devices.device_name(self.device),
             "threads": self.threads,
             "precision": precision,
             "warnings": getattr(self.learner, "notes", ()),
-            "samples": described(run, problem),
+            "samples": describe_dataset(run, problem),
             "host": socket.gethostname(),
             "memory": machine.total_memory(),
             "disk": shutil.disk_usage(tempfile.gettempdir()).free,
@@ -118,7 +120,7 @@ class ClientWorker:
     def probe(self, dense: bool) -> PayloadSizes:
         """Choose the layout and return the size of a client's payload, without allocating state."""
         context = self.context
-        with while_doing("before round 1", context.clients):
+        with error_context("before round 1", context.clients):
             context.dense = dense
             self.initial = InitialState.probe(context)
             shared, population = self.initial.shared, context.run.data.clients
@@ -129,7 +131,7 @@ class ClientWorker:
     def reset(self, shared: Block | None) -> None:
         """Start from the initial state, or from the shared entries of a checkpoint."""
         context = self.context
-        with while_doing("before round 1", context.clients):
+        with error_context("before round 1", context.clients):
             self.outbox = ClientStore(range(0))
             self.state = ClientStore(context.clients, shared, spills(context.run, context.dense))
             if self.test_inputs is None:
@@ -163,10 +165,12 @@ class ClientWorker:
         """Return the result of the protocol's `survey` hook for each chunk of clients."""
         context, results = self.context, []
         for ids in context.chunks(context.ids, self.state.row_bytes):
-            with while_doing("survey", ids):
+            with error_context("survey", ids):
                 payload = blocks.tensors(self.state.read(ids), self.device, len(ids))
                 me = context.view(ids, payload, uses_data=True)
-                results.append(blocks.arrays(ask(context.run.regime, "survey", me, adds="any")))
+                results.append(
+                    blocks.arrays(call_hook(context.run.regime, "survey", me, adds="any"))
+                )
         return results
 
     def _chunks(self, step: Step, ids: np.ndarray) -> list[np.ndarray]:
@@ -194,9 +198,9 @@ class ClientWorker:
         for ids in self._chunks(step, cohort):
             block = assemble(state.shared, ids, [state.rows(ids), *borrowed])
             result = trainer.run(ids, block)
-            with while_doing(f"round {step.round}, aggregation", ids), trainer.report.merging():
+            with error_context(f"round {step.round}, aggregation", ids), trainer.report.merging():
                 message = {name: result.changed.pop(name, block.get(name)) for name in result.sent}
-                if writes(context.run.merge, "merge"):
+                if overrides_hook(context.run.merge, "merge"):
                     upload.rows.append(as_rows(message, ids))
                 else:
                     upload.accumulate(message, weights.at(ids))
@@ -211,7 +215,7 @@ class ClientWorker:
     def aggregate(self, step: Step, *uploads: Upload) -> tuple[Block, StageReport]:
         """Act as the server: return the new shared entries and the statistics."""
         senders, report = step.cohort.ids, StageReport()
-        with while_doing(f"round {step.round}, aggregation", senders), report.merging():
+        with error_context(f"round {step.round}, aggregation", senders), report.merging():
             before = self.state.read(np.arange(1))
             received = assemble({}, senders, [rows for each in uploads for rows in each.rows])
             means = {}
@@ -247,7 +251,7 @@ class ClientWorker:
     def mix(self, receivers: range, senders: np.ndarray, *messages: Rows) -> StageReport:
         """Aggregate a chunk of clients with their neighbours, given other workers' messages."""
         step, ids, report = self.step, np.asarray(receivers), StageReport()
-        with while_doing(f"round {step.round}, aggregation", ids), report.merging():
+        with error_context(f"round {step.round}, aggregation", ids), report.merging():
             before, after = self.state.read(ids), self.outbox.read(ids)
             if step.order == "combine":
                 before, after = after, before
@@ -285,11 +289,11 @@ class ClientWorker:
     def serve(self, *snapshots: Rows) -> Block:
         """Return the model that `serve` hooks learn from all clients after the last round."""
         ids, served = np.arange(self.context.run.data.clients), Payload()
-        with while_doing(f"round {self.step.round}, server", ids):
+        with error_context(f"round {self.step.round}, server", ids):
             me = self.context.view(ids, blocks.tensors(self._join(snapshots), self.device))
             for part in self.context.run.parts:
-                if writes(part, "serve"):
-                    with turn(part, "serve", me):
+                if overrides_hook(part, "serve"):
+                    with seed_hook(part, "serve", me):
                         served |= part.serve(me)
             return blocks.arrays(served)
 
@@ -301,7 +305,7 @@ class ClientWorker:
     def evaluate(self, round: int, ids: np.ndarray) -> tuple[dict[str, Any], Summary]:
         """Evaluate some of the worker's clients; return their report and the worker's summary."""
         context, started = self.context, time.perf_counter()
-        with while_doing(f"round {round}, evaluation", context.clients):
+        with error_context(f"round {round}, evaluation", context.clients):
             chunks, summary = self.evaluator(round).clients(ids)
         warnings = sorted(context.warnings) + context.side_effects.remarks(context.run.parts)
         seconds = time.perf_counter() - started
@@ -310,6 +314,6 @@ class ClientWorker:
     def summarize(self, round: int, ids: np.ndarray, *summaries: Summary) -> dict[str, Any]:
         """Return the metrics of the whole population from all workers' summaries."""
         started = time.perf_counter()
-        with while_doing(f"round {round}, evaluation", ids):
+        with error_context(f"round {round}, evaluation", ids):
             result = self.evaluator(round).population(ids, summaries)
         return result | {"seconds": time.perf_counter() - started}

@@ -6,15 +6,15 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from fedscale.engine.pools import Pool, WorkerLost
+from fedscale.engine.pools import Pool, WorkerLostError
 
 log = logging.getLogger(__name__)
 
-LOSSES = 5
+MAX_WORKER_LOSSES = 5
 """A run fails when it loses workers more often than this without reaching a checkpoint."""
 
 
-class Crew:
+class WorkerGroup:
     """Calls all workers of a run, and retries work during which one of them was lost."""
 
     def __init__(self, pool: Pool, setups: Sequence[tuple[Any, ...]]) -> None:
@@ -40,7 +40,7 @@ class Crew:
         while True:
             try:
                 return work()
-            except WorkerLost as error:
+            except WorkerLostError as error:
                 self._count(error)
                 log.warning("%s; resuming from the last checkpoint", error)
                 self._replace()
@@ -57,11 +57,13 @@ class Crew:
                 for answer in answers:
                     self.pool.get(answer)
                 return
-            except WorkerLost as error:  # A replacement was lost too.
+            except WorkerLostError as error:  # A replacement was lost too.
                 self._count(error)
 
-    def _count(self, error: WorkerLost) -> None:
+    def _count(self, error: WorkerLostError) -> None:
         """Count a worker loss, and raise WorkerLost if it exceeds the limit."""
         self.losses += 1
-        if self.losses > LOSSES:
-            raise WorkerLost(f"{self.losses} worker losses in a row, the last: {error}") from None
+        if self.losses > MAX_WORKER_LOSSES:
+            raise WorkerLostError(
+                f"{self.losses} worker losses in a row, the last: {error}"
+            ) from None

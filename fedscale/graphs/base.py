@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field
 
 from fedscale import seeds
 from fedscale.graphs import generators, topology
-from fedscale.graphs.topology import EdgeList, NotConnected
+from fedscale.graphs.topology import EdgeList, NotConnectedError
 from fedscale.lazy import nx
 from fedscale.part import Count, Part, Probability, RunSettings
 
@@ -128,7 +128,7 @@ def sample_graph(graph: Graph, run: RunSettings, round: int) -> Any:
         if acceptable or graph.connect == "bridge":
             break
     else:
-        raise NotConnected(
+        raise NotConnectedError(
             f"graph.connect=resample: none of {CONNECT_DRAWS} draws of {graph.display_name} on "
             f"{clients} clients was connected; use a denser graph or graph.connect=bridge"
         )

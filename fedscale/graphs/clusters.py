@@ -22,11 +22,11 @@ import networkx as nx
 import numpy as np
 
 from fedscale.graphs import heterogeneity
-from fedscale.graphs.partitions import EQUAL, Partitions, Subgraph
+from fedscale.graphs.partitions import TIE_TOLERANCE, Partitions, Subgraph
 from fedscale.graphs.scores import (
     ScoreInputs,
     cycle_score,
-    make_problem,
+    make_score_inputs,
     stationarity_score,
     threshold,
 )
@@ -130,7 +130,7 @@ def form_clusters(
     options = _rules(rule, rules)
     partitions = Partitions(graph, lazy)
     by_cycle = options["accept"] == "cycle"
-    inputs = make_problem(
+    inputs = make_score_inputs(
         partitions,
         labels=labels,
         samples=samples,
@@ -211,17 +211,19 @@ def _algorithm2(
     for part in ascending:
         pieces = partitions.split(part, split)
         limits = (threshold(inputs, len(p.devices), counted, len(ascending)) for p in pieces)
-        if all(scale * p.phi >= limit - EQUAL for p, limit in zip(pieces, limits, strict=True)):
+        if all(
+            scale * p.phi >= limit - TIE_TOLERANCE for p, limit in zip(pieces, limits, strict=True)
+        ):
             return part, pieces
     return ascending[0], partitions.split(ascending[0], split)
 
 
 def _meets_threshold(part: Subgraph, limit: float, scale: float) -> bool:
     """Return whether a cluster meets the conductance threshold of equations (35) and (37)."""
-    if scale * part.phi < limit - EQUAL:
+    if scale * part.phi < limit - TIE_TOLERANCE:
         return False
     # A swept conductance is an upper bound and does not certify (35).
-    return part.exact or scale * (1 - part.lambda2) >= limit * limit / 2 - EQUAL
+    return part.exact or scale * (1 - part.lambda2) >= limit * limit / 2 - TIE_TOLERANCE
 
 
 def _select(
@@ -246,7 +248,7 @@ def _select(
         best = feasible[0]
         if options["accept"] != "first":
             lowest = min(row["score"] for row in feasible)
-            best = next(row for row in feasible if row["score"] <= lowest * (1 + EQUAL))
+            best = next(row for row in feasible if row["score"] <= lowest * (1 + TIE_TOLERANCE))
             if math.isinf(lowest):
                 warnings.append(
                     "the convergence bound is infinite for every feasible partition, so the one "

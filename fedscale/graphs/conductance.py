@@ -16,7 +16,7 @@ from scipy.sparse.csgraph import connected_components
 from fedscale.compat.decorators import backward_compatible
 from fedscale.graphs.fiedler import Matrix
 
-EXACT = 14
+MAX_EXACT_NODES = 14
 """Largest number of nodes for which conductance is computed by enumerating all subsets."""
 
 NOISE = 1e-12
@@ -37,7 +37,7 @@ def conductance(A: Matrix, order: np.ndarray) -> float:
     """
     if not connected(A):
         return 0.0
-    return exact(A) if len(order) <= EXACT else swept(A, order)
+    return exact(A) if len(order) <= MAX_EXACT_NODES else sweep_conductance(A, order)
 
 
 def connected(A: Matrix) -> bool:
@@ -62,7 +62,7 @@ def exact(A: Matrix) -> float:
     return float((cut / np.minimum(inside, volume.sum() - inside)).min())
 
 
-def swept(A: Matrix, order: np.ndarray) -> float:
+def sweep_conductance(A: Matrix, order: np.ndarray) -> float:
     """Return the best sweep cut of a node order, an upper bound on conductance; 0 for one node."""
     return float(cuts(A, order).min(initial=np.inf)) if len(order) > 1 else 0.0
 
@@ -82,7 +82,7 @@ def cuts(A: Matrix, order: np.ndarray) -> np.ndarray:
     return cut / np.minimum(inside, volume.sum() - inside)
 
 
-def whole_prefixes(A: Matrix, order: np.ndarray) -> np.ndarray:
+def connected_prefixes(A: Matrix, order: np.ndarray) -> np.ndarray:
     """Return for each proper prefix of `order` whether it and its complement are connected."""
     n = len(order)
     rank = np.empty(n, dtype=int)
@@ -125,7 +125,7 @@ def _entries(A: Matrix) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     return rows, columns, A[rows, columns]
 
 
-@lru_cache(maxsize=EXACT)
+@lru_cache(maxsize=MAX_EXACT_NODES)
 def _subsets(n: int) -> np.ndarray:
     """Return the non-empty subsets of the nodes without the last one, as rows of 0 and 1."""
     return (np.arange(1, 2 ** (n - 1))[:, None] >> np.arange(n) & 1).astype(np.float64)

@@ -8,10 +8,10 @@ import numpy as np
 from scipy.spatial.distance import cdist
 from scipy.special import rel_entr
 
-SAMPLE = 64
+IMAGES_PER_DEVICE = 64
 """Number of images per device used for the energy distance (D̂ in the paper)."""
 
-LARGEST = 0.2
+MAX_SCORE = 0.2
 """Maximum of both heterogeneity scores (α^{o,max} and α^{d,max}); the minimum is 0."""
 
 Optimizer = tuple[str, float, float]
@@ -30,7 +30,7 @@ def optimizer_score(optimizers: Sequence[Optimizer]) -> float:
         raise ValueError("optimizers: each must be (kind, μ, ρ) with finite numbers")
     beta = float((kinds[:, None] != kinds).mean())
     beta += float(np.abs(numbers[:, None] - numbers).mean(axis=(0, 1)).sum())
-    return beta / 3 * LARGEST
+    return beta / 3 * MAX_SCORE
 
 
 def link_divergences(
@@ -56,7 +56,7 @@ def link_divergences(
     """
     divergences = np.zeros(len(links))
     if labels is not None:
-        shares = label_shares(labels)
+        shares = label_frequencies(labels)
         divergences += jensen_shannon(shares[links[:, 0]], shares[links[:, 1]])
     if samples is not None:
         stacked = _stacked(samples)
@@ -67,7 +67,7 @@ def link_divergences(
     return divergences
 
 
-def label_shares(labels: Sequence[np.ndarray]) -> np.ndarray:
+def label_frequencies(labels: Sequence[np.ndarray]) -> np.ndarray:
     """Return relative frequencies of the labels, (N, distinct labels); NaN without labels.
 
     Raises:
@@ -99,7 +99,7 @@ def data_score(divergences: np.ndarray) -> float:
     NaN entries are left out.
     """
     known = divergences[~np.isnan(divergences)]
-    return float(known.mean()) * LARGEST if len(known) else 0.0
+    return float(known.mean()) * MAX_SCORE if len(known) else 0.0
 
 
 def _stacked(samples: Sequence[np.ndarray]) -> np.ndarray:

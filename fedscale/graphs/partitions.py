@@ -16,12 +16,12 @@ from fedscale.graphs.topology import EdgeList
 
 log = logging.getLogger(__name__)
 
-WIDE = 64
+MAX_EXHAUSTIVE_DEVICES = 64
 """For clusters larger than this, `maxmin` tries only the 16 smallest cuts."""
 
-TRIED = 16
+MAX_TRIAL_CUTS = 16
 
-EQUAL = 1e-12
+TIE_TOLERANCE = 1e-12
 """Tolerance within which conductances are considered equal."""
 
 
@@ -112,16 +112,18 @@ class Partitions:
         if key not in self._splits:
             A, n = self.weights(part.devices), len(part.devices)
             ratios = conductance.cuts(A, part.order)
-            connected = conductance.whole_prefixes(A, part.order)
+            connected = conductance.connected_prefixes(A, part.order)
             connected[[0, -1]] = False
             sizes = np.arange(1, n)
             usable = sizes[connected] if connected.any() else sizes
             if how == "cut":
                 size = _smallest_cut(ratios, usable, n)
-            elif n <= WIDE:
+            elif n <= MAX_EXHAUSTIVE_DEVICES:
                 size = self._maxmin(part, sizes)
             else:
-                smallest = np.argsort(np.round(ratios[usable - 1], 12), kind="stable")[:TRIED]
+                smallest = np.argsort(np.round(ratios[usable - 1], 12), kind="stable")[
+                    :MAX_TRIAL_CUTS
+                ]
                 log.info("maxmin: %d of %d prefixes of a cluster tried", len(smallest), n - 1)
                 size = self._maxmin(part, np.sort(usable[smallest]))
             a, b = (self.part(devices) for devices in _halves(part, size))
@@ -132,13 +134,13 @@ class Partitions:
         best, best_size = -1.0, int(sizes[0])
         for size in sizes.tolist():
             lower = min(self._phi(devices) for devices in _halves(part, size))
-            if lower > best + EQUAL:
+            if lower > best + TIE_TOLERANCE:
                 best, best_size = lower, size
         return best_size
 
     def _phi(self, devices: tuple[int, ...]) -> float:
         # Large trial clusters rarely recur, and caching them would use too much memory.
-        if len(devices) <= WIDE:
+        if len(devices) <= MAX_EXHAUSTIVE_DEVICES:
             return self.part(devices).phi
         return _analyze(devices, self.weights(devices)).phi
 
@@ -158,13 +160,13 @@ def metropolis(n: int, u: np.ndarray, v: np.ndarray, lazy: bool) -> Matrix:
 
 
 def _analyze(devices: tuple[int, ...], A: Matrix) -> Subgraph:
-    spectral, exact = spectrum(A), len(devices) <= conductance.EXACT
+    spectral, exact = spectrum(A), len(devices) <= conductance.MAX_EXACT_NODES
     phi = conductance.conductance(A, spectral.order)
     return Subgraph(devices, phi, exact, spectral.lambda2, spectral.lambda_min, spectral.order)
 
 
 def _smallest_cut(ratios: np.ndarray, usable: np.ndarray, n: int) -> int:
-    usable = usable[ratios[usable - 1] <= ratios[usable - 1].min() + EQUAL]
+    usable = usable[ratios[usable - 1] <= ratios[usable - 1].min() + TIE_TOLERANCE]
     return int(usable[np.lexsort((usable, np.abs(2 * usable - n)))[0]])
 
 

@@ -44,7 +44,7 @@ class ScoreInputs:
     gram: np.ndarray | None
 
 
-def make_problem(
+def make_score_inputs(
     partitions: Partitions,
     *,
     labels: Sequence[np.ndarray] | None = None,

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from scipy.sparse import csr_array
 
 
-class NotConnected(ValueError):
+class NotConnectedError(ValueError):
     """Repeated sampling of a random graph never produced a connected one."""
 
 
@@ -119,7 +119,7 @@ def mask_links(weights: csr_array, edges: EdgeList) -> csr_array:
     return kept + diags_array(np.maximum(1 - kept.sum(axis=1), 0), format="csr")
 
 
-def graph_of(n: int, edges: Iterable[tuple[int, int]]) -> nx.Graph:
+def build_graph(n: int, edges: Iterable[tuple[int, int]]) -> nx.Graph:
     """Build a NetworkX graph on n nodes, with sorted edges and without self-loops."""
     return EdgeList.from_pairs(n, list(edges)).to_networkx()
 

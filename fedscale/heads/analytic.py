@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 EPS = torch.finfo(torch.float64).eps
 
 
-class SingularSystem(ValueError):
+class SingularSystemError(ValueError):
     """The feature statistics are rank-deficient and the head has no regularization."""
 
 
@@ -87,7 +87,7 @@ def solve(
     kept = values > resolution * largest
     rank = int(kept.sum())
     if rank < d and lam == 0:
-        raise SingularSystem(
+        raise SingularSystemError(
             f"head.lam=0: {name} has rank {rank} of {d} (fewer samples than features, or linearly "
             "dependent features); use head.lam > 0, for example 1e-3"
         )

@@ -12,11 +12,11 @@ from torch import Tensor
 
 from fedscale.heads.analytic import solve
 
-NEVER = -math.log(1e300)
+ABSENT_CLASS_OFFSET = -math.log(1e300)
 """Logit offset that keeps a class without samples from being predicted."""
 
 
-def head(sums: Tensor, counts: Tensor, gram: Tensor, gamma: float) -> tuple[Tensor, Tensor]:
+def fit_head(sums: Tensor, counts: Tensor, gram: Tensor, gamma: float) -> tuple[Tensor, Tensor]:
     """Return the float64 weights W (d, K) and bias b (K,) of the classifier argmax(Wᵀf + b).
 
     With A = Σ f, B = Σ f fᵀ, N samples, N_c of class c and their mean μ_c:
@@ -59,6 +59,6 @@ def head(sums: Tensor, counts: Tensor, gram: Tensor, gamma: float) -> tuple[Tens
     largest = int(counts[present].argmax())
     present_bias = -0.5 * (means * present_weight).sum(dim=0) + prior
     weight = present_weight[:, largest, None].repeat(1, K)
-    bias = (present_bias[largest] + NEVER).repeat(K)
+    bias = (present_bias[largest] + ABSENT_CLASS_OFFSET).repeat(K)
     weight[:, present], bias[present] = present_weight, present_bias
     return weight, bias

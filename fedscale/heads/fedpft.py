@@ -23,11 +23,12 @@ class FedPFT(Head):
 
     def check_labels(self, run: RunSettings, labels: np.ndarray) -> None:
         """Reject a partition in which no client has enough samples of any class."""
-        from fedscale.heads.mixtures import FEWEST
+        from fedscale.heads.mixtures import CLASS_SIZE_CUTOFF
 
-        if labels.max() <= FEWEST:
+        if labels.max() <= CLASS_SIZE_CUTOFF:
             raise ValueError(
-                f"head.name=fedpft: needs more than {FEWEST} samples of one class on some client, "
+                f"head.name=fedpft: needs more than {CLASS_SIZE_CUTOFF} samples of one class on "
+                f"some client, "
                 f"but the maximum is {labels.max()}; raise data.train_size or lower data.clients"
             )
 

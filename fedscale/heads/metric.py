@@ -16,7 +16,7 @@ from fedscale.heads.metric_inputs import (
     call_sklearn,
     predictions,
 )
-from fedscale.models.factories import Called, class_calling, parameters
+from fedscale.models.factories import Called, component_from_callable, parameters
 from fedscale.part import Part, RunSettings
 from fedscale.tasks.measures import check_direction
 
@@ -130,7 +130,7 @@ def _wrap_function(function: Any) -> type[Metric]:
     elif INPUTS.keys() & names[:2] or _labels_come_second(names):
         base = _NamedInputFunction
     declared = getattr(function, "greater_is_better", getattr(inner, "greater_is_better", None))
-    wrapper: type[Metric] = class_calling(
+    wrapper: type[Metric] = component_from_callable(
         base,
         function,
         (*names[:2], "logits"),

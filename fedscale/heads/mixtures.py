@@ -18,10 +18,10 @@ from fedscale import seeds
 from fedscale.local.optimizers import SGD
 
 COMPONENTS = 10
-FEWEST = 10
+CLASS_SIZE_CUTOFF = 10
 """A client sends a mixture only for classes with more than this many samples."""
 
-RATE, MOMENTUM, BATCH, EPOCHS = 0.01, 0.9, 128, 50
+LEARNING_RATE, MOMENTUM, BATCH, EPOCHS = 0.01, 0.9, 128, 50
 FIT, SAMPLE, TRAIN = 0, 1, 2
 """Random stream IDs. They replace the round number, because the method has only one round."""
 
@@ -67,7 +67,7 @@ def fit(
     d = features.shape[1]
     mixtures = np.zeros((num_classes, COMPONENTS, 2 * d + 1))
     starts = seeds.stream(seed, "mixtures", FIT, client).integers(2**31, size=num_classes)
-    for label in np.flatnonzero(np.bincount(labels, minlength=num_classes) > FEWEST):
+    for label in np.flatnonzero(np.bincount(labels, minlength=num_classes) > CLASS_SIZE_CUTOFF):
         class_features = features[labels == label]
         model = GaussianMixture(COMPONENTS, covariance_type="diag", random_state=int(starts[label]))
         # Multithreaded k-means sums in a varying order and can reach different optima.
@@ -136,7 +136,7 @@ def train_head(h: Tensor, y: Tensor, num_classes: int, *, seed: int) -> tuple[Te
     """
     params = {"weight": torch.zeros(num_classes, h.shape[1]), "bias": torch.zeros(num_classes)}
     optimizer = SGD(momentum=MOMENTUM)
-    moments, rates = optimizer.init(params), dict.fromkeys(params, RATE)
+    moments, rates = optimizer.init(params), dict.fromkeys(params, LEARNING_RATE)
     rng = seeds.stream(seed, "mixtures", TRAIN)
     target = F.one_hot(y.long(), num_classes)
     for _ in range(EPOCHS):

@@ -14,7 +14,7 @@ import numpy as np
 from fedscale.heads.base import Head
 from fedscale.lazy import torch
 from fedscale.part import Clients, NotNegative
-from fedscale.payload import Payload, distinct
+from fedscale.payload import Payload, find_distinct_models
 
 STATS = "sent.stats"
 
@@ -47,7 +47,7 @@ class Sums(Head):
         if f"{STATS}.gram" not in me.payload:
             return Payload()
         statistics, clients = me.payload.inside(STATS), len(me.facts["samples"])
-        first, inverse = distinct(statistics)
+        first, inverse = find_distinct_models(statistics)
         solved = [self.solve(statistics.at(row) * clients) for row in first]
         weight = torch.stack([w.T.float() for w, _ in solved])[inverse]
         bias = torch.stack([b.float() for _, b in solved])[inverse]
@@ -104,4 +104,4 @@ class FedCGS(Sums):
         from fedscale.local.statistics import unpack_symmetric
 
         gram = unpack_symmetric(sums["gram"])
-        return fedcgs.head(sums["sums"], sums["counts"], gram, self.lam)
+        return fedcgs.fit_head(sums["sums"], sums["counts"], gram, self.lam)

@@ -16,18 +16,18 @@ from itertools import pairwise, takewhile
 from types import CodeType
 from typing import Any, NamedTuple
 
-SILENT = {"CACHE", "EXTENDED_ARG", "NOP", "NOT_TAKEN", "PRECALL", "PUSH_NULL", "RESUME"}
+NO_OPS = {"CACHE", "EXTENDED_ARG", "NOP", "NOT_TAKEN", "PRECALL", "PUSH_NULL", "RESUME"}
 """Instructions without an effect. Whether they appear can depend on line breaks."""
-SAME = {"LOAD_METHOD": "LOAD_ATTR", "CALL_METHOD": "CALL_FUNCTION"}
+EQUIVALENT_OPCODES = {"LOAD_METHOD": "LOAD_ATTR", "CALL_METHOD": "CALL_FUNCTION"}
 """Equivalent instructions. The compiler picks one depending on where a module was imported."""
-PLACED = {"__doc__", "__firstlineno__", "__static_attributes__"}
+SOURCE_ATTRIBUTES = {"__doc__", "__firstlineno__", "__static_attributes__"}
 """Class attributes that the compiler derives from the source text."""
-MAKES = 0x2AC  # *args, **kwargs, a generator, a coroutine, an asynchronous generator
+SIGNATURE_FLAGS = 0x2AC  # *args, **kwargs, a generator, a coroutine, an asynchronous generator
 FUTURE = 0x1FF0000  # from __future__ import …
 IMPORTS = ("import_module", "__import__")
 
 
-class Read(NamedTuple):
+class Reference(NamedTuple):
     """A reference from a function to a global variable or an imported module."""
 
     name: str
@@ -52,10 +52,10 @@ class Code:
 
     text: str
     constants: tuple[Any, ...]
-    reads: tuple[Read, ...]
+    reads: tuple[Reference, ...]
 
 
-class Step(NamedTuple):
+class Instruction(NamedTuple):
     """One bytecode instruction and its argument."""
 
     name: str
@@ -71,12 +71,12 @@ _UNCONDITIONAL_JUMPS = {
 _cache: dict[int, tuple[CodeType, Code]] = {}
 
 
-def read(code: CodeType) -> Code:
+def normalize_bytecode(code: CodeType) -> Code:
     """Return the normalized form of a code object. The result is cached."""
     if id(code) not in _cache:
         lines: list[str] = []
         constants: list[Any] = []
-        bodies: list[list[Step]] = []
+        bodies: list[list[Instruction]] = []
         _add(_with_assertions(code), lines, constants, bodies)
         bound = {name: read for steps in bodies for name, read in _imported(steps)}
         reads = dict.fromkeys(read for steps in bodies for read in _reads(steps, bound))
@@ -84,10 +84,12 @@ def read(code: CodeType) -> Code:
     return _cache[id(code)][1]
 
 
-def _add(code: CodeType, lines: list[str], constants: list[Any], bodies: list[list[Step]]) -> None:
+def _add(
+    code: CodeType, lines: list[str], constants: list[Any], bodies: list[list[Instruction]]
+) -> None:
     """Append the instructions of a code object and of its nested functions and classes."""
     count = code.co_argcount + code.co_kwonlyargcount + bin(code.co_flags & 0x0C).count("1")
-    shape = code.co_argcount, code.co_posonlyargcount, code.co_flags & MAKES
+    shape = code.co_argcount, code.co_posonlyargcount, code.co_flags & SIGNATURE_FLAGS
     lines.append(f"code {shape} {code.co_varnames[:count]}")
     steps, tries = _steps(code)
     bodies.append(steps)
@@ -103,40 +105,50 @@ def _add(code: CodeType, lines: list[str], constants: list[Any], bodies: list[li
     lines.append(f"end {tries}")
 
 
-def _steps(code: CodeType) -> tuple[list[Step], list[Any]]:
+def _steps(code: CodeType) -> tuple[list[Instruction], list[Any]]:
     """Return the instructions, with jump targets as indices, and the exception table."""
     instructions = list(dis.get_instructions(code))
-    kept = [i for i, each in enumerate(instructions) if each.opname not in SILENT]
+    kept = [i for i, each in enumerate(instructions) if each.opname not in NO_OPS]
     skipped = {
         i
         for i, after in pairwise(kept)
-        if instructions[after].opname == "STORE_NAME" and instructions[after].argval in PLACED
+        if instructions[after].opname == "STORE_NAME"
+        and instructions[after].argval in SOURCE_ATTRIBUTES
     }
-    steps: list[Step] = []
+    steps: list[Instruction] = []
     numbers: dict[int, int] = {}
     for number, each in enumerate(instructions):
         numbers[each.offset] = len(steps)
-        name, value = SAME.get(each.opname, each.opname), each.argval
-        if name in SILENT or number in skipped or (name == "STORE_NAME" and value in PLACED):
+        name, value = EQUIVALENT_OPCODES.get(each.opname, each.opname), each.argval
+        if (
+            name in NO_OPS
+            or number in skipped
+            or (name == "STORE_NAME" and value in SOURCE_ATTRIBUTES)
+        ):
             continue
         if isinstance(value, tuple) and name.count("_FAST") == 2:  # a fused instruction pair
             half = name.index("_FAST") + len("_FAST")
-            steps += [Step(name[:half], value[0]), Step(name[half + 1 :], value[1])]
+            steps += [Instruction(name[:half], value[0]), Instruction(name[half + 1 :], value[1])]
         else:
-            steps.append(Step(name, value))
+            steps.append(Instruction(name, value))
     cells = {*code.co_cellvars, *code.co_freevars}
     steps = [
-        Step("LOAD_CLOSURE", value) if name == "LOAD_FAST" and value in cells else Step(name, value)
+        Instruction("LOAD_CLOSURE", value)
+        if name == "LOAD_FAST" and value in cells
+        else Instruction(name, value)
         for name, value in steps
     ]
     jumps = {dis.opname[number] for number in (*dis.hasjrel, *dis.hasjabs)}
-    steps = [Step(n, numbers.get(value, 0)) if n in jumps else Step(n, value) for n, value in steps]
+    steps = [
+        Instruction(n, numbers.get(value, 0)) if n in jumps else Instruction(n, value)
+        for n, value in steps
+    ]
     # Line breaks also affect whether the compiler collapses a jump to a jump.
     steps = [_jump(step, steps) if step.name in jumps else step for step in steps]
     return steps, _exception_table(code, numbers, len(steps))
 
 
-def _jump(step: Step, steps: Sequence[Step]) -> Step:
+def _jump(step: Instruction, steps: Sequence[Instruction]) -> Instruction:
     """Resolve a chain of unconditional jumps and drop the direction from the opcode name."""
     seen, position = set[int](), step.value
     while (
@@ -146,7 +158,7 @@ def _jump(step: Step, steps: Sequence[Step]) -> Step:
     ):
         seen.add(position)
         position = steps[position].value
-    return Step(step.name.replace("_FORWARD", "").replace("_BACKWARD", ""), position)
+    return Instruction(step.name.replace("_FORWARD", "").replace("_BACKWARD", ""), position)
 
 
 def _exception_table(code: CodeType, numbers: dict[int, int], end: int) -> list[Any]:
@@ -162,7 +174,7 @@ def _exception_table(code: CodeType, numbers: dict[int, int], end: int) -> list[
     return merged
 
 
-def _imported(steps: Sequence[Step]) -> Iterator[tuple[str, Read]]:
+def _imported(steps: Sequence[Instruction]) -> Iterator[tuple[str, Reference]]:
     """Yield each local name that an import statement binds, with what it refers to."""
     for number, (name, module) in enumerate(steps):
         if name != "IMPORT_NAME":
@@ -172,19 +184,19 @@ def _imported(steps: Sequence[Step]) -> Iterator[tuple[str, Read]]:
         if names:
             for position, (kind, value) in enumerate(rest):
                 if kind == "IMPORT_FROM":
-                    yield rest[position + 1].value, Read(module, (value,), level)
+                    yield rest[position + 1].value, Reference(module, (value,), level)
                 elif not kind.startswith("STORE_"):
                     break
         else:
             alias = rest[0].name == "IMPORT_FROM"  # import a.b as c
             stored = next((value for kind, value in rest if kind.startswith("STORE_")), "")
-            yield stored, Read(module, (), level, top=not alias)
+            yield stored, Reference(module, (), level, top=not alias)
 
 
-def _reads(steps: Sequence[Step], bound: dict[str, Read]) -> Iterator[Read]:
+def _reads(steps: Sequence[Instruction], bound: dict[str, Reference]) -> Iterator[Reference]:
     for number, (name, value) in enumerate(steps):
         if name in ("LOAD_GLOBAL", "LOAD_NAME"):
-            start = bound.get(value) or Read(value)
+            start = bound.get(value) or Reference(value)
         elif value in bound and name.startswith(("LOAD_FAST", "LOAD_DEREF")):
             start = bound[value]
         else:
@@ -192,11 +204,11 @@ def _reads(steps: Sequence[Step], bound: dict[str, Read]) -> Iterator[Read]:
         rest = steps[number + 1 :]
         chain = [each.value for each in takewhile(lambda s: s.name == "LOAD_ATTR", rest)]
         yield start._replace(attributes=(*start.attributes, *chain))
-        following = rest[len(chain)] if len(rest) > len(chain) else Step("", None)
+        following = rest[len(chain)] if len(rest) > len(chain) else Instruction("", None)
         named = following.value if following.name == "LOAD_CONST" else None
         if [value, *chain][-1] in IMPORTS and isinstance(named, str):
             module = named.lstrip(".")
-            yield Read(module, (), len(named) - len(module))
+            yield Reference(module, (), len(named) - len(module))
 
 
 def _with_assertions(code: CodeType) -> CodeType:

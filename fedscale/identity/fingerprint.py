@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 from types import ModuleType
 
 from fedscale.identity import modules
-from fedscale.identity.walk import Walk, left
+from fedscale.identity.walk import Walk, hashes_before_runs
 from fedscale.part import ConfigError, Part
 
 log = logging.getLogger(__name__)
 
-LENGTH, FORMER_LENGTH = 16, 12
+LENGTH, SOURCE_HASH_LENGTH = 16, 12
 """Hexadecimal digits of a fingerprint, and of the source hash that release ff312ef used."""
 
 
@@ -74,7 +74,7 @@ def identify(kind: type[Part]) -> Identity:
 
 
 @contextmanager
-def unchanged() -> Iterator[None]:
+def cache_fingerprints() -> Iterator[None]:
     """Fingerprint each class only once inside this context, as when planning a sweep."""
     global _cache
     before, _cache = _cache, {} if _cache is None else _cache
@@ -85,7 +85,7 @@ def unchanged() -> Iterator[None]:
 
 
 @contextmanager
-def running(parts: Iterable[Part]) -> Iterator[None]:
+def pin_fingerprints(parts: Iterable[Part]) -> Iterator[None]:
     """Make custom components' modules importable and keep their fingerprints fixed during a run.
 
     Globals that the run itself modifies, such as a counter or a cache, do not change the run ID.
@@ -96,7 +96,7 @@ def running(parts: Iterable[Part]) -> Iterator[None]:
     kinds = {type(part) for part in parts if part.origin and not part.origin.installed}
     before = {kind: _walked(kind) for kind in kinds}
     try:
-        with unchanged(), modules.present(_late_imports(before.values())):
+        with cache_fingerprints(), modules.register_modules(_late_imports(before.values())):
             for kind in kinds:
                 identify(kind)  # cache now: a search plans more runs after globals have changed
             yield
@@ -105,7 +105,7 @@ def running(parts: Iterable[Part]) -> Iterator[None]:
             for place, final_hash in _walked(kind).seen.items():
                 initial_hash = initial_walk.seen.get(place, final_hash)
                 if initial_hash != final_hash:
-                    known = left.setdefault(place, {})
+                    known = hashes_before_runs.setdefault(place, {})
                     known[final_hash] = known.get(initial_hash, initial_hash)
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-BESIDE = "__fedscale_beside__"
+SIBLINGS = "__fedscale_beside__"
 """Module attribute that holds the sibling modules of a loaded file, by name."""
 _LIBRARY = tuple(
     os.path.join(os.path.realpath(sysconfig.get_path(kind)), "")
@@ -45,7 +45,7 @@ def _installed(name: str, file: str) -> bool:
     ).startswith(_LIBRARY)
 
 
-def installed(space: Mapping[str, Any]) -> bool:
+def is_installed_module(space: Mapping[str, Any]) -> bool:
     """Return whether a module belongs to an installed package, Python or fedscale.
 
     Args:
@@ -65,7 +65,7 @@ def _name_of(file: str) -> str:
     return _PACKAGE if file.startswith(package) else ""
 
 
-def compiled(value: Any) -> tuple[str, str] | None:
+def compiled_module_hash(value: Any) -> tuple[str, str] | None:
     """Return the name and file hash of a user's compiled extension module, or None.
 
     Args:
@@ -75,7 +75,7 @@ def compiled(value: Any) -> tuple[str, str] | None:
     name = value.__name__ if is_module else getattr(value, "__module__", None)
     module = sys.modules.get(name) if isinstance(name, str) else None
     file = str(getattr(module, "__file__", None) or "")
-    if module is None or not file.endswith(_COMPILED) or installed(vars(module)):
+    if module is None or not file.endswith(_COMPILED) or is_installed_module(vars(module)):
         return None
     if not (is_module or isinstance(value, type) or hasattr(value, "__qualname__")):
         return None  # an instance is hashed by its class and state
@@ -101,7 +101,7 @@ def folder_of(space: Mapping[str, Any]) -> str:
     return os.path.dirname(os.path.abspath(str(file))) if file else os.getcwd()
 
 
-def imported(name: str, level: int, space: Mapping[str, Any]) -> ModuleType | str:
+def resolve_import(name: str, level: int, space: Mapping[str, Any]) -> ModuleType | str:
     """Resolve an import statement inside a function, importing the module if it is user code.
 
     Args:
@@ -118,12 +118,12 @@ def imported(name: str, level: int, space: Mapping[str, Any]) -> ModuleType | st
             name = importlib.util.resolve_name("." * level + name, package)
         except ImportError:
             return name
-    siblings: dict[str, ModuleType] | None = space.get(BESIDE)
+    siblings: dict[str, ModuleType] | None = space.get(SIBLINGS)
     if siblings is not None and name in siblings:
         return siblings[name]
     if siblings is None:
         return _import(name)
-    with beside(folder_of(space), siblings):
+    with import_from_folder(folder_of(space), siblings):
         return _import(name)
 
 
@@ -141,11 +141,11 @@ def _import(name: str) -> ModuleType | str:
         module = importlib.import_module(name)
     except (Exception, SystemExit):  # reported later, if the function is ever called
         return name
-    return name if installed(vars(module)) else module
+    return name if is_installed_module(vars(module)) else module
 
 
 @contextmanager
-def beside(folder: str, own: dict[str, ModuleType]) -> Iterator[None]:
+def import_from_folder(folder: str, own: dict[str, ModuleType]) -> Iterator[None]:
     """Resolve imports as a script in `folder` would, then restore `sys.modules`.
 
     Args:
@@ -173,7 +173,7 @@ def beside(folder: str, own: dict[str, ModuleType]) -> Iterator[None]:
             if _is_inside(sys.modules[name], path):
                 own[name] = sys.modules[name]
                 vars(own[name]).update(
-                    {BESIDE: own, HASH: digest(getattr(own[name], "__file__", None))}
+                    {SIBLINGS: own, HASH: digest(getattr(own[name], "__file__", None))}
                 )
         for name in own:
             sys.modules.pop(name, None)
@@ -183,21 +183,21 @@ def beside(folder: str, own: dict[str, ModuleType]) -> Iterator[None]:
 def _shadows(name: str, module: ModuleType, folder: Path) -> bool:
     """Return whether a loaded user module would shadow a module in `folder`."""
     top = name.partition(".")[0]
-    if top == "__main__" or not isinstance(module, ModuleType) or installed(vars(module)):
+    if top == "__main__" or not isinstance(module, ModuleType) or is_installed_module(vars(module)):
         return False
     exists = (folder / f"{top}.py").is_file() or (folder / top).is_dir()
     return exists and not _is_inside(module, folder)
 
 
 def _is_inside(module: Any, folder: Path) -> bool:
-    if not isinstance(module, ModuleType) or installed(vars(module)):
+    if not isinstance(module, ModuleType) or is_installed_module(vars(module)):
         return False
     file = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)
     return file is not None and folder in Path(str(file)).parents
 
 
 @contextmanager
-def present(modules: Mapping[str, ModuleType]) -> Iterator[None]:
+def register_modules(modules: Mapping[str, ModuleType]) -> Iterator[None]:
     """Temporarily register modules in `sys.modules`, so that imports in functions find them."""
     before = {name: sys.modules.get(name) for name in modules}
     sys.modules.update(modules)

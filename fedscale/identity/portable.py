@@ -13,7 +13,7 @@ from fedscale.identity.fingerprint import Identity, identify
 from fedscale.part import Part
 
 
-class Carried(BaseModel):
+class PortableModel(BaseModel):
     """A frozen pydantic model that fingerprints its custom components when it is created."""
 
     _identities: dict[str, Identity] = PrivateAttr(default_factory=dict)
@@ -38,4 +38,4 @@ class Carried(BaseModel):
             return super().__reduce_ex__(protocol)
         from fedscale.identity import serialization
 
-        return serialization.packed(self, self.ticket, [*self._identities.values()])
+        return serialization.reduce_by_value(self, self.ticket, [*self._identities.values()])

@@ -26,7 +26,7 @@ _instances: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary(
 """Objects that this process has sent or received, by their unique ID."""
 
 
-def packed(value: Any, ticket: str, identities: Sequence[Identity]) -> tuple[Any, ...]:
+def reduce_by_value(value: Any, ticket: str, identities: Sequence[Identity]) -> tuple[Any, ...]:
     """Return the `__reduce__` tuple of an object that contains custom components.
 
     Args:
@@ -37,10 +37,10 @@ def packed(value: Any, ticket: str, identities: Sequence[Identity]) -> tuple[Any
     _instances[ticket] = value
     late = {name: module for each in identities for name, module in each.late.items()}
     content = _dumps((late, type(value), value.__getstate__()), identities)
-    return opened, (ticket, PROCESS, list(map(os.path.abspath, sys.path)), content)
+    return restore_by_value, (ticket, PROCESS, list(map(os.path.abspath, sys.path)), content)
 
 
-def opened(ticket: str, process: str, folders: Sequence[str], content: bytes) -> Any:
+def restore_by_value(ticket: str, process: str, folders: Sequence[str], content: bytes) -> Any:
     """Deserialize an object, or return the instance that this process already has."""
     if ticket in _instances:
         return _instances[ticket]
@@ -55,7 +55,7 @@ def opened(ticket: str, process: str, folders: Sequence[str], content: bytes) ->
     return value
 
 
-def check(parts: Sequence[Part], far: bool) -> None:
+def check_serializable(parts: Sequence[Part], far: bool) -> None:
     """Check that custom components can be serialized for workers.
 
     Args:
@@ -92,7 +92,7 @@ def _dumps(value: Any, identities: Sequence[Identity]) -> bytes:
             read[name] = read.get(name, set()) | attributes
         for name in each.homes:
             module = sys.modules.get(name)
-            if module and name != "__main__" and not modules.installed(vars(module)):
+            if module and name != "__main__" and not modules.is_installed_module(vars(module)):
                 cloudpickle.register_pickle_by_value(module)
     stream = io.BytesIO()
     _pickler_class()(stream, read).dump(value)
@@ -111,8 +111,10 @@ def _pickler_class() -> Any:
             self.read = read
 
         def reducer_override(self, value: Any) -> Any:
-            is_users = isinstance(value, ModuleType) and not modules.installed(vars(value))
-            if not is_users or modules.compiled(value):
+            is_users = isinstance(value, ModuleType) and not modules.is_installed_module(
+                vars(value)
+            )
+            if not is_users or modules.compiled_module_hash(value):
                 return super().reducer_override(value)
             names = self.read.get(value.__name__, {"*"})
             names = set(vars(value)) if "*" in names else names

@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
     from types import ModuleType
 
-HOME = str(sys.modules["os"].__file__).rpartition("/")[0]
+STDLIB_DIRECTORY = str(sys.modules["os"].__file__).rpartition("/")[0]
 """Directory of the standard library."""
 PACKAGES = ("/site-packages/", "/dist-packages/", f"{__file__.rpartition('/identity/')[0]}/")
 
 
-class Own:
+class StandardLibraryFinder:
     """Import hook that resolves libraries' standard-library imports past shadowing files."""
 
     @staticmethod
@@ -35,11 +35,11 @@ class Own:
             default_spec is None
             or not default_spec.origin
             or is_library(default_spec.origin)
-            or not asked_by_library()
+            or not is_library_import()
         ):
             return None
         standard_spec = PathFinder.find_spec(
-            name, [directory for directory in sys.path if directory.startswith(HOME)]
+            name, [directory for directory in sys.path if directory.startswith(STDLIB_DIRECTORY)]
         )
         if standard_spec is None:
             return None
@@ -53,10 +53,12 @@ class Own:
 
 def is_library(file: str) -> bool:
     """Whether a file belongs to Python or to an installed package."""
-    return file.startswith((HOME, "<frozen")) or any(directory in file for directory in PACKAGES)
+    return file.startswith((STDLIB_DIRECTORY, "<frozen")) or any(
+        directory in file for directory in PACKAGES
+    )
 
 
-def asked_by_library() -> bool:
+def is_library_import() -> bool:
     """Return whether the current import statement is in library code."""
     frame = sys._getframe(2)
     while frame.f_back and "importlib" in frame.f_code.co_filename:
@@ -64,5 +66,5 @@ def asked_by_library() -> bool:
     return is_library(frame.f_code.co_filename)
 
 
-if Own not in sys.meta_path:
-    sys.meta_path.insert(0, Own)
+if StandardLibraryFinder not in sys.meta_path:
+    sys.meta_path.insert(0, StandardLibraryFinder)

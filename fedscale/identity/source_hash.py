@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from fedscale.identity import modules
-from fedscale.identity.fingerprint import FORMER_LENGTH, identify
+from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH, identify
 from fedscale.part import Part
 from fedscale.records.keys import LATER
 
@@ -123,16 +123,16 @@ def _is_script(item: Any) -> bool:
 
 
 def _is_library(module: str) -> bool:
-    return module in sys.modules and modules.installed(vars(sys.modules[module]))
+    return module in sys.modules and modules.is_installed_module(vars(sys.modules[module]))
 
 
 def _hash_lines(lines: Iterable[str]) -> str:
-    return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:FORMER_LENGTH]
+    return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:SOURCE_HASH_LENGTH]
 
 
 def _combine(digests: Iterable[str]) -> str:
     ordered = sorted(digests)
-    return ordered[0][:FORMER_LENGTH] if len(ordered) == 1 else _hash_lines(["".join(ordered)])
+    return ordered[0][:SOURCE_HASH_LENGTH] if len(ordered) == 1 else _hash_lines(["".join(ordered)])
 
 
 def _fields(cls: Any) -> list[tuple[str, str]]:

@@ -10,14 +10,14 @@ import sys
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-from fedscale.identity.values import Shown
+from fedscale.identity.values import Description
 
 if TYPE_CHECKING:
     import torch
     from torch import nn
 
 
-def shown(value: Any) -> Shown | None:
+def describe_tensor_like(value: Any) -> Description | None:
     """Describe a PyTorch or pandas object, or return None for any other value."""
     kind = type(value)
     if kind.__module__ == "builtins" or "torch" not in sys.modules:
@@ -29,27 +29,27 @@ def shown(value: Any) -> Shown | None:
     if isinstance(value, torch.nn.Module):
         return _of_module(value)
     if isinstance(value, torch.Generator):
-        return Shown("random numbers", [("", value.get_state())])
+        return Description("random numbers", [("", value.get_state())])
     return _of_table(value)
 
 
-def _of_tensor(value: torch.Tensor) -> Shown:
+def _of_tensor(value: torch.Tensor) -> Description:
     """Describe a tensor by dtype, shape, values and `requires_grad`, ignoring its device."""
     import torch
 
     label = f"tensor {type(value).__name__} {value.dtype} {value.requires_grad}"
     if torch.nn.parameter.is_lazy(value):
-        return Shown(f"{label} without a size")
+        return Description(f"{label} without a size")
     label += f" {tuple(value.shape)}"
     if value.is_meta:
-        return Shown(f"{label} without values")
+        return Description(f"{label} without values")
     value = value.detach().cpu()
     if value.layout is not torch.strided:
         value = value.to_dense()
     if value.is_quantized:
         label, value = f"{label} {value.qscheme()} {value}", value.int_repr()
     flat = value.resolve_conj().resolve_neg().contiguous().reshape(-1)
-    return Shown(f"{label} {hashlib.sha256(flat.view(torch.uint8).numpy().data).hexdigest()}")
+    return Description(f"{label} {hashlib.sha256(flat.view(torch.uint8).numpy().data).hexdigest()}")
 
 
 @lru_cache(maxsize=1)
@@ -60,14 +60,16 @@ def _base_attributes() -> dict[str, Any]:
     return vars(torch.nn.Module())
 
 
-def _of_module(value: nn.Module) -> Shown:
+def _of_module(value: nn.Module) -> Description:
     """Describe a module by its class, attributes, tensors, hooks and training mode."""
     import torch
 
     if isinstance(value, torch.jit.ScriptModule):
-        return Shown(f"script {value.training}", [("", value.code), ("", dict(value.state_dict()))])
+        return Description(
+            f"script {value.training}", [("", value.code), ("", dict(value.state_dict()))]
+        )
     if isinstance(inside := vars(value).get("_modules", {}).get("_orig_mod"), torch.nn.Module):
-        return Shown("compiled", [("", inside)])
+        return Description("compiled", [("", inside)])
     parts: list[tuple[str, Any]] = [("its class", type(value))]
     for name, each in sorted(vars(value).items()):
         if name in _base_attributes() and name != "training":
@@ -76,20 +78,22 @@ def _of_module(value: nn.Module) -> Shown:
             if "hook" in name and isinstance(each, dict):
                 each = list(each.values())  # hook keys come from a global counter
         parts += [("", name), (f".{name}", each)]
-    return Shown("network", parts)
+    return Description("network", parts)
 
 
-def _of_table(value: Any) -> Shown | None:
+def _of_table(value: Any) -> Description | None:
     pandas = sys.modules.get("pandas")
     if pandas is None:
         return None
     if isinstance(value, pandas.DataFrame):
         columns = [(str(n), value.iloc[:, i].array) for i, n in enumerate(value.columns)]
-        return Shown("table", [("its index", value.index), ("", value.columns), *columns])
+        return Description("table", [("its index", value.index), ("", value.columns), *columns])
     if isinstance(value, pandas.Series):
-        return Shown("column", [("", value.name), ("its index", value.index), ("", value.array)])
+        return Description(
+            "column", [("", value.name), ("its index", value.index), ("", value.array)]
+        )
     if isinstance(value, pandas.Index | pandas.api.extensions.ExtensionArray):
         kind, name = str(value.dtype), getattr(value, "name", None)
         categories = list(value.categories) if kind == "category" else []
-        return Shown(f"values {kind}", [("", name), ("", value.to_numpy()), ("", categories)])
+        return Description(f"values {kind}", [("", name), ("", value.to_numpy()), ("", categories)])
     return None

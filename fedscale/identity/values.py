@@ -25,9 +25,18 @@ import pydantic
 
 from fedscale.compat.locations import stable_name
 from fedscale.compat.members import is_neutral_addition
-from fedscale.identity.modules import installed
+from fedscale.identity.modules import is_installed_module
 
-QUIET = ("tqdm", "rich", "logging", "wandb", "mlflow", "tensorboard", "tensorboardX", "weakref")
+STATELESS_PACKAGES = (
+    "tqdm",
+    "rich",
+    "logging",
+    "wandb",
+    "mlflow",
+    "tensorboard",
+    "tensorboardX",
+    "weakref",
+)
 """Packages for logging, progress and caching, whose objects' state does not affect results."""
 _LOCKS = (
     type(threading.Lock()), type(threading.RLock()), threading.Condition, threading.Event,
@@ -40,11 +49,11 @@ _DESCRIPTORS = (
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,}")
 
 
-class Unnameable(Exception):
+class UnhashableValueError(Exception):
     """Raised for a value that cannot be hashed reproducibly, such as an open file."""
 
 
-class Shown(NamedTuple):
+class Description(NamedTuple):
     """The description of a value that is hashed.
 
     Attributes:
@@ -62,7 +71,7 @@ class Name(str):
     """A reference that is hashed by name only, such as a builtin or an installed module."""
 
 
-def plain(value: Any, folder: str) -> bytes | None:
+def encode_scalar(value: Any, folder: str) -> bytes | None:
     """Encode a scalar or string as bytes, or return None for any other value.
 
     Args:
@@ -75,7 +84,7 @@ def plain(value: Any, folder: str) -> bytes | None:
     kind = type(value)
     if kind is str:
         if " at 0x" in value and _ADDRESS.search(value):
-            raise Unnameable("a string that contains a memory address")
+            raise UnhashableValueError("a string that contains a memory address")
         return b"s" + _relative_to(value, folder).encode("utf-8", "surrogatepass")
     if kind in (int, float, bool, complex, type(None), type(Ellipsis), type(NotImplemented)):
         return f"{kind.__name__[0]}{value!r}".encode()
@@ -91,7 +100,7 @@ def _relative_to(text: str, folder: str) -> str:
     return f"\0{text[len(folder) :]}" if inside else text
 
 
-def shown(value: Any) -> Shown:
+def describe_value(value: Any) -> Description:
     """Describe a value that is not a scalar, module, function or class.
 
     Raises:
@@ -101,107 +110,113 @@ def shown(value: Any) -> Shown:
     for kinds, show in _DESCRIBERS:
         if isinstance(value, kinds):
             return show(value)
-    if kind.__module__.partition(".")[0] in QUIET or isinstance(value, _LOCKS):
-        return Shown(f"silent {kind.__qualname__}")
+    if kind.__module__.partition(".")[0] in STATELESS_PACKAGES or isinstance(value, _LOCKS):
+        return Description(f"silent {kind.__qualname__}")
     if global_name := _global_name(value):
-        return Shown(f"installed {global_name}")
+        return Description(f"installed {global_name}")
     return _pickled(value)
 
 
-def _of_set(value: Iterable[Any]) -> Shown:
-    return Shown(type(value).__name__, [("an element", each) for each in value], ordered=False)
+def _of_set(value: Iterable[Any]) -> Description:
+    return Description(
+        type(value).__name__, [("an element", each) for each in value], ordered=False
+    )
 
 
-def _of_list(value: Sequence[Any]) -> Shown:
+def _of_list(value: Sequence[Any]) -> Description:
     if type(value) not in (list, tuple):
         return _pickled(value)
-    return Shown(type(value).__name__, [("", each) for each in value])
+    return Description(type(value).__name__, [("", each) for each in value])
 
 
-def _of_dict(value: Mapping[Any, Any]) -> Shown:
+def _of_dict(value: Mapping[Any, Any]) -> Description:
     if type(value) not in (dict, types.MappingProxyType):
         return _pickled(value)
     both = (pair for k, v in value.items() for pair in (("a key", k), (f"[{_short(k)}]", v)))
-    return Shown("dict", list(both))
+    return Description("dict", list(both))
 
 
 def _short(key: Any) -> str:
     return repr(key)[:40] if isinstance(key, str | int) else type(key).__name__
 
 
-def _of_path(value: PurePath) -> Shown:
-    return Shown("path", [("", str(value))])
+def _of_path(value: PurePath) -> Description:
+    return Description("path", [("", str(value))])
 
 
-def _of_method(value: types.MethodType) -> Shown:
-    return Shown("method", [(value.__func__.__name__, value.__func__), ("self", value.__self__)])
+def _of_method(value: types.MethodType) -> Description:
+    return Description(
+        "method", [(value.__func__.__name__, value.__func__), ("self", value.__self__)]
+    )
 
 
-def _of_builtin(value: types.BuiltinFunctionType) -> Shown:
+def _of_builtin(value: types.BuiltinFunctionType) -> Description:
     owner = value.__self__
     if owner is None or isinstance(owner, types.ModuleType):
-        return Shown(f"installed {value.__module__}.{value.__qualname__}")
-    if isinstance(owner, type) and installed({"__name__": owner.__module__}):
-        return Shown(f"installed {owner.__module__}.{value.__qualname__}")
-    return Shown(f"builtin {value.__name__}", [("self", owner)])
+        return Description(f"installed {value.__module__}.{value.__qualname__}")
+    if isinstance(owner, type) and is_installed_module({"__name__": owner.__module__}):
+        return Description(f"installed {owner.__module__}.{value.__qualname__}")
+    return Description(f"builtin {value.__name__}", [("self", owner)])
 
 
-def _of_property(value: property) -> Shown:
-    return Shown("property", [("get", value.fget), ("set", value.fset), ("del", value.fdel)])
+def _of_property(value: property) -> Description:
+    return Description("property", [("get", value.fget), ("set", value.fset), ("del", value.fdel)])
 
 
-def _of_field(value: dataclasses.Field[Any]) -> Shown:
-    return Shown("field", [("", value.default), ("", value.default_factory)])
+def _of_field(value: dataclasses.Field[Any]) -> Description:
+    return Description("field", [("", value.default), ("", value.default_factory)])
 
 
-def _of_model(value: pydantic.BaseModel) -> Shown:
+def _of_model(value: pydantic.BaseModel) -> Description:
     names = [name for name in type(value).model_fields if not is_neutral_addition(value, name)]
     fields = [(f".{name}", vars(value)[name]) for name in sorted(names)]
-    if not installed({"__name__": type(value).__module__}):  # skip fedscale's private state
+    if not is_installed_module(
+        {"__name__": type(value).__module__}
+    ):  # skip fedscale's private state
         fields += [("", value.__pydantic_private__), ("", value.__pydantic_extra__)]
-    return Shown("model", [("its class", type(value)), *fields])
+    return Description("model", [("its class", type(value)), *fields])
 
 
-def _of_wrapper(value: Any) -> Shown:
+def _of_wrapper(value: Any) -> Description:
     inside = value.func if isinstance(value, functools.cached_property) else value.__wrapped__
-    return Shown(type(value).__name__, [("", inside)])
+    return Description(type(value).__name__, [("", inside)])
 
 
-def _of_array(value: np.ndarray) -> Shown:
+def _of_array(value: np.ndarray) -> Description:
     words = f"array {value.dtype.str} {value.shape}"
     if value.dtype.names:
-        return Shown(words, [(name, value[name]) for name in value.dtype.names])
+        return Description(words, [(name, value[name]) for name in value.dtype.names])
     if value.dtype.hasobject:
-        return Shown(words, [("an element", each) for each in value.ravel().tolist()])
+        return Description(words, [("an element", each) for each in value.ravel().tolist()])
     if type(value) not in (np.ndarray, np.memmap):
         return _pickled(value)
-    return Shown(f"{words} {_hashed(value)}")
+    return Description(f"{words} {_hashed(value)}")
 
 
 def _hashed(value: np.ndarray) -> str:
     return hashlib.sha256(np.ascontiguousarray(value).reshape(-1).view(np.uint8).data).hexdigest()
 
 
-def _of_number(value: np.generic) -> Shown:
-    return Shown("number", [("", np.asarray(value))])
+def _of_number(value: np.generic) -> Description:
+    return Description("number", [("", np.asarray(value))])
 
 
-def _pickled(value: Any) -> Shown:
+def _pickled(value: Any) -> Description:
     """Describe an object through one level of the pickle protocol."""
     kind = type(value)
     try:
         reduce = copyreg.dispatch_table.get(kind)
         reduced = reduce(value) if reduce else value.__reduce_ex__(4)
     except Exception:  # unpicklable classes raise many exception types
-        raise Unnameable(f"an instance of {kind.__qualname__}") from None
+        raise UnhashableValueError(f"an instance of {kind.__qualname__}") from None
     if isinstance(reduced, str):
-        return Shown(f"installed {stable_name(kind.__module__, reduced)}")
+        return Description(f"installed {stable_name(kind.__module__, reduced)}")
     make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
     parts = [("its class", make), ("its arguments", arguments), *_attributes(state)]
     parts += [("an element", each) for each in items or ()]
     for key, each in pairs or ():
         parts += [("a key", key), (f"[{_short(key)}]", each)]
-    return Shown("object", parts)
+    return Description("object", parts)
 
 
 def _attributes(state: Any) -> Iterator[tuple[str, Any]]:
@@ -221,7 +236,7 @@ def _global_name(value: Any) -> str:
     if any(value is getattr(sys, name) for name in _STREAMS):
         return "sys.stdout"
     top = type(value).__module__.partition(".")[0]
-    if top == "builtins" or not installed(_namespace(top)):
+    if top == "builtins" or not is_installed_module(_namespace(top)):
         return ""
     module, _, name = _objects(top, len(sys.modules)).get(id(value), "").rpartition(":")
     return stable_name(module, name) if name and _namespace(module).get(name) is value else ""
@@ -245,7 +260,7 @@ def _objects(top: str, loaded: int) -> dict[int, str]:
     return names_by_id
 
 
-_DESCRIBERS: tuple[tuple[Any, Callable[[Any], Shown]], ...] = (
+_DESCRIBERS: tuple[tuple[Any, Callable[[Any], Description]], ...] = (
     (set | frozenset, _of_set),
     (list | tuple, _of_list),
     (dict | types.MappingProxyType, _of_dict),
@@ -259,6 +274,6 @@ _DESCRIBERS: tuple[tuple[Any, Callable[[Any], Shown]], ...] = (
     (functools._lru_cache_wrapper, _of_wrapper),
     (np.ndarray, _of_array),
     (np.generic, _of_number),
-    (_DESCRIPTORS, lambda each: Shown(f"installed {each.__qualname__}")),
-    (weakref.ref, lambda each: Shown("weak", [("", each())])),
+    (_DESCRIPTORS, lambda each: Description(f"installed {each.__qualname__}")),
+    (weakref.ref, lambda each: Description("weak", [("", each())])),
 )

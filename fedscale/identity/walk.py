@@ -23,10 +23,10 @@ from typing import Any
 from fedscale.compat.locations import stable_module, stable_name
 from fedscale.compat.members import CustomField
 from fedscale.identity import code, modules, tensors, values
-from fedscale.identity.code import Read
-from fedscale.identity.values import Name, Shown, Unnameable
+from fedscale.identity.code import Reference
+from fedscale.identity.values import Description, Name, UnhashableValueError
 
-Place = tuple[int, str]
+Variable = tuple[int, str]
 """A variable, identified by the `id` of its owner and its name."""
 
 _NAMESPACES = types.ModuleType | Namespace | types.SimpleNamespace
@@ -44,7 +44,7 @@ PROCESS = uuid.uuid4().hex
 """A unique ID of the current process."""
 _unhashable: dict[int, Any] = {}
 """Unhashable values, kept alive so that their `id` is never reused."""
-left: dict[Place, dict[bytes, bytes]] = {}
+hashes_before_runs: dict[Variable, dict[bytes, bytes]] = {}
 """For each variable that a run modified: its hash after the run → its hash before."""
 
 
@@ -60,7 +60,7 @@ class Node:
     words: bytes = b""
     parts: list[int | bytes] = field(default_factory=list)
     """The children, as node indices or encoded scalars."""
-    places: list[Place | None] = field(default_factory=list)
+    places: list[Variable | None] = field(default_factory=list)
     ordered: bool = True
 
 
@@ -81,7 +81,7 @@ class Walk:
     """The modules that define the reachable user functions and classes."""
     compiled: set[str] = field(default_factory=set)
     """The user's compiled extension modules."""
-    seen: dict[Place, bytes] = field(default_factory=dict)
+    seen: dict[Variable, bytes] = field(default_factory=dict)
     """The hash of each variable's value."""
     _numbers: dict[int, int] = field(default_factory=dict)
 
@@ -91,10 +91,10 @@ class Walk:
         for node in self.nodes:  # the list grows during the loop
             try:
                 shown = self._shown(node)
-            except Unnameable as error:
+            except UnhashableValueError as error:
                 self.strange.setdefault(node.reader, str(error))
                 _unhashable[id(node.value)] = node.value
-                shown = Shown(f"only here {PROCESS} {id(node.value)}")
+                shown = Description(f"only here {PROCESS} {id(node.value)}")
             node.words, node.ordered = shown.words.encode("utf-8", "surrogatepass"), shown.ordered
             self._reach(node, shown.parts)
         return _hash(self.nodes, self.seen)
@@ -112,8 +112,8 @@ class Walk:
             if type(each) is _Global:
                 each, place = each.value, (each.owner, name)
             try:
-                encoded = values.plain(each, folder)
-            except Unnameable as error:
+                encoded = values.encode_scalar(each, folder)
+            except UnhashableValueError as error:
                 self.strange.setdefault(
                     f"{name} of {referrer}" if is_code else referrer, str(error)
                 )
@@ -131,40 +131,44 @@ class Walk:
             self.nodes.append(Node(value, folder, reader))  # keeps the value and its id alive
         return self._numbers[id(value)]
 
-    def _shown(self, node: Node) -> Shown:
+    def _shown(self, node: Node) -> Description:
         value = node.value
         if isinstance(value, types.FunctionType):
             return self._function(value)
-        if place := modules.compiled(value):
+        if place := modules.compiled_module_hash(value):
             self.compiled.add(place[0])
             name = getattr(value, "__qualname__", "")
-            return Shown(f"compiled {name} {place[1]}", [("", getattr(value, "__self__", None))])
+            return Description(
+                f"compiled {name} {place[1]}", [("", getattr(value, "__self__", None))]
+            )
         if isinstance(value, type):
             return self._class(value)
         if isinstance(value, types.ModuleType):
             return self._module(value)
-        return tensors.shown(value) or values.shown(value)
+        return tensors.describe_tensor_like(value) or values.describe_value(value)
 
-    def _module(self, module: types.ModuleType) -> Shown:
-        if modules.installed(vars(module)):
-            return Shown(f"installed {stable_module(module.__name__)}")
+    def _module(self, module: types.ModuleType) -> Description:
+        if modules.is_installed_module(vars(module)):
+            return Description(f"installed {stable_module(module.__name__)}")
         self._use(module, "*")
         names = sorted(name for name in vars(module) if not name.startswith("__"))
         parts = [(name, _Global(id(vars(module)), vars(module)[name])) for name in names]
-        return Shown(f"module {names}", parts)
+        return Description(f"module {names}", parts)
 
     def _use(self, module: types.ModuleType, name: str) -> None:
         self.used[module.__name__] = module
         self.read.setdefault(module.__name__, set()).add(name)
 
-    def _function(self, function: types.FunctionType) -> Shown:
+    def _function(self, function: types.FunctionType) -> Description:
         namespace = function.__globals__
-        is_installed = modules.installed(namespace)
+        is_installed = modules.is_installed_module(namespace)
         if _is_installed(function):
-            return Shown(f"installed {stable_name(function.__module__, function.__qualname__)}")
+            return Description(
+                f"installed {stable_name(function.__module__, function.__qualname__)}"
+            )
         if hasattr(function, "registry") and namespace.get("__name__") == "functools":
-            return Shown("by type", [("", dict(function.registry))])
-        body = code.read(function.__code__)
+            return Description("by type", [("", dict(function.registry))])
+        body = code.normalize_bytecode(function.__code__)
         parts = [("a constant", each) for each in body.constants]
         parts += [("a default", each) for each in function.__defaults__ or ()]
         parts += sorted((function.__kwdefaults__ or {}).items())
@@ -174,9 +178,9 @@ class Walk:
         if not is_installed:
             self.homes.add(str(namespace.get("__name__")))
             parts += [self._read(each, namespace) for each in body.reads]
-        return Shown(f"function {[name for name, _ in parts]} {body.text}", parts)
+        return Description(f"function {[name for name, _ in parts]} {body.text}", parts)
 
-    def _read(self, read: Read, namespace: Mapping[str, Any]) -> tuple[str, Any]:
+    def _read(self, read: Reference, namespace: Mapping[str, Any]) -> tuple[str, Any]:
         """Resolve a function's reference to a global or an import, as (name, value)."""
         value, owner = self._start(read, namespace), id(namespace)
         name = read.name
@@ -184,14 +188,14 @@ class Walk:
             if not isinstance(value, _NAMESPACES):
                 break
             if isinstance(value, types.ModuleType):
-                if modules.installed(vars(value)):
+                if modules.is_installed_module(vars(value)):
                     break
                 self._use(value, attribute)
             owner, name = id(value), attribute
             value = getattr(value, attribute, Name("nothing"))
         return name, _Global(owner, value)
 
-    def _start(self, read: Read, namespace: Mapping[str, Any]) -> Any:
+    def _start(self, read: Reference, namespace: Mapping[str, Any]) -> Any:
         if read.level < 0:
             if read.name.startswith("__") and read.name.endswith("__"):
                 return Name(read.name)  # __name__ and __file__ must not affect the hash
@@ -199,26 +203,26 @@ class Walk:
                 return namespace[read.name]
             is_builtin = hasattr(builtins, read.name)
             return Name(f"builtins.{read.name}" if is_builtin else "nothing")
-        module = modules.imported(read.name, read.level, namespace)
+        module = modules.resolve_import(read.name, read.level, namespace)
         if isinstance(module, str):
             return Name(module)
         packages = module.__name__.split(".")
         for count in range(1, len(packages) + 1):
             name = ".".join(packages[:count])
-            siblings = namespace.get(modules.BESIDE) or {}
+            siblings = namespace.get(modules.SIBLINGS) or {}
             self.late[name] = siblings.get(name) or sys.modules.get(name) or module
             if count < len(packages):
                 self._use(self.late[name], packages[count])
         self._use(module, "__name__")
         return self.late[packages[0]] if read.top else module
 
-    def _class(self, kind: type) -> Shown:
+    def _class(self, kind: type) -> Description:
         if _is_installed(kind):
-            return Shown(f"installed {stable_name(kind.__module__, kind.__qualname__)}")
+            return Description(f"installed {stable_name(kind.__module__, kind.__qualname__)}")
         self.homes.add(kind.__module__)
         parts: list[tuple[str, Any]] = [("a base", each) for each in kind.__bases__]
         if "__made__" in vars(kind):  # a class generated from a user's function or object
-            return Shown("made", [*parts, ("", vars(kind)["source"])])
+            return Description("made", [*parts, ("", vars(kind)["source"])])
         parts += [("its metaclass", type(kind)), *_fields(kind)]
         by_pydantic = _UNHASHED | (
             _PYDANTIC_GENERATED if "__pydantic_fields__" in vars(kind) else set()
@@ -231,7 +235,7 @@ class Walk:
             and not isinstance(value, CustomField)
         }
         parts += sorted(members.items())
-        return Shown(f"class {kind.__name__} {sorted(members)}", parts)
+        return Description(f"class {kind.__name__} {sorted(members)}", parts)
 
 
 @dataclass(frozen=True)
@@ -255,7 +259,7 @@ def _is_installed(item: Any) -> bool:
     The identity check matters because a library's wrapper takes the name of the function it wraps.
     """
     module: Any = sys.modules.get(item.__module__)
-    if module is None or not modules.installed(vars(module)):
+    if module is None or not modules.is_installed_module(vars(module)):
         return False
     names = item.__qualname__.split(".")
     return functools.reduce(lambda owner, name: getattr(owner, name, None), names, module) is item
@@ -275,7 +279,7 @@ def _fields(kind: Any) -> Iterator[tuple[str, Any]]:
             yield name, group[name].info
 
 
-def _hash(nodes: list[Node], seen: dict[Place, bytes]) -> str:
+def _hash(nodes: list[Node], seen: dict[Variable, bytes]) -> str:
     """Return the hash of the first node and everything it refers to.
 
     Nodes that reach no cycle are hashed bottom-up. The rest are rehashed from their children until
@@ -309,13 +313,13 @@ def _hash(nodes: list[Node], seen: dict[Place, bytes]) -> str:
         before, distinct = after, now
 
 
-def _hash_node(node: Node, hashes: Mapping[int, bytes], seen: dict[Place, bytes]) -> bytes:
+def _hash_node(node: Node, hashes: Mapping[int, bytes], seen: dict[Variable, bytes]) -> bytes:
     parts = []
     for part, place in zip(node.parts, node.places, strict=True):
         each = part if isinstance(part, bytes) else hashes[part]
         if place:
             seen[place] = each
-            each = left.get(place, {}).get(each, each)
+            each = hashes_before_runs.get(place, {}).get(each, each)
         parts.append(each)
     if not node.ordered:
         parts.sort()

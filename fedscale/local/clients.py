@@ -13,10 +13,10 @@ from torch import Tensor
 from fedscale import part as protocols
 from fedscale import seeds
 from fedscale.local import cohort, personal
-from fedscale.local.custom_loss import Loss, OwnLoss
-from fedscale.local.ondemand import PART, OnDemand
-from fedscale.models.side_effects import Watch
-from fedscale.part import Part, RunSettings, Step, writes
+from fedscale.local.custom_loss import CustomLoss, Loss
+from fedscale.local.ondemand import ON_DEMAND_BATCH, OnDemand
+from fedscale.models.side_effects import StateWatcher
+from fedscale.part import Part, RunSettings, Step, overrides_hook
 from fedscale.payload import BUFFERS, KEPT, ROWS, Facts, Payload, mean_merge
 
 MOMENTS = f"{KEPT}moments"
@@ -51,7 +51,7 @@ class Clients(protocols.Clients):
     fits: list[cohort.Fit] = field(default_factory=list)
     busy: int = -1
     trains: bool = False
-    noticed: Watch = field(default_factory=Watch)
+    noticed: StateWatcher = field(default_factory=StateWatcher)
     chunked: bool = False
     buffers: Payload = field(default_factory=Payload)
 
@@ -88,7 +88,7 @@ class Clients(protocols.Clients):
     def fit(
         self,
         start: Payload | None = None,
-        correct: cohort.Correct | None = None,
+        correct: cohort.GradientCorrection | None = None,
         fixed: Mapping[str, Tensor] | None = None,
         loss: Loss | None = None,
         models: Mapping[str, Payload] | None = None,
@@ -133,7 +133,7 @@ class Clients(protocols.Clients):
     @property
     def personalizes(self) -> bool:
         """Whether the local update evaluates a personal model in place of the shared one."""
-        return writes(self.run.local, "deploy")
+        return overrides_hook(self.run.local, "deploy")
 
     def _carried_moments(self, start: Payload) -> Payload | None:
         """Return the stored optimizer state, initializing it for clients that never trained."""
@@ -149,7 +149,7 @@ class Clients(protocols.Clients):
 
     def _custom_loss(
         self, loss: Loss | None, models: Mapping[str, Payload], untrained: Mapping[str, Tensor]
-    ) -> OwnLoss | None:
+    ) -> CustomLoss | None:
         if loss is None:
             if models:
                 names = ", ".join(models)
@@ -161,7 +161,7 @@ class Clients(protocols.Clients):
                     raise ValueError(
                         f"fit(): {name} of the model {model} must have its shape in me.trained"
                     )
-        return OwnLoss(
+        return CustomLoss(
             loss, {name: self.trained | untrained | params for name, params in models.items()}
         )
 
@@ -170,7 +170,7 @@ class Clients(protocols.Clients):
         index = torch.from_numpy(self.data.rows[place])
         inputs, labels = self.data.inputs, self.data.labels
         payload = Payload({k: v.to(self.model.device) for k, v in self.payload.items()})
-        batch_size = PART if isinstance(inputs, OnDemand) else max(1, len(index))
+        batch_size = ON_DEMAND_BATCH if isinstance(inputs, OnDemand) else max(1, len(index))
         for rows in index.split(batch_size):
             targets = labels[rows.to(labels.device)]
             batches = self.model.features(payload, inputs[rows.to(inputs.device)], place)
@@ -200,7 +200,7 @@ class Clients(protocols.Clients):
         totals = torch.zeros(len(self.ids), dtype=torch.float64)
         for place, index in enumerate(map(torch.from_numpy, self.data.rows)):
             model = models.at(slice(place, place + 1))
-            for rows in index.split(PART) if len(index) else ():
+            for rows in index.split(ON_DEMAND_BATCH) if len(index) else ():
                 x, y = inputs[rows.to(inputs.device)], labels[rows.to(labels.device)]
                 logits = self.model.outputs(model, x.to(y.device)[None]).logits[0]
                 totals[place] += float(self.run.task.total(logits, y))
@@ -216,7 +216,9 @@ class Clients(protocols.Clients):
 
     def rng(self, client: int) -> np.random.Generator:
         """Return a new generator seeded by the run's seed, the component, round and client."""
-        return seeds.own_stream(self.run.seed, type(self.part).__name__, self.step.round, client)
+        return seeds.component_stream(
+            self.run.seed, type(self.part).__name__, self.step.round, client
+        )
 
     def note(self, column: str, values: Tensor | np.ndarray) -> None:
         """Log one value per client for a result column."""

@@ -20,11 +20,11 @@ from fedscale import seeds
 from fedscale.local import custom_loss
 from fedscale.local.base import Local
 from fedscale.local.batching import BatchSchedule, client_streams
-from fedscale.local.custom_loss import OwnLoss
+from fedscale.local.custom_loss import CustomLoss
 from fedscale.local.ondemand import OnDemand
 from fedscale.local.optimizers import Optimizer
 from fedscale.models.learner import Learner
-from fedscale.part import Clients, writes
+from fedscale.part import Clients, overrides_hook
 from fedscale.payload import BUFFERS, DRAWS, Payload
 
 
@@ -43,11 +43,11 @@ class CohortData:
     rows: Sequence[np.ndarray]
 
 
-Correct = Callable[..., Mapping[str, Tensor]]
+GradientCorrection = Callable[..., Mapping[str, Tensor]]
 """A gradient correction applied at every step: (grads, params, **aligned) → new gradients."""
 
 
-Ask = Callable[..., tuple[Payload, Tensor]]
+GradientFunction = Callable[..., tuple[Payload, Tensor]]
 """A gradient function: (payload, inputs, labels, counts) → gradients and per-client losses."""
 
 
@@ -121,9 +121,9 @@ def train(
     clients: Sequence[int],
     active: np.ndarray,
     names: Sequence[str] | None = None,
-    correct: Correct | None = None,
+    correct: GradientCorrection | None = None,
     aligned: Mapping[str, Payload | Tensor] | None = None,
-    loss: OwnLoss | None = None,
+    loss: CustomLoss | None = None,
     memory: Payload | None = None,
     me: Clients | None = None,
     chunk: int | None = None,
@@ -156,7 +156,7 @@ def train(
     width = min(local.batch_size, schedule.largest)
     if me is not None and width < local.batch_size:  # Padding must not depend on the cohort.
         width = min(local.batch_size, int(me.facts["samples"].max(initial=width)))
-    grad_fn: Ask = partial(learner.gradients, pad=width, chunk=chunk)
+    grad_fn: GradientFunction = partial(learner.gradients, pad=width, chunk=chunk)
     if loss is not None:
         payload |= loss.beside()
         grad_fn = partial(custom_loss.gradients, learner, loss)
@@ -203,11 +203,17 @@ def _write_back(*pairs: tuple[Payload, Payload]) -> None:
 
 
 def _batch_gradients(
-    grad_fn: Ask, optimizer: Optimizer, state: Payload, params: Payload, batch: tuple[Any, ...]
+    grad_fn: GradientFunction,
+    optimizer: Optimizer,
+    state: Payload,
+    params: Payload,
+    batch: tuple[Any, ...],
 ) -> tuple[Payload, Tensor]:
     """Return one step's gradients and losses, with a second pass if the optimizer perturbs."""
     snapshot = {}
-    if writes(optimizer, "perturb"):  # The second pass reuses the dropout masks and buffers.
+    if overrides_hook(
+        optimizer, "perturb"
+    ):  # The second pass reuses the dropout masks and buffers.
         snapshot = {k: v.clone() for k, v in state.items() if k == DRAWS or k.startswith(BUFFERS)}
     grads, loss = grad_fn(state, *batch)
     grads = Payload({name: grads[name] for name in params})
@@ -217,14 +223,14 @@ def _batch_gradients(
 
 
 def _run_steps(
-    grad_fn: Ask,
+    grad_fn: GradientFunction,
     payload: Payload,
     data: CohortData,
     schedule: BatchSchedule,
     optimizer: Optimizer,
     moments: Payload,
     rates: Mapping[str, float],
-    correct: Correct | None,
+    correct: GradientCorrection | None,
     aligned: Mapping[str, Payload | Tensor],
 ) -> tuple[Payload, Tensor, Tensor, Payload, Payload]:
     """Run all steps on a copy of the payload; return the first five fields of `Fit`."""

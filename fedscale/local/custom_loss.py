@@ -10,7 +10,7 @@ from torch import Tensor
 
 from fedscale.models import passes
 from fedscale.models.learner import Learner
-from fedscale.models.passes import TOGETHER, adjoining
+from fedscale.models.passes import CLIENTS_PER_PASS, group_adjacent_batches
 from fedscale.payload import DRAWS, KEPT, Outputs, Payload
 
 Loss = Callable[..., Tensor]
@@ -21,7 +21,7 @@ MODELS = f"{KEPT}models"
 
 
 @dataclass(frozen=True)
-class OwnLoss:
+class CustomLoss:
     """A custom loss function and the named reference models whose outputs it receives."""
 
     function: Loss
@@ -37,7 +37,7 @@ class OwnLoss:
 
 def gradients(
     learner: Learner,
-    loss: OwnLoss,
+    loss: CustomLoss,
     payload: Payload,
     inputs: Tensor,
     labels: Tensor,
@@ -58,12 +58,12 @@ def gradients(
     other_models = {name: payload.inside(f"{MODELS}.{name}") for name in loss.models}
     grads = Payload({name: torch.zeros_like(value) for name, value in trained.items()})
     losses = torch.zeros(len(counts), device=labels.device)
-    sharing = TOGETHER
+    sharing = CLIENTS_PER_PASS
     if isinstance(learner, Learner):
         sharing = learner.clients_per_pass(len(counts), inputs[: max(counts)])
 
     def forward_passes() -> Iterator[tuple[slice, Payload, Tensor]]:
-        for group, rows, size in adjoining(counts, sharing * max(counts)):
+        for group, rows, size in group_adjacent_batches(counts, sharing * max(counts)):
             x, y = inputs[rows].unflatten(0, (-1, size)), labels[rows]
             params = Payload({k: v[group].detach().requires_grad_() for k, v in trained.items()})
             outputs = learner.outputs(payload.at(group) | params, x, training=True)
@@ -83,7 +83,7 @@ def gradients(
                 )
             yield group, params, sample_losses.view(-1, size).mean(1)
 
-    for group, part_grads, mean in passes.gradients(forward_passes(), labels.device):
+    for group, part_grads, mean in passes.run_backward_passes(forward_passes(), labels.device):
         for name, g in part_grads.items():
             grads[name][group] = g
         losses[group] = mean

@@ -18,12 +18,12 @@ from torch import Tensor
 from fedscale import machine
 from fedscale.data.catalogue import Split
 from fedscale.models.learner import Learner
-from fedscale.models.passes import collected
+from fedscale.models.passes import collect_scores
 from fedscale.payload import Payload
 
-KEPT_BYTES = 2**30
+MAX_CACHE_BYTES = 2**30
 """CPU workers cache a split's inputs if these, or its raw samples, fit in this many bytes."""
-PART = 128
+ON_DEMAND_BATCH = 128
 """Number of samples preprocessed at once when iterating over on-demand inputs."""
 
 
@@ -51,7 +51,7 @@ class OnDemand:
     def __getitem__(self, index: Tensor | slice) -> Tensor:
         """Preprocess and return the selected samples."""
         rows = self.rows[index if isinstance(index, slice) else index.numpy()]
-        return prepared(self.split, rows, self.prepare)
+        return preprocess_rows(self.split, rows, self.prepare)
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,9 @@ class HostCache(OnDemand):
         return self.cache[torch.from_numpy(rows)].to(self.gpu, non_blocking=True)
 
 
-def prepared(split: Split, rows: np.ndarray, prepare: Callable[[np.ndarray], Tensor]) -> Tensor:
+def preprocess_rows(
+    split: Split, rows: np.ndarray, prepare: Callable[[np.ndarray], Tensor]
+) -> Tensor:
     """Preprocess the given rows of a split; `rows` must not be empty."""
     inputs: Tensor | None = None
     for positions, images in split.groups(rows):
@@ -79,7 +81,7 @@ def prepared(split: Split, rows: np.ndarray, prepare: Callable[[np.ndarray], Ten
     return inputs
 
 
-def inputs_of(
+def load_inputs(
     split: Split,
     rows: np.ndarray,
     prepare: Callable[[np.ndarray], Tensor],
@@ -97,9 +99,9 @@ def inputs_of(
     inputs = OnDemand(split, rows, prepare)
     first = inputs[:1]
     if not first.is_cuda:
-        if sum(images.nbytes for images in split.images) <= KEPT_BYTES:
-            return prepared(split, rows, prepare)
-        return inputs if first.nbytes * len(split) > KEPT_BYTES else _fill_cache(inputs, first)
+        if sum(images.nbytes for images in split.images) <= MAX_CACHE_BYTES:
+            return preprocess_rows(split, rows, prepare)
+        return inputs if first.nbytes * len(split) > MAX_CACHE_BYTES else _fill_cache(inputs, first)
     size, card = first.nbytes * len(rows), torch.cuda.mem_get_info(first.device)[1]
     if size <= gpu_share * card / 4:
         return _fill_cache(inputs, first)
@@ -117,21 +119,21 @@ def inputs_of(
 def _fill_cache(inputs: OnDemand, like: Tensor) -> Tensor:
     """Preprocess all inputs, batch by batch, into one tensor on the device of `like`."""
     cache = like.new_empty((len(inputs), *like.shape[1:]))
-    for part in parts(inputs):
+    for part in iter_slices(inputs):
         cache[part].copy_(inputs[part])
     return cache
 
 
-def some(inputs: Tensor | OnDemand, index: Tensor) -> Tensor | OnDemand:
+def select_inputs(inputs: Tensor | OnDemand, index: Tensor) -> Tensor | OnDemand:
     """Select rows of the inputs; on-demand inputs stay lazy."""
     if isinstance(inputs, Tensor):
         return inputs[index.to(inputs.device)]
     return replace(inputs, rows=inputs.rows[index.numpy()])
 
 
-def parts(inputs: Tensor | OnDemand) -> Iterator[slice]:
+def iter_slices(inputs: Tensor | OnDemand) -> Iterator[slice]:
     """Yield slices small enough to load at once; a tensor needs only one slice."""
-    step = PART if isinstance(inputs, OnDemand) else max(1, len(inputs))
+    step = ON_DEMAND_BATCH if isinstance(inputs, OnDemand) else max(1, len(inputs))
     for start in range(0, len(inputs), step):
         yield slice(start, min(start + step, len(inputs)))
 
@@ -149,12 +151,12 @@ def evaluate(
     clients = len(next(iter(payload.values())))
 
     def batch_results() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
-        for part in parts(inputs):
+        for part in iter_slices(inputs):
             options = _keep_argument(None if keep is None else keep[:, part])
             scores, loss = learner.evaluate(payload, inputs[part], labels[part], **options)
             yield part, slice(None), scores, loss * len(labels[part])
 
-    return collected(batch_results(), clients, len(labels), inputs.device)
+    return collect_scores(batch_results(), clients, len(labels), inputs.device)
 
 
 def _keep_argument(keep: Tensor | None) -> dict[str, Any]:

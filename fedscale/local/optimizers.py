@@ -18,7 +18,7 @@ from fedscale.part import (
     Positive,
     Probability,
     RunSettings,
-    owner_of,
+    declaring_class,
 )
 from fedscale.payload import Payload, per_client
 
@@ -57,7 +57,7 @@ class Optimizer(Part):
 
     def decayed(self, params: Payload, grads: Payload) -> Payload:
         """Add weight decay to the gradients, unless a subclass redefines `weight_decay`."""
-        if not self.weight_decay or owner_of(type(self), "weight_decay") is not Optimizer:
+        if not self.weight_decay or declaring_class(type(self), "weight_decay") is not Optimizer:
             return grads
         return grads + params * self.weight_decay
 
@@ -208,7 +208,7 @@ class Mixed(Optimizer):
     def init(self, params: Tensors, me: Clients | None = None) -> Payload:
         """Return each client's momentum buffer, ρ, μ and starting parameters."""
         assert me is not None, "the mixed optimizer is for clients only"
-        assigned = kinds(me.run.seed, me.ids)
+        assigned = assign_optimizers(me.run.seed, me.ids)
         moments = Payload({f"b.{name}": torch.zeros_like(p) for name, p in params.items()})
         moments["rho"] = torch.tensor([rho for _, _, rho in assigned], dtype=torch.float64)
         moments["mu"] = torch.tensor([mu for _, mu, _ in assigned], dtype=torch.float64)
@@ -224,7 +224,7 @@ class Mixed(Optimizer):
             p.sub_(b, alpha=rates[name])
 
 
-def kinds(seed: int, clients: Sequence[int]) -> list[tuple[str, float, float]]:
+def assign_optimizers(seed: int, clients: Sequence[int]) -> list[tuple[str, float, float]]:
     """Return the (optimizer name, μ, ρ) that `Mixed` assigns to each client."""
     devices = []
     for client in clients:

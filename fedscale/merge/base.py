@@ -40,7 +40,7 @@ class Merge(Part):
         return Payload()
 
 
-def needs_prompts(part: Merge, run: RunSettings, server: bool = False) -> None:
+def require_prompts(part: Merge, run: RunSettings, server: bool = False) -> None:
     """Check that a run has prompts and a protocol that a prompt aggregation rule supports.
 
     Args:
@@ -68,7 +68,7 @@ def needs_prompts(part: Merge, run: RunSettings, server: bool = False) -> None:
         )
 
 
-def needs_no_memory(part: Merge, run: RunSettings) -> None:
+def require_stateless_training(part: Merge, run: RunSettings) -> None:
     """Reject per-prompt state if the aggregation rule changes the number of prompts.
 
     Raises:

@@ -25,7 +25,7 @@ PERTURBATION = 8 / 255
 WEIGHT_RATE, DECAY = 0.01, 0.99
 
 
-def perturbed(
+def perturb_images(
     cnn: Cnn, payload: Params, images: Tensor, weights: Tensor, directions: Tensor
 ) -> Tensor:
     """Perturb images as x + (8/255)·sign(∇_x Σ u·softmax(ensemble(x)/4)), with u = `directions`."""
@@ -35,7 +35,7 @@ def perturbed(
     return images + PERTURBATION * g.sign()
 
 
-def reweighted(logits: Tensor, labels: Tensor, weights: Tensor, epoch: int) -> Tensor:
+def update_ensemble_weights(logits: Tensor, labels: Tensor, weights: Tensor, epoch: int) -> Tensor:
     """Take one signed gradient step on the ensemble weights and clip them to 0 … 1.
 
     The step is 0.01·0.99^epoch·sign(∇_w CE(Σ_c w_c f_c(x), y)).
@@ -52,7 +52,7 @@ def reweighted(logits: Tensor, labels: Tensor, weights: Tensor, epoch: int) -> T
     return (weights - WEIGHT_RATE * DECAY**epoch * g.sign()).clamp(0, 1)
 
 
-def boosted(
+def boost_ensemble(
     cnn: Cnn,
     payload: Params,
     weights: Tensor,
@@ -70,7 +70,7 @@ def boosted(
     for rows in batches:
         with torch.no_grad():
             logits = cnn.logits(payload, images[rows])
-        weights = reweighted(logits, labels[rows], weights, epoch)
+        weights = update_ensemble_weights(logits, labels[rows], weights, epoch)
     image_batches = [images[rows] for rows in batches]
     return weights, _distillation_batches(cnn, payload, weights, image_batches, seed, epoch)
 
@@ -82,10 +82,10 @@ def _distillation_batches(
     rng = seeds.stream(seed, "generator", epoch, dense.DIRECTIONS)
     for images in batches:
         u = torch.tensor(rng.uniform(-1, 1, (len(images), cnn.num_classes))).to(images)
-        x = perturbed(cnn, payload, images, weights, u)
+        x = perturb_images(cnn, payload, images, weights, u)
         with torch.no_grad():
             teacher = dense.ensemble(cnn, payload, x, weights)
         yield x, teacher  # Yielding inside no_grad would disable the caller's gradients.
 
 
-distil = partial(dense.distil, boost=boosted, temperature=TEMPERATURE)
+distil = partial(dense.distil, boost=boost_ensemble, temperature=TEMPERATURE)

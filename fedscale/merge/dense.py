@@ -23,16 +23,16 @@ from fedscale.tasks.classification import CLASSES
 Params = dict[str, Tensor]
 """Model parameters by name; client parameters have a leading client axis."""
 
-Lessons = Iterable[tuple[Tensor, Tensor]]
+DistillationBatches = Iterable[tuple[Tensor, Tensor]]
 """Batches of images with the teacher ensemble's logits."""
-Boost = Callable[..., tuple[Tensor, Lessons]]
+Boost = Callable[..., tuple[Tensor, DistillationBatches]]
 """A function that updates the ensemble weights and distillation batches, as in Co-Boosting."""
 
-NOISE = 256
+NOISE_DIM = 256
 """Dimension of the generator's noise input (nz in the paper)."""
 
 TEMPERATURE = 20.0
-GENERATOR_RATE, GENERATOR_BETAS = 1e-3, (0.5, 0.999)
+GENERATOR_LR, GENERATOR_BETAS = 1e-3, (0.5, 0.999)
 MOMENTUM = 0.9
 
 WEIGHTS, SAMPLES, ORDER, DIRECTIONS = range(4)
@@ -47,7 +47,7 @@ def draw_generator(cnn: Cnn, width: int, rng: np.random.Generator) -> Params:
     """
     start = -(-cnn.image_size // 4)
     shapes: dict[str, tuple[int, ...]] = {
-        "input.weight": (2 * width * start**2, NOISE),
+        "input.weight": (2 * width * start**2, NOISE_DIM),
         "norm1.weight": (2 * width,),
         "conv1.weight": (2 * width, 2 * width, 3, 3),
         "norm2.weight": (2 * width,),
@@ -89,7 +89,7 @@ def _norm(x: Tensor, generator: Params, name: str) -> Tensor:
     return F.batch_norm(x, None, None, scale, shift, training=True)
 
 
-def voters(payload: Params, samples: Sequence[int]) -> tuple[Params, Tensor]:
+def select_teachers(payload: Params, samples: Sequence[int]) -> tuple[Params, Tensor]:
     """Return the parameters of the clients that have data, and uniform ensemble weights."""
     clients = [client for client, count in enumerate(samples) if count > 0]
     chosen = {name: value[clients] for name, value in payload.items()}
@@ -148,11 +148,13 @@ def synthesise(
     """
     generator = draw_generator(cnn, width, seeds.stream(seed, "generator", epoch, WEIGHTS))
     rng = seeds.stream(seed, "generator", epoch, SAMPLES)
-    noise = torch.tensor(rng.standard_normal((batch, NOISE)), dtype=cnn.dtype, device=cnn.device)
+    noise = torch.tensor(
+        rng.standard_normal((batch, NOISE_DIM)), dtype=cnn.dtype, device=cnn.device
+    )
     labels = torch.tensor(rng.integers(cnn.num_classes, size=batch), device=cnn.device)
     leaves = {**generator, "noise": noise}
     optimizer = Adam(beta1=GENERATOR_BETAS[0], beta2=GENERATOR_BETAS[1])
-    moments, rates = optimizer.init(leaves), dict.fromkeys(leaves, GENERATOR_RATE)
+    moments, rates = optimizer.init(leaves), dict.fromkeys(leaves, GENERATOR_LR)
     best, lowest = torch.empty(0), float("inf")
     for step in range(steps):
         trainable = {name: value.requires_grad_() for name, value in leaves.items()}
@@ -169,11 +171,11 @@ def synthesise(
     return best.contiguous(), labels
 
 
-def study(
+def train_student(
     cnn: Cnn,
     student: Params,
     moments: Payload,
-    lessons: Lessons,
+    lessons: DistillationBatches,
     *,
     lr: float,
     temperature: float,
@@ -187,7 +189,7 @@ def study(
         optimizer.update(student, dict(zip(student, grads, strict=True)), moments, rates, 1)
 
 
-def shuffled(total: int, batch: int, limit: int, *, seed: int, epoch: int) -> list[Tensor]:
+def shuffle_batches(total: int, batch: int, limit: int, *, seed: int, epoch: int) -> list[Tensor]:
     """Return shuffled batches of the indices 0 … total − 1; `limit` caps their number unless 0."""
     order = torch.from_numpy(seeds.stream(seed, "generator", epoch, ORDER).permutation(total))
     batches = list(order.split(batch))
@@ -229,7 +231,7 @@ def distil(
     Returns:
         The student's parameters, with a leading axis of size 1.
     """
-    payload, weights = voters(payload, samples)
+    payload, weights = select_teachers(payload, samples)
     student = cnn.initial([0], seed=seed)
     moments = SGD(momentum=MOMENTUM).init(student)
     generator = dict(steps=generator_steps, width=generator_width, batch=batch, seed=seed)
@@ -243,9 +245,9 @@ def distil(
         with torch.no_grad():
             targets.append(labels if boost else ensemble(cnn, payload, images, weights))
         x, y = torch.cat(pool), torch.cat(targets)
-        batches = shuffled(len(x), batch, student_steps, seed=seed, epoch=epoch)
-        lessons: Lessons = ((x[rows], y[rows]) for rows in batches)
+        batches = shuffle_batches(len(x), batch, student_steps, seed=seed, epoch=epoch)
+        lessons: DistillationBatches = ((x[rows], y[rows]) for rows in batches)
         if boost:
             weights, lessons = boost(cnn, payload, weights, x, y, batches, seed, epoch)
-        study(cnn, student, moments, lessons, lr=lr, temperature=temperature)
+        train_student(cnn, student, moments, lessons, lr=lr, temperature=temperature)
     return student

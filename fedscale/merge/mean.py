@@ -9,7 +9,7 @@ from fedscale.merge.base import Merge
 from fedscale.part import Clients, Near, RunSettings, Step
 from fedscale.payload import BUFFERS, Payload, mean_merge
 
-LORA, ADDED, ALIKE = "lora.", f"{BUFFERS}.lora.", f"{BUFFERS}.alike.lora."
+LORA, RESIDUAL, SHARED_RESIDUAL = "lora.", f"{BUFFERS}.lora.", f"{BUFFERS}.alike.lora."
 """The prefixes of LoRA's factors, of per-client residuals that are added to the frozen weights, and
 of residuals that all clients share and therefore do not send."""
 
@@ -40,7 +40,7 @@ class Products(Merge):
 
     def initial(self, me: Clients) -> Payload:
         """Initialize the residual of each adapted weight to zero."""
-        prefix = ALIKE if me.run.regime.server else ADDED
+        prefix = SHARED_RESIDUAL if me.run.regime.server else RESIDUAL
         changes = Payload()
         for name in _weights(me.payload):
             b, a = (me.payload[f"{LORA}{name}.{half}"] for half in "ba")
@@ -49,16 +49,16 @@ class Products(Merge):
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
         """Exclude the residuals that all clients share from communication."""
-        return (*super().not_sent(step), ALIKE)
+        return (*super().not_sent(step), SHARED_RESIDUAL)
 
     def merge(self, near: Near) -> Payload:
         """Return the residuals that correct the product of the averaged factors."""
         changes, alone = Payload(), (near.weights != 0).sum(1) == 1
         for name in _weights(near.payload):
-            prefix = ALIKE if f"{ALIKE}{name}" in near.payload else ADDED
+            prefix = SHARED_RESIDUAL if f"{SHARED_RESIDUAL}{name}" in near.payload else RESIDUAL
             b, a = (near.received[f"{LORA}{name}.{half}"] for half in "ba")
             before = near.payload[f"{prefix}{name}"]
-            if prefix == ADDED:
+            if prefix == RESIDUAL:
                 before = mean_merge(near.weights, near.received[f"{prefix}{name}"])
             means = torch.bmm(*(mean_merge(near.weights, x.flatten(2)) for x in (b, a)))
             residual = _mean_of_products(near.weights, b, a.flatten(2)) - means

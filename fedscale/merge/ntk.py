@@ -81,7 +81,7 @@ class NTK(Merge):
 
     def merge(self, near: Near) -> Payload:
         """Average the models, then evolve each active client's on its neighbourhood's samples."""
-        from fedscale.local.ondemand import prepared
+        from fedscale.local.ondemand import preprocess_rows
 
         device, mean = near.model.device, near.mean()
         train = near.dataset.train
@@ -91,7 +91,7 @@ class NTK(Merge):
             rows = np.concatenate([partition[client] for client in neighbours])
             if not len(rows):
                 continue
-            x = near.model.view.ready(prepared(train, rows, near.model.inputs)).flatten(1)
+            x = near.model.view.ready(preprocess_rows(train, rows, near.model.inputs)).flatten(1)
             y = torch.as_tensor(train.labels[rows], device=device)
             start = [mean[name][place].to(device) for name in LAYERS]
             evolved = evolve(start, x, y, self.time, self.times, self.loss)

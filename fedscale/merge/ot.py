@@ -10,7 +10,7 @@ from pydantic import Field
 
 from fedscale import seeds
 from fedscale.lazy import no_grad, torch
-from fedscale.merge.base import Merge, needs_prompts
+from fedscale.merge.base import Merge, require_prompts
 from fedscale.merge.transport import OTMerge, ot_merge
 from fedscale.part import Near, NotNegative, Positive, RunSettings
 from fedscale.payload import Payload
@@ -52,7 +52,7 @@ class OT(Merge):
 
     def check(self, run: RunSettings) -> None:
         """Reject runs without prompts, and inconsistent initialization or annealing settings."""
-        needs_prompts(self, run, server=True)
+        require_prompts(self, run, server=True)
         assert run.prompts is not None
         if run.regime.server and self.start == "previous" and run.prompts.init == "per_client":
             raise ValueError(

@@ -25,11 +25,11 @@ from pydantic import Field
 
 from fedscale import seeds
 from fedscale.lazy import F, torch
-from fedscale.merge.base import Merge, needs_no_memory, needs_prompts
+from fedscale.merge.base import Merge, require_prompts, require_stateless_training
 from fedscale.part import Clients, Near, RunSettings
 from fedscale.payload import PROMPT_COUNTS, Payload
 
-RATE = 1e-3
+LEARNING_RATE = 1e-3
 HIDDEN = 128
 
 Layers = Sequence["torch.Tensor"]
@@ -56,10 +56,10 @@ class PFPT(Merge):
 
     def check(self, run: RunSettings) -> None:
         """Reject unsupported prompt types, per-prompt state and a limit below the initial count."""
-        needs_prompts(self, run, server=True)
+        require_prompts(self, run, server=True)
         if run.prompts.key != "all":
             raise ValueError(f"{run.prompts.as_setting}: must be all when merge.name=pfpt")
-        needs_no_memory(self, run)
+        require_stateless_training(self, run)
         if self.limit < run.prompts.count:
             raise ValueError(
                 f"merge.limit={self.limit}: must be at least prompts.count={run.prompts.count}"
@@ -93,7 +93,7 @@ class PFPT(Merge):
         return aggregated.at([0] * len(near.ids)) if once else aggregated
 
 
-class TooManyPrompts(ValueError):
+class TooManyPromptsError(ValueError):
     """A client has more prompts than `merge.limit` allows."""
 
 
@@ -148,7 +148,7 @@ def merge_neighbourhoods(
             _check_finite(sets, round)
             merged = merge([*sets.values()], loops=loops, seed=seed, round=round, client=client)
         if len(merged) > limit:
-            raise TooManyPrompts(
+            raise TooManyPromptsError(
                 f"merge.limit={limit}: client {client} has {len(merged)} prompts after the "
                 f"aggregation of round {round}; raise the limit or lower local.prompt_lr"
             )
@@ -185,7 +185,7 @@ def merge(
     parts = [part.detach().cpu().double() for part in sets]
     candidates = torch.cat(parts).requires_grad_()
     scale, use = initial_networks(candidates.shape[1], seed=seed, round=round, client=client)
-    optimizer = torch.optim.Adam([candidates, *scale, *use], lr=RATE)
+    optimizer = torch.optim.Adam([candidates, *scale, *use], lr=LEARNING_RATE)
     try:
         with torch.no_grad():
             columns = [assign(scores(part, candidates, None, scale, use)) for part in parts]

@@ -12,10 +12,10 @@ import numpy as np
 from pydantic import Field, model_validator
 
 from fedscale.models import registry, sizes
-from fedscale.models.checksums import digest
-from fedscale.models.errors import WeightsUnavailable
+from fedscale.models.checksums import file_sha256
+from fedscale.models.errors import WeightsUnavailableError
 from fedscale.models.problem import Problem
-from fedscale.models.specs import BackboneSpec, Model, Network, Weights
+from fedscale.models.specs import BackboneSpec, ModelSpec, VisionModelSpec, Weights
 from fedscale.part import Clients, NotNegative, Part, RunSettings
 from fedscale.payload import Payload
 
@@ -94,9 +94,9 @@ class Backbone(Part):
         Raises:
             BadDataError: the model cannot generate text.
         """
-        from fedscale.data.custom.table import BadData
+        from fedscale.data.custom.table import BadDataError
 
-        raise BadData(f"{self.display_name} cannot generate text; use a causal language model")
+        raise BadDataError(f"{self.display_name} cannot generate text; use a causal language model")
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return a cache key: runs with equal keys share a learner and its preprocessed inputs."""
@@ -229,7 +229,7 @@ class Stored(Backbone):
         if not isinstance(weights, str) or weights in ("pretrained", "random"):
             return values
         path = os.path.abspath(os.path.expanduser(weights)) if weights else weights
-        return {**values, "weights": path, "sha256": digest(path)}
+        return {**values, "weights": path, "sha256": file_sha256(path)}
 
     def check(self, run: RunSettings) -> None:
         """Reject a checksum without a weights file, and paths to devices or pipes."""
@@ -248,8 +248,8 @@ class Stored(Backbone):
 
     def unchanged(self) -> None:
         """Raise an error if the weights file has changed since the configuration was created."""
-        if self.sha256 and digest(self.weights) not in ("", self.sha256):
-            raise WeightsUnavailable(
+        if self.sha256 and file_sha256(self.weights) not in ("", self.sha256):
+            raise WeightsUnavailableError(
                 f"backbone.weights={self.weights}: the file no longer matches "
                 f"backbone.sha256={self.sha256}; restore it or start a new run"
             )
@@ -273,22 +273,22 @@ class Frozen(Stored):
         return 0
 
     @property
-    def model(self) -> Model:
+    def model(self) -> ModelSpec:
         """The model's description from the registry; reading it loads no weights."""
         (source,) = self.source
         return registry.find(source) if isinstance(source, str) else source
 
     @property
-    def network(self) -> Network:
+    def network(self) -> VisionModelSpec:
         """The vision model's description, named as in `backbone.name`."""
         spec = self.model
-        assert isinstance(spec, Network), "only vision models have this description"
+        assert isinstance(spec, VisionModelSpec), "only vision models have this description"
         return replace(spec, name=self.display_name)
 
     @property
     def spec(self) -> BackboneSpec:
         """The transformer's dimensions and input normalization."""
-        return sizes.spec(self.network, self.side)
+        return sizes.backbone_spec(self.network, self.side)
 
     @property
     def patch(self) -> int:
@@ -300,7 +300,7 @@ class Frozen(Stored):
         from fedscale.models import weights as files
 
         arrays = self.arrays() if weights is None else weights
-        return files.frozen(self.network, arrays, self.side)
+        return files.build_frozen(self.network, arrays, self.side)
 
     def arrays(self) -> Weights:
         """Verify and load the weights as NumPy arrays."""
@@ -337,11 +337,11 @@ class Frozen(Stored):
         if prompts.start == "patches" and prompts.held:
             from fedscale.models.prompted import patches
 
-            params = {**params, "prompts": patches.first(me)}
+            params = {**params, "prompts": patches.initial_prompts(me)}
         return Payload(params)
 
 
-KNOWN: dict[str, type[Frozen]] = {}
+FROZEN_BACKBONES: dict[str, type[Frozen]] = {}
 """The built-in frozen backbones by name."""
 
 
@@ -356,10 +356,10 @@ def register_frozen(name: str, source: str, text: str) -> type[Frozen]:
     """
     namespace = {"key": name, "source": (source,), "__doc__": text, "__module__": __name__}
     class_name = "".join(word.capitalize() for word in name.split("_"))
-    KNOWN[name] = types.new_class(
+    FROZEN_BACKBONES[name] = types.new_class(
         class_name, (Frozen,), exec_body=lambda body: body.update(namespace)
     )
-    return KNOWN[name]
+    return FROZEN_BACKBONES[name]
 
 
 Nano = register_frozen(

@@ -20,11 +20,11 @@ STATISTICS = ("running_mean", "running_var")
 RESIZED = re.compile("patch_embed|pos_embed|relative_position")
 
 
-class Foreign(ValueError):
+class WeightsMismatchError(ValueError):
     """The file's tensors do not match the model. The message lists the differences."""
 
 
-def fill(module: nn.Module, file: Path, spare: bool = False) -> None:
+def load_into(module: nn.Module, file: Path, spare: bool = False) -> None:
     """Load a weights file, as float32, into a model that has no classifier.
 
     Args:
@@ -39,7 +39,7 @@ def fill(module: nn.Module, file: Path, spare: bool = False) -> None:
     try:
         state = _strip_prefix(from_transformers(_read(file)), module)
     except (SafetensorError, RuntimeError) as error:
-        raise Foreign(" ".join(str(error).split())[:200]) from None
+        raise WeightsMismatchError(" ".join(str(error).split())[:200]) from None
     if not _required_names(module) <= state.keys():
         state = _convert_names(state, module)
     expected = module.state_dict()
@@ -52,7 +52,9 @@ def _read(file: Path) -> State:
     with safe_open(file, framework="pt") as opened:
         names = list(opened.keys())
         if "clients" in names and "samples" in (opened.metadata() or {}):
-            raise Foreign("the file was written by --save-model; open it with fedscale.load_model")
+            raise WeightsMismatchError(
+                "the file was written by --save-model; open it with fedscale.load_model"
+            )
         state = {name: opened.get_tensor(name) for name in names}
     return {name: v.float() if v.is_floating_point() else v for name, v in state.items()}
 
@@ -93,7 +95,7 @@ def _convert_names(state: State, module: nn.Module) -> State:
     for name, value in state.items():
         # timm would silently resize the patch and position embeddings of a different model.
         if RESIZED.search(name) and value.untyped_storage().data_ptr() not in before:
-            raise Foreign(f"{name} was trained for a different image or patch size")
+            raise WeightsMismatchError(f"{name} was trained for a different image or patch size")
     return state
 
 
@@ -115,7 +117,7 @@ def _compare(state: State, module: nn.Module, spare: bool) -> None:
     if unexpected:
         problems.append(f"has {len(unexpected)} unexpected{_examples(unexpected)}")
     if problems:
-        raise Foreign(f"the file {', '.join(problems)}")
+        raise WeightsMismatchError(f"the file {', '.join(problems)}")
 
 
 def _examples(names: Sequence[str]) -> str:

@@ -8,7 +8,7 @@ import stat
 from functools import lru_cache
 
 
-def digest(path: str) -> str:
+def file_sha256(path: str) -> str:
     """Return the SHA-256 of a file, or an empty string if the file cannot be read."""
     try:
         status = os.stat(path)

@@ -17,7 +17,7 @@ from pydantic import Field
 
 from fedscale.part import Part
 
-KINDS: dict[str, Any] = {
+SETTING_TYPES: dict[str, Any] = {
     "bool": bool,
     "int": int,
     "float": Annotated[float, Field(allow_inf_nan=False)],
@@ -43,17 +43,21 @@ class Called(Part):
     @property
     def options(self) -> dict[str, Any]:
         """The keyword arguments to call the user's function with."""
-        return {name: getattr(self, name) for name in self.asks if not is_open(self, name)}
+        return {
+            name: getattr(self, name) for name in self.asks if not uses_function_default(self, name)
+        }
 
 
-def class_for(kind: type[Any], source: Any, name: str, module: str, **more: Any) -> type[Any]:
+def make_component_class(
+    kind: type[Any], source: Any, name: str, module: str, **more: Any
+) -> type[Any]:
     """Create a subclass of `kind` that wraps `source`, with `more` as extra class attributes."""
     namespace = {"__module__": module, "__doc__": kind.__doc__, "source": (source,), **more}
     namespace["__made__"] = True  # the class is fully determined by `source`
     return types.new_class(name, (kind,), exec_body=lambda body: body.update(namespace))
 
 
-def class_calling(
+def component_from_callable(
     kind: type[Called], make: Callable[..., Any], filled: tuple[str, ...], **more: Any
 ) -> type[Any]:
     """Create a component class that exposes a callable's optional parameters as settings.
@@ -95,17 +99,17 @@ def class_calling(
         "denied": denied,
         **more,
     }
-    return class_for(kind, make, inner.__qualname__, inner.__module__, **namespace)
+    return make_component_class(kind, make, inner.__qualname__, inner.__module__, **namespace)
 
 
-def denial(kind: type[Part], name: str) -> str:
+def unsettable_reason(kind: type[Part], name: str) -> str:
     """Return why a parameter of a user's function cannot be a setting, or "" if nothing bars it."""
     reason = kind.denied.get(name, "") if issubclass(kind, Called) else ""
     # str.format would fail on the braces in a default value such as a dictionary.
     return (kind.origin.name if kind.origin else kind.__name__).join(reason.rsplit("{}", 1))
 
 
-def is_open(part: Part, name: str) -> bool:
+def uses_function_default(part: Part, name: str) -> bool:
     """Return whether a `**kwargs` setting is unset, so that the function's own default applies."""
     return isinstance(part, Called) and name in part.loose - part.model_fields_set
 
@@ -150,12 +154,12 @@ def _setting(parameter: inspect.Parameter) -> tuple[Any, Any] | None:
     if get_origin(kind) in (Union, types.UnionType):  # int | None
         kind = next((each for each in get_args(kind) if each is not type(None)), kind)
     if get_origin(kind) is Literal and default in get_args(kind):
-        options = tuple(each for each in get_args(kind) if type(each).__name__ in KINDS)
+        options = tuple(each for each in get_args(kind) if type(each).__name__ in SETTING_TYPES)
         return (Literal[options], default) if default in options else None
-    if type(default).__name__ not in KINDS or type(default) not in (bool, int, float, str):
+    if type(default).__name__ not in SETTING_TYPES or type(default) not in (bool, int, float, str):
         return None
     if type(default) in (int, float) and not (math.isfinite(default) and abs(default) < 2**63):
         return None
     if type(default) is int and kind in (float, "float"):
         default = float(default)
-    return KINDS[type(default).__name__], default
+    return SETTING_TYPES[type(default).__name__], default

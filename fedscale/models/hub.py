@@ -15,13 +15,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from fedscale.models.checksums import digest
-from fedscale.models.errors import WeightsUnavailable
+from fedscale.models.checksums import file_sha256
+from fedscale.models.errors import WeightsUnavailableError
 
-HUB = "hf:"
+HUB_PREFIX = "hf:"
 """Prefix of the `backbone.name` values that refer to Hugging Face models."""
-WEIGHTS = "model.safetensors"
-FALLBACKS = {WEIGHTS: "open_clip_model.safetensors"}
+WEIGHTS_FILE = "model.safetensors"
+FALLBACKS = {WEIGHTS_FILE: "open_clip_model.safetensors"}
 """The file to use when a repository lacks the requested one, as timm's CLIP repositories may."""
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
@@ -29,19 +29,19 @@ _REVISION = re.compile(r"\w[\w.+-]*(/\w[\w.+-]*)*")
 _Result = TypeVar("_Result")
 
 
-class Unavailable(RuntimeError):
+class HubError(RuntimeError):
     """A model file cannot be downloaded or read."""
 
 
-class Absent(Unavailable):
+class MissingFileError(HubError):
     """The repository or folder does not contain the requested file."""
 
 
-class OfflineError(Unavailable):
+class OfflineError(HubError):
     """The file is not cached and the Hub cannot be reached."""
 
 
-def folder_of(repo: str) -> Path | None:
+def local_folder(repo: str) -> Path | None:
     """Return `repo` as a path if it is a local folder containing config.json, otherwise None."""
     try:
         folder = Path(repo).expanduser().absolute()
@@ -65,19 +65,19 @@ def split_revision(repo: str) -> tuple[str, str | None]:
             return repo_id, revision or None
     except ValueError:
         pass
-    raise Unavailable(
+    raise HubError(
         "this is neither a valid repository name nor a folder containing config.json; "
         "use hf:OWNER/NAME, hf:OWNER/NAME@REVISION or hf:FOLDER"
     )
 
 
-def cached(repo: str, name: str) -> Path | None:
+def cached_path(repo: str, name: str) -> Path | None:
     """Return the local path of a model file or its fallback, without using the network."""
     try:
         file = _local_file(repo, name)
-    except Absent:
+    except MissingFileError:
         file = None
-    return file or (cached(repo, FALLBACKS[name]) if name in FALLBACKS else None)
+    return file or (cached_path(repo, FALLBACKS[name]) if name in FALLBACKS else None)
 
 
 def fetch(repo: str, name: str) -> Path:
@@ -99,27 +99,27 @@ def fetch_optional(repo: str, *names: str) -> dict[str, Path]:
     Raises:
         HubError: a download failed and the cache cannot replace it.
     """
-    cached_files = {name: file for name in names if (file := cached(repo, name))}
+    cached_files = {name: file for name in names if (file := cached_path(repo, name))}
     files = dict(cached_files)
     for name in names:
         try:
             files[name] = fetch(repo, name)
-        except Absent:
+        except MissingFileError:
             continue
         except OfflineError:
             if not cached_files:
-                if not cached(repo, WEIGHTS):
+                if not cached_path(repo, WEIGHTS_FILE):
                     raise
                 _warn_assumed_absent(repo, " or ".join(names), "the Hub cannot be reached")
             break
-        except Unavailable as error:
+        except HubError as error:
             if not cached_files:
                 raise
             _warn_assumed_absent(repo, name, str(error))
     return files
 
 
-def content(repo: str, name: str = WEIGHTS) -> str:
+def weights_sha256(repo: str, name: str = WEIGHTS_FILE) -> str:
     """Return the SHA-256 of a weights file, without downloading it if the Hub reports the hash.
 
     Raises:
@@ -128,15 +128,15 @@ def content(repo: str, name: str = WEIGHTS) -> str:
     return _with_fallback(_sha256, repo, name)
 
 
-def weight(repo: str, name: str) -> int:
+def download_size(repo: str, name: str) -> int:
     """Return the download size of a model file in bytes, or 0 if the Hub does not report it."""
     try:
         return _with_fallback(_metadata, repo, name).size or 0
-    except Unavailable:
+    except HubError:
         return 0
 
 
-def listed() -> list[tuple[str, int, Path]]:
+def list_cached_models() -> list[tuple[str, int, Path]]:
     """Return the repository ID, size in bytes and folder of each model in the local cache."""
     from huggingface_hub import CacheNotFound, scan_cache_dir
 
@@ -148,7 +148,7 @@ def listed() -> list[tuple[str, int, Path]]:
     return sorted((model.repo_id, model.size_on_disk, model.repo_path) for model in models)
 
 
-def settings(repo: str, name: str, need: bool = True) -> dict[str, Any]:
+def read_config(repo: str, name: str, need: bool = True) -> dict[str, Any]:
     """Read a model's JSON configuration file. With `need=False`, a missing file gives `{}`.
 
     Raises:
@@ -160,27 +160,27 @@ def settings(repo: str, name: str, need: bool = True) -> dict[str, Any]:
     try:
         values = json.loads(file.read_bytes())
     except (OSError, ValueError) as error:
-        raise Unavailable(f"cannot read {name} ({error}); {_repair_hint(repo, file)}") from None
+        raise HubError(f"cannot read {name} ({error}); {_repair_hint(repo, file)}") from None
     if not isinstance(values, dict):
-        raise Unavailable(f"{name} is not a JSON object; {_repair_hint(repo, file)}")
+        raise HubError(f"{name} is not a JSON object; {_repair_hint(repo, file)}")
     return values
 
 
-def check_whole(name: str, file: Path, sha256: str, repo: str = "") -> None:
+def verify_checksum(name: str, file: Path, sha256: str, repo: str = "") -> None:
     """Verify the weights file of model `name` against `sha256`, unless that is empty.
 
     Raises:
         WeightsUnavailableError: the checksums differ.
     """
-    if sha256 and digest(str(file)) != sha256:
-        raise WeightsUnavailable(
+    if sha256 and file_sha256(str(file)) != sha256:
+        raise WeightsUnavailableError(
             f"{name}: {file.name} does not match backbone.sha256, so it is damaged or has "
             f"changed; {_repair_hint(repo, file)}"
         )
 
 
 def _repair_hint(repo: str, file: Path) -> str:
-    if repo and folder_of(repo):  # possibly the user's only copy
+    if repo and local_folder(repo):  # possibly the user's only copy
         return f"restore {file} or export the model again"
     return f"delete {file.resolve()} to download it again"
 
@@ -194,13 +194,13 @@ def _with_fallback(action: Callable[[str, str], _Result], repo: str, name: str) 
     """Apply `action` to a file, or to its entry in `FALLBACKS` if the file is missing."""
     try:
         return action(repo, name)
-    except (Absent, OfflineError) as error:
+    except (MissingFileError, OfflineError) as error:
         fallback = FALLBACKS.get(name)
-        if not fallback or (isinstance(error, OfflineError) and not cached(repo, fallback)):
+        if not fallback or (isinstance(error, OfflineError) and not cached_path(repo, fallback)):
             raise
         try:
             return action(repo, fallback)
-        except Absent:
+        except MissingFileError:
             raise error from None
 
 
@@ -210,9 +210,9 @@ def _local_file(repo: str, name: str) -> Path | None:
     Raises:
         MissingFileError: the file is known not to exist.
     """
-    if folder := folder_of(repo):
+    if folder := local_folder(repo):
         if not (folder / name).is_file():
-            raise Absent(f"the folder has no {name}")
+            raise MissingFileError(f"the folder has no {name}")
         return folder / name
     from huggingface_hub import try_to_load_from_cache
 
@@ -221,7 +221,7 @@ def _local_file(repo: str, name: str) -> Path | None:
     if isinstance(entry, str):
         return Path(entry)
     if entry is not None:  # the cache has recorded a 404
-        raise Absent(f"the repository has no {name}")
+        raise MissingFileError(f"the repository has no {name}")
     return None
 
 
@@ -253,11 +253,11 @@ def _sha256(repo: str, name: str) -> str:
         file = _fetch(repo, name)
     # A snapshot links to blobs/<SHA-256>. Follow only that link: the blob may itself link to a
     # shared file named after its Xet hash, which also has 64 hexadecimal digits.
-    if file.is_symlink() and not folder_of(repo):
+    if file.is_symlink() and not local_folder(repo):
         blob = file.readlink()
         if blob.parent.name == "blobs" and _SHA256.fullmatch(blob.name):
             return blob.name
-    return digest(str(file))
+    return file_sha256(str(file))
 
 
 def _metadata(repo: str, name: str) -> Any:
@@ -289,32 +289,32 @@ def _check_disk_space(size: int, cache: Path) -> None:
     existing = next(folder for folder in (cache, *cache.parents) if folder.exists())
     free = shutil.disk_usage(existing).free
     if size > free:
-        raise Unavailable(
+        raise HubError(
             f"the download needs {size / 1e6:,.0f} MB but {cache} has {free / 1e6:,.0f} MB free; "
             "free some space or set HF_HUB_CACHE"
         )
 
 
-def _translate_error(error: Exception, repo: str, name: str) -> Unavailable:
+def _translate_error(error: Exception, repo: str, name: str) -> HubError:
     """Convert an exception from huggingface_hub into an error with a one-line message."""
     responses = (getattr(cause, "response", None) for cause in (error, error.__cause__))
     status = next((response.status_code for response in responses if response is not None), 0)
     kind = type(error).__name__
     repo_id, revision = split_revision(repo)
     if kind == "GatedRepoError":
-        return Unavailable(
+        return HubError(
             f"the model is gated; accept its terms at https://huggingface.co/{repo_id}, "
             "then run `hf auth login`"
         )
     if kind == "RevisionNotFoundError":
-        return Unavailable(f"{repo_id} has no revision {revision}; use a branch, tag or commit")
+        return HubError(f"{repo_id} has no revision {revision}; use a branch, tag or commit")
     if kind == "RepositoryNotFoundError" or status in (401, 403):
-        return Unavailable(
+        return HubError(
             "the repository does not exist or is private; check its name or run `hf auth login`"
         )
     if status == 404:
-        return Absent(f"the repository has no {name}")
+        return MissingFileError(f"the repository has no {name}")
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
-        return Unavailable("the disk is full; free some space or set HF_HUB_CACHE")
+        return HubError("the disk is full; free some space or set HF_HUB_CACHE")
     cause = f"HTTP status {status}" if status else kind
-    return Unavailable(f"downloading {name} failed ({cause}); try again later")
+    return HubError(f"downloading {name} failed ({cause}); try again later")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar
 import torch
 from torch import Tensor
 
-from fedscale.models.passes import MANY, TOGETHER, score
+from fedscale.models.passes import CLIENTS_PER_PASS, UNLIMITED_AHEAD, score
 from fedscale.payload import Outputs, Payload
 from fedscale.tasks.base import Task
 
@@ -27,8 +27,8 @@ class Learner:
 
     task: Task
     random: bool = False
-    sharing: ClassVar[int] = TOGETHER
-    ahead: ClassVar[int] = MANY
+    sharing: ClassVar[int] = CLIENTS_PER_PASS
+    ahead: ClassVar[int] = UNLIMITED_AHEAD
     dtype: torch.dtype = torch.float32
 
     if TYPE_CHECKING:  # Subclasses define this as an attribute or a property.

@@ -10,7 +10,7 @@ from pydantic import Field, model_validator
 
 from fedscale.models import hub, sizes
 from fedscale.models.base import Backbone, Frozen
-from fedscale.models.factories import class_for
+from fedscale.models.factories import make_component_class
 from fedscale.models.full.custom import Own
 from fedscale.models.problem import Problem
 from fedscale.models.specs import Weights
@@ -75,7 +75,7 @@ class Named(Published):
         """Reject an image size that is not a multiple of the transformer's patch size."""
         super().check(run)
         if self.image_size:
-            sizes.check(self.network, self.image_size)
+            sizes.check_image_size(self.network, self.image_size)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the learner's cache key, including the image preprocessing."""
@@ -101,7 +101,7 @@ class Named(Published):
 
     def sized(self, problem: Problem) -> Named:
         """Return this backbone with `image_size` chosen automatically if it is not set."""
-        side = self.image_size or sizes.usual(self.network, _longest_side(problem))
+        side = self.image_size or sizes.default_image_size(self.network, _longest_side(problem))
         return self.model_copy(update={"image_size": side}) if side != self.image_size else self
 
     def arrays(self) -> Weights:
@@ -114,7 +114,7 @@ class Named(Published):
         """Build the model for RGB images, with the given weights and a new classifier."""
         from fedscale.models import weights as files
 
-        return files.trained(self.network, classes, weights, self.image_size)
+        return files.build_trainable(self.network, classes, weights, self.image_size)
 
     def prepare(self) -> dict[str, Any]:
         """Return the image size and normalization that the model expects."""
@@ -142,8 +142,8 @@ class OfHub(Published):
             return values
         (spec,) = cls.source
         try:
-            return {**values, "sha256": hub.content(spec.repo, spec.file)}
-        except hub.Unavailable as error:
+            return {**values, "sha256": hub.weights_sha256(spec.repo, spec.file)}
+        except hub.HubError as error:
             raise ValueError(f"{spec.name}: {error}") from None
 
 
@@ -162,7 +162,9 @@ class OfHubForPictures(OfHub, Named):
             return self
         mean, std = spec.legacy_normalization
         legacy = replace(spec, mean=mean, std=std, legacy_normalization=None)
-        component = class_for(OfHubForPictures, legacy, spec.name, __name__, origin=self.origin)
+        component = make_component_class(
+            OfHubForPictures, legacy, spec.name, __name__, origin=self.origin
+        )
         return component(**self.model_dump(exclude_unset=True))
 
 

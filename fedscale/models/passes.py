@@ -16,15 +16,15 @@ import torch
 from torch import Tensor
 
 from fedscale.payload import Payload
-from fedscale.tasks.base import no_label
+from fedscale.tasks.base import padding_label
 
-TOGETHER = 4
+CLIENTS_PER_PASS = 4
 """Default number of clients evaluated in one forward pass."""
-MANY = 1024
+UNLIMITED_AHEAD = 1024
 """A value for `ahead` that limits parallel passes only by the number of threads."""
 
 Item = TypeVar("Item")
-Found = TypeVar("Found")
+Result = TypeVar("Found")
 _THREAD_PREFIX = "fedscale-pass"
 _threads = 1
 
@@ -36,9 +36,12 @@ def use_threads(count: int) -> None:
     _threads = count
 
 
-def side_by_side(
-    work: Callable[[Item], Found], items: Iterable[Item], device: torch.device, ahead: int = MANY
-) -> Iterator[Found]:
+def parallel_map(
+    work: Callable[[Item], Result],
+    items: Iterable[Item],
+    device: torch.device,
+    ahead: int = UNLIMITED_AHEAD,
+) -> Iterator[Result]:
     """Apply `work` to the items on the thread pool and yield the results in order.
 
     Each item runs on one thread, so results do not depend on the thread count. PyTorch's intra-op
@@ -54,13 +57,13 @@ def side_by_side(
     if _threads == 1 or not ahead or nested or device.type != "cpu":
         yield from map(work, items)
         return
-    grad, pending = torch.is_grad_enabled(), deque[Future[Found]]()
+    grad, pending = torch.is_grad_enabled(), deque[Future[Result]]()
 
-    def with_grad_mode(item: Item) -> Found:
+    def with_grad_mode(item: Item) -> Result:
         with torch.set_grad_enabled(grad):
             return work(item)
 
-    def oldest() -> Found:
+    def oldest() -> Result:
         pending[0].result()  # Keep it queued until it finishes, in case of an interrupt.
         return pending.popleft().result()
 
@@ -75,7 +78,7 @@ def side_by_side(
         wait([future for future in pending if not future.cancel()])
 
 
-def gradients(
+def run_backward_passes(
     called: Iterable[tuple[Any, Payload, Tensor]], device: torch.device
 ) -> Iterator[tuple[Any, Payload, Tensor]]:
     """Run the backward pass of each forward pass; yield (clients, gradients, losses).
@@ -93,7 +96,7 @@ def gradients(
         grads = torch.autograd.grad(losses.sum(), list(params.values()), materialize_grads=True)
         return clients, Payload(zip(params, grads, strict=True)), losses.detach()
 
-    return side_by_side(backward, called, device, ahead=2)  # Backward takes twice as long.
+    return parallel_map(backward, called, device, ahead=2)  # Backward takes twice as long.
 
 
 @lru_cache(maxsize=1)
@@ -110,9 +113,9 @@ def score(
     inputs: Tensor,
     labels: Tensor,
     chunk: int,
-    ahead: int = MANY,
+    ahead: int = UNLIMITED_AHEAD,
     keep: Tensor | None = None,
-    sharing: int = TOGETHER,
+    sharing: int = CLIENTS_PER_PASS,
 ) -> tuple[Tensor, Tensor]:
     """Evaluate C clients on the same B samples; return scores (C, B) and mean losses (C,).
 
@@ -137,12 +140,12 @@ def score(
         y = y.expand(len(logits), *y.shape)
         return rows, group, learner.task.scores(logits, y), losses(logits, y)
 
-    pieces = blocks(len(labels), chunk, clients, sharing)
-    scored = side_by_side(score_piece, pieces, learner.device, ahead)
-    return collected(scored, clients, len(labels), learner.device)
+    pieces = plan_evaluation_passes(len(labels), chunk, clients, sharing)
+    scored = parallel_map(score_piece, pieces, learner.device, ahead)
+    return collect_scores(scored, clients, len(labels), learner.device)
 
 
-def collected(
+def collect_scores(
     scored: Iterable[tuple[slice, slice, Tensor, Tensor]],
     clients: int,
     samples: int,
@@ -166,8 +169,8 @@ def collected(
     return scores.cpu(), (loss / samples).cpu()
 
 
-def blocks(
-    samples: int, chunk: int, clients: int, sharing: int = TOGETHER
+def plan_evaluation_passes(
+    samples: int, chunk: int, clients: int, sharing: int = CLIENTS_PER_PASS
 ) -> Iterator[tuple[slice, slice]]:
     """Yield the (sample slice, client slice) of each evaluation pass."""
     for start in range(0, samples, max(1, chunk)):
@@ -176,7 +179,7 @@ def blocks(
             yield rows, slice(first, min(first + sharing, clients))
 
 
-class Piece(NamedTuple):
+class BatchSlice(NamedTuple):
     """A range of input rows of one client; `before` is its offset in that client's batch."""
 
     client: int
@@ -190,7 +193,9 @@ class Piece(NamedTuple):
         return self.stop - self.start
 
 
-def passes(counts: Sequence[int], chunk: int, whole: bool) -> Iterator[list[Piece]]:
+def plan_training_passes(
+    counts: Sequence[int], chunk: int, whole: bool
+) -> Iterator[list[BatchSlice]]:
     """Group the clients' batches into forward passes, largest batches first.
 
     Args:
@@ -198,15 +203,15 @@ def passes(counts: Sequence[int], chunk: int, whole: bool) -> Iterator[list[Piec
         chunk: maximum samples per pass, including padding.
         whole: never split or pad a batch, so that only batches of equal size share a pass.
     """
-    by_size: defaultdict[int, list[Piece]] = defaultdict(list)
+    by_size: defaultdict[int, list[BatchSlice]] = defaultdict(list)
     for client, (start, stop) in enumerate(pairwise(accumulate(counts, initial=0))):
         at = start
         while not whole and stop - at > chunk:
-            by_size[chunk].append(Piece(client, at, at + chunk, at - start))
+            by_size[chunk].append(BatchSlice(client, at, at + chunk, at - start))
             at += chunk
         if at < stop:
-            by_size[stop - at].append(Piece(client, at, stop, at - start))
-    group: list[Piece] = []
+            by_size[stop - at].append(BatchSlice(client, at, stop, at - start))
+    group: list[BatchSlice] = []
     width = 0
     for size in sorted(by_size, reverse=True):
         for piece in by_size[size]:
@@ -221,7 +226,9 @@ def passes(counts: Sequence[int], chunk: int, whole: bool) -> Iterator[list[Piec
         yield group
 
 
-def gathered(inputs: Tensor, labels: Tensor, group: Sequence[Piece]) -> tuple[Tensor, Tensor]:
+def gather_padded(
+    inputs: Tensor, labels: Tensor, group: Sequence[BatchSlice]
+) -> tuple[Tensor, Tensor]:
     """Return the padded samples (C, B, …) and labels (C, B, …) of a forward pass.
 
     Short batches repeat their last sample with a label that the loss ignores. Zero padding would
@@ -235,7 +242,7 @@ def gathered(inputs: Tensor, labels: Tensor, group: Sequence[Piece]) -> tuple[Te
         for values in (inputs, labels)
     )
     padding = (rows > last).reshape(*rows.shape, *[1] * (labels.ndim - 1))
-    return x, y.masked_fill(to_device(padding, y.device), no_label(y))
+    return x, y.masked_fill(to_device(padding, y.device), padding_label(y))
 
 
 def to_device(values: Sequence[float] | np.ndarray, device: torch.device) -> Tensor:
@@ -243,7 +250,7 @@ def to_device(values: Sequence[float] | np.ndarray, device: torch.device) -> Ten
     return torch.from_numpy(np.asarray(values)).to(device, non_blocking=True)
 
 
-def adjoining(counts: Sequence[int], chunk: int) -> Iterator[tuple[slice, slice, int]]:
+def group_adjacent_batches(counts: Sequence[int], chunk: int) -> Iterator[tuple[slice, slice, int]]:
     """Group adjacent equal-sized batches; yield (client slice, sample slice, batch size)."""
     first, start = 0, 0
     while first < len(counts):

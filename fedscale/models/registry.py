@@ -11,32 +11,34 @@ from functools import lru_cache, partial
 from typing import Any
 
 from fedscale.models import hub
-from fedscale.models.errors import Unknown
+from fedscale.models.errors import UnknownModelError
 from fedscale.models.prompted import transformers
-from fedscale.models.specs import HALF, Model, Network, channels
+from fedscale.models.specs import HALF, ModelSpec, VisionModelSpec, parse_channels
 
-OURS, TIMM = "fedscale:", "timm:"
+BUNDLED_PREFIX, TIMM_PREFIX = "fedscale:", "timm:"
 
 
 _LOADING_ARGUMENTS = ("num_classes", "pretrained", "checkpoint_path")
 """Saved timm arguments that are ignored: the run sets the classifier and loads the weights."""
 
 
-def _bundled_spec(name: str) -> Network:
-    return Network(name, _build_bundled, 32, file=f"{name.removeprefix(OURS)}.safetensors")
+def _bundled_spec(name: str) -> VisionModelSpec:
+    return VisionModelSpec(
+        name, _build_bundled, 32, file=f"{name.removeprefix(BUNDLED_PREFIX)}.safetensors"
+    )
 
 
 def _build_bundled(classes: int) -> Any:
-    from fedscale.models.prompted.shipped import Shipped
+    from fedscale.models.prompted.bundled import BundledViT
 
     assert not classes, "the bundled backbones have no classifier"
-    return Shipped(width=192, depth=4, heads=3)
+    return BundledViT(width=192, depth=4, heads=3)
 
 
-def _timm_spec(name: str) -> Network:
+def _timm_spec(name: str) -> VisionModelSpec:
     import timm  # the import takes two seconds
 
-    model = name.removeprefix(TIMM)
+    model = name.removeprefix(TIMM_PREFIX)
     try:
         config = timm.get_pretrained_cfg(model) or timm.models.PretrainedCfg()
     except RuntimeError:  # an unknown tag after the dot
@@ -44,11 +46,13 @@ def _timm_spec(name: str) -> Network:
     if config is None or not timm.is_model(model):
         close = difflib.get_close_matches(model, timm.list_models(include_tags="." in model), n=1)
         hint = f"did you mean timm:{close[0]}?" if close else "see timm.list_models()"
-        raise Unknown(f"backbone.name={name}: timm has no such model; {hint}")
+        raise UnknownModelError(f"backbone.name={name}: timm has no such model; {hint}")
     repo = config.hf_hub_id or ""
-    file = _safetensors_name(config.hf_hub_filename or hub.WEIGHTS) if repo else ""
-    inputs = config.input_size[-1], channels(config.mean), channels(config.std)
-    return Network(name, partial(_build_timm, model), *inputs, repo, file, config.fixed_input_size)
+    file = _safetensors_name(config.hf_hub_filename or hub.WEIGHTS_FILE) if repo else ""
+    inputs = config.input_size[-1], parse_channels(config.mean), parse_channels(config.std)
+    return VisionModelSpec(
+        name, partial(_build_timm, model), *inputs, repo, file, config.fixed_input_size
+    )
 
 
 def _safetensors_name(file: str) -> str:
@@ -64,42 +68,46 @@ def _build_timm(model: str, classes: int, /, **arguments: Any) -> Any:
     return timm.create_model(model, num_classes=classes, **arguments)
 
 
-def _hub_spec(name: str) -> Model:
-    repo = name.removeprefix(hub.HUB)
+def _hub_spec(name: str) -> ModelSpec:
+    repo = name.removeprefix(hub.HUB_PREFIX)
     try:
-        config = hub.settings(repo, "config.json")
+        config = hub.read_config(repo, "config.json")
         if "architecture" in config:
             return _timm_export_spec(name, repo, config)
-        return transformers.model(name, repo, config)
-    except hub.Unavailable as error:
-        raise Unknown(str(error)) from None
+        return transformers.describe_model(name, repo, config)
+    except hub.HubError as error:
+        raise UnknownModelError(str(error)) from None
 
 
-def _timm_export_spec(name: str, repo: str, config: Mapping[str, Any]) -> Network:
+def _timm_export_spec(name: str, repo: str, config: Mapping[str, Any]) -> VisionModelSpec:
     import timm
 
     model, saved = str(config["architecture"]), config.get("pretrained_cfg", config)
     if not timm.is_model(model):
-        raise Unknown(f"timm {timm.__version__} has no architecture {model}; try upgrading timm")
+        raise UnknownModelError(
+            f"timm {timm.__version__} has no architecture {model}; try upgrading timm"
+        )
     arguments = config.get("model_args") or {}
     arguments = {key: value for key, value in arguments.items() if key not in _LOADING_ARGUMENTS}
     defaults = timm.get_pretrained_cfg(model) or timm.models.PretrainedCfg()
     size = saved.get("input_size", defaults.input_size)[-1]
-    mean, std = (channels(saved.get(key, HALF)) for key in ("mean", "std"))
+    mean, std = (parse_channels(saved.get(key, HALF)) for key in ("mean", "std"))
     make = partial(_build_timm, model, **arguments)
-    return Network(name, make, size, mean, std, repo, hub.WEIGHTS, defaults.fixed_input_size)
+    return VisionModelSpec(
+        name, make, size, mean, std, repo, hub.WEIGHTS_FILE, defaults.fixed_input_size
+    )
 
 
-LIBRARIES: dict[str, Callable[[str], Model]] = {
-    OURS: _bundled_spec,
-    TIMM: _timm_spec,
-    hub.HUB: _hub_spec,
+LIBRARIES: dict[str, Callable[[str], ModelSpec]] = {
+    BUNDLED_PREFIX: _bundled_spec,
+    TIMM_PREFIX: _timm_spec,
+    hub.HUB_PREFIX: _hub_spec,
 }
 """Maps each model name prefix to the function that looks up such models."""
 
 
 @lru_cache(maxsize=64)
-def find(name: str) -> Model:
+def find(name: str) -> ModelSpec:
     """Return the description of the named model, downloading its configuration if necessary.
 
     Raises:

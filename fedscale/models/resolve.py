@@ -10,10 +10,10 @@ from typing import Any
 
 from fedscale.models import hub, registry
 from fedscale.models.base import RESOLVERS, Backbone
-from fedscale.models.errors import Unknown
-from fedscale.models.factories import class_for
+from fedscale.models.errors import UnknownModelError
+from fedscale.models.factories import make_component_class
 from fedscale.models.full import custom
-from fedscale.models.specs import Network
+from fedscale.models.specs import VisionModelSpec
 from fedscale.part import ConfigError, Origin
 
 
@@ -24,25 +24,25 @@ def resolve_name(name: str) -> type[Backbone] | None:
     Raises:
         ConfigError: the Hugging Face model does not exist or is not supported.
     """
-    if not name.startswith((registry.TIMM, hub.HUB)):
+    if not name.startswith((registry.TIMM_PREFIX, hub.HUB_PREFIX)):
         return None
     # Defining these Pydantic classes would slow down the start of every other command.
     from fedscale.models import named
     from fedscale.models.language.component import Language
 
     origin = Origin(name, installed=True)
-    if name.startswith(registry.TIMM):
-        return class_for(named.Named, name, name, named.__name__, origin=origin)
+    if name.startswith(registry.TIMM_PREFIX):
+        return make_component_class(named.Named, name, name, named.__name__, origin=origin)
     try:
         spec = registry.find(name)
-    except Unknown as error:
+    except UnknownModelError as error:
         raise ConfigError(str(error)) from None
-    base = named.OfHubForPictures if isinstance(spec, Network) else Language
-    return class_for(base, spec, name, named.__name__, origin=origin)
+    base = named.OfHubForPictures if isinstance(spec, VisionModelSpec) else Language
+    return make_component_class(base, spec, name, named.__name__, origin=origin)
 
 
 def _resolve(value: Any) -> type[Backbone] | None:
-    return resolve_name(value) if isinstance(value, str) else custom.part_of(value)
+    return resolve_name(value) if isinstance(value, str) else custom.backbone_class_for(value)
 
 
 RESOLVERS.append(_resolve)

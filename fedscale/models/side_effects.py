@@ -18,28 +18,28 @@ from torch import Tensor, nn
 
 LIBRARIES = {"builtins", "fedscale", "pydantic", "timm", "torch", "torchvision", "typing"}
 """Packages whose classes are not inspected for hidden state."""
-MOST = 1_000
+MAX_ITEMS = 1_000
 """Limit on the number of items compared per container or array."""
-DEEP = 4
+MAX_DEPTH = 4
 """Maximum nesting depth to which values are compared."""
-OF_TORCH = {*vars(nn.Module())}
+MODULE_ATTRIBUTES = {*vars(nn.Module())}
 CODE = type | FunctionType | MethodType | ModuleType | nn.Module | nn.Parameter | property
-Kept = dict[str, Any]
+Snapshot = dict[str, Any]
 
 
-def of_network(module: nn.Module) -> Kept:
+def snapshot_model(module: nn.Module) -> Snapshot:
     """Snapshot a model's state other than its parameters and buffers, by variable name."""
-    snapshot: Kept = {}
+    snapshot: Snapshot = {}
     kinds: dict[type, None] = {}
     for name, each in module.named_modules():
         kinds |= dict.fromkeys(type(each).__mro__)
         prefix = f"self.{name}." if name else "self."
-        attributes = {k: v for k, v in vars(each).items() if k not in OF_TORCH}
+        attributes = {k: v for k, v in vars(each).items() if k not in MODULE_ATTRIBUTES}
         snapshot |= {f"{prefix}{key}": _snapshot(value) for key, value in attributes.items()}
     return snapshot | _snapshot_classes(kinds)
 
 
-def unheld(module: nn.Module) -> list[str]:
+def find_unregistered_weights(module: nn.Module) -> list[str]:
     """Return the attributes that hold trainable tensors missing from `module.parameters()`.
 
     Examples are layers in a plain list and tensors that are not wrapped in `nn.Parameter`.
@@ -49,7 +49,7 @@ def unheld(module: nn.Module) -> list[str]:
     for name, each in module.named_modules():
         prefix = f"self.{name}." if name else "self."
         for key, value in vars(each).items():
-            if key not in OF_TORCH and any(
+            if key not in MODULE_ATTRIBUTES and any(
                 id(w) not in registered for w in _trainable_tensors(value)
             ):
                 names.append(f"{prefix}{key}")
@@ -63,22 +63,22 @@ def _trainable_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
         if value.is_leaf and value.requires_grad:
             yield value
-    elif isinstance(value, Mapping | list | tuple) and depth < DEEP:
-        items = [*(value.values() if isinstance(value, Mapping) else value)][:MOST]
+    elif isinstance(value, Mapping | list | tuple) and depth < MAX_DEPTH:
+        items = [*(value.values() if isinstance(value, Mapping) else value)][:MAX_ITEMS]
         for each in items:
             yield from _trainable_tensors(each, depth + 1)
 
 
-def of_part(part: Any) -> Kept:
+def snapshot_component(part: Any) -> Snapshot:
     """Snapshot a component's instance and class attributes and the globals its methods use."""
     attributes = {**vars(part), **(part.__pydantic_private__ or {})}
     snapshot = {f"self.{key}": _snapshot(value) for key, value in attributes.items()}
     return snapshot | _snapshot_classes(type(part).__mro__)
 
 
-def _snapshot_classes(kinds: Any) -> Kept:
+def _snapshot_classes(kinds: Any) -> Snapshot:
     """Snapshot the attributes of classes and the global variables that their methods use."""
-    snapshot: Kept = {}
+    snapshot: Snapshot = {}
     for kind in kinds:
         if kind.__module__.partition(".")[0] in LIBRARIES:
             continue
@@ -105,7 +105,7 @@ def _snapshot(value: Any, depth: int = 0) -> Any:
     """Return a size-limited copy of a value, for a later comparison with `differs`."""
     if isinstance(value, bool | int | float | str | bytes | complex | None):
         return value
-    if isinstance(value, CODE) or depth == DEEP:
+    if isinstance(value, CODE) or depth == MAX_DEPTH:
         return None
     if isinstance(value, Tensor | np.ndarray | np.generic):
         return _summarize_array(value)
@@ -115,10 +115,10 @@ def _snapshot(value: Any, depth: int = 0) -> Any:
         get = getattr(value, "getstate", None) or value.get_state  # type: ignore[union-attr]
         return repr(get())
     if isinstance(value, Mapping):
-        items = [*value.items()][:MOST]
+        items = [*value.items()][:MAX_ITEMS]
         return {_key(key): _snapshot(each, depth + 1) for key, each in items}
     if isinstance(value, Sequence | set | frozenset) or hasattr(value, "popleft"):
-        last = [*value][-MOST:]
+        last = [*value][-MAX_ITEMS:]
         sample = [] if isinstance(value, set | frozenset) else last
         return [len(value), *(_snapshot(each, depth + 1) for each in sample)]
     if type(value).__module__ == "itertools":
@@ -136,7 +136,7 @@ def _summarize_array(value: Any) -> Any:
         if isinstance(value, Tensor):
             value = value.detach().cpu().float().numpy()
         flat = np.asarray(value).reshape(-1)
-        sample = flat[:: max(1, len(flat) // MOST)].astype(np.float64)
+        sample = flat[:: max(1, len(flat) // MAX_ITEMS)].astype(np.float64)
         return np.append(sample, flat.sum(dtype=np.float64)), np.shape(value)
     except (TypeError, ValueError, RuntimeError):  # not numeric, or a tensor inside vmap
         return None
@@ -156,12 +156,12 @@ def differs(old: Any, new: Any) -> bool:
     return bool(old != new) and not (old != old and new != new)
 
 
-def changed(before: Kept, after: Kept) -> list[str]:
+def changed_names(before: Snapshot, after: Snapshot) -> list[str]:
     """Return the names of the variables that differ between two snapshots."""
     return [name for name, old in before.items() if differs(old, after.get(name))]
 
 
-def remembers(module: nn.Module, call: Callable[[Tensor], Tensor], x: Tensor) -> list[str]:
+def find_hidden_state(module: nn.Module, call: Callable[[Tensor], Tensor], x: Tensor) -> list[str]:
     """Return the names of variables that change between forward passes and may affect the output.
 
     Args:
@@ -169,30 +169,30 @@ def remembers(module: nn.Module, call: Callable[[Tensor], Tensor], x: Tensor) ->
         call: a forward pass that is deterministic unless the model keeps state.
         x: a batch of samples (B, …).
     """
-    first, before = call(x), of_network(module)
+    first, before = call(x), snapshot_model(module)
     call(x)
-    after = of_network(module)
-    if counted := changed(before, after):
+    after = snapshot_model(module)
+    if counted := changed_names(before, after):
         return counted
     call(x.flip(0))
-    last = changed(after, of_network(module))
+    last = changed_names(after, snapshot_model(module))
     return last if last and not torch.allclose(first, call(x), rtol=1e-3, atol=1e-5) else []
 
 
-class Watch:
+class StateWatcher:
     """Tracks the variables that custom components modify between calls."""
 
     def __init__(self) -> None:
         """Start with no recorded snapshots."""
-        self.before: dict[type, Kept] = {}
+        self.before: dict[type, Snapshot] = {}
         self.times: Counter[tuple[type, str]] = Counter()
 
     def look(self, part: Any) -> None:
         """Record which of a custom component's variables changed since its last snapshot."""
         if part.origin is None:
             return
-        kind, now = type(part), of_part(part)
-        for name in changed(self.before.get(kind, {}), now):
+        kind, now = type(part), snapshot_component(part)
+        for name in changed_names(self.before.get(kind, {}), now):
             # Allow one change for lazy initialization, but none for existing dictionary entries.
             self.times[kind, name] += 1 + isinstance(now[name], dict)
         self.before[kind] = now

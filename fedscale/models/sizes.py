@@ -6,39 +6,39 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from fedscale.lazy import F, torch
-from fedscale.models.specs import BackboneSpec, Network
+from fedscale.models.specs import BackboneSpec, VisionModelSpec
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-USUAL = 224
+STANDARD_IMAGE_SIZE = 224
 """The image size, in pixels, at which most vision models are pretrained."""
 
 
 @lru_cache(maxsize=16)
-def spec(network: Network, side: int = 0) -> BackboneSpec:
+def backbone_spec(network: VisionModelSpec, side: int = 0) -> BackboneSpec:
     """Return a transformer's dimensions for input size `side` (0: the size used in pretraining).
 
     Raises:
         UnknownModelError: the model does not support prompts.
     """
-    from fedscale.models.prompted.dispatch import check
+    from fedscale.models.prompted.dispatch import check_supports_prompts
 
     module = _meta_model(network)
-    check(module, network.name)
+    check_supports_prompts(module, network.name)
     embedding = module.patch_embed
     sizes = side or embedding.img_size[0], embedding.patch_size[0], module.embed_dim
     return BackboneSpec(network.name, *sizes, network.mean, network.std)
 
 
 @lru_cache(maxsize=16)
-def _meta_model(network: Network) -> Any:
+def _meta_model(network: VisionModelSpec) -> Any:
     """Build the model on the meta device, to inspect it without allocating weights."""
     with torch.device("meta"):
         return network.make(0)
 
 
-def _image_and_patch_size(network: Network) -> tuple[int, int]:
+def _image_and_patch_size(network: VisionModelSpec) -> tuple[int, int]:
     """Return a transformer's image size and patch size, or (0, 0) for other architectures."""
     from fedscale.models.prompted.general import TRANSFORMERS
 
@@ -47,7 +47,7 @@ def _image_and_patch_size(network: Network) -> tuple[int, int]:
     return (embedding.img_size[0], embedding.patch_size[0]) if embedding else (0, 0)
 
 
-def check(network: Network, side: int) -> None:
+def check_image_size(network: VisionModelSpec, side: int) -> None:
     """Check that an image size is a multiple of the model's patch size.
 
     Raises:
@@ -62,7 +62,7 @@ def check(network: Network, side: int) -> None:
         )
 
 
-def usual(network: Network, pictures: int) -> int:
+def default_image_size(network: VisionModelSpec, pictures: int) -> int:
     """Choose the input size for images of `pictures` pixels; 0 keeps the model's default.
 
     A ViT pretrained above 224 pixels would take hours at its native size. It gets the images' size
@@ -71,12 +71,14 @@ def usual(network: Network, pictures: int) -> int:
     from timm.models.vision_transformer import VisionTransformer
 
     native_size, patch = _image_and_patch_size(network)
-    if native_size <= USUAL or not isinstance(_meta_model(network), VisionTransformer):
+    if native_size <= STANDARD_IMAGE_SIZE or not isinstance(
+        _meta_model(network), VisionTransformer
+    ):
         return 0
-    return min(max(4, -(-pictures // patch)), USUAL // patch) * patch
+    return min(max(4, -(-pictures // patch)), STANDARD_IMAGE_SIZE // patch) * patch
 
 
-def resize(vit: Any, side: int, antialias: bool | None) -> None:
+def resize_position_embeddings(vit: Any, side: int, antialias: bool | None) -> None:
     """Resize a transformer's position embeddings in place; other models are left unchanged.
 
     A boolean `antialias` selects the interpolation of `transformers`, and None that of timm. Below

@@ -9,20 +9,20 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from fedscale.models import hub
-from fedscale.models.errors import Unknown
+from fedscale.models.errors import UnknownModelError
 
 Weights = dict[str, np.ndarray]
 Channels = tuple[float, float, float]
 HALF: Channels = (0.5, 0.5, 0.5)
 """The default per-channel mean and standard deviation, which map pixels to [-1, 1]."""
-LONGEST = ("max_position_embeddings", "n_positions", "max_sequence_length", "n_ctx")
+CONTEXT_LENGTH_KEYS = ("max_position_embeddings", "n_positions", "max_sequence_length", "n_ctx")
 """Keys under which config.json may store a language model's context length."""
-OWN = "own"
+PERSONAL_PROMPT_PREFIX = "own"
 """Payload prefix of FedOTP's personalized prompts, which are trained but never sent."""
 
 
 @dataclass(frozen=True)
-class Network:
+class VisionModelSpec:
     """How to build a vision model, preprocess its input and find its pretrained weights.
 
     Attributes:
@@ -52,7 +52,7 @@ class Network:
 
 
 @dataclass(frozen=True)
-class Source:
+class LanguageModelSpec:
     """A language model's configuration and the location of its weights.
 
     Attributes:
@@ -67,17 +67,19 @@ class Source:
     repo: str
     causal: bool
     settings: Mapping[str, Any] = field(hash=False)
-    file: str = hub.WEIGHTS
+    file: str = hub.WEIGHTS_FILE
 
     @property
     def longest(self) -> int:
         """The maximum sequence length in tokens, or 0 if there is no limit."""
-        limit = next((self.settings[key] for key in LONGEST if self.settings.get(key)), 0)
+        limit = next(
+            (self.settings[key] for key in CONTEXT_LENGTH_KEYS if self.settings.get(key)), 0
+        )
         # RoBERTa's position IDs start after the padding index.
         return limit - 2 if limit and "roberta" in str(self.settings.get("model_type")) else limit
 
 
-Model: TypeAlias = Network | Source
+ModelSpec: TypeAlias = VisionModelSpec | LanguageModelSpec
 """The description of either a vision model or a language model."""
 
 
@@ -106,12 +108,12 @@ class BackboneSpec:
         return (self.image_size // self.patch) ** 2
 
 
-def channels(values: Any) -> Channels:
+def parse_channels(values: Any) -> Channels:
     """Convert a mean or standard deviation (a scalar or three values) to an RGB tuple."""
     try:
         red, green, blue = map(float, [values] * 3 if isinstance(values, int | float) else values)
     except (TypeError, ValueError):
-        raise Unknown(
+        raise UnknownModelError(
             f"the model's image normalization {values} does not have three channels; "
             "choose a model for RGB images"
         ) from None

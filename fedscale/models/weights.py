@@ -13,9 +13,9 @@ from safetensors import numpy as safetensors_numpy
 
 from fedscale.lazy import torch
 from fedscale.models import hub, sizes
-from fedscale.models.errors import WeightsUnavailable
-from fedscale.models.hub import check_whole
-from fedscale.models.specs import Network, Weights
+from fedscale.models.errors import WeightsUnavailableError
+from fedscale.models.hub import verify_checksum
+from fedscale.models.specs import VisionModelSpec, Weights
 
 if TYPE_CHECKING:
     from torch import nn
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 ASSETS = Path(__file__).parent / "assets"
 
 
-def load(network: Network, weights: str | Path = "pretrained", sha256: str = "") -> Weights:
+def load(network: VisionModelSpec, weights: str | Path = "pretrained", sha256: str = "") -> Weights:
     """Load a model's weights, except the classifier, as float32 arrays.
 
     Args:
@@ -41,20 +41,20 @@ def load(network: Network, weights: str | Path = "pretrained", sha256: str = "")
         stored = safetensors_numpy.load_file(ASSETS / network.file)
         return {name: value.astype(np.float32) for name, value in stored.items()}
     file = _download(network, sha256) if pretrained else Path(weights)
-    module = drawn(network)
+    module = build_random(network)
     _load_file(module, file, network.name, spare=pretrained)
-    return arrays(module)
+    return to_arrays(module)
 
 
-def available(network: Network) -> tuple[bool, str]:
+def available(network: VisionModelSpec) -> tuple[bool, str]:
     """Return (True, path) if the pretrained weights are on disk, else (False, how to get them)."""
     if not network.repo:
         return True, str(ASSETS / network.file)
-    file = hub.cached(network.repo, network.file)
+    file = hub.cached_path(network.repo, network.file)
     return (True, str(file)) if file else (False, _manual_download_hint(network))
 
 
-def metadata(file: str | Path) -> dict[str, str]:
+def read_metadata(file: str | Path) -> dict[str, str]:
     """Return the metadata in a safetensors file's header.
 
     Raises:
@@ -62,30 +62,32 @@ def metadata(file: str | Path) -> dict[str, str]:
     """
     path = Path(file)
     if not path.is_file():
-        raise WeightsUnavailable(f"backbone.weights={path}: there is no such file")
+        raise WeightsUnavailableError(f"backbone.weights={path}: there is no such file")
     try:
         with safe_open(path, framework="np") as opened:
             return dict(opened.metadata() or {})
     except SafetensorError as error:
         text = " ".join(str(error).split())[:200]
-        raise WeightsUnavailable(
+        raise WeightsUnavailableError(
             f"backbone.weights={path}: not a safetensors file ({text})"
         ) from None
 
 
-def arrays(module: nn.Module) -> Weights:
+def to_arrays(module: nn.Module) -> Weights:
     """Return a model's state dict as NumPy arrays, which Ray shares without copying."""
     return {name: value.detach().cpu().numpy() for name, value in module.state_dict().items()}
 
 
-def drawn(network: Network, seed: int = 0) -> nn.Module:
+def build_random(network: VisionModelSpec, seed: int = 0) -> nn.Module:
     """Build a frozen model with random weights that depend only on the seed."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         return _freeze(network.make(0))
 
 
-def frozen(network: Network, weights: Mapping[str, np.ndarray], side: int = 0) -> nn.Module:
+def build_frozen(
+    network: VisionModelSpec, weights: Mapping[str, np.ndarray], side: int = 0
+) -> nn.Module:
     """Build a frozen model without a classifier that shares memory with `weights`.
 
     `side` is a transformer's input size in pixels; 0 keeps the size used in pretraining.
@@ -93,13 +95,13 @@ def frozen(network: Network, weights: Mapping[str, np.ndarray], side: int = 0) -
     Raises:
         ValueError: the weights are for a different model.
     """
-    module = _build_from_arrays(network, weights) if weights else drawn(network)
+    module = _build_from_arrays(network, weights) if weights else build_random(network)
     if side:
-        sizes.resize(module, side, network.antialias)
+        sizes.resize_position_embeddings(module, side, network.antialias)
     return _freeze(module)
 
 
-def _build_from_arrays(network: Network, weights: Mapping[str, np.ndarray]) -> nn.Module:
+def _build_from_arrays(network: VisionModelSpec, weights: Mapping[str, np.ndarray]) -> nn.Module:
     with torch.device("meta"):
         module = network.make(0)
     with warnings.catch_warnings():
@@ -117,13 +119,13 @@ def _build_from_arrays(network: Network, weights: Mapping[str, np.ndarray]) -> n
         if restore is not None:
             restore()
     if any(buffer.is_meta for buffer in module.buffers()):  # some layers cannot restore them
-        module = drawn(network)
+        module = build_random(network)
         module.load_state_dict(state, strict=True, assign=True)
     return module
 
 
-def trained(
-    network: Network, classes: int, weights: Mapping[str, np.ndarray], side: int = 0
+def build_trainable(
+    network: VisionModelSpec, classes: int, weights: Mapping[str, np.ndarray], side: int = 0
 ) -> nn.Module:
     """Build a trainable model with a copy of `weights`, a new classifier and input size `side`."""
     module: nn.Module = network.make(classes)
@@ -131,7 +133,7 @@ def trained(
     unexpected = module.load_state_dict(state, strict=False).unexpected_keys  # the head is new
     assert not unexpected, unexpected
     if side:
-        sizes.resize(module, side, network.antialias)
+        sizes.resize_position_embeddings(module, side, network.antialias)
     return module
 
 
@@ -142,29 +144,29 @@ def _freeze(module: nn.Module) -> nn.Module:
 def _load_file(module: nn.Module, file: Path, name: str, spare: bool) -> None:
     from fedscale.models import checkpoint
 
-    metadata(file)  # refuses absent files and pickles
+    read_metadata(file)  # refuses absent files and pickles
     try:
-        checkpoint.fill(module, file, spare)
-    except checkpoint.Foreign as error:
+        checkpoint.load_into(module, file, spare)
+    except checkpoint.WeightsMismatchError as error:
         text = f"backbone.weights={file}: the weights do not fit {name}: {error}"
-        raise WeightsUnavailable(text) from None
+        raise WeightsUnavailableError(text) from None
 
 
-def _download(network: Network, sha256: str) -> Path:
+def _download(network: VisionModelSpec, sha256: str) -> Path:
     if not network.file:
-        raise WeightsUnavailable(
+        raise WeightsUnavailableError(
             f"backbone.weights=pretrained: {network.name} has no pretrained weights; use "
             "backbone.weights=random or the path of a safetensors file"
         )
     try:
         file = hub.fetch(network.repo, network.file)
-    except hub.Unavailable as error:
-        raise WeightsUnavailable(
+    except hub.HubError as error:
+        raise WeightsUnavailableError(
             f"weights of {network.name}: {error}; or {_manual_download_hint(network)}"
         ) from None
-    check_whole(network.name, file, sha256, network.repo)
+    verify_checksum(network.name, file, sha256, network.repo)
     return file
 
 
-def _manual_download_hint(network: Network) -> str:
+def _manual_download_hint(network: VisionModelSpec) -> str:
     return f"download the safetensors file of {network.repo} and set backbone.weights=PATH"

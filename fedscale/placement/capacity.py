@@ -37,7 +37,9 @@ class Machine:
     object_store: float = field(default=0.0, compare=False)
 
 
-def fitting(machines: Sequence[Machine], cpus: int, share: float, memory: int = 0) -> int:
+def count_fitting_workers(
+    machines: Sequence[Machine], cpus: int, share: float, memory: int = 0
+) -> int:
     """Return how many workers with `cpus` CPUs, `share` GPUs and `memory` bytes fit at once."""
     count = 0
     for machine in machines:
@@ -57,7 +59,7 @@ def max_worker_memory(machines: Sequence[Machine], workers: int, cpus: int, shar
     options = sorted(
         int(machine.memory // count)
         for machine in machines
-        for count in range(1, min(workers, fitting([machine], cpus, share)) + 1)
+        for count in range(1, min(workers, count_fitting_workers([machine], cpus, share)) + 1)
     )
     return options[-workers] if len(options) >= workers else 0
 
@@ -69,7 +71,7 @@ def largest_share(machines: Sequence[Machine], workers: int) -> float:
     return int(1e4 / per_gpu) / 1e4 if per_gpu else 0.0
 
 
-def fit(config: RunConfig, machines: Sequence[Machine]) -> float:
+def check_fit(config: RunConfig, machines: Sequence[Machine]) -> float:
     """Check that all workers of a run fit on `machines`; return the GPUs per worker.
 
     Raises:
@@ -79,15 +81,16 @@ def fit(config: RunConfig, machines: Sequence[Machine]) -> float:
     largest = largest_share(machines, workers)
     requested = gpu_share(config.gpus_per_worker)
     share = largest if requested < 0 else requested
-    if share and fitting(machines, 0, share) < workers:
+    if share and count_fitting_workers(machines, 0, share) < workers:
         gpus = sum(machine.gpus for machine in machines)
         raise ConfigError(
             f"gpus_per_worker={config.gpus_per_worker}: {workers} worker(s) of {share:g} GPU need "
-            f"more than the {gpus:g} GPUs available; {fitting(machines, 0, share)} would fit, or "
+            f"more than the {gpus:g} GPUs available; "
+            f"{count_fitting_workers(machines, 0, share)} would fit, or "
             "set "
             f"gpus_per_worker={largest:g}"
         )
-    possible = fitting(machines, cpus, share)
+    possible = count_fitting_workers(machines, cpus, share)
     if possible < workers:
         most = max((int(m.cpus) for m in machines if m.gpus >= share), default=0)
         remedy = (
@@ -96,12 +99,12 @@ def fit(config: RunConfig, machines: Sequence[Machine]) -> float:
         with_gpu = f" and {share:g} GPU" if share else ""
         raise ConfigError(
             f"workers={workers}: with cpus_per_worker={cpus} each needs {cpus} CPUs{with_gpu} on "
-            f"one machine, but the machines have {listed(machines)}; {remedy}"
+            f"one machine, but the machines have {describe_nodes(machines)}; {remedy}"
         )
     return share
 
 
-def listed(machines: Sequence[Machine]) -> str:
+def describe_nodes(machines: Sequence[Machine]) -> str:
     """Describe nodes for an error message, such as "2 × 4 CPUs + 1 GPUs"."""
     node_types = Counter(m for m in machines if m.cpus or m.gpus).most_common(4)
     words = [
@@ -110,7 +113,7 @@ def listed(machines: Sequence[Machine]) -> str:
     return ", ".join(words) or "no CPUs"
 
 
-def machines_here() -> list[Machine]:
+def live_nodes() -> list[Machine]:
     """Return the live nodes of the connected cluster."""
     import ray
 
@@ -119,7 +122,7 @@ def machines_here() -> list[Machine]:
     return [Machine(*(resources.get(name, 0.0) for name in names)) for resources in alive]
 
 
-def machines_to_come(address: str) -> list[Machine]:
+def autoscaler_nodes(address: str) -> list[Machine]:
     """Return the worker nodes that the `ray up` autoscaler may start.
 
     They are read from the autoscaler's configuration on the head node. A node type that declares no
@@ -145,9 +148,9 @@ def _autoscaler_limits(address: str) -> tuple[list[dict[str, Any]], int]:
         return [], 0
 
 
-def most_machines(address: str) -> int:
+def max_node_count(address: str) -> int:
     """Return the largest number of nodes that the connected cluster has or can scale to."""
-    return max(len(machines_here()), 1 + len(machines_to_come(address)))
+    return max(len(live_nodes()), 1 + len(autoscaler_nodes(address)))
 
 
 def admit(
@@ -174,15 +177,15 @@ def admit(
     """
     required = 1 + sum(kind.get("min_workers", 0) for kind in _autoscaler_limits(address)[0])
     limit = time.monotonic() + join_s
-    if len(machines_here()) < required:
+    if len(live_nodes()) < required:
         tell(f"waiting for {required} machines, at most {join_s:.0f} s ...")
-    while len(machines_here()) < required and time.monotonic() < limit:
+    while len(live_nodes()) < required and time.monotonic() < limit:
         time.sleep(min(1.0, join_s))
-    available = machines_here()
-    more = Counter(machines_to_come(address)) - Counter(available)
-    share = fit(config, [*available, *more.elements()])
+    available = live_nodes()
+    more = Counter(autoscaler_nodes(address)) - Counter(available)
+    share = check_fit(config, [*available, *more.elements()])
     workers = len(config.blocks())
-    if fitting(available, config.cpus, share) < workers:
+    if count_fitting_workers(available, config.cpus, share) < workers:
         tell(f"waiting for the cluster to grow, at most {growth_s:.0f} s ...")
         _grow(config.cpus, share, workers, growth_s)
     return share
@@ -206,14 +209,14 @@ def admit_memory(
         require: Called with (needed, available, resource name); raises if that does not suffice.
         tell: Called with a message before waiting for the autoscaler.
     """
-    live, workers = machines_here(), len(config.blocks())
-    future = (Counter(machines_to_come(address)) - Counter(live)).elements()
+    live, workers = live_nodes(), len(config.blocks())
+    future = (Counter(autoscaler_nodes(address)) - Counter(live)).elements()
     # A future node is assumed to have the memory of a live node of the same type.
     nodes = [*live, *(live[live.index(node)] for node in future if node in live)]
     physical = [replace(node, memory=node.memory + node.object_store) for node in nodes]
     require(needed, max_worker_memory(physical, workers, config.cpus, share), "memory per worker")
     reserved = min(needed, max_worker_memory(nodes, workers, config.cpus, share))
-    if fitting(live, config.cpus, share, reserved) < workers:
+    if count_fitting_workers(live, config.cpus, share, reserved) < workers:
         tell(f"waiting for the cluster to grow, at most {GROWTH_S:.0f} s ...")
         _grow(config.cpus, share, workers, GROWTH_S, reserved)
     return reserved
@@ -234,7 +237,8 @@ def _grow(cpus: int, share: float, workers: int, growth_s: float, memory: int = 
         if not group.wait(timeout_seconds=growth_s):
             raise ConfigError(
                 f"workers={workers}: workers with {cpus} CPUs and {share:g} GPU could not be "
-                f"placed within {growth_s:.0f} s on {listed(machines_here())}; run `ray status` on "
+                f"placed within {growth_s:.0f} s on {describe_nodes(live_nodes())}; "
+                f"run `ray status` on "
                 "the head node to see why no more nodes started"
             )
     finally:

@@ -15,11 +15,11 @@ from fedscale.data import catalogue
 from fedscale.engine.problems import resolve_precision
 from fedscale.methods import METHODS
 from fedscale.models import weights
-from fedscale.models.base import KNOWN
+from fedscale.models.base import FROZEN_BACKBONES
 from fedscale.placement import sessions
 
 
-def gpus(devices: str = "/dev") -> str:
+def describe_gpus(devices: str = "/dev") -> str:
     """Return the names of the GPUs, or the reason why none can be used."""
     if problem := machine.diagnose_gpus():
         return f"not used (training runs on the CPU): {problem}"
@@ -43,7 +43,7 @@ def overview() -> Table:
     table.add_row("CPUs", f"{sessions.cpu_count()} ({kind})")
     memory = machine.total_memory() / 2**30
     table.add_row("memory", f"{memory:.1f} GiB")
-    table.add_row("GPUs", gpus())
+    table.add_row("GPUs", describe_gpus())
     table.add_row("precision", f"auto means {resolve_precision('auto', device)} here")
     table.add_row("python", sys.version.split()[0])
     table.add_row("fedscale", fedscale.__version__)
@@ -57,7 +57,7 @@ def overview() -> Table:
     for name in catalogue.CATALOGUE:
         is_available, text = catalogue.available(name)
         table.add_row(f"data {name}", text if is_available else f"missing: {text}")
-    for transformer, part in KNOWN.items():
+    for transformer, part in FROZEN_BACKBONES.items():
         is_available, text = weights.available(part().network)
         table.add_row(f"weights {transformer}", text if is_available else f"missing: {text}")
     table.add_row("methods", ", ".join(METHODS))

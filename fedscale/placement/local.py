@@ -23,14 +23,14 @@ from fedscale.config import ConfigError
 from fedscale.machine import cpu_count, diagnose_gpus, local_gpus
 from fedscale.placement import ray_internals
 
-SHIELDED = sys.platform == "linux"
+BLOCKS_SIGNALS = sys.platform == "linux"
 """Whether Ray's processes block the termination signals that are meant for the driver."""
-ENDS = {signal.SIGTERM, signal.SIGHUP}
+TERMINATION_SIGNALS = {signal.SIGTERM, signal.SIGHUP}
 """Signals that batch systems and closing terminals send to a whole process group."""
 PREFIX = "fedscale-"
-ROOM = 107 - len("/session_2026-01-01_00-00-00_000000_1234567/sockets/plasma_store")
+MAX_PATH_BYTES = 107 - len("/session_2026-01-01_00-00-00_000000_1234567/sockets/plasma_store")
 """Longest session directory path that keeps Ray's socket paths within the 107-byte limit."""
-FULL = 0.95
+MAX_DISK_USAGE = 0.95
 """Disk usage fraction above which Ray stops writing to a disk."""
 
 
@@ -45,7 +45,7 @@ def session(**options: Any) -> Iterator[None]:
     if diagnose_gpus():  # Ray would schedule work on GPUs that PyTorch cannot use
         options["num_gpus"] = local_gpus()
     with _session_directory() as folder, _token():
-        with alone(), _block_termination_signals():
+        with loopback_only(), _block_termination_signals():
             ray_internals.init_local(folder, **options)
         try:
             yield
@@ -57,14 +57,16 @@ def root() -> Path:
     """Return the parent of all session directories: `ray` in the temporary directory."""
     default = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"
     path = Path(os.path.abspath(default), "ray")
-    return path if len(os.fsencode(path / f"{PREFIX}12345678")) <= ROOM else Path("/tmp/ray")
+    return (
+        path if len(os.fsencode(path / f"{PREFIX}12345678")) <= MAX_PATH_BYTES else Path("/tmp/ray")
+    )
 
 
-def full_disk() -> str:
+def disk_space_warning() -> str:
     """Return a warning if the disk for Ray's files is nearly full, otherwise ""."""
     existing = next(path for path in root().parents if path.is_dir())
     disk = shutil.disk_usage(existing)
-    if disk.free > (1 - FULL) * disk.total:
+    if disk.free > (1 - MAX_DISK_USAGE) * disk.total:
         return ""
     return (
         f"the disk of {existing} is {100 * (1 - disk.free / disk.total):.0f} % full "
@@ -125,7 +127,7 @@ def _remove(folder: Path) -> None:
 
 
 @contextmanager
-def variable(name: str, value: str) -> Iterator[None]:
+def environment_variable(name: str, value: str) -> Iterator[None]:
     """Set an environment variable for the duration of the block."""
     before = os.environ.get(name)
     os.environ[name] = value
@@ -149,17 +151,20 @@ def _token() -> Iterator[None]:
     with ExitStack() as changes:
         changes.callback(ray_internals.reload_authentication)
         mode = os.environ.get("RAY_AUTH_MODE", "token")
-        changes.enter_context(variable("RAY_AUTH_MODE", mode))
+        changes.enter_context(environment_variable("RAY_AUTH_MODE", mode))
         if not has_token:
-            changes.enter_context(variable("RAY_AUTH_TOKEN", secrets.token_hex(32)))
+            changes.enter_context(environment_variable("RAY_AUTH_TOKEN", secrets.token_hex(32)))
         ray_internals.reload_authentication()
         yield
 
 
 @contextmanager
-def alone() -> Iterator[None]:
+def loopback_only() -> Iterator[None]:
     """Restrict Ray nodes started in this block, and their workers, to the loopback interface."""
-    with ray_internals.isolated_nodes(), variable("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0"):
+    with (
+        ray_internals.isolated_nodes(),
+        environment_variable("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0"),
+    ):
         yield
 
 
@@ -170,10 +175,10 @@ def _block_termination_signals() -> Iterator[None]:
     A sweep needs Ray's processes in order to stop gracefully. On other systems Ray relies on
     SIGTERM to end them when the driver dies.
     """
-    if not SHIELDED:
+    if not BLOCKS_SIGNALS:
         yield
         return
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, ENDS)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, TERMINATION_SIGNALS)
     try:
         yield
     finally:
@@ -186,7 +191,7 @@ def _shutdown() -> None:
     import ray
 
     descendants = []
-    for pid in ray_internals.prepare_shutdown(force=SHIELDED):
+    for pid in ray_internals.prepare_shutdown(force=BLOCKS_SIGNALS):
         with suppress(psutil.Error):
             descendants += psutil.Process(pid).children(recursive=True)
     ray.shutdown()

@@ -15,11 +15,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-UNHEARD = (errno.EIO, errno.EPIPE)
+READER_GONE = (errno.EIO, errno.EPIPE)
 """Error numbers that mean the reader has gone: a closed terminal, or a pipe into `head`."""
 
 
-class Outlet(io.RawIOBase):
+class TolerantStream(io.RawIOBase):
     """A raw output stream that redirects itself to the null device after its first error."""
 
     def __init__(self, descriptor: int) -> None:
@@ -54,10 +54,10 @@ class Outlet(io.RawIOBase):
 
 
 @contextmanager
-def steady() -> Iterator[list[Outlet]]:
+def tolerate_write_errors() -> Iterator[list[TolerantStream]]:
     """Suppress write errors on stdout and stderr; yield the streams, which record their errors."""
     before = sys.stdout, sys.stderr
-    outlets: list[Outlet] = []
+    outlets: list[TolerantStream] = []
     sys.stdout, sys.stderr = (_wrap_stream(stream, outlets) for stream in before)
     try:
         yield outlets
@@ -68,7 +68,7 @@ def steady() -> Iterator[list[Outlet]]:
         sys.stdout, sys.stderr = before
 
 
-def settle() -> None:
+def ignore_write_errors() -> None:
     """Suppress write errors for the rest of this process; used by workers, which log to files."""
     sys.stdout, sys.stderr = (_wrap_stream(stream, []) for stream in (sys.stdout, sys.stderr))
 
@@ -79,16 +79,16 @@ def in_notebook() -> bool:
     return getattr(shell, "kernel", None) is not None
 
 
-def _wrap_stream(stream: Any, outlets: list[Outlet]) -> Any:
+def _wrap_stream(stream: Any, outlets: list[TolerantStream]) -> Any:
     if stream is None:  # closed by the parent process
         return io.StringIO()
     if not isinstance(stream, io.TextIOWrapper):  # for example, in a notebook
         return stream
     errors = "replace" if stream.errors in ("strict", "surrogateescape") else stream.errors
-    if isinstance(getattr(stream.buffer, "raw", None), Outlet):
+    if isinstance(getattr(stream.buffer, "raw", None), TolerantStream):
         return stream
     try:
-        outlet = Outlet(stream.fileno())
+        outlet = TolerantStream(stream.fileno())
     except OSError:  # an in-memory stream
         stream.reconfigure(errors=errors)
         return stream

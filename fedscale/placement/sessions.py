@@ -23,9 +23,9 @@ from fedscale.identity import serialization
 from fedscale.lazy import quick_imports
 from fedscale.machine import cpu_count, local_gpus
 from fedscale.placement import local, ray_internals
-from fedscale.placement.capacity import Machine, fit
+from fedscale.placement.capacity import Machine, check_fit
 
-QUIET = {
+RAY_ENVIRONMENT = {
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_DEDUP_LOGS": "0",
     "RAY_SCHEDULER_EVENTS": "0",
@@ -96,7 +96,7 @@ def resolve(address: str) -> str:
     return requested
 
 
-def place(config: RunConfig, address: str) -> str:
+def resolve_for_run(config: RunConfig, address: str) -> str:
     """Resolve the cluster address for a single run; a run without Ray workers is "local".
 
     Raises:
@@ -105,7 +105,7 @@ def place(config: RunConfig, address: str) -> str:
     """
     if config.uses_ray:
         place = resolve(address)
-        serialization.check(config.parts, far=place != "local")
+        serialization.check_serializable(config.parts, far=place != "local")
         return place
     if address not in ("auto", "local"):
         raise ConfigError(
@@ -117,33 +117,31 @@ def place(config: RunConfig, address: str) -> str:
 
 def _diagnose(address: str) -> str:
     """Return why this machine cannot use the cluster at host:port, or "" if it can."""
-    remedy = f"run the command on the cluster's head node: {on_the_head()}"
+    remedy = f"run the command on the cluster's head node: {head_node_command()}"
     if not reachable(address):
         return f"no cluster answers there; {remedy}"
-    load()
+    import_ray()
     logging.getLogger("ray").setLevel(logging.ERROR)
     return ray_internals.diagnose_cluster(address, remedy)
 
 
-def on_the_head() -> str:
+def head_node_command() -> str:
     """Return a `ray exec` command that runs this sweep script on the cluster's head node."""
     script = Path(sys.argv[0])
     name = script.name if script.parent.name == "sweeps" else "dfrost_eps.py"
     return f"ray exec cluster.yaml 'cd ~/fedscale && python sweeps/{name} …'"
 
 
-def elsewhere(address: str) -> str:
+def unused_cluster_hint(address: str) -> str:
     """Return a reminder if a sweep runs locally although `ray up` was used here, otherwise ""."""
     if address != "local" or not list(Path(tempfile.gettempdir()).glob("ray-config-*")):
         return ""
-    return (
-        f"running on this machine; to use the cluster that `ray up` started, run: {on_the_head()}"
-    )
+    return f"running on this machine; to use the cluster that `ray up` started, run: {head_node_command()}"
 
 
-def load() -> None:
+def import_ray() -> None:
     """Set the environment defaults that Ray reads on import, then import it."""
-    os.environ.update({k: v for k, v in QUIET.items() if k not in os.environ})
+    os.environ.update({k: v for k, v in RAY_ENVIRONMENT.items() if k not in os.environ})
     with quick_imports():
         import ray  # noqa: F401
 
@@ -158,7 +156,7 @@ def session(address: str) -> Iterator[None]:
         ConfigError: The cluster refused the connection (for example, over a version mismatch), or
             the local session directory cannot be created.
     """
-    load()
+    import_ray()
     import ray
 
     if ray.is_initialized():
@@ -198,4 +196,4 @@ def preflight(config: RunConfig, address: str) -> float:
         return 0.0
     cpus = cpu_count() if config.uses_ray else float("inf")
     gpus = local_gpus() if gpu_share(config.gpus_per_worker) > 0 or not config.uses_ray else 0
-    return fit(config, [Machine(cpus, gpus)])
+    return check_fit(config, [Machine(cpus, gpus)])

@@ -24,7 +24,7 @@ from fedscale.records import files, reading, state
 from fedscale.records.state import PopulationPayload, Rows
 
 State = dict[str, np.ndarray]
-ENDING = ".safetensors"
+EXTENSION = ".safetensors"
 FACTS = "facts."
 FORMAT = 4
 
@@ -38,7 +38,7 @@ class Shards:
 
 
 @dataclass(frozen=True)
-class Saved:
+class Checkpoint:
     """The content of a checkpoint.
 
     Attributes:
@@ -59,14 +59,16 @@ class Saved:
 
 
 def _name(run_id: str) -> str:
-    return f"_state/{run_id}{ENDING}"
+    return f"_state/{run_id}{EXTENSION}"
 
 
 def _shard_folder(folder: files.Place, run_id: str) -> str:
     return files.join(folder, f"_state/{run_id}.shards")
 
 
-def write(root: str, sweep: str, run_id: str, saved: Saved, base: Shards | None = None) -> Shards:
+def write(
+    root: str, sweep: str, run_id: str, saved: Checkpoint, base: Shards | None = None
+) -> Shards:
     """Replace a run's checkpoint atomically and return its shard files.
 
     Args:
@@ -119,7 +121,7 @@ def _encode(arrays: State, metadata: Mapping[str, Any]) -> bytes:
 
 
 def _write_shard(folder: str, arrays: State) -> dict[str, int]:
-    name, content = f"{uuid.uuid4().hex}{ENDING}", _encode(arrays, {"format": FORMAT})
+    name, content = f"{uuid.uuid4().hex}{EXTENSION}", _encode(arrays, {"format": FORMAT})
     files.write_bytes(folder, name, content)
     return {name: len(content)}
 
@@ -129,7 +131,7 @@ def _read_shard(folder: str, name: str) -> State:
         return load(files.read_bytes(folder, name) or b"")
     except SafetensorError:
         raise files.StoreError(
-            f"{files.shown(folder)}: a checkpoint shard is damaged or was just replaced; "
+            f"{files.display_path(folder)}: a checkpoint shard is damaged or was just replaced; "
             "try again, or delete this folder to restart the run"
         ) from None
 
@@ -141,12 +143,12 @@ def _remove_shards(folder: str, keep: Iterable[str] = ()) -> None:
 
 def _file_sizes(place: str) -> dict[str, int]:
     system, folder = files.locate(place)
-    with files.named(folder):
+    with files.as_store_error(folder):
         infos = system.get_file_info(fs.FileSelector(folder, allow_not_found=True))
     return {info.base_name: info.size for info in infos if info.is_file}
 
 
-def read(folder: files.Place, run_id: str) -> Saved | None:
+def read(folder: files.Place, run_id: str) -> Checkpoint | None:
     """Return a run's checkpoint from a sweep's folder, or None if it is missing or damaged.
 
     Shards with private rows are read only when the payload is used.
@@ -163,7 +165,7 @@ def read(folder: files.Place, run_id: str) -> Saved | None:
         return None
 
 
-def _decode(content: bytes, shard_folder: str) -> Saved | None:
+def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
     arrays = load(content)
     header = json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])
     metadata = {key: json.loads(text) for key, text in header["__metadata__"].items()}
@@ -187,7 +189,7 @@ def _decode(content: bytes, shard_folder: str) -> Saved | None:
         payload = {name: arrays[name] for name in metadata["order"]}
     facts = {k.removeprefix(FACTS): v for k, v in arrays.items() if k.startswith(FACTS)}
     samples = metadata.get("samples", {})
-    return Saved(int(arrays["round"]), payload, metadata["past"], samples, facts, shards)
+    return Checkpoint(int(arrays["round"]), payload, metadata["past"], samples, facts, shards)
 
 
 def _rows_in(arrays: State) -> list[Rows]:
@@ -200,14 +202,14 @@ def _rows_in(arrays: State) -> list[Rows]:
     return [groups[index] for index in sorted(groups)]
 
 
-def resumable(root: str, sweep: str, run_id: str) -> Saved | None:
+def resumable(root: str, sweep: str, run_id: str) -> Checkpoint | None:
     """Return the checkpoint to resume from, or None if it or any earlier results are missing.
 
     Raises:
         StoreError: the checkpoint or the results cannot be read.
     """
     saved = read(files.join(root, sweep), run_id) if root else None
-    return saved if saved and reading.reaches(root, sweep, run_id, saved.round) else None
+    return saved if saved and reading.has_rounds(root, sweep, run_id, saved.round) else None
 
 
 def branch(root: str, sweep: str, run_id: str, new: str) -> None:
@@ -241,7 +243,7 @@ def saved_runs(root: str, sweep: str) -> set[str]:
         StoreError: the folder cannot be listed.
     """
     names = _file_sizes(files.join(root, f"{sweep}/_state"))
-    return {name.removesuffix(ENDING) for name in names if name[0] != "."}
+    return {name.removesuffix(EXTENSION) for name in names if name[0] != "."}
 
 
 def remove(root: str, sweep: str, run_id: str) -> None:

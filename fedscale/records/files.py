@@ -28,9 +28,9 @@ ATTEMPTS = 6
 """Attempts per S3 request: about 25 s for an unresponsive server, instead of pyarrow's 100 s."""
 _UNSHARED_SCHEMES = ("mock://", "fsspec+memory://", "fsspec+file://", "fsspec+local://")
 """URI schemes that other processes cannot see, or that bypass local file locking."""
-PARTIAL = ".tmp"
+TEMP_SUFFIX = ".tmp"
 """Suffix of the temporary files used for atomic writes."""
-GIVE_UP_S = 20
+GCS_RETRY_SECONDS = 20
 """Retry time limit for Google Cloud Storage, in seconds. Its default is 15 minutes."""
 
 
@@ -38,7 +38,7 @@ class StoreError(RuntimeError):
     """Reading or writing results failed. The one-line message names the path and the cause."""
 
 
-class NotThere(StoreError):
+class MissingResultError(StoreError):
     """A file in the results folder does not exist."""
 
 
@@ -64,7 +64,8 @@ def absolute_path(place: Place) -> str:
         text = locate(text)[1]
     if text.startswith(_UNSHARED_SCHEMES):
         raise StoreError(
-            f"{shown(text)}: not visible to other processes or machines; use a plain path or an "
+            f"{display_path(text)}: not visible to other processes or machines; "
+            f"use a plain path or an "
             "object-store URI"
         )
     if "://" in text:
@@ -73,7 +74,8 @@ def absolute_path(place: Place) -> str:
     path = os.path.expanduser(text)
     if path.startswith("~"):
         raise StoreError(
-            f"{shown(text)}: no such user; write ./{shown(text)} for a folder of that name"
+            f"{display_path(text)}: no such user; "
+            f"write ./{display_path(text)} for a folder of that name"
         )
     path = os.path.abspath(path)
     _check_utf8(path)
@@ -95,16 +97,16 @@ def locate(place: Place) -> tuple[fs.FileSystem, str]:
         return fs.LocalFileSystem(), os.path.abspath(os.path.expanduser(text))
     uri = quote(text, safe="%/:?&=+,;@~!$'()*[]")
     if uri.startswith(("gs://", "gcs://")) and "retry_limit_seconds=" not in uri:
-        uri += f"{'&' if '?' in uri else '?'}retry_limit_seconds={GIVE_UP_S}"
+        uri += f"{'&' if '?' in uri else '?'}retry_limit_seconds={GCS_RETRY_SECONDS}"
     try:
         files, path = fs.FileSystem.from_uri(uri)
         if files.type_name == "s3":
             files = _limit_retries(files, text)
     except (pa.ArrowException, OSError, ImportError, ValueError) as error:
-        raise StoreError(f"{shown(text)}: {one_line(error)}") from None
+        raise StoreError(f"{display_path(text)}: {one_line(error)}") from None
     if not path.strip("/") and files.type_name in ("s3", "gcs", "abfs"):
         raise StoreError(
-            f"{shown(text)}: the URI has no bucket; use {text.partition(':')[0]}://BUCKET/PATH"
+            f"{display_path(text)}: the URI has no bucket; use {text.partition(':')[0]}://BUCKET/PATH"
         )
     return files, path.rstrip("/")
 
@@ -121,7 +123,8 @@ def _limit_retries(files: fs.FileSystem, text: str) -> fs.FileSystem:
     rebuild, (options,) = files.__reduce__()
     if lost := sorted(set(parse_qs(text.partition("?")[2])) - set(options)):
         raise StoreError(
-            f"{shown(text)}: {', '.join(lost)} cannot be passed to workers; for a self-signed "
+            f"{display_path(text)}: {', '.join(lost)} cannot be passed to workers; "
+            f"for a self-signed "
             "certificate, use tls_ca_file_path=FILE"
         )
     retries = fs.AwsStandardS3RetryStrategy(max_attempts=ATTEMPTS)
@@ -133,11 +136,11 @@ def _check_utf8(text: str) -> None:
         text.encode()
     except UnicodeEncodeError:
         raise StoreError(
-            f"{shown(text)}: the path is not UTF-8; rename it or use another"
+            f"{display_path(text)}: the path is not UTF-8; rename it or use another"
         ) from None
 
 
-def shown(place: Place) -> str:
+def display_path(place: Place) -> str:
     """Format a location for display: relative to the working directory and without credentials.
 
     Bytes that are not valid UTF-8 become "?".
@@ -151,14 +154,14 @@ def shown(place: Place) -> str:
 
 def put(files: fs.FileSystem, path: str, data: bytes) -> None:
     """Write a file atomically and durably, creating parent folders. Raise StoreError on failure."""
-    with named(path):
+    with as_store_error(path):
         if files.type_name != "local":
             # Upload in a thread: Ctrl-C would close the stream and commit a truncated file.
             with ThreadPoolExecutor(1) as writer:
                 writer.submit(_upload, files, path, data).result()
             return
         folder, name = os.path.split(path)
-        partial = os.path.join(folder, f".{name}.{uuid.uuid4().hex}{PARTIAL}")
+        partial = os.path.join(folder, f".{name}.{uuid.uuid4().hex}{TEMP_SUFFIX}")
         try:
             with _create_file(partial) as file:
                 file.write(data)
@@ -184,7 +187,7 @@ def _create_file(path: str) -> BinaryIO:
 def remove_partial(files: fs.FileSystem, folder: str) -> None:
     """Delete temporary files left by killed processes. The caller must be the only writer."""
     if files.type_name == "local":
-        for path in glob.glob(f"{glob.escape(folder)}/**/.*{PARTIAL}", recursive=True):
+        for path in glob.glob(f"{glob.escape(folder)}/**/.*{TEMP_SUFFIX}", recursive=True):
             with contextlib.suppress(OSError):
                 os.unlink(path)
 
@@ -210,9 +213,9 @@ def read_bytes(root: Place, name: str) -> bytes | None:
 def get(files: fs.FileSystem, path: str) -> bytes | None:
     """Return a file's content, or None if it does not exist. Raise StoreError on other failures."""
     try:
-        with named(path), files.open_input_file(path) as source:
+        with as_store_error(path), files.open_input_file(path) as source:
             return bytes(source.read())
-    except NotThere:
+    except MissingResultError:
         return None
 
 
@@ -220,20 +223,20 @@ def remove(root: Place, name: str) -> None:
     """Delete the file `name` under `root` if it exists."""
     files, folder = locate(root)
     path = f"{folder}/{name}"
-    with named(path):
+    with as_store_error(path):
         if files.get_file_info(path).is_file:
             files.delete_file(path)
 
 
 def remove_folder(files: fs.FileSystem, path: str) -> None:
     """Delete a folder and its contents if it exists."""
-    with named(path):
+    with as_store_error(path):
         if files.get_file_info(path).type == fs.FileType.Directory:
             files.delete_dir(path)
 
 
 @contextlib.contextmanager
-def in_turn(files: fs.FileSystem, lock: str) -> Iterator[None]:
+def file_lock(files: fs.FileSystem, lock: str) -> Iterator[None]:
     """Hold an exclusive file lock, so that read-modify-write sequences do not interleave.
 
     This has no effect on object stores and on network filesystems without locks.
@@ -245,7 +248,7 @@ def in_turn(files: fs.FileSystem, lock: str) -> Iterator[None]:
     if files.type_name != "local":
         yield
         return
-    with named(lock):
+    with as_store_error(lock):
         _make_folder(os.path.dirname(lock))
         try:
             handle = os.open(lock, os.O_RDWR | os.O_CREAT, 0o666)
@@ -270,11 +273,11 @@ def check_writable(root: Place) -> None:
         ancestor = os.path.dirname(ancestor)
     try:
         put(files, probe, b"")
-        with named(probe):
+        with as_store_error(probe):
             files.delete_file(probe)
     except StoreError as error:
         reason = str(error).removeprefix(f"{probe}: ")
-        raise StoreError(f"{shown(root)}: cannot be written to: {reason}") from None
+        raise StoreError(f"{display_path(root)}: cannot be written to: {reason}") from None
     finally:
         for path in missing:
             with contextlib.suppress(OSError):
@@ -282,13 +285,13 @@ def check_writable(root: Place) -> None:
 
 
 @contextlib.contextmanager
-def named(path: str) -> Iterator[None]:
+def as_store_error(path: str) -> Iterator[None]:
     """Convert operating-system and object-store errors to a StoreError that names the path."""
     try:
         yield
     except (OSError, pa.ArrowException) as error:
         number = getattr(error, "errno", None)
-        kind = NotThere if isinstance(error, FileNotFoundError) else StoreError
+        kind = MissingResultError if isinstance(error, FileNotFoundError) else StoreError
         raise kind(f"{path}: {os.strerror(number) if number else one_line(error)}") from None
 
 
@@ -297,7 +300,7 @@ def one_line(error: BaseException) -> str:
     return " ".join(str(error).split())[:300]
 
 
-def cause(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return an error's type and text as one line."""
     return f"{type(error).__name__}: {one_line(error)}"
 

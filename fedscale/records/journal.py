@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 NAME = "_search.json"
 
 
-ANEW = f"remove {NAME} to restart the search; its completed runs are kept"
+RESTART_HINT = f"remove {NAME} to restart the search; its completed runs are kept"
 
 
-class OtherSearch(files.StoreError):
+class SearchJournalError(files.StoreError):
     """A hyperparameter search cannot be resumed from the stored journal."""
 
 
@@ -43,8 +43,8 @@ def read(place: files.Place) -> list[dict[str, Any]]:
             _validate(each) for each in (searches if isinstance(searches, list) else [searches])
         ]
     except (ValueError, TypeError, KeyError) as error:
-        raise OtherSearch(
-            f"{files.shown(place)}/{NAME}: damaged ({files.one_line(error)}); {ANEW}"
+        raise SearchJournalError(
+            f"{files.display_path(place)}/{NAME}: damaged ({files.one_line(error)}); {RESTART_HINT}"
         ) from None
 
 
@@ -67,7 +67,7 @@ def write(place: files.Place, searches: Sequence[Mapping[str, Any]]) -> None:
     files.write_bytes(place, NAME, json.dumps(searches).encode())
 
 
-def study(place: files.Place) -> optuna.Study | None:
+def load_study(place: files.Place) -> optuna.Study | None:
     """Return the latest search with finished trials as an in-memory Optuna study, or None."""
     import optuna
 
@@ -78,7 +78,9 @@ def study(place: files.Place) -> optuna.Study | None:
             direction = (
                 directions.MAXIMIZE if search["about"]["mode"] == "max" else directions.MINIMIZE
             )
-            restored = optuna.create_study(direction=direction, study_name=files.shown(place))
+            restored = optuna.create_study(
+                direction=direction, study_name=files.display_path(place)
+            )
             restored.add_trials(trials)
             return restored
     return None

@@ -59,10 +59,19 @@ SPELLINGS = {
 }
 """Documented values of a key → the equivalent values that results and run IDs store."""
 
-NOT_ALWAYS = "optimizer", "prompts", "local", "merge", "graph", "head", "metric", *OPTIONAL_SLOTS
+SOMETIMES_EMPTY_SLOTS = (
+    "optimizer",
+    "prompts",
+    "local",
+    "merge",
+    "graph",
+    "head",
+    "metric",
+    *OPTIONAL_SLOTS,
+)
 """Slots that are empty in some runs."""
 
-IN_ONE_PIECE = ("barabasi_albert", "complete", "grid", "ring")
+ALWAYS_CONNECTED = ("barabasi_albert", "complete", "grid", "ring")
 """Topologies that are always connected. Their run IDs treat `graph.connect` as `allow`."""
 
 
@@ -71,14 +80,14 @@ def selector_key(slot: str) -> str:
     return "data.partition" if slot == "data" else f"{slot}.name"
 
 
-def filled(config: dict[str, Any]) -> dict[str, Any]:
+def fill_added_settings(config: dict[str, Any]) -> dict[str, Any]:
     """Return a stored configuration with values for the settings added since it was written."""
     result = {**config}
     for key, value in LATER.items():
         slot, _, name = key.partition(".")
         if not name:
             result.setdefault(key, value)
-        elif slot in result or slot not in NOT_ALWAYS:
+        elif slot in result or slot not in SOMETIMES_EMPTY_SLOTS:
             settings = result.get(slot, {})
             component = settings.get(selector_key(slot).partition(".")[2])
             if key not in ONLY_FOR or component in ONLY_FOR[key]:

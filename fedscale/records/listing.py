@@ -50,7 +50,7 @@ class Listing:
     """Table → per-run files, from unpacked runs and from releases that had no packs."""
 
 
-class DamagedFile(StoreError):
+class DamagedFileError(StoreError):
     """A result file is corrupt or inconsistent with the other files of its sweep."""
 
 
@@ -65,7 +65,7 @@ def file_name(table: str, first: int = 0, last: int = 0) -> str:
     return f"{name}-{first:05d}-{last:05d}.parquet" if last else f"{name}.parquet"
 
 
-def look(system: fs.FileSystem, folder: str) -> Listing:
+def list_results(system: fs.FileSystem, folder: str) -> Listing:
     """List the result files in a sweep's folder.
 
     Packing writes the packs, `runs` last, before it deletes per-run files. Listing `_live` first
@@ -91,7 +91,7 @@ def look(system: fs.FileSystem, folder: str) -> Listing:
     return listing
 
 
-def living(system: fs.FileSystem, folder: str, table: str) -> list[RunFile]:
+def list_live_files(system: fs.FileSystem, folder: str, table: str) -> list[RunFile]:
     """Return one table's files in the folder of an unpacked run."""
     entries = [_run_file(path, folder.rpartition("/")[0]) for path in _paths(system, folder)]
     return [file for name, file in entries if name == table]
@@ -110,7 +110,7 @@ def without_overlaps(run_files: Iterable[RunFile], run_ids: Collection[str]) -> 
         if file.run_id not in run_ids or 0 < file.last <= previous.last:
             continue
         if 0 < file.first <= previous.last:
-            raise DamagedFile(
+            raise DamagedFileError(
                 f"{file.path}: rounds {file.first}..{previous.last} are also in {previous.path}; "
                 "delete the run's folder to rerun it"
             )
@@ -121,7 +121,7 @@ def without_overlaps(run_files: Iterable[RunFile], run_ids: Collection[str]) -> 
 
 def _paths(system: fs.FileSystem, folder: str) -> list[str]:
     """Return the sorted paths of the committed files under a folder, which may be missing."""
-    with files.named(folder):
+    with files.as_store_error(folder):
         infos = system.get_file_info(fs.FileSelector(folder, recursive=True, allow_not_found=True))
     return sorted(
         info.path

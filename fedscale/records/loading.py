@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from fedscale.compat.decorators import backward_compatible
 from fedscale.records import files, reading
 from fedscale.records.files import Place
-from fedscale.records.keys import LAYOUT_KEYS, filled
+from fedscale.records.keys import LAYOUT_KEYS, fill_added_settings
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 PREFERRED = "_code.json"
 """File that lists the code hashes of custom components, most recently used last."""
 
-REPEATS = ("seed", "eval_every", *LAYOUT_KEYS)
+REPETITION_KEYS = ("seed", "eval_every", *LAYOUT_KEYS)
 """Keys that may differ between repetitions of the same configuration."""
 
 
@@ -62,24 +62,26 @@ def load(
     if replaced or not (has_code or evaluation_varies):
         return records
     content = files.read_bytes(path_or_uri, PREFERRED)
-    runs = newest(reading.load(path_or_uri, "runs"), json.loads(content) if content else ())
+    runs = drop_superseded(
+        reading.load(path_or_uri, "runs"), json.loads(content) if content else ()
+    )
     return records[records["run_id"].isin(runs["run_id"])].reset_index(drop=True)
 
 
-def prefer(folder: Place, configs: Sequence[str]) -> None:
+def prefer_code(folder: Place, configs: Sequence[str]) -> None:
     """Record which component code a sweep uses now, so that `load` prefers runs of that code.
 
     Args:
         folder: The sweep's folder.
         configs: JSON configurations of the runs that have custom components.
     """
-    if codes := sorted({Split.of(text).code for text in configs}):
+    if codes := sorted({RerunKey.of(text).code for text in configs}):
         content = files.read_bytes(folder, PREFERRED)
         earlier = [code for code in (json.loads(content) if content else ()) if code not in codes]
         files.write_bytes(folder, PREFERRED, json.dumps(earlier + codes).encode())
 
 
-def newest(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.DataFrame:
+def drop_superseded(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.DataFrame:
     """Drop runs that a rerun with the same settings has superseded.
 
     Code versions are never mixed within a configuration: a seed that has not been rerun with the
@@ -92,7 +94,7 @@ def newest(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.DataFrame:
     """
     import pandas as pd
 
-    parts = pd.DataFrame(map(Split.of, runs["config"]), runs.index, Split._fields)
+    parts = pd.DataFrame(map(RerunKey.of, runs["config"]), runs.index, RerunKey._fields)
     priority = {code: number for number, code in enumerate(preferred)}
     parts = parts.assign(used=parts["code"].map(priority).fillna(-1), start=runs["start"])
     parts = parts.sort_values(["used", "start"], kind="stable")
@@ -102,7 +104,7 @@ def newest(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.DataFrame:
     return runs[runs.index.isin(parts.drop_duplicates(["settings", "seed"], keep="last").index)]
 
 
-class Split(NamedTuple):
+class RerunKey(NamedTuple):
     """A configuration split into settings, seed and code, to recognize reruns."""
 
     settings: str
@@ -112,12 +114,12 @@ class Split(NamedTuple):
     """JSON of each component's code hash."""
 
     @staticmethod
-    def of(config: str) -> Split:
+    def of(config: str) -> RerunKey:
         """Split a configuration, given as JSON."""
-        tree = filled(json.loads(config))
-        kept = {key: value for key, value in tree.items() if key not in REPEATS}
+        tree = fill_added_settings(json.loads(config))
+        kept = {key: value for key, value in tree.items() if key not in REPETITION_KEYS}
         code = {key: part.pop("code", "") for key, part in kept.items() if isinstance(part, dict)}
         kept.get("data", {}).pop("eval_size", None)
-        return Split(
+        return RerunKey(
             json.dumps(kept, sort_keys=True), tree["seed"], json.dumps(code, sort_keys=True)
         )

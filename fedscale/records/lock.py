@@ -26,22 +26,22 @@ from pyarrow import fs
 
 from fedscale.records import files
 
-RENEW_S = 10.0
+RENEW_SECONDS = 10.0
 """Lease renewal interval in seconds."""
-DEAD_S = 40.0
+LEASE_SECONDS = 40.0
 """Seconds after which a lease that was not renewed expires."""
-LOOKS = 6
+MAX_CONTESTED_RENEWALS = 6
 """A writer stops after seeing a competing lease at this many consecutive renewals, which is longer
 than the lease of a killed process lasts.
 """
 
 
-class Claimed(files.StoreError):
+class SweepLockedError(files.StoreError):
     """The sweep's folder is locked by another process or cannot be locked."""
 
 
 @contextlib.contextmanager
-def claimed(place: files.Place, give_way: Callable[[], None]) -> Iterator[None]:
+def hold_lock(place: files.Place, give_way: Callable[[], None]) -> Iterator[None]:
     """Hold exclusive write access to a sweep's folder.
 
     Args:
@@ -55,7 +55,7 @@ def claimed(place: files.Place, give_way: Callable[[], None]) -> Iterator[None]:
     system, folder = files.locate(place)
     lock = _lock(folder) if system.type_name == "local" else None
     if lock is None:
-        with _hold_lease(system, folder, files.shown(place), give_way):
+        with _hold_lease(system, folder, files.display_path(place), give_way):
             yield
         return
     try:
@@ -71,7 +71,7 @@ def is_locked(place: files.Place) -> bool:
         return True
     now = datetime.now(timezone.utc)
     renewals = _lease_times(system, folder).values()
-    return any((now - written).total_seconds() < DEAD_S for written in renewals)
+    return any((now - written).total_seconds() < LEASE_SECONDS for written in renewals)
 
 
 def _has_lock(path: str) -> bool:
@@ -101,8 +101,9 @@ def _lock(folder: str) -> int | None:
         os.makedirs(folder, exist_ok=True)
         handle = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
     except OSError as error:
-        raise Claimed(
-            f"{files.shown(path)} cannot be locked ({error.strerror}); remove it or choose another "
+        raise SweepLockedError(
+            f"{files.display_path(path)} cannot be locked ({error.strerror}); "
+            f"remove it or choose another "
             "folder"
         ) from None
     for _ in range(5):  # `is_locked` holds the lock briefly.
@@ -119,9 +120,10 @@ def _lock(folder: str) -> int | None:
     os.close(handle)
     if locked is None:
         return None
-    raise Claimed(
-        f"another sweep is writing to {files.shown(folder)}{_holder_suffix(holder)}; wait for it "
-        f"or choose another folder; if that process is gone, remove {files.shown(path)}"
+    raise SweepLockedError(
+        f"another sweep is writing to {files.display_path(folder)}{_holder_suffix(holder)}; "
+        f"wait for it "
+        f"or choose another folder; if that process is gone, remove {files.display_path(path)}"
     )
 
 
@@ -144,15 +146,15 @@ def _hold_lease(
     files.put(system, lease, _holder_name())
     try:
         ages = _lease_ages(system, folder, lease)
-        if active := {path: age for path, age in ages.items() if age < DEAD_S}:
+        if active := {path: age for path, age in ages.items() if age < LEASE_SECONDS}:
             last = min(active, key=active.__getitem__)
-            raise Claimed(
+            raise SweepLockedError(
                 f"another sweep is writing to {shown}{_holder_suffix(files.get(system, last))} "
                 f"(last active {max(0.0, active[last]):.0f} s ago); wait for it or choose another "
-                f"folder; if it was killed, its lease expires after {DEAD_S:.0f} s"
+                f"folder; if it was killed, its lease expires after {LEASE_SECONDS:.0f} s"
             )
         for expired in ages:
-            with contextlib.suppress(files.NotThere), files.named(expired):
+            with contextlib.suppress(files.MissingResultError), files.as_store_error(expired):
                 system.delete_file(expired)
         with _keep_renewing(system, lease, give_way):
             yield
@@ -163,7 +165,7 @@ def _hold_lease(
 
 def _lease_times(system: fs.FileSystem, folder: str) -> dict[str, datetime]:
     """Return the last renewal time of each lease, by path."""
-    with files.named(folder):
+    with files.as_store_error(folder):
         infos = system.get_file_info(fs.FileSelector(folder, allow_not_found=True))
     return {info.path: info.mtime for info in infos if info.base_name.startswith("_writer-")}
 
@@ -172,7 +174,7 @@ def _lease_ages(system: fs.FileSystem, folder: str, lease: str) -> dict[str, flo
     """Return the age in seconds of every other lease, relative to this process's lease."""
     times = _lease_times(system, folder)
     if lease not in times:
-        raise files.NotThere(f"{lease}: removed by another process")
+        raise files.MissingResultError(f"{lease}: removed by another process")
     now = times.pop(lease)
     return {path: (now - written).total_seconds() for path, written in times.items()}
 
@@ -181,7 +183,9 @@ def _renew(system: fs.FileSystem, lease: str) -> None:
     if system.type_name != "local":
         files.put(system, lease, _holder_name())
         return
-    with files.named(lease):  # Avoid `put`: `remove_partial` could delete its temporary file.
+    with files.as_store_error(
+        lease
+    ):  # Avoid `put`: `remove_partial` could delete its temporary file.
         os.utime(lease)
 
 
@@ -194,14 +198,16 @@ def _keep_renewing(
 
     def renew() -> None:
         others: list[set[str]] = []
-        while not stopped.wait(RENEW_S):
+        while not stopped.wait(RENEW_SECONDS):
             try:
                 ages = _lease_ages(system, folder, lease)
-                others = [*others, {path for path, age in ages.items() if age < DEAD_S}][-LOOKS:]
-                if len(others) == LOOKS and set.intersection(*others):
+                others = [*others, {path for path, age in ages.items() if age < LEASE_SECONDS}][
+                    -MAX_CONTESTED_RENEWALS:
+                ]
+                if len(others) == MAX_CONTESTED_RENEWALS and set.intersection(*others):
                     return give_way()
                 _renew(system, lease)
-            except files.NotThere:
+            except files.MissingResultError:
                 return give_way()
             except files.StoreError:
                 pass  # Retry at the next renewal.

@@ -23,20 +23,20 @@ from fedscale.records import files
 from fedscale.records.files import Place
 from fedscale.records.listing import (
     LIVE,
-    DamagedFile,
+    DamagedFileError,
     Listing,
     RunFile,
     file_name,
     folder_of,
-    look,
+    list_results,
     without_overlaps,
 )
 from fedscale.records.schemas import ROW_KEYS, SCHEMAS
 from fedscale.records.tables import (
-    joined,
-    only,
+    concatenate_tables,
     read,
     read_file,
+    select_runs,
     with_run_id,
     write,
     write_columns,
@@ -66,7 +66,7 @@ def pack(
         StoreError: A read or write failed. No results are lost.
     """
     system, folder = folder_of(root, sweep)
-    listing = look(system, folder)
+    listing = list_results(system, folder)
     unpacked = {file.run_id for file in listing.run_files["runs"] if f"/{LIVE}/" in file.path}
     if run_ids is not None:
         unpacked &= {*run_ids}
@@ -75,7 +75,7 @@ def pack(
             name, ended = f"run-{run_id}.parquet", _read_finished(listing, [run_id])
             earlier = ""
             if ended and name in listing.packs["runs"]:
-                with suppress(DamagedFile):  # it is replaced
+                with suppress(DamagedFileError):  # it is replaced
                     earlier = _status(read_file(system, "runs", listing.packs["runs"][name]))
             if earlier == "completed" != _status(*ended[run_id]["runs"]):
                 _remove(system, [f"{folder}/{LIVE}/{run_id}"])
@@ -109,12 +109,12 @@ def write_pack(
     for table in ORDER if ended else ():
         path = f"{folder}/{table}/{name}"
         rows = [part for run in ended.values() for part in run[table]]
-        with files.named(path):
+        with files.as_store_error(path):
             old = system.get_file_info(path).type == fs.FileType.File
         if old and there:
-            rows.insert(0, only(read_file(system, table, RunFile(path)), there))
+            rows.insert(0, select_runs(read_file(system, table, RunFile(path)), there))
         if sum(map(len, rows)):
-            combined = joined(rows)
+            combined = concatenate_tables(rows)
             write_columns(system, folder, table, combined.schema)
             write(system, path, combined)
         elif old:
@@ -140,7 +140,7 @@ def _read_finished(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows
                 ]
                 for table, run_files in by_run[run_id].items()
             }
-        except (DamagedFile, files.NotThere):
+        except (DamagedFileError, files.MissingResultError):
             return {}
         return tables if tables["runs"] and _status(*tables["runs"]) != "running" else {}
 
@@ -159,14 +159,14 @@ def last_number(packs: Collection[str]) -> int:
     return max((int(name[5:10]) for name in packs if name.startswith("pack-")), default=0)
 
 
-def tidy(root: Place, sweep: str) -> set[str]:
+def clean_up(root: Place, sweep: str) -> set[str]:
     """Remove leftovers of killed processes and return the IDs of all stored runs.
 
     Leftovers are temporary files, and packed rows whose run never reached the pack of `runs`.
     """
     system, folder = folder_of(root, sweep)
     files.remove_partial(system, folder)
-    listing = look(system, folder)
+    listing = list_results(system, folder)
     packed = members(listing)
     for table in ORDER[:-1]:
         for name, run_ids in members(listing, table).items():
@@ -177,7 +177,7 @@ def tidy(root: Place, sweep: str) -> set[str]:
     return unpacked_ids.union(*packed.values())
 
 
-def take_out(
+def remove_or_unpack(
     root: Place, sweep: str, *, anew: Collection[str] = (), reopen: Collection[str] = ()
 ) -> None:
     """Delete the results of the runs in `anew`, and unpack those in `reopen` so they can resume."""
@@ -185,13 +185,13 @@ def take_out(
     if not deleted | reopened:
         return
     system, folder = folder_of(root, sweep)
-    listing = look(system, folder)
+    listing = list_results(system, folder)
     for name, run_ids in members(listing).items():
         if not run_ids & (deleted | reopened):
             continue
-        rows = of_pack(listing, name)
+        rows = read_pack(listing, name)
         for run_id in sorted(run_ids & reopened):
-            give_back(system, f"{folder}/{LIVE}/{run_id}", run_id, rows)
+            unpack_run(system, f"{folder}/{LIVE}/{run_id}", run_id, rows)
         for table in reversed(ORDER):
             if table in rows:
                 _drop_runs(system, listing.packs[table][name].path, rows[table], deleted | reopened)
@@ -211,7 +211,7 @@ def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
     }
 
 
-def of_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
+def read_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
     """Read every table of a pack."""
     return {
         table: read_file(listing.system, table, listing.packs[table][name])
@@ -220,12 +220,12 @@ def of_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
     }
 
 
-def give_back(
+def unpack_run(
     system: fs.FileSystem, folder: str, run_id: str, rows: dict[str, pa.Table], name: str = ""
 ) -> None:
     """Write a packed run's rows back to per-run files, under the run ID `name` if given."""
     for table, packed_rows in rows.items():
-        run_rows = only(packed_rows, [run_id])
+        run_rows = select_runs(packed_rows, [run_id])
         if not len(run_rows):
             continue
         if name:
@@ -238,11 +238,11 @@ def give_back(
 
 def _drop_runs(system: fs.FileSystem, path: str, rows: pa.Table, leaving: Collection[str]) -> None:
     """Rewrite a pack without the given runs, deleting it if it becomes empty."""
-    rest = only(rows, set(rows["run_id"].to_pylist()) - {*leaving})
+    rest = select_runs(rows, set(rows["run_id"].to_pylist()) - {*leaving})
     if len(rest):
         write(system, path, rest)
     else:
-        with files.named(path):
+        with files.as_store_error(path):
             system.delete_file(path)
 
 

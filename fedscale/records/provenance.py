@@ -29,7 +29,7 @@ def versions() -> str:
     return json.dumps(installed, sort_keys=True)
 
 
-def changed(text: str) -> str:
+def changed_versions(text: str) -> str:
     """Given stored output of `versions`, list the entries that differ from this environment."""
     now, stored = json.loads(versions()), json.loads(text)
     return ", ".join(f"{name} {value}" for name, value in stored.items() if now.get(name) != value)

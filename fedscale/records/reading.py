@@ -12,19 +12,19 @@ from pyarrow import fs
 from fedscale.compat.decorators import backward_compatible
 from fedscale.records import files
 from fedscale.records.files import Place, StoreError, join
-from fedscale.records.keys import LATER, NOT_ALWAYS, ONLY_FOR, RUNS, selector_key
+from fedscale.records.keys import LATER, ONLY_FOR, RUNS, SOMETIMES_EMPTY_SLOTS, selector_key
 from fedscale.records.listing import (
     ALL_COLUMNS,
     LIVE,
-    DamagedFile,
+    DamagedFileError,
     Listing,
     folder_of,
-    living,
-    look,
+    list_live_files,
+    list_results,
     without_overlaps,
 )
 from fedscale.records.schemas import ROW_KEYS, SCHEMAS
-from fedscale.records.tables import joined, only, plain, read
+from fedscale.records.tables import concatenate_tables, decode_run_ids, read, select_runs
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -50,7 +50,7 @@ def _retry_read(read: Callable[[], Answer]) -> Answer:
     while True:
         try:
             return read()
-        except (DamagedFile, files.NotThere) as error:
+        except (DamagedFileError, files.MissingResultError) as error:
             if str(error) == previous:
                 raise
             previous = str(error)
@@ -60,7 +60,7 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
     import pandas as pd  # takes a third of a second to load
 
     try:
-        listing = look(*files.locate(place))
+        listing = list_results(*files.locate(place))
         rows, packed = _runs(listing)
     except StoreError:
         if not is_sweep(join(place, RUNS)):
@@ -70,7 +70,7 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
         entries = sweeps(place)
         hint = f"; sweeps in it: {', '.join(entries)}" if entries else ""
         raise StoreError(
-            f"{files.shown(place)}: not the folder of a sweep (it has no runs table){hint}"
+            f"{files.display_path(place)}: not the folder of a sweep (it has no runs table){hint}"
         )
     runs = _sort_runs(_with_defaults(rows))
     leaves = [name for name in runs.columns if name not in SCHEMAS["runs"].names]
@@ -89,12 +89,12 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
     known = packed | {file.run_id for file in listing.run_files["runs"]}
     for file in listing.run_files[table]:
         if file.run_id not in known:
-            raise DamagedFile(
+            raise DamagedFileError(
                 f"{file.path}: there is no record of this run; remove "
                 f"{file.path.rpartition('/')[0]} to rerun it"
             )
     tables = _rows(listing, table, packed, set(settings["run_id"]))
-    frame = joined(tables or [SCHEMAS[table].empty_table()]).to_pandas()
+    frame = concatenate_tables(tables or [SCHEMAS[table].empty_table()]).to_pandas()
     # A custom metric may share its name with a run's column, such as `precision`.
     frame = frame.rename(columns={name: f"{name}_metric" for name in (*_RUN_COLUMNS, *leaves)})
     frame["run_id"] = frame["run_id"].astype(str)
@@ -125,7 +125,7 @@ def _with_defaults(rows: pa.Table) -> pd.DataFrame:
         missing = runs[key].isna()
         if key in ONLY_FOR:
             missing &= component.isin(ONLY_FOR[key])
-        elif slot in NOT_ALWAYS:
+        elif slot in SOMETIMES_EMPTY_SLOTS:
             missing &= component.notna()
         runs.loc[missing, key] = default
     return runs
@@ -153,7 +153,7 @@ def _runs(listing: Listing, columns: Sequence[str] = ()) -> tuple[pa.Table, set[
     run_files = listing.run_files["runs"]
     unpacked = without_overlaps(run_files, {file.run_id for file in run_files} - packed)
     tables = [*packs, *read(listing.system, "runs", unpacked, columns)]
-    return joined(plain(tables or [SCHEMAS["runs"].empty_table()])), packed
+    return concatenate_tables(decode_run_ids(tables or [SCHEMAS["runs"].empty_table()])), packed
 
 
 def _rows(
@@ -168,14 +168,14 @@ def _rows(
     paths = [*listing.packs[table].values()] if wanted else []
     packs = read(listing.system, table, paths, columns)
     # Filter once after concatenating; filtering each pack would take quadratic time.
-    rows = [only(joined(plain(packs)), wanted)] if packs else []
+    rows = [select_runs(concatenate_tables(decode_run_ids(packs)), wanted)] if packs else []
     unpacked = without_overlaps(listing.run_files[table], {*run_ids} - {*packed})
-    return rows + plain(read(listing.system, table, unpacked, columns))
+    return rows + decode_run_ids(read(listing.system, table, unpacked, columns))
 
 
-def completed(root: Place, sweep: str) -> frozenset[str]:
+def completed_run_ids(root: Place, sweep: str) -> frozenset[str]:
     """Return the IDs of completed runs whose rounds and final client rows are all stored."""
-    return _retry_read(lambda: _completed(look(*folder_of(root, sweep))))
+    return _retry_read(lambda: _completed(list_results(*folder_of(root, sweep))))
 
 
 def _completed(listing: Listing) -> frozenset[str]:
@@ -187,7 +187,7 @@ def _completed(listing: Listing) -> frozenset[str]:
         tables = _rows(listing, table, packed, done, ["run_id", "round"])
         reached = dict.fromkeys(steps, 0)
         if tables:
-            last = joined(tables).group_by("run_id").aggregate([("round", aggregate)])
+            last = concatenate_tables(tables).group_by("run_id").aggregate([("round", aggregate)])
             reached |= zip(
                 last["run_id"].to_pylist(), last[f"round_{aggregate}"].to_pylist(), strict=True
             )
@@ -195,23 +195,23 @@ def _completed(listing: Listing) -> frozenset[str]:
     return frozenset(done)
 
 
-def reaches(root: Place, sweep: str, run_id: str, last: int) -> bool:
+def has_rounds(root: Place, sweep: str, run_id: str, last: int) -> bool:
     """Return whether rounds 1 to `last` and the client rows of round `last` are stored."""
     system, folder = folder_of(root, sweep)
     run_folder = f"{folder}/{LIVE}/{run_id}"
-    if not living(system, run_folder, "runs"):
-        return run_id in completed(root, sweep)
+    if not list_live_files(system, run_folder, "runs"):
+        return run_id in completed_run_ids(root, sweep)
     covered = 0
-    for file in without_overlaps(living(system, run_folder, "rounds"), [run_id]):
+    for file in without_overlaps(list_live_files(system, run_folder, "rounds"), [run_id]):
         covered = file.last if file.first == covered + 1 else covered
-    clients = living(system, run_folder, "clients")
+    clients = list_live_files(system, run_folder, "clients")
     return covered >= last and any(file.first <= last <= file.last for file in clients)
 
 
 def sweeps(root: Place) -> list[str]:
     """Return the sorted names of the sweeps under `root`. Raise StoreError if it is missing."""
     system, folder = files.locate(root)
-    with files.named(folder):
+    with files.as_store_error(folder):
         entries = system.get_file_info(fs.FileSelector(folder))
         names = sorted(info.base_name for info in entries if info.type == fs.FileType.Directory)
     return [name for name in names if name[0] not in "._" and is_sweep(join(root, name))]
@@ -220,7 +220,7 @@ def sweeps(root: Place) -> list[str]:
 def tables(folder: Place) -> list[str]:
     """Return the names of the tables that exist in a sweep's folder."""
     system, path = files.locate(folder)
-    with files.named(path):
+    with files.as_store_error(path):
         infos = system.get_file_info([f"{path}/{name}" for name in SCHEMAS])
     return [n for n, info in zip(SCHEMAS, infos, strict=True) if info.type == fs.FileType.Directory]
 
@@ -230,7 +230,7 @@ def is_sweep(folder: Place) -> bool:
     system, path = files.locate(folder)
     entries = set()
     for name in ("runs", LIVE):
-        with files.named(path):
+        with files.as_store_error(path):
             selector = fs.FileSelector(f"{path}/{name}", allow_not_found=True)
             entries |= {info.base_name for info in system.get_file_info(selector)}
     # In a results root, `runs` is the folder of standalone runs, not a table.

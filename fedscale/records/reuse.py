@@ -14,30 +14,30 @@ from pyarrow import fs
 
 from fedscale.records import packs
 from fedscale.records.files import Place, StoreError
-from fedscale.records.keys import filled
-from fedscale.records.listing import LIVE, file_name, folder_of, look
+from fedscale.records.keys import fill_added_settings
+from fedscale.records.listing import LIVE, file_name, folder_of, list_results
 from fedscale.records.provenance import versions
-from fedscale.records.schemas import rewritten
-from fedscale.records.tables import joined, only, read_file, write, write_columns
+from fedscale.records.schemas import update_run_row
+from fedscale.records.tables import concatenate_tables, read_file, select_runs, write, write_columns
 
 
 def rename(root: Place, sweep: str, names: Mapping[str, tuple[str, str]]) -> None:
     """Change the case and label of stored runs. `names` maps run IDs to (case, label)."""
     system, folder = folder_of(root, sweep)
-    listing = look(system, folder)
+    listing = list_results(system, folder)
     for file in [*listing.packs["runs"].values(), *listing.run_files["runs"]]:
         rows = read_file(system, "runs", file)
         renamed = names.keys() & {*rows["run_id"].to_pylist()}
         if not renamed:
             continue
         new = []
-        for row in only(rows, renamed).to_pylist():
+        for row in select_runs(rows, renamed).to_pylist():
             case, label = names[row["run_id"]]
             tree = {**json.loads(row["config"]), "case": case}
             text = json.dumps(tree, sort_keys=True, separators=(",", ":"))
-            new.append(rewritten(row, label=label, config=text))
-        unchanged = only(rows, {*rows["run_id"].to_pylist()} - renamed)
-        combined = joined([unchanged, *new])
+            new.append(update_run_row(row, label=label, config=text))
+        unchanged = select_runs(rows, {*rows["run_id"].to_pylist()} - renamed)
+        combined = concatenate_tables([unchanged, *new])
         write_columns(system, folder, "runs", combined.schema)
         write(system, file.path, combined)
 
@@ -61,7 +61,7 @@ def copy(
         labels: Run ID → label in the destination sweep, for reference runs.
     """
     system, folder = folder_of(root, sweep)
-    existing = packs.members(look(system, folder))
+    existing = packs.members(list_results(system, folder))
     missing = {
         run: json.loads(configs[run]) for run in configs.keys() - set().union(*existing.values())
     }
@@ -69,13 +69,18 @@ def copy(
     for source in sources:
         for members, rows in _packs_containing(*folder_of(root, source), missing):
             copies: dict[str, packs.Rows] = {}
-            for row in only(rows["runs"], members).to_pylist():
-                run_id, wanted = row["run_id"], filled(missing[row["run_id"]])
-                same = {**filled(json.loads(row["config"])), "case": wanted["case"]} == wanted
+            for row in select_runs(rows["runs"], members).to_pylist():
+                run_id, wanted = row["run_id"], fill_added_settings(missing[row["run_id"]])
+                same = {
+                    **fill_added_settings(json.loads(row["config"])),
+                    "case": wanted["case"],
+                } == wanted
                 if row["status"] == "completed" and same and row["versions"] == versions():
                     updated = {"label": labels.get(run_id, ""), "config": configs[run_id]}
-                    copied = {name: [only(packed, [run_id])] for name, packed in rows.items()}
-                    copied["runs"] = [rewritten(row, sweep=sweep, **updated)]
+                    copied = {
+                        name: [select_runs(packed, [run_id])] for name, packed in rows.items()
+                    }
+                    copied["runs"] = [update_run_row(row, sweep=sweep, **updated)]
                     copies[run_id] = {table: copied.get(table, []) for table in packs.ORDER}
             if copies:
                 number += 1
@@ -94,11 +99,11 @@ def _packs_containing(
     Damaged packs are skipped. Rows of other runs may be incomplete if that sweep is running.
     """
     with suppress(StoreError):  # Damage is reported when the source sweep itself is loaded.
-        listing = look(system, folder)
+        listing = list_results(system, folder)
         for name, members in packs.members(listing).items():
             if matching := members & {*run_ids}:
                 with suppress(StoreError):
-                    rows = packs.of_pack(listing, name)
+                    rows = packs.read_pack(listing, name)
                     yield matching, rows
 
 
@@ -114,15 +119,15 @@ def branch(
         configs: New run ID → JSON configuration.
     """
     system, folder = folder_of(root, sweep)
-    listing, branched = look(system, folder), set[str]()
+    listing, branched = list_results(system, folder), set[str]()
     for name, members in packs.members(listing).items():
         branches = {new: old for new, old in starts.items() if old in members}
-        rows = packs.of_pack(listing, name) if branches else {}
+        rows = packs.read_pack(listing, name) if branches else {}
         for new, old in branches.items():
-            (row,) = only(rows["runs"], [old]).to_pylist()
-            updated = rewritten(row, run_id=new, config=configs[new], status="running")
+            (row,) = select_runs(rows["runs"], [old]).to_pylist()
+            updated = update_run_row(row, run_id=new, config=configs[new], status="running")
             write(system, f"{folder}/{LIVE}/{new}/{file_name('runs')}", updated)
             further = {table: packed for table, packed in rows.items() if table != "runs"}
-            packs.give_back(system, f"{folder}/{LIVE}/{new}", old, further, new)
+            packs.unpack_run(system, f"{folder}/{LIVE}/{new}", old, further, new)
             branched.add(new)
     return branched

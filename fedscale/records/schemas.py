@@ -142,12 +142,12 @@ def run_table(record: Mapping[str, Any]) -> pa.Table:
     return table
 
 
-def rewritten(row: Mapping[str, Any], **changes: Any) -> pa.Table:
+def update_run_row(row: Mapping[str, Any], **changes: Any) -> pa.Table:
     """Rebuild a stored row of `runs` with some fields changed."""
     return run_table({name: row[name] for name in SCHEMAS["runs"].names} | changes)
 
 
-def common(schemas: Iterable[pa.Schema]) -> pa.Schema:
+def unify_schemas(schemas: Iterable[pa.Schema]) -> pa.Schema:
     """Return the union of the schemas. Conflicting types are promoted, or become strings."""
     columns: dict[str, pa.Field] = {}
     for column in (column for schema in schemas for column in schema):
@@ -164,7 +164,7 @@ def common(schemas: Iterable[pa.Schema]) -> pa.Schema:
 
 def all_columns(runs: pa.Schema) -> pa.Schema:
     """Return the columns of all tables together, all of them nullable."""
-    unified = common([*(SCHEMAS[name] for name in SCHEMAS if name != "runs"), runs])
+    unified = unify_schemas([*(SCHEMAS[name] for name in SCHEMAS if name != "runs"), runs])
     return pa.schema([field.with_nullable(True) for field in unified])
 
 

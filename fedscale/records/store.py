@@ -27,26 +27,26 @@ from typing import Any
 from pyarrow import fs
 
 from fedscale.records import files
-from fedscale.records.files import Place, StoreError, join, shown
-from fedscale.records.listing import LIVE, file_name, folder_of, living
+from fedscale.records.files import Place, StoreError, display_path, join
+from fedscale.records.listing import LIVE, file_name, folder_of, list_live_files
 from fedscale.records.reading import is_sweep, load, sweeps
 from fedscale.records.schemas import (
     ROW_KEYS,
     check_names,
-    rewritten,
     run_table,
     to_table,
+    update_run_row,
 )
 from fedscale.records.tables import read_file, write
 
 __all__ = [
     "StoreError",
-    "end",
-    "forget",
+    "delete_live_run",
+    "display_path",
     "is_sweep",
     "join",
     "load",
-    "shown",
+    "set_status",
     "sweeps",
     "write_rows",
     "write_run",
@@ -106,7 +106,7 @@ def write_rows(
     system, folder = _run_folder(root, sweep, run_id)
     path = f"{folder}/{file_name(table, first, last)}"
     superseded = []
-    for other in living(system, folder, table):
+    for other in list_live_files(system, folder, table):
         if other.path == path or other.last < first or last < other.first:
             continue
         if other.first <= first and last <= other.last:
@@ -117,17 +117,17 @@ def write_rows(
         superseded.append(other.path)
     write(system, path, data)
     for other_path in superseded:
-        with files.named(other_path):
+        with files.as_store_error(other_path):
             system.delete_file(other_path)
     return path
 
 
-def end(root: Place, sweep: str, run_id: str, status: str, reason: str) -> None:
+def set_status(root: Place, sweep: str, run_id: str, status: str, reason: str) -> None:
     """Set the final status of an unpacked run on behalf of the process that ran it."""
     system, folder = _run_folder(root, sweep, run_id)
-    (file,) = living(system, folder, "runs")
+    (file,) = list_live_files(system, folder, "runs")
     (row,) = read_file(system, "runs", file).to_pylist()
-    write(system, file.path, rewritten(row, status=status, reason=reason))
+    write(system, file.path, update_run_row(row, status=status, reason=reason))
 
 
 def _run_folder(root: Place, sweep: str, run_id: str) -> tuple[fs.FileSystem, str]:
@@ -135,13 +135,13 @@ def _run_folder(root: Place, sweep: str, run_id: str) -> tuple[fs.FileSystem, st
     system, folder = folder_of(root, sweep)
     run_folder = f"{folder}/{LIVE}/{run_id}"
     record = f"{run_folder}/{file_name('runs')}"
-    with files.named(record):
+    with files.as_store_error(record):
         if system.get_file_info(record).type != fs.FileType.File:
             raise StoreError(f"{record}: no record of this run; was the results folder removed?")
     return system, run_folder
 
 
-def forget(root: Place, sweep: str, run_id: str) -> None:
+def delete_live_run(root: Place, sweep: str, run_id: str) -> None:
     """Delete an unpacked run's files so that it can restart from scratch."""
     check_names(sweep, run_id)
     system, folder = folder_of(root, sweep)

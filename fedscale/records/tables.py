@@ -14,8 +14,8 @@ from pyarrow import fs
 from fedscale.compat.decorators import backward_compatible
 from fedscale.records import files
 from fedscale.records.files import StoreError
-from fedscale.records.listing import ALL_COLUMNS, DamagedFile, RunFile
-from fedscale.records.schemas import SCHEMAS, all_columns, common
+from fedscale.records.listing import ALL_COLUMNS, DamagedFileError, RunFile
+from fedscale.records.schemas import SCHEMAS, all_columns, unify_schemas
 
 READERS = {"local": 4}
 """Concurrent reads by filesystem type. Object stores use 16 to hide their latency."""
@@ -64,7 +64,7 @@ def read_file(
         }
         rows |= {name: data[name] for name in data.column_names if name not in schema.names}
     except (pa.ArrowException, OSError) as error:
-        raise DamagedFile(
+        raise DamagedFileError(
             f"{file.path}: not a complete Parquet file ({files.one_line(error)}); "
             "restore it from a backup, or delete it and rerun the sweep"
         ) from None
@@ -78,15 +78,15 @@ def _cast(values: pa.ChunkedArray, column: pa.Field) -> pa.ChunkedArray:
     return values.cast(column.type)
 
 
-def only(rows: pa.Table, run_ids: Iterable[str]) -> pa.Table:
+def select_runs(rows: pa.Table, run_ids: Iterable[str]) -> pa.Table:
     """Return the rows that belong to the given runs."""
     ids = pa.array(sorted(run_ids), pa.string())
     return rows.filter(pc.is_in(rows["run_id"].cast(pa.string()), ids))
 
 
-def joined(tables: Sequence[pa.Table]) -> pa.Table:
+def concatenate_tables(tables: Sequence[pa.Table]) -> pa.Table:
     """Concatenate tables, keeping every column and casting conflicting types to a common one."""
-    columns = common([table.schema for table in tables])
+    columns = unify_schemas([table.schema for table in tables])
     unified = [
         table.cast(
             pa.schema([field.with_type(columns.field(field.name).type) for field in table.schema]),
@@ -102,7 +102,7 @@ def with_run_id(rows: pa.Table, run_ids: pa.Array) -> pa.Table:
     return rows.set_column(rows.schema.get_field_index("run_id"), "run_id", run_ids)
 
 
-def plain(tables: Iterable[pa.Table]) -> list[pa.Table]:
+def decode_run_ids(tables: Iterable[pa.Table]) -> list[pa.Table]:
     """Cast `run_id` from dictionary to string, because unifying many dictionaries is slow."""
     return [with_run_id(rows, rows["run_id"].cast(pa.string())) for rows in tables]
 
@@ -117,7 +117,7 @@ def write(system: fs.FileSystem, path: str, rows: pa.Table) -> None:
 @backward_compatible("records.write_columns")
 def write_columns(system: fs.FileSystem, folder: str, table: str, columns: pa.Schema) -> None:
     """Update the `all-columns.parquet` files, from which other readers take the full schema."""
-    with files.in_turn(system, f"{folder}/_columns"):  # Standalone runs pack concurrently.
+    with files.file_lock(system, f"{folder}/_columns"):  # Standalone runs pack concurrently.
         if columns.names != SCHEMAS[table].names:
             _add_columns(system, f"{folder}/{table}/{ALL_COLUMNS}", columns)
         _add_columns(system, f"{folder}/{ALL_COLUMNS}", all_columns(columns))
@@ -128,7 +128,7 @@ def _add_columns(system: fs.FileSystem, path: str, columns: pa.Schema) -> None:
     if (stored := files.get(system, path)) is not None:
         with suppress(pa.ArrowException, OSError):  # A damaged file is overwritten.
             known = pq.read_schema(pa.BufferReader(stored))
-            columns = common([known, columns])
+            columns = unify_schemas([known, columns])
             if columns.equals(known):
                 return
     write(system, path, columns.empty_table())

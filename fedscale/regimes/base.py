@@ -155,7 +155,7 @@ def cohort_size(run: RunSettings) -> int:
     return run.regime.clients_per_round or _rounded(run, run.regime.participation)
 
 
-def sampled(run: RunSettings, participation: float, round: int) -> np.ndarray:
+def sample_clients(run: RunSettings, participation: float, round: int) -> np.ndarray:
     """Sample a fraction of the clients for a round and return their (M,) mask."""
     return _sample(run, _rounded(run, participation), round).toarray()
 

@@ -80,4 +80,4 @@ def network(run: RunSettings, active: np.ndarray, round: int) -> nx.Graph:
         return topology.induced(graph.network(run, round), active)
     data = run.data.model_copy(update={"clients": len(members)})
     subgraph = resized.network(run.model_copy(update={"data": data}), round)
-    return topology.graph_of(len(active), ((members[u], members[v]) for u, v in subgraph.edges))
+    return topology.build_graph(len(active), ((members[u], members[v]) for u, v in subgraph.edges))

@@ -12,7 +12,7 @@ from matplotlib.ticker import FuncFormatter, MaxNLocator, NullLocator
 
 from fedscale.report import legends, scores
 from fedscale.report.escaping import plot_text
-from fedscale.report.tables import noted, summary_column, text
+from fedscale.report.tables import extra_metrics, format_value, summary_column
 from fedscale.tasks.measures import Measure
 
 LOG_SPAN = 30.0
@@ -74,11 +74,11 @@ def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
     Primary metrics come first, then the `metric` component, then `beside` and other diagnostics
     that are not constant, and finally the local score.
     """
-    tasks = scores.of(done)
+    tasks = scores.primary_metrics(done)
     candidates = [Panel(s.name, s.mean, s.factor, split_label(s, done), True) for s in tasks[:2]]
     if "metric.name" in done and done["metric.name"].notna().any():
         candidates += [
-            Panel(summary_column(name, done), name, 1.0, name) for name in noted(done)[-1:]
+            Panel(summary_column(name, done), name, 1.0, name) for name in extra_metrics(done)[-1:]
         ]
     diagnostics = (_PANELS[name] for name in (beside, "consensus_error", "prompt_spread"))
     candidates += [
@@ -89,20 +89,20 @@ def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
     return [*candidates, Panel(local, f"{local}_mean", score.factor, label, True)][:2]
 
 
-def places(values: pd.Series) -> dict[Any, float]:
+def x_positions(values: pd.Series) -> dict[Any, float]:
     """Map swept values to x coordinates: numbers to themselves, categories to their index."""
     if pd.api.types.is_numeric_dtype(values) and not pd.api.types.is_bool_dtype(values):
         return {value: float(value) for value in values.unique()}
     return {value: float(index) for index, value in enumerate(values.unique())}
 
 
-def scale(axes: Axes, places: list[tuple[Any, float]]) -> None:
+def set_x_scale(axes: Axes, places: list[tuple[Any, float]]) -> None:
     """Set the x axis's scale and ticks from (swept value, coordinate) pairs."""
     x = [place for _, place in places]
     if not x:
         return
     if any(value != place for value, place in places):
-        names = [plot_text(text(value)) for value, _ in places]
+        names = [plot_text(format_value(value)) for value, _ in places]
         axes.set_xticks(x, names)
         axes.set_xlim(-0.5, len(x) - 0.5)
         available = PANEL_LETTERS / len(names)
@@ -127,7 +127,7 @@ def scale(axes: Axes, places: list[tuple[Any, float]]) -> None:
         axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
 
 
-def count_along(axes: Axes, label: str) -> None:
+def set_integer_axis(axes: Axes, label: str) -> None:
     """Label the x axis and restrict its ticks to integers."""
     axes.set_xlabel(label)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))

@@ -52,7 +52,7 @@ _page = ContextVar("page", default=_PAGES["png"])
 
 
 @contextmanager
-def drawn_for(form: str) -> Iterator[None]:
+def output_format(form: str) -> Iterator[None]:
     """Select the format of figures created and saved in this context.
 
     Args:

@@ -16,7 +16,13 @@ import pandas as pd
 from rich.table import Table
 
 from fedscale.report.layout import add_row
-from fedscale.report.tables import at, final_rounds, settings, text, varying_keys
+from fedscale.report.tables import (
+    final_rounds,
+    format_value,
+    group_by_settings,
+    select_rows,
+    varying_keys,
+)
 
 FILE = Path(__file__).parents[2] / "analysis" / "claims.csv"
 
@@ -121,10 +127,10 @@ def compare(rounds: pd.DataFrame, sweep: str) -> pd.DataFrame:
         return pd.DataFrame()
     others = [key for key in varying_keys(finals) if key not in {"case", *named}]
     others += ["scale"] * (finals["scale"].nunique() > 1)
-    groups = settings(finals, others) if others else [((), finals)]
+    groups = group_by_settings(finals, others) if others else [((), finals)]
     rows = []
     for values, selected in groups:
-        suffix = "".join(f", {k}={text(v)}" for k, v in zip(others, values, strict=True))
+        suffix = "".join(f", {k}={format_value(v)}" for k, v in zip(others, values, strict=True))
         rows += _claim_rows(queries, selected, suffix)
     return pd.DataFrame(rows)
 
@@ -213,7 +219,7 @@ def render(table: pd.DataFrame, scale: str) -> Table:
 def _by_seed(finals: pd.DataFrame, method: str, where: Mapping[str, Any]) -> pd.Series:
     """Return a method's final accuracy in percent for each seed."""
     matches = finals[finals["method"] == method]
-    matches = at(matches, where) if where.keys() <= {*matches.columns} else matches[:0]
+    matches = select_rows(matches, where) if where.keys() <= {*matches.columns} else matches[:0]
     return 100 * matches.groupby("seed")["accuracy_mean"].mean()
 
 

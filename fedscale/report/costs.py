@@ -7,11 +7,11 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from fedscale.report import scores
-from fedscale.report.axes import count_along, split_label
+from fedscale.report.axes import set_integer_axis, split_label
 from fedscale.report.canvas import COLORS, add_legend, canvas, finish, mean_line
 from fedscale.report.escaping import plot_text
 from fedscale.report.lines import lines
-from fedscale.report.tables import cell, completed, final_rounds, varying_keys
+from fedscale.report.tables import completed_rounds, final_rounds, format_cell, varying_keys
 from fedscale.report.titles import describe
 
 
@@ -25,7 +25,7 @@ def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
         rounds: `fedscale.load(folder)`.
         key: The key whose values get one bar each.
     """
-    done = rounds[rounds["run_id"].isin(completed(rounds)["run_id"])]
+    done = rounds[rounds["run_id"].isin(completed_rounds(rounds)["run_id"])]
     clients = done["active_clients"].clip(lower=1)
     costs = pd.DataFrame(
         {
@@ -36,7 +36,8 @@ def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
     ).assign(run=done["run_id"].astype(str))
     other_keys = [name for name in varying_keys(done) if name not in (key, "case")]
     costs["name"] = [
-        ", ".join(map(cell, values)) for values in done[[key, *other_keys]].itertuples(index=False)
+        ", ".join(map(format_cell, values))
+        for values in done[[key, *other_keys]].itertuples(index=False)
     ]
     per_run = costs.groupby(["name", "run"], sort=False).mean().reset_index()
     names = list(dict.fromkeys(per_run["name"]))
@@ -83,7 +84,7 @@ def prompts_curve(
     if done.empty:
         raise ValueError("no round has been evaluated, so there is nothing to draw")
     figure, panels = canvas(describe(done))
-    score = scores.of(done)[0]
+    score = scores.primary_metrics(done)[0]
     measures = (
         ("prompts_mean", 1.0, "prompts per client"),
         (score.mean, score.factor, score.label),
@@ -93,13 +94,13 @@ def prompts_curve(
             count = part["run_id"].nunique()
             label = f"{name} ({count} run{'s' if count != 1 else ''})"
             mean_line(axes, (unit * part[column]).groupby(part["round"]), color, label)
-        count_along(axes, "communication round")
+        set_integer_axis(axes, "communication round")
         axes.set_ylabel(measure)
     panels[0].set_ylim(bottom=0)
     return finish(figure, panels[0], "mean ± standard deviation over runs", "")
 
 
-def fall_rate(error: pd.Series) -> float:
+def decay_rate(error: pd.Series) -> float:
     """Fit the per-round decay factor of an error, indexed by round, over the later half of a run.
 
     Values below 1e-6 are float32 rounding noise and are ignored. With fewer than two points, the
@@ -131,13 +132,13 @@ def head_error_curve(
     if done.empty:
         raise ValueError("no run recorded head_error, so there is nothing to draw")
     figure, panels = canvas(describe(done))
-    score = scores.of(done)[0]
+    score = scores.primary_metrics(done)[0]
     for color, name, part in lines(done, key):
         grouped = part.groupby("round")
         error, means = grouped["head_error"].mean(), score.factor * grouped[score.mean].mean()
         rho = part.groupby("run_id", observed=True)["rho"].first().mean()
         shown = error[error > 1e-12]
-        text = f"{name}: {fall_rate(error):.3f}/round, ρ {rho:.3f}" if rho > 1e-6 else f"{name}"
+        text = f"{name}: {decay_rate(error):.3f}/round, ρ {rho:.3f}" if rho > 1e-6 else f"{name}"
         panels[0].plot(shown.index, shown, color=color, marker="o", markersize=3, label=text)
         if len(shown) and rho > 1e-6:
             line = shown.iloc[0] * rho ** (shown.index - shown.index[0])
@@ -151,5 +152,5 @@ def head_error_curve(
     panels[0].set_ylabel("relative error of clients' heads (dashed: ρ per round)")
     panels[1].set_ylabel(split_label(score, rounds))
     for axes in panels:
-        count_along(axes, "communication round")
+        set_integer_axis(axes, "communication round")
     return finish(figure, panels[0], "", "")

@@ -14,17 +14,25 @@ from rich.text import Text
 from fedscale.records import files
 from fedscale.records.loading import load
 from fedscale.report import scores
-from fedscale.report.axes import count_along, split_label
+from fedscale.report.axes import set_integer_axis, split_label
+from fedscale.report.build import report, show_table
 from fedscale.report.canvas import canvas, finish, mean_band, save
 from fedscale.report.layout import add_row, new_table
 from fedscale.report.lines import lines
-from fedscale.report.networks import network_picture
-from fedscale.report.report import report, show_table
-from fedscale.report.tables import at, cell, completed, ended, settings, text, varying_keys
+from fedscale.report.networks import topology_figure
+from fedscale.report.tables import (
+    completed_rounds,
+    finished_rounds,
+    format_cell,
+    format_value,
+    group_by_settings,
+    select_rows,
+    varying_keys,
+)
 from fedscale.report.titles import describe
 from fedscale.tasks.measures import Measure
 
-SHARES = (0.8, 0.95)
+THRESHOLD_FRACTIONS = (0.8, 0.95)
 """Score thresholds, as fractions of the best method's final score."""
 
 
@@ -37,7 +45,7 @@ def cycles_to(rounds: pd.DataFrame, threshold: float) -> pd.Series:
         rounds: `fedscale.load(folder)`.
         threshold: The score in stored units, such as 0.8 for 80 % accuracy.
     """
-    reached = rounds[(rounds["status"] == "completed") & (scores.measured(rounds) >= threshold)]
+    reached = rounds[(rounds["status"] == "completed") & (scores.round_scores(rounds) >= threshold)]
     first = reached.groupby("run_id", observed=True)["cycle"].min()
     return first.reindex(rounds["run_id"].unique())
 
@@ -54,14 +62,14 @@ def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
         seeds that reach the threshold, out of `runs`.
     """
     rows = []
-    for values, setting in settings(rounds, keys):
-        done = setting.assign(score=scores.measured(setting)).dropna(subset="score")
+    for values, setting in group_by_settings(rounds, keys):
+        done = setting.assign(score=scores.round_scores(setting)).dropna(subset="score")
         done = done[done["status"] == "completed"]
         if done.empty:
             continue
         last = done.groupby("run_id", observed=True)["cycle"].transform("max")
         best = done[done["cycle"] == last].groupby("method")["score"].mean().max()
-        for fraction in SHARES:
+        for fraction in THRESHOLD_FRACTIONS:
             threshold = round(float(fraction * best), 2)
             for method, part in setting.groupby("method"):
                 cycles = cycles_to(part, threshold)
@@ -99,21 +107,21 @@ def cycles_curve(
         key: The swept key.
         case: The case to plot; by default "extreme" if present, otherwise the first.
     """
-    done = completed(rounds)
+    done = completed_rounds(rounds)
     case = cases(done)[0] if case is None else case
     shown = done[done["case"] == case]
     values = list(dict.fromkeys(shown[key].dropna()))
     values = sorted(values) if not isinstance(values[0], str) else values
     ends = (values[0], values[-1])
-    shown = at(shown, {key: ends})
-    score = scores.of(shown)[0]
+    shown = select_rows(shown, {key: ends})
+    score = scores.primary_metrics(shown)[0]
     figure, panels = canvas(" · ".join(filter(None, (describe(shown), case))))
     for axes, value in zip(panels, ends, strict=True):
         for color, name, part in lines(shown, "method", apart=key):
-            grouped = at(part, {key: value}).groupby("cycle")[score.mean]
+            grouped = select_rows(part, {key: value}).groupby("cycle")[score.mean]
             mean_band(axes, grouped, score.factor, color=color, label=name)
-        axes.set_title(f"{key} = {text(value)}", parse_math=False, fontsize="medium")
-        count_along(axes, "cycle")
+        axes.set_title(f"{key} = {format_value(value)}", parse_math=False, fontsize="medium")
+        set_integer_axis(axes, "cycle")
         axes.set_ylabel(split_label(score, rounds))
     return finish(figure, panels[0], "mean and standard deviation over seeds", "")
 
@@ -125,8 +133,8 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
     if not (rounds["status"] == "completed").any():
         return written
     keys = [key, *(name for name in varying_keys(rounds) if name != key)]
-    table = threshold_table(ended(rounds, load(files.join(results, sweep), "runs")), keys)
-    score = scores.of(rounds)[0]
+    table = threshold_table(finished_rounds(rounds, load(files.join(results, sweep), "runs")), keys)
+    score = scores.primary_metrics(rounds)[0]
     written += show_table(results, f"{sweep}_cycles", table, _render(table, keys, score))
     for case in cases(rounds)[1:]:
         stem = files.join(
@@ -134,7 +142,7 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
         )
         written += save(cycles_curve(rounds, key, case=case), stem)
     stem = files.join(results, "figures", f"{sweep}_network")
-    return written + save(network_picture(files.join(results, sweep)), stem)
+    return written + save(topology_figure(files.join(results, sweep)), stem)
 
 
 def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure) -> Table:
@@ -161,5 +169,5 @@ def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure) -> Table:
             cells.append(Text(content, "bold") if row["cycles"] == least else content)
         *setting, threshold = values
         limit = f"{score.factor * float(str(threshold)):.{0 if score.percent else 2}f}"
-        add_row(shown, *(cell(value) for value in setting), limit, *cells)
+        add_row(shown, *(format_cell(value) for value in setting), limit, *cells)
     return shown

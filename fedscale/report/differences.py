@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-PLAIN_KEYS = ("rounds", "precision", "diagnostics")
+TOP_LEVEL_KEYS = ("rounds", "precision", "diagnostics")
 """Top-level settings that affect results. All other settings have dotted keys."""
-_CONDITIONS = ("case", "data.", "backbone.", "graph.", *PLAIN_KEYS)
+_CONDITIONS = ("case", "data.", "backbone.", "graph.", *TOP_LEVEL_KEYS)
 """Prefixes of the keys that describe experimental conditions rather than a method."""
 
 
@@ -65,7 +65,7 @@ def _condition_keys(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     method, counts as part of the method.
     """
     values: Any = runs.groupby("name")[[*keys]].nunique().max() if keys else {}
-    per_method = [key for key in PLAIN_KEYS if key in keys and values[key] < 2]
+    per_method = [key for key in TOP_LEVEL_KEYS if key in keys and values[key] < 2]
     return [key for key in keys if key.startswith(_CONDITIONS) and key not in per_method]
 
 
@@ -100,12 +100,12 @@ def unpaired(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     return list(dict.fromkeys(names))
 
 
-def compared(runs: pd.DataFrame, keys: Sequence[str]) -> str:
+def describe_baseline(runs: pd.DataFrame, keys: Sequence[str]) -> str:
     """Describe the baseline of `differences` for a table caption."""
     if runs["reference"].any():
         return str(runs.loc[runs["reference"], "name"].min())
     same = _matching_keys(runs, keys)
-    is_method = _methods_overlap(runs, keys) and {*keys} <= {*same, *PLAIN_KEYS}
+    is_method = _methods_overlap(runs, keys) and {*keys} <= {*same, *TOP_LEVEL_KEYS}
     best = "the best method" if is_method else "the best row"
     return best + f" at the same {', '.join(same)}" * bool(same)
 

@@ -17,22 +17,28 @@ from fedscale.report import legends
 from fedscale.report.axes import (
     Panel,
     axis_label,
-    count_along,
     is_wide,
     panels,
-    places,
-    scale,
     score_label,
+    set_integer_axis,
+    set_x_scale,
+    x_positions,
 )
 from fedscale.report.canvas import COLORS, canvas, finish, mean_band
-from fedscale.report.lines import GREYS, legend_text, looks, names_of, records_of
-from fedscale.report.tables import completed, final_rounds, sweep_table, text, varying_keys
+from fedscale.report.lines import GREYS, legend_text, line_styles, names_of, records_of
+from fedscale.report.tables import (
+    completed_rounds,
+    final_rounds,
+    format_value,
+    sweep_table,
+    varying_keys,
+)
 from fedscale.report.titles import describe
 from fedscale.tasks import measures
 
-MARKS = "osD"
+MARKERS = "osD"
 """Marker shapes. The next one is used when the colours repeat."""
-MOST_LINES = 24
+MAX_LINES = 24
 """Maximum number of lines in a figure. Larger sweeps use a scatter plot or show only the best."""
 
 
@@ -78,15 +84,15 @@ def sweep_curve(
     if finals.empty:
         raise ValueError("no run has completed, so there is nothing to draw")
     others = [name for name in varying_keys(rounds if runs is None else runs) if name != key]
-    if len(table[["name", *others]].drop_duplicates()) > MOST_LINES:
-        return settings_cloud(table, [key, *others], describe(finals))
+    if len(table[["name", *others]].drop_duplicates()) > MAX_LINES:
+        return configuration_scatter(table, [key, *others], describe(finals))
     curve = _Curve(table, finals, key, others)
     figure, both = canvas(describe(finals))
     for axes, panel in zip(both, panels(finals, beside), strict=True):
         curve.draw(axes, panel)
         axes.set_ylabel(panel.label)
         axes.set_xlabel(axis_label(key))
-        scale(axes, list(curve.position.items()))
+        set_x_scale(axes, list(curve.position.items()))
         if panel.is_score:
             continue
         if is_wide(panel.factor * table[panel.column]):
@@ -104,7 +110,7 @@ class _Curve:
         self, table: pd.DataFrame, finals: pd.DataFrame, key: str, others: Sequence[str]
     ) -> None:
         self.finals, self.key, self.others = finals, key, ["name", *others]
-        self.position = places(table.loc[table["runs"] > 0, key].dropna())
+        self.position = x_positions(table.loc[table["runs"] > 0, key].dropna())
         self.categorical = any(value != where for value, where in self.position.items())
         self.lines = table.groupby(["reference", *self.others], dropna=False)
         shared = self.categorical and table[key].duplicated().any()
@@ -113,7 +119,9 @@ class _Curve:
     def draw(self, axes: Axes, panel: Panel) -> None:
         """Plot one metric's means and individual runs."""
         column, factor = panel.column, panel.factor
-        colors = {which: cycle(product(MARKS, many)) for which, many in enumerate((COLORS, GREYS))}
+        colors = {
+            which: cycle(product(MARKERS, many)) for which, many in enumerate((COLORS, GREYS))
+        }
         offsets = iter(np.linspace(-self.max_offset, self.max_offset, len(self.lines)))
         for (reference, *group), part in self.lines:
             part = part[part["runs"] > 0]
@@ -161,7 +169,7 @@ def _faint_dots(axes: Axes, x: Sequence[float], y: pd.Series, color: str) -> Non
     )
 
 
-def settings_cloud(table: pd.DataFrame, keys: Sequence[str], title: str) -> Figure:
+def configuration_scatter(table: pd.DataFrame, keys: Sequence[str], title: str) -> Figure:
     """Scatter-plot each configuration's score against the first two keys, for large searches.
 
     Args:
@@ -173,11 +181,11 @@ def settings_cloud(table: pd.DataFrame, keys: Sequence[str], title: str) -> Figu
     score = measures.score({"task.measures": table.attrs["scores"][0]})
     done = table[table["runs"] > 0]
     for axes, key in zip(panels, [*keys, *keys][:2], strict=True):
-        position, colors = places(done[key].dropna()), cycle(COLORS)
+        position, colors = x_positions(done[key].dropna()), cycle(COLORS)
         for (reference, name), part in done.groupby(["reference", "name"]):
             best, label = (
                 score.factor * part[score.name].max(),
-                f"{text(name)} ({len(part)} configurations)",
+                f"{format_value(name)} ({len(part)} configurations)",
             )
             if reference or part[key].isna().all():
                 axes.axhline(best, color=next(colors), linestyle="--", label=f"best {label}")
@@ -196,7 +204,7 @@ def settings_cloud(table: pd.DataFrame, keys: Sequence[str], title: str) -> Figu
             )
         axes.set_xlabel(axis_label(key))
         axes.set_ylabel(score_label(score, f"on the {table.attrs.get('split', 'test')} set"))
-        scale(axes, list(position.items()))
+        set_x_scale(axes, list(position.items()))
     note = "one point per configuration: mean ± standard deviation over seeds"
     return finish(figure, panels[0], note, _not_completed(table, keys))
 
@@ -222,16 +230,16 @@ def rounds_curve(
     """
     table = sweep_table(rounds, key, runs=runs)
     keys = [name for name in table.columns[2 : list(table.columns).index("runs")]]
-    done = completed(rounds)
+    done = completed_rounds(rounds)
     settings = int((~table["reference"]).sum())
-    if truncated := settings > MOST_LINES:
-        best = table[~table["reference"]].nlargest(MOST_LINES // 2, table.attrs["scores"][0])
+    if truncated := settings > MAX_LINES:
+        best = table[~table["reference"]].nlargest(MAX_LINES // 2, table.attrs["scores"][0])
         table = table.loc[[*best.index, *table.index[table["reference"]]]]
     swept = int((~table["reference"]).sum())
     figure, both = canvas(describe(done))
     for axes, panel in zip(both, panels(done), strict=True):
         _draw_rounds(axes, done, table, keys, panel)
-        count_along(axes, "communication round")
+        set_integer_axis(axes, "communication round")
         axes.set_ylabel(panel.label)
         if panel.column == "consensus_error" and is_wide(done[panel.recorded]):
             axes.set_yscale("log")
@@ -254,7 +262,7 @@ def _draw_rounds(
     """Plot one metric against the round, with one line per row of the summary table."""
     swept = int((~table["reference"]).sum())
     named = not keys or table["name"].iloc[:swept].nunique() > 1
-    styles = looks(table[["name", *keys]].iloc[:swept])
+    styles = line_styles(table[["name", *keys]].iloc[:swept])
     styles += [(GREYS[position % len(GREYS)], "--") for position in range(len(table) - swept)]
     for row, (color, style) in zip(table.to_dict("records"), styles, strict=True):
         reference = bool(row["reference"])
@@ -281,7 +289,7 @@ def _not_completed(table: pd.DataFrame, keys: Sequence[str]) -> str:
     for row in table.to_dict("records"):
         counts = [f"{row[status]} {status}" for status in schemas.STATUSES if row.get(status)]
         if counts:
-            where = [f"{key}={text(row[key])}" for key in keys if text(row[key])]
+            where = [f"{key}={format_value(row[key])}" for key in keys if format_value(row[key])]
             parts.append(f"{', '.join(counts)} ({', '.join([row['name'], *where])})")
     more = f"; {len(parts) - 3} more" if len(parts) > 3 else ""
     return f"not completed, not drawn: {'; '.join(parts[:3])}{more}" if parts else ""

@@ -12,18 +12,18 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from fedscale.config.recorded import part
+from fedscale.config.recorded import restore_component
 from fedscale.records import files, provenance, reading, schemas
 from fedscale.records.loading import load
 from fedscale.report import legends, scores, searches, sequential
+from fedscale.report.build import best_rows
 from fedscale.report.layout import render
-from fedscale.report.report import best_rows
-from fedscale.report.tables import endings, noted, run_names, sweep_table
+from fedscale.report.tables import extra_metrics, format_statuses, run_names, sweep_table
 from fedscale.report.titles import describe
 
 TEMPLATE = Path(__file__).with_name("page.html")
-OF_SCORES = ("mean", "own_mean", "averaged", "min")
-OTHERS = ("consensus_error", "prompt_spread", "disagreement", "loss")
+SCORE_SUFFIXES = ("mean", "own_mean", "averaged", "min")
+DIAGNOSTICS = ("consensus_error", "prompt_spread", "disagreement", "loss")
 """Diagnostic columns of `rounds` that the report can plot, besides scores and extra metrics."""
 SECONDS = ["train_seconds", "merge_seconds", "measure_seconds"]
 MAX_NODES = 200
@@ -41,11 +41,11 @@ def write(results: files.Place, names: Sequence[str]) -> str:
     sweeps = []
     for name in names:
         place = files.join(results, name)
-        with legends.used(place, reading.load(place, "runs")):
-            sweeps.append(sweep(place, name))
+        with legends.use_legend(place, reading.load(place, "runs")):
+            sweeps.append(sweep_data(place, name))
     measures = list(dict.fromkeys(name for each in sweeps for name in each["measures"]))
     content = {
-        "made": f"{files.shown(results)}, {provenance.now()}",
+        "made": f"{files.display_path(results)}, {provenance.now()}",
         "measures": measures,
         "shares": [name for name in measures if scores.is_percent(name)],
         "sweeps": sweeps,
@@ -57,7 +57,7 @@ def write(results: files.Place, names: Sequence[str]) -> str:
     return files.write_bytes(results, "report.html", page.encode())
 
 
-def sweep(place: files.Place, name: str) -> dict[str, Any]:
+def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     """Return the JSON-serializable data that the report shows for one sweep."""
     runs, rounds, clients = load(place, "runs"), load(place), load(place, "clients")
     fixed = schemas.SCHEMAS["runs"].names
@@ -66,20 +66,20 @@ def sweep(place: files.Place, name: str) -> dict[str, Any]:
         key for key in settings if settings[key].notna().all() and settings[key].nunique() == 1
     ]
     varying = settings.drop(columns=constant).to_dict("records")
-    score = scores.of(runs)[0]
-    evaluated = rounds[scores.measured(rounds).notna()]
+    score = scores.primary_metrics(runs)[0]
+    evaluated = rounds[scores.round_scores(rounds).notna()]
     titles = _metric_titles(runs, evaluated)
     curves = _by_run(evaluated[["run_id", *titles]])
     costs = _by_run(_cumulative_costs(rounds).loc[evaluated.index])
     client_scores = _client_scores(clients, score.name)
-    table = sweep_table(rounds, runs=runs, until=sequential.remembered(place))
+    table = sweep_table(rounds, runs=runs, until=sequential.load_precision(place))
     networks = _topologies(place, runs)
     return {
         "name": name,
         "score": score.mean,
         "comparison": _comparison(table, name),
         "sample": scores.client_sample_note(rounds),
-        "about": f"{describe(runs)}. Runs: {endings(runs)}",
+        "about": f"{describe(runs)}. Runs: {format_statuses(runs)}",
         "keys": [*table.loc[:, "reference":"runs"].columns[1:-1]],
         "measures": [*titles],
         "titles": titles,
@@ -126,11 +126,11 @@ def _metric_titles(runs: pd.DataFrame, evaluated: pd.DataFrame) -> dict[str, str
     patterns = ("{}", "local {}", "{} of the averaged model", "{} of the worst client")
     titles = {
         f"{score.name}_{suffix}": pattern.format(f"{scores.split_name(runs)} {score.title}")
-        for score in scores.of(runs)
-        for suffix, pattern in zip(OF_SCORES, patterns, strict=True)
+        for score in scores.primary_metrics(runs)
+        for suffix, pattern in zip(SCORE_SUFFIXES, patterns, strict=True)
     }
-    titles |= {name: name.replace("_", " ") for name in OTHERS} | {"loss": "training loss"}
-    titles |= {name: name for name in noted(evaluated)}
+    titles |= {name: name.replace("_", " ") for name in DIAGNOSTICS} | {"loss": "training loss"}
+    titles |= {name: name for name in extra_metrics(evaluated)}
     recorded = evaluated.columns[evaluated.notna().any()]
     return {name: title for name, title in titles.items() if name in recorded}
 
@@ -198,7 +198,7 @@ def _rebuild_topology(config: str) -> dict[str, Any] | None:
     clients = run["data"]["clients"]
     settings = SimpleNamespace(seed=run["seed"], data=SimpleNamespace(clients=clients))
     try:
-        graph: Any = part("graph", run["graph"])
+        graph: Any = restore_component("graph", run["graph"])
         return _topology(graph.network(settings, 1).edges, [range(clients)])
     except ValueError:
         return None

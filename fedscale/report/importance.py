@@ -15,7 +15,7 @@ import optuna
 if TYPE_CHECKING:
     from plotly.graph_objects import Figure
 
-FEWEST = 4
+MIN_TRIALS = 4
 """Minimum number of completed trials for estimating importances."""
 
 
@@ -45,7 +45,7 @@ def importances(study: optuna.Study) -> Iterator[tuple[str, int, dict[str, float
 
 
 def _estimate(study: optuna.Study, trials: Sequence[optuna.trial.FrozenTrial]) -> dict[str, float]:
-    if len(trials) < FEWEST or len({trial.value for trial in trials}) == 1:
+    if len(trials) < MIN_TRIALS or len({trial.value for trial in trials}) == 1:
         return {}
     subset = optuna.create_study(direction=study.direction)
     subset.add_trials(trials)
@@ -58,7 +58,7 @@ def _estimate(study: optuna.Study, trials: Sequence[optuna.trial.FrozenTrial]) -
     }
 
 
-def in_words(study: optuna.Study, metric: str) -> list[str]:
+def format_importances(study: optuna.Study, metric: str) -> list[str]:
     """Format the importances as text, with one line per method."""
     lines = [f"hyperparameter importance for {metric} (fANOVA, fraction of variance):"]
     for method, count, importance in importances(study):

@@ -13,14 +13,14 @@ from rich.text import Text
 from fedscale.records.schemas import STATUSES
 from fedscale.report import legends, scores
 from fedscale.report.escaping import latex_text
-from fedscale.report.tables import cell, columns, text
+from fedscale.report.tables import columns, format_cell, format_value
 from fedscale.tasks import measures
 from fedscale.tasks.measures import Measure
 
 WIDE, NARROW = 110, 80
 """Minimum terminal widths for showing the cost columns and the consensus error, respectively."""
 
-LOOKED = " (corrected for adaptive stopping)"
+SEQUENTIAL_NOTE = " (corrected for adaptive stopping)"
 
 
 def render(table: pd.DataFrame, title: str = "", width: int = 140) -> Table:
@@ -51,7 +51,10 @@ def render(table: pd.DataFrame, title: str = "", width: int = 140) -> Table:
     last_swept = int((~table["reference"]).sum()) - 1
     for index, row in enumerate(table.to_dict("records")):
         primary = next((score for score in tasks if row[score.name] == row[score.name]), tasks[0])
-        cells: list[str | Text] = [text(row["name"]), *(cell(row[name]) for name in keys)]
+        cells: list[str | Text] = [
+            format_value(row["name"]),
+            *(format_cell(row[name]) for name in keys),
+        ]
         cells.append(str(row["runs"]))
         for score in tasks:
             mean = _score(row, score.name, score)
@@ -98,7 +101,7 @@ def _caption(table: pd.DataFrame) -> str:
     if table["difference"].notna().any():
         sentences.append(
             f"Difference: relative to {table.attrs['compared']}, paired by seed, with its 95 % "
-            f"confidence interval{LOOKED * sequential} given at least 3 seeds; "
+            f"confidence interval{SEQUENTIAL_NOTE * sequential} given at least 3 seeds; "
             "* marks intervals that exclude 0."
         )
     if sequential and table["verdict"].eq("undecided").any():

@@ -11,11 +11,11 @@ from matplotlib.figure import Figure
 
 from fedscale.records import store
 from fedscale.report import scores, sequential
-from fedscale.report.axes import axis_label, scale, split_label
+from fedscale.report.axes import axis_label, set_x_scale, split_label
+from fedscale.report.build import report
 from fedscale.report.canvas import COLORS, canvas, finish
 from fedscale.report.escaping import plot_text
-from fedscale.report.report import report
-from fedscale.report.tables import sweep_table, text
+from fedscale.report.tables import format_value, sweep_table
 from fedscale.report.titles import describe
 
 
@@ -66,7 +66,7 @@ def lead_curve(
     paired = leads(table, key, method)
     if paired.empty:
         raise ValueError("the two methods share no seed, so there is nothing to draw")
-    score = scores.of(rounds)[0]
+    score = scores.primary_metrics(rounds)[0]
     figure, (left, right) = canvas(describe(rounds))
     left.axhline(0, color="#555555", linewidth=1)
     left.errorbar(
@@ -77,7 +77,7 @@ def lead_curve(
         capsize=4,
         color=COLORS[0],
     )
-    left.set_ylabel(plot_text(" − ".join(map(text, names))) + " (points)" * score.percent)
+    left.set_ylabel(plot_text(" − ".join(map(format_value, names))) + " (points)" * score.percent)
     for name, color in zip(names, COLORS, strict=False):
         part = table[(table["name"] == name) & (table["runs"] > 0)].sort_values(key)
         spread = score.factor * part[f"{score.name}_std"].fillna(0.0)
@@ -88,19 +88,19 @@ def lead_curve(
             marker="o",
             capsize=3,
             color=color,
-            label=text(name),
+            label=format_value(name),
         )
     right.set_ylabel(split_label(score, rounds))
     for axes in (left, right):
         axes.set_xlabel(axis_label(key))
         if paired[key].min() > 0:
             axes.set_xscale("log")
-        scale(axes, [(value, float(value)) for value in sorted(paired[key])])
+        set_x_scale(axes, [(value, float(value)) for value in sorted(paired[key])])
     legend = "left: paired by seed, with 95 % intervals; right: mean ± standard deviation"
     return finish(figure, right, legend, "")
 
 
 def lead_report(results: str, sweep: str, key: str, method: str) -> list[str]:
     """Write the standard report for a two-method sweep, with `lead_curve` as its figure."""
-    until = sequential.remembered(store.join(results, sweep))
+    until = sequential.load_precision(store.join(results, sweep))
     return report(results, sweep, key, partial(lead_curve, method=method, until=until))

@@ -51,7 +51,7 @@ def color(names: Iterable[str], usual: Any) -> Any:
 
 
 @contextmanager
-def used(place: files.Place, runs: pd.DataFrame) -> Iterator[None]:
+def use_legend(place: files.Place, runs: pd.DataFrame) -> Iterator[None]:
     """Apply a sweep's display names and colours in this context, given its folder and `runs`."""
     texts = _read(place)
     token = _legend.set(Legend(texts["labels"], texts["colors"], _short_names(runs)))
@@ -70,7 +70,7 @@ def check(colors: Mapping[str, str]) -> None:
             )
 
 
-def give(place: files.Place, labels: Mapping[str, str], colors: Mapping[str, str]) -> None:
+def update_legend(place: files.Place, labels: Mapping[str, str], colors: Mapping[str, str]) -> None:
     """Store display names and colours for a sweep. An empty string removes an entry.
 
     Raises:
@@ -92,7 +92,8 @@ def _read(place: files.Place) -> dict[str, dict[str, str]]:
         return {kind: {**texts.get(kind, {})} for kind in ("labels", "colors")}
     except (ValueError, TypeError, AttributeError) as error:
         raise files.StoreError(
-            f"{files.shown(place)}/{NAME}: damaged ({error}); delete it to reset labels and colours"
+            f"{files.display_path(place)}/{NAME}: damaged ({error}); "
+            f"delete it to reset labels and colours"
         ) from None
 
 

@@ -12,12 +12,12 @@ from matplotlib import colormaps
 
 from fedscale.report import legends
 from fedscale.report.canvas import COLORS
-from fedscale.report.tables import cell, text, varying_keys, with_method
+from fedscale.report.tables import format_cell, format_value, varying_keys, with_method
 
 GREYS = ("#555555", "#999999", "#bbbbbb")
 """Colours of reference runs, which are drawn dashed."""
 STYLES = ("-", ":", "-.")
-LOOKS = tuple((color, style) for style in STYLES for color in COLORS)
+COLORS_AND_STYLES = tuple((color, style) for style in STYLES for color in COLORS)
 """(colour, line style) pairs for categories. The style changes when the colours repeat."""
 
 
@@ -35,15 +35,17 @@ def lines(records: pd.DataFrame, key: str, apart: str = "") -> list[tuple[str, s
     groups = records.groupby(keys, sort=False, dropna=False, observed=True)
     for color, ((value, *others), part) in zip(cycle(COLORS), groups, strict=False):
         settings = [
-            f"{name}={text(v)}" for name, v in zip(keys[1:], others, strict=True) if text(v)
+            f"{name}={format_value(v)}"
+            for name, v in zip(keys[1:], others, strict=True)
+            if format_value(v)
         ]
-        line = ", ".join([cell(value), *settings])
-        names = (line, cell(value), str(value))
+        line = ", ".join([format_cell(value), *settings])
+        names = (line, format_cell(value), str(value))
         lines.append((legends.color(names, color), legends.name(line), part))
     return lines
 
 
-def looks(told_apart: pd.DataFrame) -> list[tuple[Any, str]]:
+def line_styles(told_apart: pd.DataFrame) -> list[tuple[Any, str]]:
     """Return a colour and style for each line, given one row of settings per line.
 
     If several settings vary, the one with the fewest values determines the style.
@@ -53,9 +55,9 @@ def looks(told_apart: pd.DataFrame) -> list[tuple[Any, str]]:
     styled = min(varying, key=lambda name: counts[name], default="")
     if len(varying) < 2 or counts[styled] > len(STYLES):
         numbers = len(varying) == 1 and told_apart[styled].dtype.kind in "if"
-        if numbers or len(told_apart) > len(LOOKS):  # A colour map shows the order.
+        if numbers or len(told_apart) > len(COLORS_AND_STYLES):  # A colour map shows the order.
             return [(color, "-") for color in _shades(len(told_apart))]
-        return list(LOOKS[: len(told_apart)])
+        return list(COLORS_AND_STYLES[: len(told_apart)])
     others = [name for name in varying if name != styled]
     group = told_apart.groupby(others, sort=False, dropna=False).ngroup()
     colors = COLORS if group.max() < len(COLORS) else _shades(group.max() + 1)
@@ -86,9 +88,9 @@ def records_of(
 def legend_text(values: Sequence[Any], keys: Sequence[str], runs: Sequence[int]) -> str:
     """Return a legend entry such as `dfrost, graph.name=ring (3 runs)`."""
     parts = [
-        text(value) if key == "name" else f"{legends.name(key)}={text(value)}"
+        format_value(value) if key == "name" else f"{legends.name(key)}={format_value(value)}"
         for key, value in zip(keys, values, strict=True)
-        if text(value) and (key != "method" or "name" not in keys)
+        if format_value(value) and (key != "method" or "name" not in keys)
     ]
     line = legends.name(", ".join(parts))
     low, high = min(runs), max(runs)
@@ -98,5 +100,5 @@ def legend_text(values: Sequence[Any], keys: Sequence[str], runs: Sequence[int])
 
 def names_of(label: str, values: Sequence[Any]) -> list[str]:
     """Return the names under which a user may have assigned this line a colour."""
-    shown = [str(value) for value in values if text(value)]
-    return [label.rpartition(" (")[0], *shown, *(text(value) for value in values)]
+    shown = [str(value) for value in values if format_value(value)]
+    return [label.rpartition(" (")[0], *shown, *(format_value(value) for value in values)]

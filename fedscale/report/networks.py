@@ -14,12 +14,12 @@ from matplotlib.lines import Line2D
 
 from fedscale.records import store
 from fedscale.records.loading import load
-from fedscale.report.axes import count_along
+from fedscale.report.axes import set_integer_axis
+from fedscale.report.build import draw_figure, report, show_table
 from fedscale.report.canvas import COLORS, canvas, finish, mean_line, save
 from fedscale.report.layout import add_row, new_table
 from fedscale.report.lines import lines
-from fedscale.report.report import draw_figure, report, show_table
-from fedscale.report.tables import cell, varying_keys
+from fedscale.report.tables import format_cell, varying_keys
 from fedscale.report.titles import describe
 
 _MARKERS = {"sgd": "o", "prox": "s", "momentum": "^"}
@@ -27,7 +27,7 @@ _KINDS = {"sgd": "SGD", "prox": "proximal SGD", "momentum": "SGD with momentum"}
 """Legend entries for the optimizers of `optimizer.name=mixed`. Others are drawn as diamonds."""
 
 
-def network_picture(place: store.Place, run_id: str = "") -> Figure:
+def topology_figure(place: store.Place, run_id: str = "") -> Figure:
     """Plot a run's topology and the criterion that selected its clustering.
 
     The left panel shows devices, coloured by cluster and shaped by optimizer. The right panel shows
@@ -142,7 +142,7 @@ def _conductances(axes: Axes, rows: pd.DataFrame) -> None:
         linestyle="",
         label="chosen",
     )
-    count_along(axes, "number of clusters S")
+    set_integer_axis(axes, "number of clusters S")
     axes.set_ylabel("conductance")
     axes.set_ylim(bottom=0)
     axes.legend(frameon=False, fontsize="small")
@@ -212,7 +212,7 @@ def score_curve(clusters: pd.DataFrame, key: str = "regime.tau_a") -> Figure:
             group = part[part["regime.clustering"] == rule]
             mean_line(axes, group.groupby("S")["share"], color, f"{key} = {name}")
         axes.set_title(titles[rule], fontsize="medium")
-        count_along(axes, "number of clusters S")
+        set_integer_axis(axes, "number of clusters S")
         axes.set_ylabel("score relative to the run's minimum")
         axes.set_yscale("log")
     return finish(figure, panels[0], "mean ± standard deviation over seeds", "")
@@ -237,8 +237,8 @@ def score_report(results: str, sweep: str, key: str = "regime.tau_a") -> list[st
     for *setting, chosen, lowest, feasible, runs, unbounded in table.itertuples(index=False):
         cells = ["–" if number != number else f"{number:.2f}" for number in (chosen, lowest)]
         counts = (f"{feasible:.2f}", str(runs), str(unbounded))
-        add_row(shown, *(cell(value) for value in setting), *cells, *counts)
+        add_row(shown, *(format_cell(value) for value in setting), *cells, *counts)
     written = show_table(results, sweep, table, shown)
     written += draw_figure(results, sweep, lambda: score_curve(clusters, key))
     stem = store.join(results, "figures", f"{sweep}_network")
-    return [*written, *save(network_picture(place), stem)]
+    return [*written, *save(topology_figure(place), stem)]

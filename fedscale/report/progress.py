@@ -13,16 +13,16 @@ from rich.table import Table
 from fedscale.records import files
 from fedscale.records.loading import load
 from fedscale.report import scores
-from fedscale.report.axes import count_along, split_label
+from fedscale.report.axes import set_integer_axis, split_label
+from fedscale.report.build import report, show_table
 from fedscale.report.canvas import canvas, finish
 from fedscale.report.layout import add_row, new_table
-from fedscale.report.lines import LOOKS
-from fedscale.report.report import report, show_table
-from fedscale.report.tables import cell, ended, settings, varying_keys
+from fedscale.report.lines import COLORS_AND_STYLES
+from fedscale.report.tables import finished_rounds, format_cell, group_by_settings, varying_keys
 from fedscale.report.titles import describe
 from fedscale.tasks.measures import Measure
 
-SHARE = 0.95
+TARGET_FRACTION = 0.95
 """The target score, as a fraction of the weakest method's final score."""
 
 
@@ -30,7 +30,7 @@ def progress(rounds: pd.DataFrame) -> pd.DataFrame:
     """Return completed runs' evaluated rounds with `score` and `sent` (cumulative megabytes)."""
     done = rounds[rounds["status"] == "completed"].sort_values("round", kind="stable")
     sent = done.groupby("run_id", observed=True)["bytes_sent"].cumsum() / 1e6
-    return done.assign(sent=sent, score=scores.measured(done)).dropna(subset="score")
+    return done.assign(sent=sent, score=scores.round_scores(done)).dropna(subset="score")
 
 
 def progress_table(rounds: pd.DataFrame, keys: Sequence[str] = ()) -> pd.DataFrame:
@@ -48,12 +48,14 @@ def progress_table(rounds: pd.DataFrame, keys: Sequence[str] = ()) -> pd.DataFra
         first evaluation). `runs` includes diverged and failed runs.
     """
     rows = []
-    for values, finished in settings(rounds, keys) if keys else [((), rounds)]:
+    for values, finished in group_by_settings(rounds, keys) if keys else [((), rounds)]:
         setting = progress(finished)
         last = setting.groupby("run_id", observed=True).tail(1)
-        name = scores.of(finished)[0].name
+        name = scores.primary_metrics(finished)[0].name
         weakest = last.groupby("method", observed=True)["score"].mean().min()
-        target = weakest * (SHARE if weakest > 0 else 2 - SHARE)  # R² can be negative.
+        target = weakest * (
+            TARGET_FRACTION if weakest > 0 else 2 - TARGET_FRACTION
+        )  # R² can be negative.
         budget = last["sent"].min()
         for method, group in setting.groupby("method", observed=True, sort=False):
             first = group[group["score"] >= target].groupby("run_id", observed=True).head(1)
@@ -94,21 +96,21 @@ def progress_curve(
     evaluated = progress(rounds)
     if evaluated.empty:
         raise ValueError("no run has completed, so there is nothing to draw")
-    score = scores.of(evaluated)[0]
+    score = scores.primary_metrics(evaluated)[0]
     figure, panels = canvas(describe(evaluated), shared=False)
     names = list(dict.fromkeys(["method", key, *varying_keys(evaluated)]))
     for (color, style), (values, part) in zip(
-        cycle(LOOKS),
+        cycle(COLORS_AND_STYLES),
         evaluated.groupby(names, sort=False, observed=True, dropna=False),
         strict=False,
     ):
         means = part.groupby("round")[["score", "sent"]].mean().reset_index()
-        label = ", ".join(cell(value) for value in values)
+        label = ", ".join(format_cell(value) for value in values)
         for axes, x in zip(panels, ("round", "sent"), strict=True):
             y = score.factor * means["score"]
             axes.plot(means[x], y, color=color, linestyle=style, label=label)
             axes.set_ylabel(split_label(score, rounds))
-    count_along(panels[0], "round")
+    set_integer_axis(panels[0], "round")
     panels[1].set_xlabel("MB sent by all clients")
     totals = evaluated.groupby("run_id", observed=True)["sent"].max()
     if totals.min() > 0 and totals.max() > 30 * totals.min():
@@ -123,8 +125,8 @@ def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
     if not (rounds["status"] == "completed").any():
         return written
     names = list(dict.fromkeys([*keys, *varying_keys(rounds)]))
-    table = progress_table(ended(rounds, load(files.join(results, sweep), "runs")), names)
-    shown = _render(table, names, scores.of(rounds)[0])
+    table = progress_table(finished_rounds(rounds, load(files.join(results, sweep), "runs")), names)
+    shown = _render(table, names, scores.primary_metrics(rounds)[0])
     return written + show_table(results, f"{sweep}_progress", table, shown)
 
 
@@ -140,11 +142,11 @@ def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure) -> Table:
         seeds = "" if row["reached"] == row["runs"] else f" ({row['reached']} of {row['runs']})"
         add_row(
             shown,
-            *(cell(row[name]) for name in (*keys, "method")),
-            scores.shown(score, row[score.name]),
-            f"{cell(row['rounds'])}{seeds}",
-            cell(row["sent"]),
-            cell(row["budget"]),
-            cell(score.factor * row[f"{score.name}_then"]),
+            *(format_cell(row[name]) for name in (*keys, "method")),
+            scores.format_score(score, row[score.name]),
+            f"{format_cell(row['rounds'])}{seeds}",
+            format_cell(row["sent"]),
+            format_cell(row["budget"]),
+            format_cell(score.factor * row[f"{score.name}_then"]),
         )
     return shown

@@ -9,7 +9,7 @@ from fedscale.tasks import measures
 from fedscale.tasks.measures import Measure
 
 
-def by_run(records: pd.DataFrame) -> pd.Series:
+def metric_names(records: pd.DataFrame) -> pd.Series:
     """Return the name of each row's primary metric, such as `accuracy` or `r2`."""
     column = "task.measures"
     if column not in records:  # Results without this column are classification runs.
@@ -19,17 +19,17 @@ def by_run(records: pd.DataFrame) -> pd.Series:
     return pd.Series(names[codes], records.index)
 
 
-def of(records: pd.DataFrame) -> list[Measure]:
+def primary_metrics(records: pd.DataFrame) -> list[Measure]:
     """Return the distinct primary metrics of the runs."""
-    names = by_run(records).unique() if len(records) else [measures.score({}).name]
+    names = metric_names(records).unique() if len(records) else [measures.score({}).name]
     return [measures.score({"task.measures": name}) for name in names]
 
 
-def measured(rounds: pd.DataFrame, statistic: str = "mean") -> pd.Series:
+def round_scores(rounds: pd.DataFrame, statistic: str = "mean") -> pd.Series:
     """Return the primary metric's mean (or "min", …) over clients; NaN in unevaluated rounds."""
-    names = by_run(rounds)
+    names = metric_names(rounds)
     scores = pd.Series(float("nan"), rounds.index)
-    for score in of(rounds):
+    for score in primary_metrics(rounds):
         if (column := f"{score.name}_{statistic}") in rounds:
             scores = scores.where(names != score.name, rounds[column].astype(float))
     return scores
@@ -40,12 +40,12 @@ def title(score: Measure) -> str:
     return f"{score.title} %" if score.percent else score.title
 
 
-def shown(score: Measure, value: float) -> str:
+def format_score(score: Measure, value: float) -> str:
     """Format a metric for a table cell: 81.2 for an accuracy, 0.812 for R²."""
     return f"{score.factor * value:.{1 if score.percent else 3}f}"
 
 
-def named(column: str, value: float) -> str:
+def format_named(column: str, value: float) -> str:
     """Format a value with its name or unit, as in "81.2 %", "R² 0.812" or "loss 0.12"."""
     if is_percent(column):
         return f"{100 * value:.1f} %"

@@ -14,13 +14,13 @@ from fedscale.records import files, journal
 if TYPE_CHECKING:
     import optuna
 
-MOST = 4
+MAX_CONTOUR_PARAMETERS = 4
 """Maximum number of hyperparameters in the contour plot."""
 
 
 def html(results: files.Place, names: Sequence[str]) -> str:
     """Return self-contained HTML with Optuna's plots for each sweep that has a search."""
-    studies = {name: journal.study(files.join(results, name)) for name in names}
+    studies = {name: journal.load_study(files.join(results, name)) for name in names}
     searches = {name: study for name, study in studies.items() if study is not None}
     if not searches:
         return ""
@@ -65,7 +65,7 @@ def figures_of(study: optuna.Study) -> list[Any]:
         (draw.plot_parallel_coordinate, {"params": shared}),
     ]
     if len(shared) > 1:
-        plots.append((draw.plot_contour, {"params": shared[:MOST]}))
+        plots.append((draw.plot_contour, {"params": shared[:MAX_CONTOUR_PARAMETERS]}))
     if any(trial.intermediate_values for trial in study.trials):
         plots.append((draw.plot_intermediate_values, {}))
     figures = []
@@ -95,10 +95,11 @@ def dashboard(place: files.Place, port: int) -> None:
     import optuna
     from optuna_dashboard import run_server
 
-    study = journal.study(place)
+    study = journal.load_study(place)
     if study is None:
         raise files.StoreError(
-            f"{files.shown(place)}: no search with a result was found; run a sweep with --search"
+            f"{files.display_path(place)}: no search with a result was found; "
+            f"run a sweep with --search"
         )
     storage = optuna.storages.InMemoryStorage()
     optuna.copy_study(

@@ -24,13 +24,13 @@ from scipy.special import stdtrit
 from fedscale.records import files
 from fedscale.report.differences import comparisons
 
-ASKED = "_until.json"
+MARKER_FILE = "_until.json"
 """File that marks a sweep as having adaptive seeds, so that reports use sequential intervals."""
 
 WORST_CLIENT = "worst client's score"
 """Column of the per-run table from which the resolution of the score is inferred."""
 
-FIRST, LAST = 3, 30
+MIN_SEEDS, MAX_SEEDS = 3, 30
 """Minimum and maximum number of seeds per configuration."""
 ERROR = 0.05
 """Family-wise false-positive rate of a sweep."""
@@ -47,7 +47,7 @@ _LEVELS = {
 }
 """Overall error rate → significance level per check, from 4,000,000 simulated normal series."""
 
-Word = Literal["better", "worse", "equal", "known", "undecided", "open", "not completed", ""]
+Outcome = Literal["better", "worse", "equal", "known", "undecided", "open", "not completed", ""]
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class Verdict:
         half_width: Half-width of the difference's confidence interval.
     """
 
-    word: Word
+    word: Outcome
     half_width: float
 
 
@@ -75,7 +75,7 @@ def half_width(deviation: float, seeds: int, count: int = 1) -> float:
         seeds: Number of seeds. Below 3, the interval is infinite.
         count: Number of comparisons that share the 5 % error rate.
     """
-    if seeds < FIRST:
+    if seeds < MIN_SEEDS:
         return math.inf
     errors, levels = np.log([*_LEVELS]), np.log([*_LEVELS.values()])
     error = math.log(max(ERROR / max(count, 1), min(_LEVELS)))
@@ -96,20 +96,20 @@ def judge(
             tie by chance; pass the value of one test sample unless both sides are deterministic.
     """
     seeds = len(differences)
-    if seeds < FIRST:
+    if seeds < MIN_SEEDS:
         return Verdict("open", math.inf)
     mean, deviation = float(np.mean(differences)), float(np.std(differences, ddof=1))
     deviation = max(deviation, resolution)
     if deviation < 1e-12:  # Deterministic methods: more seeds would repeat the result.
-        word: Word = "equal" if abs(mean) < 1e-12 else "better" if mean > 0 else "worse"
+        word: Outcome = "equal" if abs(mean) < 1e-12 else "better" if mean > 0 else "worse"
         return Verdict(word, 0.0)
     width = half_width(deviation, seeds, count)
     if abs(mean) > width:
         return Verdict("better" if mean > 0 else "worse", width)
     if width <= within:
         return Verdict("known", width)
-    futile = abs(mean) + deviation / math.sqrt(seeds) < half_width(deviation, LAST, count)
-    if seeds >= LAST or (not within and futile):
+    futile = abs(mean) + deviation / math.sqrt(seeds) < half_width(deviation, MAX_SEEDS, count)
+    if seeds >= MAX_SEEDS or (not within and futile):
         return Verdict("undecided", width)
     return Verdict("open", width)
 
@@ -170,7 +170,7 @@ def _resolution(runs: pd.DataFrame, baseline: pd.DataFrame) -> float:
     return 1 / math.lcm(*(fraction.denominator for fraction in fractions))
 
 
-def judged(runs: pd.DataFrame, keys: Sequence[str], within: float) -> pd.DataFrame:
+def verdicts_by_run(runs: pd.DataFrame, keys: Sequence[str], within: float) -> pd.DataFrame:
     """Return the verdict and interval half-width of each run's configuration."""
     verdicts = pd.DataFrame({"verdict": "", "half_width": math.nan}, index=runs.index)
     for standing in standings(runs, keys, within):
@@ -182,12 +182,12 @@ def judged(runs: pd.DataFrame, keys: Sequence[str], within: float) -> pd.DataFra
     return verdicts
 
 
-def remember(folder: str, within: float) -> None:
+def save_precision(folder: str, within: float) -> None:
     """Record in a sweep's folder that its seeds are adaptive, with this target half-width."""
-    files.write_bytes(folder, ASKED, json.dumps({"within": within}).encode())
+    files.write_bytes(folder, MARKER_FILE, json.dumps({"within": within}).encode())
 
 
-def remembered(folder: files.Place) -> float | None:
+def load_precision(folder: files.Place) -> float | None:
     """Return a sweep's target half-width, or None if its seeds were fixed in advance."""
-    content = files.read_bytes(folder, ASKED)
+    content = files.read_bytes(folder, MARKER_FILE)
     return None if content is None else float(json.loads(content)["within"])

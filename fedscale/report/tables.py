@@ -18,12 +18,12 @@ from fedscale.config import BASES, RunConfig
 from fedscale.records.files import StoreError
 from fedscale.records.schemas import SCHEMAS, STATUSES
 from fedscale.report import legends, scores
-from fedscale.report.differences import PLAIN_KEYS, compared, differences, unpaired
-from fedscale.report.sequential import WORST_CLIENT, judged
+from fedscale.report.differences import TOP_LEVEL_KEYS, describe_baseline, differences, unpaired
+from fedscale.report.sequential import WORST_CLIENT, verdicts_by_run
 from fedscale.tasks.measures import Measure
 
 
-class BadRecords(StoreError, ValueError):
+class InvalidResultsError(StoreError, ValueError):
     """The results are inconsistent, or lack a requested column."""
 
 
@@ -41,11 +41,13 @@ def columns(tasks: Sequence[Measure]) -> list[str]:
     return ["runs", *names, *COSTS, *(status for status in STATUSES if status != "completed")]
 
 
-def noted(rounds: pd.DataFrame) -> list[str]:
+def extra_metrics(rounds: pd.DataFrame) -> list[str]:
     """Return the columns of `rounds` that metrics, tasks and custom components have added."""
     known = {*SCHEMAS["rounds"].names, *SCHEMAS["runs"].names, *RunConfig.model_fields}
     known -= BASES.keys()  # Slots have dotted columns, so a metric may share a slot's name.
-    primary = {name for score in scores.of(rounds) for name in scores.columns_of(score)}
+    primary = {
+        name for score in scores.primary_metrics(rounds) for name in scores.columns_of(score)
+    }
     return [
         name
         for name in rounds.columns
@@ -55,7 +57,11 @@ def noted(rounds: pd.DataFrame) -> list[str]:
 
 def summary_column(name: str, rounds: pd.DataFrame) -> str:
     """Return an extra metric's column in `sweep_table`: its name, plus `_metric` on a clash."""
-    reserved = {*_RESERVED, *columns(scores.of(rounds)), *(f"{n}_std" for n in noted(rounds))}
+    reserved = {
+        *_RESERVED,
+        *columns(scores.primary_metrics(rounds)),
+        *(f"{n}_std" for n in extra_metrics(rounds)),
+    }
     return f"{name}_metric" if name in reserved else name
 
 
@@ -69,7 +75,7 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
         records: Any table that `fedscale.load` returns.
     """
     runs = records.drop_duplicates("run_id")
-    keys = [name for name in runs.columns if "." in name or name in PLAIN_KEYS]
+    keys = [name for name in runs.columns if "." in name or name in TOP_LEVEL_KEYS]
     within = [name for name in ("label", "method", "case") if name in runs.columns]
     counts = runs.groupby(within, dropna=False)[keys].nunique()
     codes = [name for name in keys if name.endswith(".code")]
@@ -123,7 +129,7 @@ def _code_varies(runs: pd.DataFrame, code: str) -> bool:
     return bool((runs.groupby(part)[code].nunique() > 1).any())
 
 
-def at(records: pd.DataFrame, where: Mapping[str, Any]) -> pd.DataFrame:
+def select_rows(records: pd.DataFrame, where: Mapping[str, Any]) -> pd.DataFrame:
     """Select rows by setting. A run that lacks a setting matches every value of it.
 
     Args:
@@ -136,7 +142,7 @@ def at(records: pd.DataFrame, where: Mapping[str, Any]) -> pd.DataFrame:
     return records
 
 
-def settings(
+def group_by_settings(
     records: pd.DataFrame, keys: Sequence[str]
 ) -> Iterator[tuple[tuple[Any, ...], pd.DataFrame]]:
     """Yield each combination of the keys' values, in sorted order, with its matching rows.
@@ -148,7 +154,7 @@ def settings(
         where = dict(zip(keys, values, strict=True))
         known = {key: value for key, value in where.items() if pd.notna(value)}
         if (combinations[list(known)] == pd.Series(known)).all(axis=1).sum() == 1:
-            yield values, at(records, where)
+            yield values, select_rows(records, where)
 
 
 def _named_cases(records: pd.DataFrame) -> bool:
@@ -165,9 +171,9 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
         ValueError: A completed run has no evaluated round.
     """
     done = rounds[rounds["status"] == "completed"]
-    evaluated = done[scores.measured(done).notna()]
+    evaluated = done[scores.round_scores(done).notna()]
     if missing := set(done["run_id"]) - set(evaluated["run_id"]):
-        raise BadRecords(
+        raise InvalidResultsError(
             f"completed but never evaluated: {', '.join(sorted(missing))}; rerun with --fresh"
         )
     last = evaluated.groupby("run_id", sort=False).tail(1)
@@ -210,10 +216,13 @@ def sweep_table(
         ValueError: A key is unknown, or a completed run was never evaluated.
     """
     by_run, keys = compared_runs(rounds, key, runs)
-    config_keys, extra = setting_keys(keys), [summary_column(n, rounds) for n in noted(rounds)]
-    tasks = scores.of(rounds if runs is None else runs)
+    config_keys, extra = (
+        setting_keys(keys),
+        [summary_column(n, rounds) for n in extra_metrics(rounds)],
+    )
+    tasks = scores.primary_metrics(rounds if runs is None else runs)
     if until is not None:
-        by_run = by_run.join(judged(by_run, config_keys, until / 100))
+        by_run = by_run.join(verdicts_by_run(by_run, config_keys, until / 100))
     position = {value: index for index, value in enumerate(order)}
 
     def rank(column: pd.Series) -> pd.Series:
@@ -228,7 +237,7 @@ def sweep_table(
     table = table[["name", "reference", *keys, *names, *extra_columns]].reset_index(drop=True)
     table.attrs |= {"scores": [score.name for score in tasks], "noted": extra}
     table.attrs |= {
-        "compared": compared(by_run, config_keys),
+        "compared": describe_baseline(by_run, config_keys),
         "unpaired": unpaired(by_run, config_keys),
     }
     table.attrs |= {"split": scores.split_name(rounds), "sample": scores.client_sample_note(rounds)}
@@ -245,7 +254,7 @@ def compared_runs(
     by_run = (rounds if runs is None else runs).drop_duplicates("run_id")
     keys = list(dict.fromkeys([*_keys(by_run, key), *varying_keys(by_run)]))
     keys += _differing_conditions(by_run, keys)
-    extra = {name: summary_column(name, rounds) for name in noted(rounds)}
+    extra = {name: summary_column(name, rounds) for name in extra_metrics(rounds)}
     by_run = _final_metrics(by_run, final_rounds(rounds), keys, extra)
     by_run["difference"] = differences(by_run, setting_keys(keys))
     return by_run, keys
@@ -262,17 +271,17 @@ def _final_metrics(
     """Return one row per run with its display name, settings, status and final metrics."""
     recorded = {
         column: column.removesuffix("_mean")
-        for score in scores.of(runs)
+        for score in scores.primary_metrics(runs)
         for column in (score.mean, f"{score.name}_own_mean")
     }
     finals = finals.set_index("run_id")
     values = finals.reindex(columns=[*recorded, "consensus_error", "prompt_spread", *extra, *COSTS])
     values = values.rename(columns={**recorded, **extra})
-    values["score"] = scores.measured(finals)
-    values[WORST_CLIENT] = scores.measured(finals, "min")
+    values["score"] = scores.round_scores(finals)
+    values[WORST_CLIENT] = scores.round_scores(finals, "min")
     kept = dict.fromkeys(["run_id", "label", "method", "status", "seed", *keys])
     by_run = runs[list(kept)].join(values, on="run_id")
-    by_run["measure"] = scores.by_run(runs)
+    by_run["measure"] = scores.metric_names(runs)
     by_run["reference"] = by_run["label"] != ""
     by_run["name"] = run_names(by_run)
     for name, group in by_run[by_run["reference"]].groupby("name"):
@@ -309,15 +318,15 @@ def _statistics(by_run: pd.DataFrame, keys: Sequence[str], measures: list[str]) 
     )
 
 
-def completed(rounds: pd.DataFrame) -> pd.DataFrame:
+def completed_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
     """Return the evaluated rounds of completed runs. Raise ValueError if there are none."""
-    done = rounds[(rounds["status"] == "completed") & scores.measured(rounds).notna()]
+    done = rounds[(rounds["status"] == "completed") & scores.round_scores(rounds).notna()]
     if done.empty:
         raise ValueError("no run has completed, so there is nothing to draw")
     return done
 
 
-def ended(rounds: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
+def finished_rounds(rounds: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Return the rounds of completed, diverged and failed runs.
 
     A run that ended before storing a round gets an empty row, because omitting it would favour
@@ -346,11 +355,11 @@ def _keys(records: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
         if name not in records.columns:
             similar = [c for c in records.columns if c.split(".")[-1] == name.split(".")[-1]]
             hint = f"; did you mean {similar[0]}?" if similar else ""
-            raise BadRecords(f"key={name!r}: no such column in the results{hint}")
+            raise InvalidResultsError(f"key={name!r}: no such column in the results{hint}")
     return keys
 
 
-def text(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Format a setting for display, shortening numbers and hashes. Null becomes ""."""
     if value is None or value != value:
         return ""
@@ -359,12 +368,12 @@ def text(value: Any) -> str:
     return legends.name(shown)
 
 
-def cell(value: Any) -> str:
+def format_cell(value: Any) -> str:
     """Format a setting for a table cell, with a dash for runs that lack it."""
-    return text(value) or "–"
+    return format_value(value) or "–"
 
 
-def endings(runs: pd.DataFrame) -> str:
+def format_statuses(runs: pd.DataFrame) -> str:
     """Summarize run counts by status, as in "2 running, 6 completed"."""
     counts = runs["status"].value_counts()
     return ", ".join(f"{counts[name]} {name}" for name in STATUSES if name in counts)

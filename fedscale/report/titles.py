@@ -8,13 +8,13 @@ from typing import Any
 import pandas as pd
 
 from fedscale.config import BASES, ConfigError, preset
-from fedscale.report.tables import text
+from fedscale.report.tables import format_value
 
-OTHERS = 4
+MAX_SETTINGS = 4
 """Maximum number of non-default settings listed in a title."""
 
 
-def changed(runs: pd.DataFrame) -> dict[str, Any]:
+def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
     """Return the settings that all runs share and that differ from their methods' presets.
 
     Presets are resolved at each run's scale. If a run replaces a component, the defaults of that
@@ -69,7 +69,7 @@ def describe(records: pd.DataFrame) -> str:
 
     def values(name: str) -> str:
         column = swept.get(name, pd.Series(dtype=object))
-        texts = [text(value) for value in column.dropna().unique()]
+        texts = [format_value(value) for value in column.dropna().unique()]
         return ", ".join(texts) if len(texts) <= 3 else "several"
 
     partition = values("data.partition")
@@ -78,10 +78,12 @@ def describe(records: pd.DataFrame) -> str:
     partition = f"{partition} {values(detail.get(partition, ''))}".strip()
     seeds = swept["seed"].nunique()
     others = [
-        f"{key}={text(value)}" for key, value in changed(swept).items() if key not in mentioned
+        f"{key}={format_value(value)}"
+        for key, value in non_default_settings(swept).items()
+        if key not in mentioned
     ]
-    if len(others) > OTHERS:
-        others[OTHERS - 1 :] = [f"{len(others) - OTHERS + 1} more settings changed"]
+    if len(others) > MAX_SETTINGS:
+        others[MAX_SETTINGS - 1 :] = [f"{len(others) - MAX_SETTINGS + 1} more settings changed"]
     parts = [
         values("method")
         if swept["method"].nunique() < 4

@@ -19,11 +19,11 @@ from fedscale.records.keys import RUNS
 from fedscale.records.loading import load
 from fedscale.report import scores
 from fedscale.report.layout import add_row
-from fedscale.report.tables import cell, endings, varying_keys
+from fedscale.report.tables import format_cell, format_statuses, varying_keys
 from fedscale.tasks import measures
 
 BARS = "▁▂▃▄▅▆▇█"
-SHOWN = 8
+MAX_ROWS = 8
 """Maximum number of rows in each status table."""
 
 
@@ -35,65 +35,72 @@ def watch(results: files.Place, names: Sequence[str], every: float, once: bool) 
     """
     console = Console()
     if once or not console.is_terminal:
-        console.print(picture(results, names))
+        console.print(render_status(results, names))
         return
-    with Live(picture(results, names), console=console, auto_refresh=False, screen=True) as live:
+    with Live(
+        render_status(results, names), console=console, auto_refresh=False, screen=True
+    ) as live:
         while console.is_terminal:  # until it is closed
             time.sleep(every)
-            live.update(picture(results, names), refresh=True)
+            live.update(render_status(results, names), refresh=True)
 
 
-def picture(results: files.Place, names: Sequence[str]) -> RenderableType:
+def render_status(results: files.Place, names: Sequence[str]) -> RenderableType:
     """Return the status display of the named sweeps."""
-    return Group(*(part for name in names for part in state(files.join(results, name), name)))
+    return Group(
+        *(part for name in names for part in sweep_status(files.join(results, name), name))
+    )
 
 
-def state(place: files.Place, name: str) -> list[RenderableType]:
+def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     """Return a sweep's run counts and its running, best and failed runs, ready to print."""
     runs, rounds = load(place, "runs"), load(place, replaced=True)
     running = load(place, "runs", {"status": "running"}, replaced=True)
     plan = _plan(place)
     planned = f" of {plan['runs']}" if plan else ""
     active = name == RUNS or lock.is_locked(place)  # Standalone runs take no lock.
-    counts, left = endings(runs), ""
+    counts, left = format_statuses(runs), ""
     if len(running):
         left = _time_remaining(plan, runs, rounds) if active else "; the sweep is not running"
     if not active:
         counts = counts.replace("running", "unfinished")
     parts: list[RenderableType] = [Text(f"{name}: {len(runs)}{planned} runs: {counts}{left}")]
     keys = varying_keys(runs)[:3]
-    evaluated = rounds.assign(score=scores.measured(rounds)).dropna(subset="score")
+    evaluated = rounds.assign(score=scores.round_scores(rounds)).dropna(subset="score")
     curves = evaluated.groupby("run_id")["score"].agg(list)
     last = rounds.groupby("run_id")["round"].max()
     score = runs["run_id"].map({run: curve[-1] for run, curve in curves.items()})
-    done, tasks = runs.assign(score=score)[runs["status"] == "completed"], scores.of(runs)
+    done, tasks = (
+        runs.assign(score=score)[runs["status"] == "completed"],
+        scores.primary_metrics(runs),
+    )
     tables = {"running" if active else "unfinished": running}
     for task in tasks:
-        of_task = done[scores.by_run(done) == task.name].nlargest(SHOWN, "score")
+        of_task = done[scores.metric_names(done) == task.name].nlargest(MAX_ROWS, "score")
         tables["best" if len(tasks) == 1 else f"best {task.title}"] = of_task
     for title, chosen in tables.items():
         if not len(chosen):
             continue
-        more = f" ({len(chosen) - SHOWN} more)" if len(chosen) > SHOWN else ""
+        more = f" ({len(chosen) - MAX_ROWS} more)" if len(chosen) > MAX_ROWS else ""
         headings = ["run", *keys, "round", " or ".join(map(scores.title, tasks)), "curve"]
         table = Table(*headings, title=title + more)
-        for _, run in chosen.head(SHOWN).iterrows():
+        for _, run in chosen.head(MAX_ROWS).iterrows():
             curve = curves.get(run["run_id"], [])
             add_row(
                 table,
                 run["run_id"],
-                *(cell(run[key]) for key in keys),
+                *(format_cell(run[key]) for key in keys),
                 f"{last.get(run['run_id'], 0)}/{run['steps']}",
-                scores.shown(measures.score(dict(run)), curve[-1]) if curve else "–",
-                bars(curve),
+                scores.format_score(measures.score(dict(run)), curve[-1]) if curve else "–",
+                sparkline(curve),
             )
         parts.append(table)
-    for _, run in runs[runs["status"].isin(["failed", "diverged"])].tail(SHOWN).iterrows():
+    for _, run in runs[runs["status"].isin(["failed", "diverged"])].tail(MAX_ROWS).iterrows():
         parts.append(Text(f"{run['run_id']}: {run['status']}: {run['reason']}"))
     return parts
 
 
-def bars(values: Sequence[float], width: int = 20) -> str:
+def sparkline(values: Sequence[float], width: int = 20) -> str:
     """Draw values as a text sparkline, clipped to the range from 0 to 1."""
     if len(values) > width:
         values = [values[int(i)] for i in np.linspace(0, len(values) - 1, width)]

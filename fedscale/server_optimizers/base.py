@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import ClassVar
 
-from fedscale.part import Clients, Part, Positive, RunSettings, writes
+from fedscale.part import Clients, Part, Positive, RunSettings, overrides_hook
 from fedscale.payload import Payload
 
 SERVER_STATE = "kept.server"
@@ -74,7 +74,7 @@ class ServerOptimizer(Part):
             "the clients do not train": not run.trains,
             "regime.average=none": getattr(run.regime, "average", "") == "none",
             f"{initializer.slot}.init=per_client": getattr(initializer, "init", "") == "per_client",
-            run.merge.as_setting: run.merge.key == "pfpt" or writes(run.merge, "serve"),
+            run.merge.as_setting: run.merge.key == "pfpt" or overrides_hook(run.merge, "serve"),
         }
         for cause, applies in conflicts.items():
             if applies:

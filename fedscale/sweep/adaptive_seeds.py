@@ -9,7 +9,7 @@ from fedscale.config import RunConfig
 from fedscale.sweep.plan import Plan
 
 
-class MoreSeeds:
+class AdaptiveSeeds:
     """Chooses further seeds for each point from the results so far."""
 
     def __init__(self, plan: Plan, within: float) -> None:
@@ -20,13 +20,13 @@ class MoreSeeds:
             within: Target confidence-interval half-width in percentage points; 0 waits for the sign
                 of each difference.
         """
-        from fedscale.report.sequential import LAST
+        from fedscale.report.sequential import MAX_SEEDS
 
         self.plan, self.within = plan, within
         self.runs = {config.run_id: (config, label) for config, label in plan.full_grid}
         first = plan.request.seeds
         unused = (seed for seed in count() if seed not in first)
-        self.seeds = [*first, *islice(unused, max(0, LAST - len(first)))]
+        self.seeds = [*first, *islice(unused, max(0, MAX_SEEDS - len(first)))]
         for config, label in plan.full_grid if plan.labels else ():
             if label and config.seed == first[0]:
                 names = (config.replace({"seed": seed}).run_id for seed in self.seeds)

@@ -16,7 +16,7 @@ from fedscale.records.keys import OPTIONAL_SLOTS, RUNS
 from fedscale.records.schemas import check_names
 from fedscale.sweep.request import MAX_RUNS
 
-COUNTED = 200
+MAX_COUNTED_POINTS = 200
 """Searches with up to this many samples count their distinct points before they start."""
 
 
@@ -189,7 +189,7 @@ class Space:
         """Return the number of distinct points, capped at `most`."""
         from fedscale.sweep.suggestions import combinations
 
-        if most > COUNTED:
+        if most > MAX_COUNTED_POINTS:
             return most
         points = [*islice(combinations(self.distributions(), self.applies), most)]
         return len(points) if all(is_discrete for _, is_discrete in points) else most

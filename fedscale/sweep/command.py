@@ -12,14 +12,14 @@ from click.core import ParameterSource
 from fedscale.config import ConfigError
 from fedscale.methods import METHODS
 from fedscale.sweep import script, shipped
-from fedscale.sweep.interrupt import typed
+from fedscale.sweep.interrupt import qualify_commands
 from fedscale.sweep.options import shared_options
-from fedscale.sweep.parse import sweep_of
+from fedscale.sweep.parse import parse_sweep
 
 
 def _list_sweeps(context: click.Context, _: Any, requested: bool) -> None:
     if requested:
-        print(shipped.listed())
+        print(shipped.format_list())
         context.exit()
 
 
@@ -61,7 +61,7 @@ def sweep_(
 
     if not methods:
         print("give methods (fedscale sweep dfrost,dpsgd_pt rounds=6) or one of these sweeps:")
-        print(shipped.listed())
+        print(shipped.format_list())
         return 0
     if path := shipped.find(methods):
         if name:
@@ -73,7 +73,7 @@ def sweep_(
         defaults = {"seeds": sweep.seeds, "search": "optuna" if sweep.search else "grid"}
         flags |= {flag: value for flag, value in defaults.items() if not _explicit_flags(flag)}
     else:
-        sweep, fixed = sweep_of(methods, words, name)
+        sweep, fixed = parse_sweep(methods, words, name)
     if save is None:
         return running.run(Plan.make(sweep, sweep.request(fixed, **flags)))
 
@@ -85,13 +85,13 @@ def sweep_(
             )
         script.write(path.read_text(encoding="utf-8"), save)
     else:
-        script.write(script.text(Plan.make(sweep, sweep.request(fixed, **flags))), save)
+        script.write(script.render_script(Plan.make(sweep, sweep.request(fixed, **flags))), save)
     print(f"wrote: {save}")
     extra_flags = _explicit_flags(
         "scale", "workers", "address", "results", "track", "prune", "shared_path"
     )
     extra_flags += _explicit_flags("label", "color") if path else []
-    print(f"next:  {typed(shlex.join(['python', save, *extra_flags]))}")
+    print(f"next:  {qualify_commands(shlex.join(['python', save, *extra_flags]))}")
     return 0
 
 

@@ -21,12 +21,12 @@ def pending(runs: Iterable[RunConfig]) -> list[str]:
     for name in domains:
         if name not in SOURCES or sources.find(name):
             continue
-        size = download.weight(SOURCES[name].kind) if SOURCES[name].kind else 0
-        message = f"{size / 1e6:,.0f} MB will be downloaded to {sources.cache()}"
+        size = download.download_size(SOURCES[name].kind) if SOURCES[name].kind else 0
+        message = f"{size / 1e6:,.0f} MB will be downloaded to {sources.cache_directory()}"
         lines.append(f"{name}: {message if size else f'not found; {sources.how_to_get(name)}'}")
     for repo, file in dict.fromkeys(source for run in runs if (source := _weights(run.backbone))):
-        if not hub.cached(repo, file):
-            size = hub.weight(repo, file)
+        if not hub.cached_path(repo, file):
+            size = hub.download_size(repo, file)
             lines.append(f"{repo}: {size / 1e6:,.0f} MB will be downloaded" * bool(size))
     return [line for line in lines if line]
 

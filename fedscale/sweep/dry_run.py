@@ -25,7 +25,7 @@ def describe(plan: Plan, console: Console) -> None:
     max_parallel = describe_memory(plan.every, plan.address, console)
     for line in duration.preview(plan, max_parallel):
         console.print(line, highlight=False)
-    console.print(f"results would be saved in {files.shown(plan.folder)}", highlight=False)
+    console.print(f"results would be saved in {files.display_path(plan.folder)}", highlight=False)
 
 
 def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -> float:
@@ -49,9 +49,9 @@ def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -
             problems[problem_key(run)] = load_problem(run)
         return problems[problem_key(run)]
 
-    pools.load()  # importing torch must not be interrupted by the time limit
+    pools.import_worker()  # importing torch must not be interrupted by the time limit
     try:
-        with downloads.hub_offline(), duration.time_limit(duration.FIRST):
+        with downloads.hub_offline(), duration.time_limit(duration.FIRST_BUDGET):
             budget = MemoryBudget.estimate(runs, load)
     except Exception as error:  # a real run reports the error in full
         console.print(f"memory could not be estimated: {files.one_line(error)}", highlight=False)

@@ -12,31 +12,31 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from fedscale.config import ConfigError, RunConfig, preset
-from fedscale.part import writes
+from fedscale.part import overrides_hook
 from fedscale.placement import sessions
 from fedscale.records import reading
-from fedscale.records.loading import Split
+from fedscale.records.loading import RerunKey
 from fedscale.regimes.base import cohort_size
 from fedscale.sweep import downloads
 
 if TYPE_CHECKING:
     from fedscale.sweep.plan import Plan
 
-BUDGET, FIRST = 8.0, 24.0
+BUDGET, FIRST_BUDGET = 8.0, 24.0
 """Seconds that a dry run may spend on measuring: once one estimate exists, and before that. With a
 `BUDGET` of 0, it loads no data or model at all.
 """
-EARLIER = "from earlier runs"
-STEP, LOOK = 0.045, 0.025
+FROM_SAVED_RUNS = "from earlier runs"
+TRAIN_SECONDS, FORWARD_SECONDS = 0.045, 0.025
 """CPU seconds per image at `--scale pretrained`: for a training step, and for a forward pass."""
-LONGER = 1.6
+PARALLEL_SLOWDOWN = 1.6
 """Largest assumed slowdown of parallel runs, which compete for memory bandwidth and disk."""
 
 
 def preview(plan: Plan, max_parallel: float = math.inf) -> list[str]:
     """Return dry-run messages: completed runs, pending downloads and the estimated duration."""
     where = plan.request.results, plan.sweep.name
-    done = frozenset() if plan.request.fresh else reading.completed(*where)
+    done = frozenset() if plan.request.fresh else reading.completed_run_ids(*where)
     pending = [config for config, _ in plan.grid if config.run_id not in done]
     lines = [f"{len(plan.grid) - len(pending)} of the runs are already complete"]
     if missing := downloads.pending(pending or plan.every):
@@ -56,7 +56,11 @@ def preview(plan: Plan, max_parallel: float = math.inf) -> list[str]:
     return [
         *lines,
         _format_estimate(
-            plan, pending, seconds, EARLIER if is_known else "from timing two rounds", max_parallel
+            plan,
+            pending,
+            seconds,
+            FROM_SAVED_RUNS if is_known else "from timing two rounds",
+            max_parallel,
         ),
     ]
 
@@ -67,7 +71,7 @@ def expected(plan: Plan) -> list[str]:
     seconds = _saved_durations(plan, {*examples}) if examples and plan.request.until is None else {}
     if not seconds or examples.keys() - seconds.keys():
         return _from_benchmark(plan, [config for config, _ in plan.grid])
-    return [_format_estimate(plan, [config for config, _ in plan.grid], seconds, EARLIER)]
+    return [_format_estimate(plan, [config for config, _ in plan.grid], seconds, FROM_SAVED_RUNS)]
 
 
 def _from_benchmark(
@@ -76,7 +80,9 @@ def _from_benchmark(
     """Estimate the duration at `--scale pretrained` from benchmarked per-image costs."""
     examples = _examples(plan, pending)
     seconds = {
-        kind: STEP * _gradient_count(run) if run.prompts.held else LOOK * run.data.train_size
+        kind: TRAIN_SECONDS * _gradient_count(run)
+        if run.prompts.held
+        else FORWARD_SECONDS * run.data.train_size
         for kind, run in examples.items()
         if run.scale == "pretrained"
         and run.prompts
@@ -92,7 +98,9 @@ def _gradient_count(run: RunConfig) -> int:
     local = run.local
     each = local.steps * local.batch_size * run.data.clients or local.epochs * run.data.train_size
     sampled = cohort_size(run) / run.data.clients
-    return round(run.rounds * each * sampled) * (2 if writes(run.optimizer, "perturb") else 1)
+    return round(run.rounds * each * sampled) * (
+        2 if overrides_hook(run.optimizer, "perturb") else 1
+    )
 
 
 def _examples(plan: Plan, pending: Sequence[RunConfig]) -> dict[str, RunConfig]:
@@ -120,13 +128,13 @@ def _format_estimate(
         seconds.get(kind, average) for kind, count in kinds.items() for _ in range(round(count))
     ]
     total = max(sum(durations) / min(parallel, len(durations) or 1), max(durations, default=0.0))
-    high = total * (1.2 if source == EARLIER else LONGER)
+    high = total * (1.2 if source == FROM_SAVED_RUNS else PARALLEL_SLOWDOWN)
     return f"estimated duration: {_format_range(total, high)}, {parallel} runs at a time ({source})"
 
 
 def _cost_key(config: RunConfig) -> str:
     """Return a key shared by runs of equal cost: all settings except the seed."""
-    return Split.of(config.json_text()).settings
+    return RerunKey.of(config.json_text()).settings
 
 
 def _saved_durations(plan: Plan, kinds: set[str]) -> dict[str, float]:
@@ -135,7 +143,7 @@ def _saved_durations(plan: Plan, kinds: set[str]) -> dict[str, float]:
     runs = runs[runs["status"] == "completed"]
     durations: dict[str, list[float]] = {}
     for config, seconds in zip(runs["config"], runs["seconds"], strict=True):
-        kind = Split.of(config).settings
+        kind = RerunKey.of(config).settings
         if kind in kinds and seconds == seconds:
             durations.setdefault(kind, []).append(float(seconds))
     return {kind: sum(measured) / len(measured) for kind, measured in durations.items()}
@@ -147,10 +155,10 @@ def _time_examples(examples: dict[str, RunConfig], seconds: dict[str, float]) ->
         return ""
     from fedscale.engine import api, pools
 
-    pools.load()
+    pools.import_worker()
     reason, start = "", time.monotonic()
     for kind, config in examples.items():
-        deadline = start + (BUDGET if seconds else FIRST)
+        deadline = start + (BUDGET if seconds else FIRST_BUDGET)
         if kind in seconds or time.monotonic() > deadline:
             continue
         try:
@@ -158,7 +166,9 @@ def _time_examples(examples: dict[str, RunConfig], seconds: dict[str, float]) ->
                 seconds[kind] = _time_run(api, config)
         except Exception as error:  # the real sweep reports the error in full
             timed_out = time.monotonic() > deadline
-            text = f"a round takes longer than {FIRST:g} seconds" if timed_out else str(error)
+            text = (
+                f"a round takes longer than {FIRST_BUDGET:g} seconds" if timed_out else str(error)
+            )
             reason = f": {' '.join(text.split())}"
     return reason
 

@@ -28,7 +28,7 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """Signals that stop a sweep: Ctrl-C, preemption by a scheduler or cloud, and a closed terminal."""
 
 
-class Stop:
+class StopHandler:
     """Turns termination signals into a graceful or an immediate stop of the sweep.
 
     Tune's SIGINT handler is disabled. A graceful stop is forwarded to Tune as SIGUSR1, which ends
@@ -99,7 +99,7 @@ def _signal_handlers(handlers: Mapping[signal.Signals, Any]) -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def same_command(fresh: bool) -> str:
+def build_resume_command(fresh: bool) -> str:
     """Return the command that resumes the current sweep.
 
     Args:
@@ -109,10 +109,10 @@ def same_command(fresh: bool) -> str:
     spec = getattr(sys.modules["__main__"], "__spec__", None)
     if spec and spec.origin == words[0]:
         words[:1] = ["-m", spec.name]
-    return typed(shlex.join(["python", *words]))
+    return qualify_commands(shlex.join(["python", *words]))
 
 
-def typed(text: str) -> str:
+def qualify_commands(text: str) -> str:
     """Prefix `python` and `fedscale` in `text` with their path if the environment is not active."""
     bin_directory, on_path = os.path.dirname(sys.executable), shutil.which("python")
     if on_path and os.path.dirname(os.path.abspath(on_path)) == bin_directory:

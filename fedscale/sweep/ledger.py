@@ -33,7 +33,7 @@ class Ledger:
     @cached_property
     def _existing(self) -> set[str]:
         """IDs of runs that had results or a checkpoint before this command started any run."""
-        return packs.tidy(*self.place) | checkpoint.saved_runs(*self.place)
+        return packs.clean_up(*self.place) | checkpoint.saved_runs(*self.place)
 
     def ready(self, runs: Sequence[RunConfig], done: Collection[str]) -> int:
         """Prepare runs to start or resume; return how many extend a shorter completed run.
@@ -49,14 +49,16 @@ class Ledger:
         """
         existing = {run.run_id for run in runs} & self._existing
         if existing and not self.fresh:
-            packs.take_out(*self.place, reopen=existing & checkpoint.saved_runs(*self.place))
+            packs.remove_or_unpack(
+                *self.place, reopen=existing & checkpoint.saved_runs(*self.place)
+            )
             for name in existing:
                 if saved := checkpoint.resumable(*self.place, name):
                     self.begun[name] = saved.round
         restarted = existing - self.begun.keys()
         for name in restarted:
             checkpoint.remove(*self.place, name)
-        packs.take_out(*self.place, anew=restarted)
+        packs.remove_or_unpack(*self.place, anew=restarted)
         new = [run for run in runs if run.run_id not in self.begun and _is_extendable(run)]
         return self._extend_shorter_runs(new, done) if done and new else 0
 

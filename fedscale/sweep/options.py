@@ -12,13 +12,13 @@ import click
 
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, scales
-from fedscale.config.overrides import USUAL, plain_flag, plain_value
+from fedscale.config.overrides import COMMON_KEY_NAMES, normalize_flag, normalize_value
 from fedscale.placement import output
 from fedscale.records.files import StoreError
 from fedscale.sweep.interrupt import STOPPED
-from fedscale.sweep.request import MAX_RUNS, MOST_SEEDS, RULES
+from fedscale.sweep.request import MAX_RUNS, MAX_SEEDS, PRUNING_RULES
 
-SAMPLES = 16
+DEFAULT_SAMPLES = 16
 """Default number of points in a hyperparameter search."""
 FAILED = 1
 """Exit status when work was started but failed."""
@@ -36,7 +36,7 @@ class Seeds(click.ParamType):
         if isinstance(value, tuple):
             return value
         seeds: list[int] = []
-        for word in plain_value(str(value)).split(","):
+        for word in normalize_value(str(value)).split(","):
             bounds = re.fullmatch(r"(\d+)(?:(?:-|\.\.)(\d+))?", word)
             first, last = (
                 (int(end) for end in (bounds[1], bounds[2] or bounds[1])) if bounds else (0, -1)
@@ -47,10 +47,8 @@ class Seeds(click.ParamType):
                 )
             if last > 2**62:
                 raise ConfigError(f"seeds={value}: seeds must be in the range 0 to 2^62")
-            if len(seeds) + last - first >= MOST_SEEDS:
-                raise ConfigError(
-                    f"seeds={value}: too many seeds; use at most {MOST_SEEDS:,} seeds"
-                )
+            if len(seeds) + last - first >= MAX_SEEDS:
+                raise ConfigError(f"seeds={value}: too many seeds; use at most {MAX_SEEDS:,} seeds")
             seeds += range(first, last + 1)
         if len(set(seeds)) != len(seeds):
             raise ConfigError(f"seeds={value}: a seed is repeated; list each seed once")
@@ -86,10 +84,10 @@ SWITCHES = (
     click.option(
         "--prune",
         default="",
-        type=click.Choice(["", *RULES]),
+        type=click.Choice(["", *PRUNING_RULES]),
         metavar="[=RULE]",
-        help=f"Stop unpromising search trials early: {', '.join(RULES)}.  [default: off; "
-        f"--prune alone means {RULES[0]}]",
+        help=f"Stop unpromising search trials early: {', '.join(PRUNING_RULES)}.  [default: off; "
+        f"--prune alone means {PRUNING_RULES[0]}]",
     ),
     click.option("--fresh", is_flag=True, help="Rerun everything, ignoring saved results."),
     click.option(
@@ -124,7 +122,7 @@ def _options(seeds: Sequence[int], search: int) -> tuple[Callable[[Any], Any], .
         click.option(
             "--num-samples",
             type=click.IntRange(1, MAX_RUNS),
-            help=f"Number of configurations that a search tries.  [default: {search or SAMPLES}]",
+            help=f"Number of configurations that a search tries.  [default: {search or DEFAULT_SAMPLES}]",
         ),
         click.option(
             "--seeds",
@@ -200,11 +198,11 @@ def sweep_options(
 @backward_compatible("calls.run_command")
 def run_command(command: click.Command, arguments: Sequence[str] | None = None) -> int:
     """Run a click command; bad input becomes one line on stderr and status 2."""
-    with output.steady() as outlets:
+    with output.tolerate_write_errors() as outlets:
         status = _run(command, arguments)
         sys.stdout.flush()
         for outlet in outlets:
-            if outlet.error and outlet.error.errno not in output.UNHEARD:  # e.g. a full disk
+            if outlet.error and outlet.error.errno not in output.READER_GONE:  # e.g. a full disk
                 print(f"error: {outlet.error.strerror}", file=sys.stderr)
                 return status or FAILED
     return status
@@ -218,8 +216,10 @@ def _run(command: click.Command, arguments: Sequence[str] | None) -> int:
         print(f"error: {message}", file=sys.stderr)
         return BAD_INPUT
     try:
-        words = [plain_flag(word) for word in (sys.argv[1:] if arguments is None else arguments)]
-        words = [f"--prune={RULES[0]}" if word == "--prune" else word for word in words]
+        words = [
+            normalize_flag(word) for word in (sys.argv[1:] if arguments is None else arguments)
+        ]
+        words = [f"--prune={PRUNING_RULES[0]}" if word == "--prune" else word for word in words]
         return command.main(args=words, standalone_mode=False) or 0
     except click.exceptions.Exit as done:
         return done.exit_code
@@ -230,7 +230,7 @@ def _run(command: click.Command, arguments: Sequence[str] | None) -> int:
         return STOPPED
     except click.NoSuchOption as error:
         name = error.option_name.lstrip("-")
-        key = USUAL.get(name.replace("-", "_"), name)
+        key = COMMON_KEY_NAMES.get(name.replace("-", "_"), name)
         hint = f"; write settings without dashes, as {key}=VALUE" if "." in key else ""
         if name in ("seed", "seeds") and "--seeds" not in (error.possibilities or ()):
             hint = "; use seed=0 for a run and --seeds 0,1,2 for a sweep"

@@ -13,7 +13,7 @@ from fedscale.sweep.axes import Axis
 from fedscale.sweep.sweep import Sweep
 
 
-def sweep_of(methods: str, words: Sequence[str], name: str = "") -> tuple[Sweep, list[str]]:
+def parse_sweep(methods: str, words: Sequence[str], name: str = "") -> tuple[Sweep, list[str]]:
     """Parse arguments into a sweep and the KEY=VALUE overrides that apply to all its runs.
 
     Args:
@@ -40,7 +40,7 @@ def sweep_of(methods: str, words: Sequence[str], name: str = "") -> tuple[Sweep,
     return Sweep(chosen, grid=axes, name=name), fixed
 
 
-def sweep_instead(method: str, scale: str, words: Sequence[str]) -> str:
+def suggest_sweep_command(method: str, scale: str, words: Sequence[str]) -> str:
     """Return the `fedscale sweep` command for `run` arguments with several values, or ""."""
     overrides = parse_overrides(words)
     seeds = overrides.pop("seed", "")

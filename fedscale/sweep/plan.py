@@ -22,7 +22,7 @@ from fedscale.sweep import reuse
 from fedscale.sweep.axes import Space
 from fedscale.sweep.ledger import Ledger
 from fedscale.sweep.request import Request
-from fedscale.sweep.resolving import resolved
+from fedscale.sweep.resolving import resolve_runs
 from fedscale.sweep.spec import SweepSpec
 from fedscale.tasks import measures
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from fedscale.sweep.search import Study
 
 
-EARLY = "the sweep ended early"
+ABORTED = "the sweep ended early"
 """Key in `Plan.reasons` for an error that aborted the whole sweep."""
 
 
@@ -79,13 +79,13 @@ class Plan:
             results = files.absolute_path(request.results)
             request = replace(request, results=results, shared_path=shared)
         except files.StoreError as error:
-            raise ConfigError(f"results={files.shown(request.results)}: {error}") from None
+            raise ConfigError(f"results={files.display_path(request.results)}: {error}") from None
         sweep.check(request)
-        with fingerprint.unchanged():
+        with fingerprint.cache_fingerprints():
             points = sweep.reference_points()
             if request.search == "grid":
                 points += sweep.points(request.scale)
-            base, grid, notes, space = resolved(sweep, request, points)
+            base, grid, notes, space = resolve_runs(sweep, request, points)
             address = sessions.resolve(request.address)
             plan = Plan(sweep, request, base, space, address, grid, full_grid=tuple(grid))
             plan._check_metric()
@@ -93,7 +93,7 @@ class Plan:
             for config in plan.every:
                 sessions.preflight(config, address)
             for used in dict.fromkeys(config.parts for config in plan.every):
-                serialization.check(used, far=address != "local")
+                serialization.check_serializable(used, far=address != "local")
         plan.run_ids = {config.run_id for config, _ in grid}
         plan.planned = len(plan.run_ids)
         plan.labels = {config.run_id: label for config, label in grid if label}
@@ -193,7 +193,9 @@ class Plan:
         try:
             files.check_writable(self.folder)
         except files.StoreError as error:
-            raise ConfigError(f"results={files.shown(self.request.results)}: {error}") from None
+            raise ConfigError(
+                f"results={files.display_path(self.request.results)}: {error}"
+            ) from None
 
     def recorded(self) -> pd.DataFrame:
         """Return the saved `runs` table, or an empty one if it cannot be read."""
@@ -210,11 +212,11 @@ class Plan:
             ConfigError: Another sweep holds the lock.
         """
         parts = [part for config in self.every for part in config.parts]
-        with fingerprint.running(parts), ExitStack() as stack:
+        with fingerprint.pin_fingerprints(parts), ExitStack() as stack:
             try:
-                stack.enter_context(lock.claimed(self.folder, self._on_lock_lost))
-            except lock.Claimed as error:
-                place = files.shown(self.request.results)
+                stack.enter_context(lock.hold_lock(self.folder, self._on_lock_lost))
+            except lock.SweepLockedError as error:
+                place = files.display_path(self.request.results)
                 raise ConfigError(f"results={place}: {error}") from None
             yield
 
@@ -230,32 +232,34 @@ class Plan:
     def skip_completed(self, console: Console) -> None:
         """Remove completed runs from `grid`, update their saved labels, and report the reuse."""
         if not self.request.fresh:
-            self.done = reading.completed(self.request.results, self.sweep.name)
+            self.done = reading.completed_run_ids(self.request.results, self.sweep.name)
             missing = [config for config, _ in self.grid if config.run_id not in self.done]
             if copied := self.ledger.copy(missing, self.labels):
-                place = files.shown(self.request.results)
+                place = files.display_path(self.request.results)
                 console.print(f"{len(copied)} runs were copied from other sweeps in {place}")
             self.done |= copied
         pending, recorded = self.every, self.recorded()
-        loading.prefer(self.folder, [config.json_text() for config in pending if config.own_parts])
+        loading.prefer_code(
+            self.folder, [config.json_text() for config in pending if config.own_parts]
+        )
         reused = len(self.done & self.run_ids)
         if reused:
             console.print(
                 f"{reused} of {len(self.run_ids)} runs are complete in "
-                f"{files.shown(self.folder)} and are "
+                f"{files.display_path(self.folder)} and are "
                 f"reused ({'--fresh' if self.request.typed else 'run(fresh=True)'} reruns them)"
             )
             reused_runs = recorded[recorded["run_id"].isin(self.done & self.run_ids)]
-            for line in reuse.older(reused_runs):
+            for line in reuse.describe_other_versions(reused_runs):
                 console.print(line)
         complete = [(config, label) for config, label in self.grid if config.run_id in self.done]
-        if names := reuse.renamed(complete, recorded):
+        if names := reuse.find_relabelled_runs(complete, recorded):
             rename(self.request.results, self.sweep.name, names)
             console.print(f"{len(names)} of them were updated with their new case or label")
         self.grid = [(c, label) for c, label in self.grid if c.run_id not in self.done]
-        for line in reuse.changed(self.grid, recorded):
+        for line in reuse.describe_code_changes(self.grid, recorded):
             console.print(line)
-        for line in reuse.beside(pending, self.sweep.axes, recorded):
+        for line in reuse.describe_other_settings(pending, self.sweep.axes, recorded):
             console.print(line)
 
     def clear(self, console: Console) -> None:
@@ -351,5 +355,5 @@ class Plan:
             if number in study.pruned:
                 for run_id in point_ids & unfinished:
                     where = self.request.results, self.sweep.name
-                    store.end(*where, run_id, "pruned", study.pruning_reason(number))
+                    store.set_status(*where, run_id, "pruned", study.pruning_reason(number))
             self.run_ids |= point_ids & recorded  # another search may have removed some

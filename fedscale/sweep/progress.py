@@ -20,12 +20,12 @@ from rich.progress import (
     TimeRemainingColumn,
 )
 
-from fedscale.machine import full_memory
+from fedscale.machine import describe_out_of_memory
 from fedscale.placement import ray_internals
 from fedscale.placement.output import in_notebook
 from fedscale.report import scores
 
-QUIET = 60
+LOG_INTERVAL_S = 60
 """Minimum seconds between progress lines when output is not a terminal."""
 
 
@@ -131,13 +131,13 @@ class Display:
         better = self.best is None or (value - self.best) * (1 if self.mode == "max" else -1) > 0
         if status == "completed" and math.isfinite(value) and better and self.metric:
             self.best = value
-        best = "" if self.best is None else f"best {scores.named(metric, self.best)}"
+        best = "" if self.best is None else f"best {scores.format_named(metric, self.best)}"
         self.done += result["rounds_done"]
         self._show(best)
         if status != "running":
-            end = scores.named(metric, value) if status == "completed" else status
+            end = scores.format_named(metric, value) if status == "completed" else status
             self._log(f"{result['title']}: {end}{', ' if best else ''}{best}")
-        elif time.monotonic() - self.last_line > QUIET:
+        elif time.monotonic() - self.last_line > LOG_INTERVAL_S:
             self._log(self._state())
 
     def failed(self, trial: Any) -> None:
@@ -157,7 +157,7 @@ def _last_error(trial: Any) -> str:
     except (OSError, TypeError):  # no error file
         return "the trial's process died"
     lines = text.strip().splitlines()[1:]  # skip the failure's number and timestamp
-    return full_memory(text) or (lines or ["the trial's process died"])[-1][:300]
+    return describe_out_of_memory(text) or (lines or ["the trial's process died"])[-1][:300]
 
 
 def _notebook_line() -> Callable[[str], None] | None:
@@ -174,7 +174,7 @@ def _clock(seconds: float) -> str:
     return f"{int(seconds) // 60}:{int(seconds) % 60:02d}"
 
 
-class Silent(tune.ProgressReporter):
+class SilentReporter(tune.ProgressReporter):
     """Replaces Tune's notebook reporter, which would clear the cell that `Display` writes to."""
 
     def should_report(self, trials: list[Any], done: bool = False) -> bool:

@@ -11,13 +11,15 @@ from typing import Any
 
 from ray.tune.schedulers import FIFOScheduler, TrialScheduler
 
-from fedscale.sweep.search import Suggestions
+from fedscale.sweep.search import StudySearcher
 
 
 class Pruning(FIFOScheduler):
     """Tune scheduler that passes each evaluation to the pruner and stops pruned trials."""
 
-    def __init__(self, search: Suggestions, pruned: Callable[[int, dict[str, Any]], None]) -> None:
+    def __init__(
+        self, search: StudySearcher, pruned: Callable[[int, dict[str, Any]], None]
+    ) -> None:
         """Attach the scheduler to a search.
 
         Args:

@@ -13,7 +13,7 @@ MAX_RUNS = 100_000
 """Largest number of runs in a grid, and of points in a search."""
 MAX_SEARCH_RUNS = 1_000_000
 """Largest number of runs in a search, whose runs are not planned in advance."""
-MOST_SEEDS = 10_000
+MAX_SEEDS = 10_000
 """Largest number of seeds in a sweep."""
 
 DECIDED = "decided"
@@ -42,7 +42,7 @@ def half_width(until: Any) -> float | None:
     return points
 
 
-RULES = ("median", "hyperband", "halving")
+PRUNING_RULES = ("median", "hyperband", "halving")
 """Names of the pruning rules; the first is the default (compared in `benchmarks/pruning.py`)."""
 
 

@@ -11,11 +11,11 @@ from fedscale.sweep.axes import Space
 from fedscale.sweep.request import Point, Request
 from fedscale.sweep.spec import SweepSpec
 
-MOST = 30
+MAX_HINTED_SEED = 30
 """`--seeds N` up to this value may have been meant as a count, so it triggers a hint."""
 
 
-def resolved(
+def resolve_runs(
     sweep: SweepSpec, request: Request, points: Sequence[Point]
 ) -> tuple[RunConfig, list[tuple[RunConfig, str]], tuple[str, ...], Space | None]:
     """Return the base configuration, the labelled runs, notes, and the search space (or None).
@@ -108,7 +108,7 @@ class _PlanningProgress:
 def _seed_count_hint(request: Request) -> list[str]:
     """Return a hint if `--seeds N` was probably meant as a number of seeds."""
     first, *further = request.seeds
-    if further or not request.typed or not 1 < first <= MOST:
+    if further or not request.typed or not 1 < first <= MAX_HINTED_SEED:
         return []
     return [f"--seeds {first} runs only seed {first}; for {first} seeds use --seeds 0-{first - 1}"]
 

@@ -8,9 +8,9 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
 from fedscale.config import RunConfig
-from fedscale.identity.fingerprint import FORMER_LENGTH
+from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH
 from fedscale.records import provenance
-from fedscale.records.loading import REPEATS, Split
+from fedscale.records.loading import REPETITION_KEYS, RerunKey
 from fedscale.records.schemas import SCHEMAS
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ Grid: TypeAlias = Sequence[tuple[RunConfig, str]]
 """The planned runs, as (configuration, label) pairs."""
 
 
-def renamed(grid: Grid, runs: pd.DataFrame) -> dict[str, tuple[str, str]]:
+def find_relabelled_runs(grid: Grid, runs: pd.DataFrame) -> dict[str, tuple[str, str]]:
     """Return the new (case, label), by run ID, of runs that were saved under other names.
 
     Args:
@@ -38,18 +38,18 @@ def renamed(grid: Grid, runs: pd.DataFrame) -> dict[str, tuple[str, str]]:
     }
 
 
-def changed(grid: Grid, runs: pd.DataFrame) -> list[str]:
+def describe_code_changes(grid: Grid, runs: pd.DataFrame) -> list[str]:
     """Return a message for each custom component whose code changed since its runs were saved."""
     custom = [config for config, _ in grid if config.own_parts]
     if not custom:
         return []
     named = {config.run_id for config in custom}
     before: dict[tuple[str, int], list[dict[str, str]]] = {}
-    for other in map(Split.of, runs.loc[~runs["run_id"].isin(named), "config"]):
+    for other in map(RerunKey.of, runs.loc[~runs["run_id"].isin(named), "config"]):
         before.setdefault((other.settings, other.seed), []).append(json.loads(other.code))
     reruns = Counter[tuple[str, bool]]()
     for config in custom:
-        now = Split.of(config.json_text())
+        now = RerunKey.of(config.json_text())
         code, codes = json.loads(now.code), before.get((now.settings, now.seed), [])
         if codes and code not in codes:
             for part in config.own_parts:
@@ -60,7 +60,7 @@ def changed(grid: Grid, runs: pd.DataFrame) -> list[str]:
                         next(iter(getattr(part, "source", ())), None), "state_dict"
                     )
                     name = f"{part.display_name} (or its weights: see torch.manual_seed)"
-                    former = all(len(each) == FORMER_LENGTH for each in saved_hashes)
+                    former = all(len(each) == SOURCE_HASH_LENGTH for each in saved_hashes)
                     reruns[name if has_weights else part.display_name, former] += 1
     return [
         f"{count} of these runs were saved by a fedscale version that hashed only part of {name}'s "
@@ -71,7 +71,9 @@ def changed(grid: Grid, runs: pd.DataFrame) -> list[str]:
     ]
 
 
-def beside(configs: Sequence[RunConfig], axes: Collection[str], runs: pd.DataFrame) -> list[str]:
+def describe_other_settings(
+    configs: Sequence[RunConfig], axes: Collection[str], runs: pd.DataFrame
+) -> list[str]:
     """Return a warning if saved runs differ in a setting that this sweep holds constant.
 
     Args:
@@ -88,7 +90,9 @@ def beside(configs: Sequence[RunConfig], axes: Collection[str], runs: pd.DataFra
     same = runs["method"].isin(planned["method"])
     # Skip the fixed columns: `precision` holds the dtype that was used, not the requested setting.
     lines = []
-    for key in runs.columns.intersection([*planned]).difference([*REPEATS, *SCHEMAS["runs"].names]):
+    for key in runs.columns.intersection([*planned]).difference(
+        [*REPETITION_KEYS, *SCHEMAS["runs"].names]
+    ):
         varied = len(planned[key]) > 1 or {key, key.partition(".")[0]} & {*axes}
         if not varied and not key.endswith((".code", ".sha256")):
             # Data settings must agree across methods; other settings only within a method.
@@ -104,9 +108,9 @@ def beside(configs: Sequence[RunConfig], axes: Collection[str], runs: pd.DataFra
     ]
 
 
-def older(runs: pd.DataFrame) -> list[str]:
+def describe_other_versions(runs: pd.DataFrame) -> list[str]:
     """Return messages that name the package versions of reused runs, if they have changed."""
-    counts = Counter(map(provenance.changed, runs["versions"]))
+    counts = Counter(map(provenance.changed_versions, runs["versions"]))
     return [
         f"{count} of them were computed with {versions}"
         for versions, count in counts.items()

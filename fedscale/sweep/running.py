@@ -11,14 +11,14 @@ from fedscale.placement import output
 from fedscale.placement.output import in_notebook
 from fedscale.records import files, reading
 from fedscale.sweep import downloads, dry_run, duration
-from fedscale.sweep.interrupt import STOPPED, Stop, same_command, typed
-from fedscale.sweep.plan import EARLY, Plan
+from fedscale.sweep.interrupt import STOPPED, StopHandler, build_resume_command, qualify_commands
+from fedscale.sweep.plan import ABORTED, Plan
 
 if TYPE_CHECKING:
     import pandas as pd
 
 
-@output.steady()
+@output.tolerate_write_errors()
 def run(plan: Plan) -> int:
     """Execute a plan; return 0 on success, 130 if interrupted, 1 if runs failed or are unfinished.
 
@@ -39,8 +39,8 @@ def run(plan: Plan) -> int:
     if plan.request.labels or plan.request.colors:
         from fedscale.report import legends
 
-        legends.give(plan.folder, plan.request.labels, plan.request.colors)
-    stop = Stop(console)
+        legends.update_legend(plan.folder, plan.request.labels, plan.request.colors)
+    stop = StopHandler(console)
     try:
         with stop.immediate(), plan.only_writer():
             for note in plan.notes:
@@ -57,10 +57,12 @@ def run(plan: Plan) -> int:
         stop.requested = True
     again = "run()" if in_notebook() else "run the script again"
     resume_command = (
-        same_command(plan.request.fresh and not plan.started) if plan.request.typed else again
+        build_resume_command(plan.request.fresh and not plan.started)
+        if plan.request.typed
+        else again
     )
     if stop.requested:
-        done = len(reading.completed(plan.request.results, plan.sweep.name) & plan.run_ids)
+        done = len(reading.completed_run_ids(plan.request.results, plan.sweep.name) & plan.run_ids)
         for reason in plan.reasons.values():
             console.print(reason)
         console.print(f"stopped; {done} of {plan.count} runs are complete")
@@ -75,7 +77,7 @@ def _finish(plan: Plan, console: Console, resume_command: str) -> int:
     try:
         runs = reading.load(plan.folder, "runs")
         if plan.request.typed:
-            from fedscale.report.reports import report_of
+            from fedscale.report.dispatch import report_of
 
             written += report_of(sweep.name, sweep.report)(results, sweep.name)
     except files.StoreError as error:  # for example, a full disk
@@ -85,12 +87,14 @@ def _finish(plan: Plan, console: Console, resume_command: str) -> int:
     for line in plan.findings:
         console.print(line, highlight=False)
     if tables := ", ".join(reading.tables(plan.folder)):
-        console.print(f"results: {files.shown(plan.folder)} ({tables}: Parquet)")
+        console.print(f"results: {files.display_path(plan.folder)} ({tables}: Parquet)")
     for path in written:
-        console.print(f"wrote:   {files.shown(path)}")
+        console.print(f"wrote:   {files.display_path(path)}")
     if plan.request.typed:
-        again = shlex.join(["fedscale", "report", files.shown(results), "--sweep", sweep.name])
-        console.print(f"next:    {typed(sweep.advice or again)}")
+        again = shlex.join(
+            ["fedscale", "report", files.display_path(results), "--sweep", sweep.name]
+        )
+        console.print(f"next:    {qualify_commands(sweep.advice or again)}")
     return status
 
 
@@ -111,7 +115,7 @@ def _report_problems(plan: Plan, runs: pd.DataFrame, console: Console, resume_co
         console.print(f"{name}: {reason}")
     # Runs that were stopped by storage or node failures can be resumed.
     resumable = unsuccessful["reason"].fillna("").str.startswith(("StoreError", "WorkerLost"))
-    early = EARLY in plan.reasons
+    early = ABORTED in plan.reasons
     if missing or early or (unsuccessful["status"].eq("running") | resumable).any():
         console.print(f"resume with: {resume_command}")
     warned = runs[runs["run_id"].isin(plan.run_ids) & runs["warnings"].fillna("").ne("")]

@@ -33,7 +33,7 @@ def write(written: str, path: str) -> None:
         raise ConfigError(f"--save {path}: {error.strerror}") from None
 
 
-def text(plan: Plan) -> str:
+def render_script(plan: Plan) -> str:
     """Return the source of a script that produces the same runs as `plan`."""
     sweep, request = plan.sweep, plan.request
     known: dict[str, Any] = {}

@@ -19,16 +19,16 @@ import optuna
 from ray.tune.search import Searcher
 
 from fedscale.records import files, journal
-from fedscale.records.journal import OtherSearch
+from fedscale.records.journal import SearchJournalError
 from fedscale.report import importance
-from fedscale.sweep.suggestions import Point, combinations, same, suggested
+from fedscale.sweep.suggestions import Point, combinations, points_equal, suggest_value
 
 if TYPE_CHECKING:
     from fedscale.config import RunConfig
 
 ATTEMPTS = 10
 """Number of attempts to get a point from Optuna that has not been tried yet."""
-MOST_LEFT = 200
+MAX_UNTRIED = 200
 """Number of untried points from which the last attempt picks one at random."""
 DEFAULT_STARTUP = 10
 """Optuna's number of random start-up trials; assumed for journals that do not store one."""
@@ -132,7 +132,7 @@ class Study:
     def _read_journal(self, fresh: bool, startup: int) -> list[list[Any]]:
         """Return the events of the matching saved search, and adopt its settings unless `fresh`."""
         searches: list[dict[str, Any]] = []
-        with suppress(OtherSearch) if fresh else nullcontext():
+        with suppress(SearchJournalError) if fresh else nullcontext():
             searches = journal.read(self.place)
         saved = [search for search in searches if _identity(search) == self.about]
         self.others = [search for search in searches if _identity(search) != self.about]
@@ -171,24 +171,24 @@ class Study:
         """
         for attempt in range(ATTEMPTS):
             if attempt == ATTEMPTS - 1:
-                untried = [*islice(self._untried(), MOST_LEFT)]
+                untried = [*islice(self._untried(), MAX_UNTRIED)]
                 if not untried:
                     return False
                 self.study.enqueue_trial(random.Random(len(self.points)).choice(untried))
             trial, point = self.study.ask(), Point()
             for key, axis in self.space.items():
                 if self.applies(point, key):
-                    point[key] = suggested(trial, key, axis)
+                    point[key] = suggest_value(trial, key, axis)
             is_new = point not in self.points
-            if is_new if before is None else same(point, before):
+            if is_new if before is None else points_equal(point, before):
                 self.trials.append(trial)
                 self.points.append(point)
                 return True
             if is_new:
-                raise OtherSearch(
-                    f"{files.shown(self.place)}: another version of Optuna suggested "
+                raise SearchJournalError(
+                    f"{files.display_path(self.place)}: another version of Optuna suggested "
                     f"{before} where this one ({optuna.__version__}) suggests {point}; "
-                    f"{journal.ANEW}"
+                    f"{journal.RESTART_HINT}"
                 )
             self.study.tell(trial, state=optuna.trial.TrialState.FAIL)
         return False
@@ -308,7 +308,7 @@ class Study:
             *([f"failed and ranked last: {len(failed)} of {len(self.told)}"] if failed else []),
             *([f"all {len(self.points)} points were tried"] if self.is_exhausted else []),
             *([f"pruned early: {len(self.pruned)} of {len(self.told)}"] if self.pruned else []),
-            *importance.in_words(self.study, metric),
+            *importance.format_importances(self.study, metric),
         ]
 
     def _write(self, kind: str, number: int, value: Any) -> None:
@@ -316,7 +316,7 @@ class Study:
         journal.write(self.place, [*self.others, {"about": self.about, "events": self.events}])
 
 
-class Suggestions(Searcher):
+class StudySearcher(Searcher):
     """Tune searcher that takes its points from a `Study` and reports the results back."""
 
     def __init__(

@@ -20,7 +20,7 @@ def scripts() -> dict[str, Path]:
     return {path.stem: path for folder in folders for path in sorted(folder.glob("*.py"))}
 
 
-def listed() -> str:
+def format_list() -> str:
     """Return one line per built-in sweep, with its name and summary."""
     paths = scripts()
     width = max(map(len, paths), default=0)

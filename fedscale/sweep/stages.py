@@ -10,7 +10,7 @@ from ray.tune.search import Searcher
 from fedscale.config import RunConfig
 
 
-class Stages(Searcher):
+class BatchSearcher(Searcher):
     """Starts runs in batches and waits for each, so that timing cannot affect the next batch."""
 
     def __init__(

@@ -12,7 +12,9 @@ from optuna.distributions import FloatDistribution, IntDistribution
 Point = dict[str, Any]
 
 
-def suggested(trial: optuna.Trial, key: str, axis: optuna.distributions.BaseDistribution) -> Any:
+def suggest_value(
+    trial: optuna.Trial, key: str, axis: optuna.distributions.BaseDistribution
+) -> Any:
     """Ask an Optuna trial for a value of `key` from the given distribution."""
     if isinstance(axis, optuna.distributions.CategoricalDistribution):
         return trial.suggest_categorical(key, axis.choices)
@@ -55,10 +57,10 @@ def _values(axis: optuna.distributions.BaseDistribution) -> Sequence[Any]:
     return axis.choices
 
 
-def same(a: Any, b: Any) -> bool:
+def points_equal(a: Any, b: Any) -> bool:
     """Return whether two points are equal up to rounding differences between CPUs."""
     if isinstance(a, dict):
-        return a.keys() == b.keys() and all(same(a[key], b[key]) for key in a)
+        return a.keys() == b.keys() and all(points_equal(a[key], b[key]) for key in a)
     if isinstance(a, float) and isinstance(b, float):
         return math.isclose(a, b, rel_tol=1e-9)
     return bool(a == b)

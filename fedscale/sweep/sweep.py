@@ -14,12 +14,12 @@ from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import ConfigError, RunConfig, parse_overrides, preset
 from fedscale.records import reading, schemas
 from fedscale.sweep.axes import Axis, check_name
-from fedscale.sweep.options import SAMPLES, run_command, sweep_options
+from fedscale.sweep.options import DEFAULT_SAMPLES, run_command, sweep_options
 from fedscale.sweep.request import (
     MAX_RUNS,
     MAX_SEARCH_RUNS,
-    MOST_SEEDS,
-    RULES,
+    MAX_SEEDS,
+    PRUNING_RULES,
     Point,
     Request,
     half_width,
@@ -103,7 +103,7 @@ class Sweep:
         self.axes = {key: Axis.of(values) for key, values in (grid or {}).items()}
         self.cases, self.paper_cases = cases or {}, paper_cases or {}
         seeds = range(seeds) if isinstance(seeds, int) else seeds
-        self.seeds = tuple(islice(seeds, MOST_SEEDS + 1))  # enough for `check` to reject too many
+        self.seeds = tuple(islice(seeds, MAX_SEEDS + 1))  # enough for `check` to reject too many
         self.name = name or _default_name(self.methods, [*self.axes])
         self.overrides = {**(overrides or {}), **more}
         self.search, self.until = search, until
@@ -150,9 +150,9 @@ class Sweep:
         self._check_size(request)
         if self.mode not in ("", "max", "min"):
             raise ConfigError(f"mode={self.mode!r}: must be 'max' or 'min'")
-        if request.prune not in ("", *RULES):
+        if request.prune not in ("", *PRUNING_RULES):
             raise ConfigError(
-                f"prune={request.prune}: unknown rule; choose from {', '.join(RULES)}"
+                f"prune={request.prune}: unknown rule; choose from {', '.join(PRUNING_RULES)}"
             )
         if request.prune and request.search == "grid":
             name = "--prune" if request.typed else "prune=True"
@@ -175,8 +175,8 @@ class Sweep:
     def _check_size(self, request: Request) -> None:
         """Reject an oversized sweep by counting its runs, without building them."""
         seeds = len(request.seeds)
-        if seeds > MOST_SEEDS:
-            raise ConfigError(f"seeds: too many seeds; use at most {MOST_SEEDS:,} seeds")
+        if seeds > MAX_SEEDS:
+            raise ConfigError(f"seeds: too many seeds; use at most {MAX_SEEDS:,} seeds")
         if request.search == "grid":
             points = len(self.methods) * max(1, len(self.cases_at(request.scale)))
             points *= math.prod(len(axis.values) for axis in self.axes.values())
@@ -272,7 +272,7 @@ class Sweep:
             fresh=fresh,
             dry_run=dry_run,
             shared_path=shared_path,
-            prune=RULES[0] if prune is True else prune or "",
+            prune=PRUNING_RULES[0] if prune is True else prune or "",
             track=tuple(track),
             until=half_width(self.until),
             labels=self.labels,
@@ -288,7 +288,7 @@ class Sweep:
         from fedscale.report import sequential
         from fedscale.report.tables import sweep_table, varying_keys
 
-        until = sequential.remembered(self._plan.folder) if self._plan else None
+        until = sequential.load_precision(self._plan.folder) if self._plan else None
         table = sweep_table(self.rounds, varying_keys(self.runs), runs=self.runs, until=until)
         spare = [name for name in ("reference", *schemas.STATUSES) if name in table]
         return table.drop(columns=[name for name in spare if not table[name].any()])
@@ -301,8 +301,8 @@ class Sweep:
                 otherwise the first swept key, otherwise the method.
         """
         from fedscale.report import legends
+        from fedscale.report.build import axis_of
         from fedscale.report.figures import rounds_curve, sweep_curve
-        from fedscale.report.report import axis_of
         from fedscale.report.tables import varying_keys
 
         runs, rounds = self.runs, self.rounds
@@ -312,7 +312,7 @@ class Sweep:
             name for requested in self.axes for name in keys if name.startswith(requested)
         ] or keys
         key = key or axis_of(runs, swept) or "round"
-        with legends.used(self._plan.folder, runs):
+        with legends.use_legend(self._plan.folder, runs):
             if key == "round":
                 return rounds_curve(rounds, keys, runs=runs)
             return sweep_curve(rounds, key, runs=runs)
@@ -382,7 +382,7 @@ class Sweep:
                 f"--num-samples {flags['num_samples']}: applies only to searches; add --search "
                 "optuna"
             )
-        flags["num_samples"] = flags["num_samples"] or self.search or SAMPLES
+        flags["num_samples"] = flags["num_samples"] or self.search or DEFAULT_SAMPLES
         requested = flags.get("until")
         flags["until"] = half_width(self.until if requested is None else requested)
         flags["labels"] = {**self.labels, **dict(flags.pop("label", ()))}

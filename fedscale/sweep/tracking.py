@@ -17,7 +17,7 @@ from fedscale.config import ConfigError
 from fedscale.install import install_command
 from fedscale.records import files
 
-PATIENCE_S = 20.0
+FLUSH_TIMEOUT_S = 20.0
 """Seconds to wait at the end of a sweep for queued metrics to be sent."""
 
 
@@ -145,7 +145,8 @@ def check(names: Sequence[str], results: str) -> None:
             raise ConfigError(f"track={name}: unknown tracker; choose from {', '.join(TRACKERS)}")
         if name == "tensorboard" and "://" in results:
             raise ConfigError(
-                f"--track tensorboard: cannot write to {files.shown(results)}; use a local results "
+                f"--track tensorboard: cannot write to {files.display_path(results)}; "
+                f"use a local results "
                 "folder or another tracker"
             )
         try:
@@ -190,9 +191,9 @@ class Tracking:
     def __exit__(self, *_: object) -> None:
         if self.names:
             self.pending.put(None)
-            self.thread.join(PATIENCE_S)
+            self.thread.join(FLUSH_TIMEOUT_S)
             if self.thread.is_alive():
-                self.tell(f"--track: some metrics were still unsent after {PATIENCE_S:.0f} s")
+                self.tell(f"--track: some metrics were still unsent after {FLUSH_TIMEOUT_S:.0f} s")
 
     def take(self, result: dict[str, Any]) -> None:
         """Queue a trial result, including its metrics (`row`) and `settings`, for logging."""
@@ -232,4 +233,7 @@ class Tracking:
             broadcast("end", run_id, "stopped")
 
     def _report_failure(self, name: str, error: Exception) -> None:
-        self.tell(f"--track {name}: {files.cause(error)}; the sweep continues without this tracker")
+        self.tell(
+            f"--track {name}: {files.describe_error(error)}; "
+            f"the sweep continues without this tracker"
+        )

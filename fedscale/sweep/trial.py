@@ -21,8 +21,8 @@ from fedscale.config import RunConfig
 from fedscale.data.custom import loading
 from fedscale.data.custom.loading import UserData
 from fedscale.engine import pools
-from fedscale.engine.errors import ClientFailed, Diverged
-from fedscale.engine.orchestrator import ENDS, RoundOrchestrator, Sink
+from fedscale.engine.errors import ClientFailedError, DivergedError
+from fedscale.engine.orchestrator import RUN_ERRORS, RoundOrchestrator, Sink
 from fedscale.engine.problems import Problem, load_problem, problem_key
 from fedscale.placement import capacity, output
 from fedscale.records import files
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Shared:
+class TrialContext:
     """Settings and data common to all trials of a sweep, stored once in Ray's object store."""
 
     root: str
@@ -74,10 +74,10 @@ def resources(config: RunConfig, gpus: float, memory: int = 0) -> tune.Placement
 class Trial(tune.Trainable):
     """Executes one sweep point by running its seeds one after another."""
 
-    def setup(self, config: dict[str, Any], shared: Shared | None = None) -> None:
+    def setup(self, config: dict[str, Any], shared: TrialContext | None = None) -> None:
         """Initialize the trial's actor with the runs of its first point."""
         assert shared is not None
-        output.settle()
+        output.ignore_write_errors()
         self.shared = shared
         loading.held.update(shared.arrays)
         self.pool: pools.Pool | None = None
@@ -106,7 +106,7 @@ class Trial(tune.Trainable):
         if self.pool is None or key != self.pool_key or not self.pool.workers:
             if self.pool is not None:
                 self.pool.close()
-            self.pool = pools.make(config, self.shared.gpus)
+            self.pool = pools.make_pool(config, self.shared.gpus)
             self.pool_key = key
         reference = self.shared.problems.get(problem_key(config))
         problem: Problem = load_problem(config) if reference is None else ray.get(reference)
@@ -127,7 +127,7 @@ class Trial(tune.Trainable):
         if not uses_ray and not self.scores:  # otherwise the point would restart forever
             from fedscale.engine import devices
 
-            if not devices.answers("cuda"):
+            if not devices.is_usable("cuda"):
                 os._exit(1)
 
     def step(self) -> dict[str, Any]:
@@ -154,16 +154,16 @@ class Trial(tune.Trainable):
                 self.latest = math.nan
             value, finished = self.latest, run.done
             reached = run.committed
-        except (RayError, pools.NotStarted):  # a node was lost; Tune reschedules the trial
+        except (RayError, pools.WorkerStartError):  # a node was lost; Tune reschedules the trial
             raise
-        except ENDS as error:
+        except RUN_ERRORS as error:
             value, finished, reason = self.shared.penalty, True, str(error)
-            status = "diverged" if isinstance(error, Diverged) else "failed"
-            self.conclusive &= isinstance(error, Diverged | ClientFailed)
+            status = "diverged" if isinstance(error, DivergedError) else "failed"
+            self.conclusive &= isinstance(error, DivergedError | ClientFailedError)
         except Exception as error:  # retrying would raise it again
             log.exception("%s failed", config.run_id)
             value, finished, status = self.shared.penalty, True, "failed"
-            reason = files.cause(error)
+            reason = files.describe_error(error)
             self.conclusive &= not isinstance(error, OSError)
         self.failed |= status == "failed"
         scores = [*self.scores, value]

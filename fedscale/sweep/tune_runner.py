@@ -17,19 +17,19 @@ from fedscale.data.custom import loading
 from fedscale.lazy import quick_imports
 from fedscale.placement import capacity, local, output, sessions
 from fedscale.records import files, packs, provenance, store
-from fedscale.report.sequential import remember
-from fedscale.sweep.adaptive_seeds import MoreSeeds
-from fedscale.sweep.interrupt import Stop
+from fedscale.report.sequential import save_precision
+from fedscale.sweep.adaptive_seeds import AdaptiveSeeds
+from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.memory_budget import MemoryBudget
-from fedscale.sweep.plan import EARLY, Plan
+from fedscale.sweep.plan import ABORTED, Plan
 
 if TYPE_CHECKING:
     from fedscale.engine.problems import Problem
     from fedscale.sweep.progress import Display
-    from fedscale.sweep.trial import Shared
+    from fedscale.sweep.trial import TrialContext
 
 
-def execute(plan: Plan, console: Console, stop: Stop) -> None:
+def execute(plan: Plan, console: Console, stop: StopHandler) -> None:
     """Execute the unfinished runs of a plan; see `TuneRunner.run`."""
     TuneRunner(plan, console, stop).run()
 
@@ -37,13 +37,13 @@ def execute(plan: Plan, console: Console, stop: Stop) -> None:
 class TuneRunner:
     """Runs a plan's grid, then its search, as Ray Tune trials."""
 
-    shared: Shared
+    shared: TrialContext
     progress: Display
 
-    def __init__(self, plan: Plan, console: Console, stop: Stop) -> None:
+    def __init__(self, plan: Plan, console: Console, stop: StopHandler) -> None:
         self.plan, self.console, self.stop = plan, console, stop
         until = plan.request.until
-        self.adaptive_seeds = None if until is None else MoreSeeds(plan, until)
+        self.adaptive_seeds = None if until is None else AdaptiveSeeds(plan, until)
         self.remaining_samples = (
             max(0, plan.request.num_samples - len(plan.study.told)) if plan.space else 0
         )
@@ -63,14 +63,14 @@ class TuneRunner:
         """
         plan = self.plan
         if self.adaptive_seeds:
-            remember(plan.folder, self.adaptive_seeds.within)
+            save_precision(plan.folder, self.adaptive_seeds.within)
             plan.grid = plan.grid or self.adaptive_seeds.next()
         if plan.grid or self.remaining_samples:
             Thread(target=_import_tune).start()  # overlaps with loading the data
             problems = self._load_problems()
             budget = self._estimate_memory(problems)
-            disk = local.full_disk() if plan.address == "local" else ""
-            for note in filter(None, (sessions.elsewhere(plan.address), disk)):
+            disk = local.disk_space_warning() if plan.address == "local" else ""
+            for note in filter(None, (sessions.unused_cluster_hint(plan.address), disk)):
                 self.console.print(note, highlight=False)
             with sessions.session(plan.address):
                 _import_tune()
@@ -84,7 +84,7 @@ class TuneRunner:
 
     def _load_problems(self) -> dict[tuple[Any, ...], Problem]:
         """Load each dataset and set of pretrained weights once, and validate the runs on them."""
-        from fedscale.engine.problems import check, check_data, load_problem, problem_key
+        from fedscale.engine.problems import check_data, check_partition, load_problem, problem_key
 
         problems: dict[tuple[Any, ...], Problem] = {}
         runs = self.plan.every
@@ -93,7 +93,7 @@ class TuneRunner:
                 problems[problem_key(config)] = load_problem(config)
             self.stop.check()
         for config in {(c.data, c.seed, type(c.head)): c for c in runs}.values():
-            check(config, problems[problem_key(config)].dataset)
+            check_partition(config, problems[problem_key(config)].dataset)
         distinct = {
             (c.data, c.backbone, c.merge.head, c.head.from_statistics, c.metric): c for c in runs
         }
@@ -111,7 +111,7 @@ class TuneRunner:
         except ConfigError:
             raise
         except Exception as error:  # one broken run must not keep the others from starting
-            self.console.print(f"memory could not be estimated: {files.cause(error)}")
+            self.console.print(f"memory could not be estimated: {files.describe_error(error)}")
             return None
         if self.plan.address == "local":
             budget.check_local()
@@ -120,7 +120,7 @@ class TuneRunner:
     def _admit(self, budget: MemoryBudget | None) -> None:
         """Wait until the cluster can hold the largest run, and fix the resources per worker."""
         plan = self.plan
-        _check_shared(plan, capacity.most_machines(plan.address))
+        _check_shared(plan, capacity.max_node_count(plan.address))
         self.gpus_per_worker = capacity.admit(plan.widest, plan.address, self.console.print)
         share = gpu_share(plan.base.gpus_per_worker)
         if share >= 0 and share != float(plan.base.gpus_per_worker):
@@ -152,21 +152,21 @@ class TuneRunner:
     def parallel_runs(self) -> int:
         """Return how many runs the connected cluster can execute at the same time."""
         run = self.plan.widest
-        workers = capacity.fitting(
-            capacity.machines_here(), run.cpus, self.gpus_per_worker, self.memory_per_worker
+        workers = capacity.count_fitting_workers(
+            capacity.live_nodes(), run.cpus, self.gpus_per_worker, self.memory_per_worker
         )
         return self.memory_limit or max(1, workers // len(run.blocks()))
 
-    def _broadcast(self, problems: dict[tuple[Any, ...], Problem]) -> Shared:
+    def _broadcast(self, problems: dict[tuple[Any, ...], Problem]) -> TrialContext:
         """Put the data into Ray's object store; return the context that all trials receive."""
         import ray
 
-        from fedscale.sweep.trial import Shared
+        from fedscale.sweep.trial import TrialContext
 
         plan = self.plan
-        nodes = capacity.most_machines(plan.address)
+        nodes = capacity.max_node_count(plan.address)
         searches_data = plan.space and any(key.startswith("data.") for key in plan.space.axes)
-        return Shared(
+        return TrialContext(
             root=plan.request.results,
             sweep=plan.sweep.name,
             metric=plan.metric,
@@ -207,21 +207,21 @@ class TuneRunner:
         """Run the grid and the references, followed by any seeds that `--until` adds."""
         from ray import tune
 
-        from fedscale.sweep.stages import Stages
+        from fedscale.sweep.stages import BatchSearcher
 
         runs = [config for config, _ in self.plan.grid]
         if self.adaptive_seeds:
-            self._fit("seeds", search_alg=Stages(runs, self._next_seeds), num_samples=-1)
+            self._fit("seeds", search_alg=BatchSearcher(runs, self._next_seeds), num_samples=-1)
         else:
             self._fit("grid", param_space={"runs": tune.grid_search([[run] for run in runs])})
 
     def _run_search(self) -> None:
         """Run Optuna's suggestions until the search has `num_samples` results."""
         from fedscale.sweep.pruning import Pruning
-        from fedscale.sweep.search import Suggestions
+        from fedscale.sweep.search import StudySearcher
 
         plan = self.plan
-        searcher = Suggestions(plan.study, plan.mode, self._prepare_point)
+        searcher = StudySearcher(plan.study, plan.mode, self._prepare_point)
         self._fit(
             "search",
             search_alg=searcher,
@@ -235,8 +235,8 @@ class TuneRunner:
         """Run one Tune experiment; record an error that aborts it in `plan.reasons`."""
         from ray import tune
 
-        from fedscale.engine.worker_group import LOSSES
-        from fedscale.sweep.progress import ShowProgress, Silent
+        from fedscale.engine.worker_group import MAX_WORKER_LOSSES
+        from fedscale.sweep.progress import ShowProgress, SilentReporter
         from fedscale.sweep.trial import Trial, resources
 
         plan = self.plan
@@ -259,15 +259,15 @@ class TuneRunner:
                     storage_filesystem=filesystem if is_remote else None,
                     callbacks=[ShowProgress()],
                     verbose=0,
-                    progress_reporter=Silent() if output.in_notebook() else None,
-                    failure_config=tune.FailureConfig(max_failures=LOSSES),
+                    progress_reporter=SilentReporter() if output.in_notebook() else None,
+                    failure_config=tune.FailureConfig(max_failures=MAX_WORKER_LOSSES),
                 ),
             )
             try:
                 tuner.fit()
             except (tune.TuneError, files.StoreError, OSError, EOFError) as error:
                 cause = files.one_line(error.__cause__ or error)
-                plan.reasons[EARLY] = cause or type(error).__name__
+                plan.reasons[ABORTED] = cause or type(error).__name__
 
     def _on_completed(self, run_id: str) -> None:
         """Compact the result files of completed runs, in batches of `packs.SIZE`."""
@@ -299,7 +299,7 @@ class TuneRunner:
         """Record a run as pruned and drop the remaining seeds of its point from the plan."""
         plan, study = self.plan, self.plan.study
         reason = study.pruning_reason(number)
-        store.end(plan.request.results, plan.sweep.name, result["run_id"], "pruned", reason)
+        store.set_status(plan.request.results, plan.sweep.name, result["run_id"], "pruned", reason)
         runs = plan.runs(study.points[number])
         plan.run_ids -= {run.run_id for run in runs[1:]}
         skipped_rounds = sum(run.total_steps for run in runs) - study.reached(number)
@@ -310,7 +310,7 @@ def _check_shared(plan: Plan, nodes: int) -> None:
     """Raise ConfigError if other cluster nodes may be unable to write to the results folder."""
     if nodes > 1 and "://" not in plan.request.results and not plan.request.shared_path:
         raise ConfigError(
-            f"results={files.shown(plan.request.results)}: this is a local folder, but the "
+            f"results={files.display_path(plan.request.results)}: this is a local folder, but the "
             f"cluster may have {nodes} nodes; use a URI (s3://…, gs://…), or add --shared-path if "
             "all nodes share the disk"
         )
@@ -322,7 +322,7 @@ def _import_tune() -> None:
     for name in ("ray.tune", "ray.train"):  # trial failures are reported at the end instead
         logging.getLogger(name).setLevel(logging.CRITICAL)
     warnings.filterwarnings("ignore", module=r"ray\..*")
-    sessions.load()
+    sessions.import_ray()
     with quick_imports():
         import fedscale.sweep.progress
         import fedscale.sweep.tracking

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 NO_LABEL = -100
 """Integer label that marks padding. It equals PyTorch's default `ignore_index`."""
 
-TAKEN = {"loss", "prompts", "samples", "domain", "client", "round"}
+RESERVED_COLUMNS = {"loss", "prompts", "samples", "domain", "client", "round"}
 """Result columns that a task cannot use as metric names."""
 
 
@@ -60,7 +60,7 @@ class Task(Part):
 
     def check(self, run: RunSettings) -> None:
         """Reject reserved metric names, invalid directions and labels of the wrong type."""
-        if reserved := sorted(TAKEN & {*self.measures.split()}):
+        if reserved := sorted(RESERVED_COLUMNS & {*self.measures.split()}):
             raise ValueError(
                 f"{self.as_setting}: measures: {reserved[0]!r} is a reserved column name; rename it"
             )
@@ -138,6 +138,6 @@ class Task(Part):
         return values
 
 
-def no_label(labels: Tensor) -> float:
+def padding_label(labels: Tensor) -> float:
     """Return the padding label for this tensor's dtype: NaN or `NO_LABEL`."""
     return float("nan") if labels.is_floating_point() else NO_LABEL

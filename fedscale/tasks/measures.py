@@ -117,7 +117,7 @@ def check_direction(declared: Any, columns: Iterable[str]) -> None:
         )
 
 
-def of(settings: Mapping[str, Any]) -> tuple[Measure, ...]:
+def task_metrics(settings: Mapping[str, Any]) -> tuple[Measure, ...]:
     """Return the metrics of a run's task, with the primary metric first.
 
     Args:
@@ -131,4 +131,4 @@ def of(settings: Mapping[str, Any]) -> tuple[Measure, ...]:
 
 def score(settings: Mapping[str, Any]) -> Measure:
     """Return a run's primary metric, which reports, searches and pruning use by default."""
-    return of(settings)[0]
+    return task_metrics(settings)[0]

@@ -22,14 +22,14 @@ from fedscale.config import (
     parse_overrides,
     preset,
 )
-from fedscale.config.settings import choices, find
+from fedscale.config.settings import choices, find_component_class
 from fedscale.data import catalogue
 from fedscale.engine.problems import load_problem
 from fedscale.local.base import Train
 from fedscale.local.fedprox import FedProx
 from fedscale.methods import METHODS
-from fedscale.models.base import KNOWN
-from fedscale.records.keys import IN_ONE_PIECE
+from fedscale.models.base import FROZEN_BACKBONES
+from fedscale.records.keys import ALWAYS_CONNECTED
 
 
 @pytest.mark.parametrize("scale", ["offline", "paper"])  # test_pretrained.py has the third
@@ -63,7 +63,7 @@ def test_paper_scale_is_the_papers():
 
 
 def test_choices_are_the_implementations():
-    assert set(choices(BASES["backbone"])) == {*KNOWN, "cnn", "mlp", "lstm", "linear"}
+    assert set(choices(BASES["backbone"])) == {*FROZEN_BACKBONES, "cnn", "mlp", "lstm", "linear"}
     assert set(METHODS) >= {"dfrost", "davg_adam_pt", "dfedavgm_pt", "dpsgd_pt"}
     assert preset("dfrost").data.name in catalogue.CATALOGUE
     for slot, base in BASES.items():
@@ -132,7 +132,7 @@ ONE_VALUE += [("text", "start"), ("aligned", "start")]
 ONE_VALUE += [(name, "head") for name in ("ntk", "dense", "coboosting")]
 SHARED = ("dirichlet", "extreme", "iid", "labels_per_client", "lognormal")
 ONE_VALUE += [(name, key) for name in SHARED for key in ("label", "scale", "text")]  # custom data
-ONE_VALUE += [(name, "connect") for name in IN_ONE_PIECE]
+ONE_VALUE += [(name, "connect") for name in ALWAYS_CONNECTED]
 """Inherited settings for which a component accepts only one value."""
 NEEDS = {
     "linear": {"backbone.train": "lora"},
@@ -411,7 +411,9 @@ def test_standard_task_names_are_aliases_of_the_stored_ones(tmp_path):
     regression = preset("fedavg", **keys, **{"task.name": "regression"})
     assert regression.run_id == preset("fedavg", **keys, task="numbers").run_id
     assert regression.run_id != preset("fedavg", **keys).run_id
-    assert find(BASES["task"], "causal_lm") is find(BASES["task"], "tokens")
+    assert find_component_class(BASES["task"], "causal_lm") is find_component_class(
+        BASES["task"], "tokens"
+    )
 
 
 @pytest.mark.parametrize(

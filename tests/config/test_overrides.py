@@ -4,10 +4,10 @@ import pytest
 
 from fedscale.cli import cli
 from fedscale.config import ConfigError, parse_overrides
-from fedscale.config.overrides import plain_flag
+from fedscale.config.overrides import normalize_flag
 from fedscale.config.presets import check_method
 from fedscale.sweep.options import BAD_INPUT, Seeds, run_command
-from fedscale.sweep.parse import sweep_of
+from fedscale.sweep.parse import parse_sweep
 from fedscale.sweep.plan import Plan
 
 LIST = {"local.lr": "0.1,0.2"}
@@ -63,26 +63,26 @@ def test_existing_paths_are_taken_literally(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in ("“new”, and old", "[1]", "a–b"):
         (tmp_path / name).mkdir()
-        sweep, fixed = sweep_of("fedavg", [f"data.name={name}"])
+        sweep, fixed = parse_sweep("fedavg", [f"data.name={name}"])
         assert not sweep.axes and parse_overrides(fixed) == {"data.name": name}
 
 
 def test_methods_as_people_write_them():
-    assert sweep_of("fedavg,", ["dpsgd", "rounds=2"])[0].methods == ("fedavg", "dpsgd")
-    assert sweep_of("fedavg, dpsgd", [])[0].methods == ("fedavg", "dpsgd")
+    assert parse_sweep("fedavg,", ["dpsgd", "rounds=2"])[0].methods == ("fedavg", "dpsgd")
+    assert parse_sweep("fedavg, dpsgd", [])[0].methods == ("fedavg", "dpsgd")
     for name, hint in {"D-FROST": "did you mean dfrost", "a,b": "fedscale sweep a,b"}.items():
         with pytest.raises(ConfigError, match=hint):
             check_method(name)
 
 
 def test_typographic_dashes_in_flags_are_accepted():
-    assert [plain_flag(word) for word in ("—dry-run", "–seeds", "––seeds", "–-fresh")] == [
+    assert [normalize_flag(word) for word in ("—dry-run", "–seeds", "––seeds", "–-fresh")] == [
         "--dry-run",
         "--seeds",
         "--seeds",
         "--fresh",
     ]
-    assert [plain_flag(word) for word in ("--seeds", "-h", "a—b")] == ["--seeds", "-h", "a—b"]
+    assert [normalize_flag(word) for word in ("--seeds", "-h", "a—b")] == ["--seeds", "-h", "a—b"]
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_other_seeds_are_refused(typed):
 
 def test_a_seed_that_looks_like_a_count_gets_a_note(tmp_path):
     def notes(typed):
-        sweep, fixed = sweep_of("fedavg", [])
+        sweep, fixed = parse_sweep("fedavg", [])
         flags = {"scale": "offline", "search": "grid", "num_samples": None, "address": "local"}
         seeds = Seeds().convert(typed, None, None)
         request = sweep.request(fixed, seeds=seeds, results=str(tmp_path), **flags)

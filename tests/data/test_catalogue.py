@@ -9,7 +9,7 @@ import pytest
 
 from fedscale.config import from_json, preset
 from fedscale.data import catalogue, sources
-from fedscale.data.catalogue import CATALOGUE, DataUnavailable, Domain, available, load
+from fedscale.data.catalogue import CATALOGUE, DataUnavailableError, Domain, available, load
 from tests.support import tiny_datasets as tiny
 
 
@@ -150,7 +150,7 @@ def test_too_few_images_raise_a_one_line_error(
     all_datasets, root, monkeypatch, name, arguments, there, size
 ):
     monkeypatch.setitem(CATALOGUE, "mmafedb", CATALOGUE["four"][3:])
-    with pytest.raises(DataUnavailable, match=rf"holds {there}; {size} are needed") as caught:
+    with pytest.raises(DataUnavailableError, match=rf"holds {there}; {size} are needed") as caught:
         load(name, *arguments)
     assert "\n" not in str(caught.value) and str(root) in str(caught.value)
 
@@ -168,7 +168,9 @@ def test_rare_class_is_kept_in_full_with_a_warning(root, caplog):
 def test_empty_class_is_rejected(all_datasets, root):
     for file in (root / "cinic10" / "train" / "frog").iterdir():
         file.unlink()
-    with pytest.raises(DataUnavailable, match=r"holds 27 .*, with 1 of 10 classes empty; 10 are"):
+    with pytest.raises(
+        DataUnavailableError, match=r"holds 27 .*, with 1 of 10 classes empty; 10 are"
+    ):
         catalogue._load_domain(CATALOGUE["four"][2], True, 10)
 
 
@@ -184,7 +186,7 @@ def test_missing_dataset_is_reported_by_load_and_available(root, name):
     there, text = available(name)
     assert not there and "\n" not in text
     assert str(root) in text or f"fedscale data fetch {name}" in text
-    with pytest.raises(DataUnavailable) as caught:
+    with pytest.raises(DataUnavailableError) as caught:
         load(name, 100, 100)
     assert "\n" not in str(caught.value) and str(root) in str(caught.value)
 

@@ -183,4 +183,4 @@ def test_known_checksums_are_those_of_the_full_fashion_mnist():
     sums = download.checksums("FashionMNIST")
     assert len(sums) == 4
     for file, digest in sums.items():
-        assert hashlib.md5(formats.unpacked(FMNIST_FOLDER / file)).hexdigest() == digest
+        assert hashlib.md5(formats.read_decompressed(FMNIST_FOLDER / file)).hexdigest() == digest

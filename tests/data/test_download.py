@@ -19,7 +19,7 @@ import pytest
 from fedscale.data import sources
 from fedscale.data.download import download, unpack
 from fedscale.data.layouts import SOURCES
-from fedscale.data.sources import DataUnavailable
+from fedscale.data.sources import DataUnavailableError
 from tests.support import tiny_datasets as tiny
 
 
@@ -118,7 +118,7 @@ def test_concurrent_processes_download_once(svhn):
 def test_interrupted_download_fails_cleanly_and_can_be_retried(svhn, behave):
     server, _, content, root = svhn
     server.behave = behave
-    with pytest.raises(DataUnavailable, match="download failed") as caught:
+    with pytest.raises(DataUnavailableError, match="download failed") as caught:
         sources.load("svhn", True)
     assert "\n" not in str(caught.value)
     assert sources.find("svhn") is None

@@ -10,8 +10,8 @@ from PIL import Image
 from torchvision import datasets, transforms
 
 from fedscale.data import folders, layouts, mnist_m, sources
-from fedscale.data.partitioning import balanced
-from fedscale.data.sources import DataUnavailable
+from fedscale.data.partitioning import balanced_subset
+from fedscale.data.sources import DataUnavailableError
 from tests.support import tiny_datasets as tiny
 
 
@@ -56,11 +56,11 @@ def test_hidden_files_are_ignored(root):
 def test_only_images_of_the_subset_are_opened(root, monkeypatch):
     images, labels = tiny.cinic10(root / "cinic10", per_class=5)[True]
     opened = []
-    picture = folders.picture
-    monkeypatch.setattr(folders, "picture", lambda p, side: opened.append(p) or picture(p, side))
+    picture = folders.read_image
+    monkeypatch.setattr(folders, "read_image", lambda p, side: opened.append(p) or picture(p, side))
     loaded = sources.read("cinic10", True, 20)
     assert len(opened) == len(set(opened)) == 20 and loaded.there == 50
-    chosen = balanced(labels, 20)
+    chosen = balanced_subset(labels, 20)
     assert_same(loaded, images[chosen], labels[chosen])
     smaller = sources.load("cinic10", True, 10)[0]
     assert {x.tobytes() for x in smaller} <= {x.tobytes() for x in loaded.images}
@@ -69,7 +69,9 @@ def test_only_images_of_the_subset_are_opened(root, monkeypatch):
 def test_size_mismatch_error_names_the_image(root):
     tiny.cinic10(root / "cinic10")
     Image.new("RGB", (31, 32)).save(root / "cinic10" / "train" / "frog" / "0001.png")
-    with pytest.raises(DataUnavailable, match=r"frog/0001\.png is 31x32, but 0000\.png is 32x32"):
+    with pytest.raises(
+        DataUnavailableError, match=r"frog/0001\.png is 31x32, but 0000\.png is 32x32"
+    ):
         sources.load("cinic10", True)
 
 
@@ -96,7 +98,7 @@ def test_rare_class_is_kept_in_full(root):
 def test_a_class_folder_that_is_missing_is_named(root):
     tiny.cinic10(root / "cinic10")
     shutil.rmtree(root / "cinic10" / "test" / "truck")
-    with pytest.raises(DataUnavailable, match="exists but lacks test/truck/"):
+    with pytest.raises(DataUnavailableError, match="exists but lacks test/truck/"):
         sources.load("cinic10", True)
 
 
@@ -118,7 +120,7 @@ def test_dtd_matches_torchvision(root, folder):
     assert [label for part in parts for label in part._labels] == labels.tolist()
     files = [file for part in parts for file in part._image_files]
     for index in (0, 1, 50, 100, 187):
-        assert np.array_equal(folders.picture(files[index], 224), images[index])
+        assert np.array_equal(folders.read_image(files[index], 224), images[index])
     test_images, test_labels = sources.load("dtd", False)
     oracle = datasets.DTD(str(root), split="test", partition=1)
     assert oracle._labels == test_labels.tolist() and oracle.classes == sorted(tiny.DTD)
@@ -129,7 +131,7 @@ def test_resize_and_crop_match_torchvision(tmp_path):
     pixels = np.add.outer(np.arange(300), np.arange(400))[..., None] * [1, 2, 3] % 256 // 64 * 64
     smooth = Image.fromarray(pixels.astype(np.uint8)).resize((60, 45)).resize((400, 300))
     smooth.save(tmp_path / "x.png")
-    actual = folders.picture(tmp_path / "x.png", 224)
+    actual = folders.read_image(tmp_path / "x.png", 224)
     steps = [transforms.Resize(224, transforms.InterpolationMode.BICUBIC)]
     expected = np.asarray(transforms.Compose([*steps, transforms.CenterCrop(224)])(smooth))
     assert actual.shape == expected.shape == (224, 224, 3)
@@ -141,7 +143,7 @@ def test_invalid_path_in_a_dtd_list_is_rejected(root, line):
     tiny.dtd(root / "dtd")
     with (root / "dtd" / "labels" / "test1.txt").open("a") as file:
         file.write(line + "\n")
-    with pytest.raises(DataUnavailable, match="is not <class>/<file>"):
+    with pytest.raises(DataUnavailableError, match="is not <class>/<file>"):
         sources.load("dtd", False)
 
 
@@ -149,7 +151,7 @@ def test_dtd_with_other_classes_is_refused(root):
     tiny.dtd(root / "dtd")
     for file in (root / "dtd" / "labels").iterdir():
         file.write_text(file.read_text().replace("polka-dotted", "texture00"))
-    with pytest.raises(DataUnavailable, match="names 46 classes, not 47"):
+    with pytest.raises(DataUnavailableError, match="names 46 classes, not 47"):
         sources.load("dtd", True)
 
 
@@ -161,7 +163,7 @@ def test_mnist_m_as_folders_with_lists(root):
     for train in (True, False):
         assert_same(sources.load("mnist_m", train), *content[train])
     few = sources.load("mnist_m", True, 10)
-    chosen = balanced(content[True][1], 10)
+    chosen = balanced_subset(content[True][1], 10)
     assert_same(few, content[True][0][chosen], content[True][1][chosen])
 
 
@@ -178,7 +180,7 @@ def test_malformed_mnist_m_label_line_is_rejected(root, line):
     tiny.mnist_m(root / "mnist_m")
     with (root / "mnist_m" / "mnist_m_train_labels.txt").open("a") as file:
         file.write(line + "\n")
-    with pytest.raises(DataUnavailable, match="is not <name> <digit>"):
+    with pytest.raises(DataUnavailableError, match="is not <name> <digit>"):
         sources.load("mnist_m", True)
 
 
@@ -193,7 +195,7 @@ def test_tensor_file_cannot_execute_code(root):
     for save in (lambda file: torch.save(Evil(), file), lambda file: pickle.dump(Evil(), file)):
         with (root / "mnist_m" / "mnist_m_train.pt").open("wb") as file:
             save(file)
-        with pytest.raises(DataUnavailable, match="damaged") as caught:
+        with pytest.raises(DataUnavailableError, match="damaged") as caught:
             sources.load("mnist_m", True)
         assert "\n" not in str(caught.value) and not (root / "called").exists()
 
@@ -214,14 +216,14 @@ def test_tensors_with_wrong_shape_or_dtype_are_rejected(root, content, words):
 
     tiny.mnist_m_tensors(root / "mnist_m")
     torch.save(content(torch), root / "mnist_m" / "mnist_m_train.pt")
-    with pytest.raises(DataUnavailable, match=words):
+    with pytest.raises(DataUnavailableError, match=words):
         sources.load("mnist_m", True)
 
 
 def test_pickled_mnist_m_is_rejected_with_an_explanation(root):
     (root / "mnist_m").mkdir(parents=True)
     (root / "mnist_m" / "keras_mnistm.pkl.gz").write_bytes(b"")
-    with pytest.raises(DataUnavailable, match="a pickle is not read"):
+    with pytest.raises(DataUnavailableError, match="a pickle is not read"):
         sources.load("mnist_m", True)
 
 
@@ -267,7 +269,7 @@ def test_generated_subsets_are_nested(root, photographs):
     labels = tiny.mnist(root / "mnist", per_class=3)[True][1]
     images = sources.load("mnist_m", True)[0]
     few, few_labels, total = sources.read("mnist_m", True, 20)
-    chosen = balanced(labels, 20)
+    chosen = balanced_subset(labels, 20)
     assert_same((few, few_labels), images[chosen], labels[chosen])
     assert total == 30
 
@@ -282,7 +284,7 @@ def test_mnist_m_files_take_precedence_over_generation(root, photographs):
 
 def test_photographs_without_mnist_ask_for_mnist(root, photographs):
     assert sources.find("mnist_m") is None
-    with pytest.raises(DataUnavailable, match=r"^mnist was not found"):
+    with pytest.raises(DataUnavailableError, match=r"^mnist was not found"):
         sources.load("mnist_m", True)
 
 
@@ -293,7 +295,7 @@ def test_photographs_without_mnist_ask_for_mnist(root, photographs):
 def test_too_few_or_too_small_photographs_are_rejected(root, count, size, words):
     tiny.mnist(root / "mnist")
     tiny.pictures(root / "photographs", count, np.random.default_rng(0), size)
-    with pytest.raises(DataUnavailable, match=words) as caught:
+    with pytest.raises(DataUnavailableError, match=words) as caught:
         sources.load("mnist_m", True)
     assert "\n" not in str(caught.value) and "photographs into" in str(caught.value)
 
@@ -303,7 +305,7 @@ def test_blending_a_black_photograph_gives_the_digit(root):
     for number in range(2):
         (root / "black").mkdir(exist_ok=True)
         Image.new("L", (40, 40)).save(root / "black" / f"{number}.JPG")
-    loaded = mnist_m.blended(root / "mnist", root / "black", True, 0)
+    loaded = mnist_m.generate_from_mnist(root / "mnist", root / "black", True, 0)
     assert np.array_equal(loaded.images, np.repeat(content[True][0][..., None], 3, axis=-1))
 
 

@@ -95,7 +95,7 @@ def test_labels_per_client_places_every_sample_once_with_k_labels_each(case, k):
 def counts(labels, parts):
     """How many samples of each label every client has; labels may be any integers."""
     names, places = np.unique(labels, return_inverse=True)
-    return partitioning.counts(places, parts, len(names))
+    return partitioning.count_labels(places, parts, len(names))
 
 
 @pytest.mark.parametrize(("clients", "k"), [(20, 3), (10, 1), (30, 1), (10, 10), (50, 2)])
@@ -238,7 +238,7 @@ def test_clients_lie_within_contiguous_blocks_of_domains(name):
     labels, domains = labels[order], domains[order]
     parts = component(name).rows(labels, domains, 11)
     assert_exact_cover(parts, len(labels))
-    homes = partitioning.home_domains(parts, domains)
+    homes = partitioning.majority_domains(parts, domains)
     assert homes.tolist() == [0] * 4 + [1] * 4 + [2] * 3 + [3] * 3
     assert all(len(set(domains[rows])) == 1 for rows in parts)
 
@@ -260,7 +260,7 @@ def test_iid_ignores_domains_and_works_with_fewer_clients_than_domains():
 
 def test_home_domain_is_the_majority_or_minus_one():
     parts = [np.array([0, 3, 4]), np.array([], np.int64), np.array([1, 2])]
-    assert partitioning.home_domains(parts, np.array([0, 0, 0, 2, 2])).tolist() == [2, -1, 0]
+    assert partitioning.majority_domains(parts, np.array([0, 0, 0, 2, 2])).tolist() == [2, -1, 0]
 
 
 @pytest.mark.parametrize(
@@ -315,8 +315,8 @@ def test_balanced_subsets_are_balanced_and_nested(case, per_class):
     labels, _, _ = case
     sizes = np.unique(labels, return_counts=True)[1]
     small, large = (
-        partitioning.balanced(labels, per_class * len(sizes)),
-        partitioning.balanced(labels, 2 * per_class * len(sizes)),
+        partitioning.balanced_subset(labels, per_class * len(sizes)),
+        partitioning.balanced_subset(labels, 2 * per_class * len(sizes)),
     )
     assert np.all(np.unique(labels[small], return_counts=True)[1] == np.minimum(sizes, per_class))
     assert set(small) <= set(large)

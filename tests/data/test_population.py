@@ -13,7 +13,7 @@ from fedscale.data import partitioning
 from fedscale.data.base import IID, Dirichlet, Extreme, LabelsPerClient, LogNormal, Natural
 from fedscale.data.catalogue import Split
 from fedscale.data.partitioning import Partition
-from fedscale.data.show import Shares
+from fedscale.data.show import PartitionSummary
 
 ROWS = [[4, 1], [], [0], [2, 3, 5], []]
 
@@ -50,9 +50,9 @@ def test_chunked_helpers_match_plain_loops(chunk, monkeypatch):
     labels = rng.integers(3, size=90)
     rows = np.split(rng.permutation(90), np.sort(rng.integers(90, size=40)))
     table = [np.bincount(labels[part], minlength=3) for part in rows]
-    assert np.array_equal(partitioning.counts(labels, rows, 3), table)
+    assert np.array_equal(partitioning.count_labels(labels, rows, 3), table)
     homes = [row.argmax() if row.any() else -1 for row in table]
-    assert partitioning.home_domains(rows, labels).tolist() == homes
+    assert partitioning.majority_domains(rows, labels).tolist() == homes
     assert as_lists(partitioning.sort_rows(Partition.of(rows))) == [sorted(part) for part in rows]
 
 
@@ -104,9 +104,9 @@ def test_huge_population_on_a_small_dataset_is_rejected(scheme):
 
 
 def test_figure_draws_names_as_text_and_samples_large_populations():
-    shares = Shares.of(Natural(name="synthetic", clients=3), 0)
+    shares = PartitionSummary.of(Natural(name="synthetic", clients=3), 0)
     names, dataset = ("$", "$$", r"$\x$"), replace(shares.dataset, name="$$.csv")
-    figure = Shares(shares.data, dataset, np.ones((10**6, 3), int), names).figure()
+    figure = PartitionSummary(shares.data, dataset, np.ones((10**6, 3), int), names).figure()
     figure.savefig(io.BytesIO())
     axes = figure.axes[0]
     assert tuple(label.get_text() for label in axes.get_yticklabels()) == names

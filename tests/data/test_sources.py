@@ -16,7 +16,7 @@ import pytest
 
 from fedscale.data import download, sources
 from fedscale.data.layouts import SOURCES
-from fedscale.data.sources import DataUnavailable
+from fedscale.data.sources import DataUnavailableError
 from tests.support import tiny_datasets as tiny
 
 
@@ -104,7 +104,7 @@ def test_cifar_pickle_cannot_execute_code(root):
 
     tiny.cifar(root / "cifar10")
     (root / "cifar10" / "test_batch").write_bytes(pickle.dumps({"data": Evil()}, protocol=2))
-    with pytest.raises(DataUnavailable) as caught:
+    with pytest.raises(DataUnavailableError) as caught:
         sources.load("cifar10", False)
     assert_one_line(caught, "damaged", "mkdir")
     assert not (root / "called").exists()
@@ -130,7 +130,7 @@ def test_truncated_file_error_names_the_folder(root, name, write, file, keep):
     write(root / name)
     whole = (root / name / file).read_bytes()
     (root / name / file).write_bytes(whole[: int(keep * len(whole)) if keep < 1 else keep])
-    with pytest.raises(DataUnavailable) as caught:
+    with pytest.raises(DataUnavailableError) as caught:
         sources.load(name, False)
     assert_one_line(caught, name, "damaged", root / name)
 
@@ -140,7 +140,7 @@ def test_images_and_labels_of_different_number_are_refused(root):
     tiny.mnist(root / "other", per_class=3)
     file = "train-labels-idx1-ubyte.gz"
     os.replace(root / "other" / file, root / "mnist" / file)
-    with pytest.raises(DataUnavailable) as caught:
+    with pytest.raises(DataUnavailableError) as caught:
         sources.load("mnist", True)
     assert_one_line(caught, "20 images and 30 labels")
 
@@ -149,7 +149,7 @@ def test_labels_beyond_the_classes_are_refused(root):
     tiny.mnist(root / "mnist", packed=False)
     file = root / "mnist" / "train-labels-idx1-ubyte"
     file.write_bytes(file.read_bytes()[:-1] + b"\x0a")
-    with pytest.raises(DataUnavailable) as caught:
+    with pytest.raises(DataUnavailableError) as caught:
         sources.load("mnist", True)
     assert_one_line(caught, "labels run from 0 to 10, not 0 to 9")
 
@@ -159,7 +159,7 @@ def test_labels_beyond_the_classes_are_refused(root):
 
 @pytest.mark.parametrize("name", SOURCES)
 def test_missing_data_error_lists_search_paths_and_remedy(root, name):
-    with pytest.raises(DataUnavailable) as caught:
+    with pytest.raises(DataUnavailableError) as caught:
         sources.load(name, True)
     command = SOURCES[name].command.format(root=f"'{root}'") or f"fedscale data fetch {name}"
     assert_one_line(caught, f"{name} was not found in", root / name, command)
@@ -169,7 +169,7 @@ def test_missing_data_error_lists_search_paths_and_remedy(root, name):
 def test_unwritable_data_folder_raises_a_one_line_error(tmp_path, monkeypatch):
     (tmp_path / "file").write_text("")
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path / "file" / "below"))
-    with pytest.raises(DataUnavailable) as caught:
+    with pytest.raises(DataUnavailableError) as caught:
         sources.load("mnist", True)
     assert_one_line(caught, "NotADirectoryError")
 
@@ -177,7 +177,7 @@ def test_unwritable_data_folder_raises_a_one_line_error(tmp_path, monkeypatch):
 def test_an_incomplete_folder_is_named_and_left_alone(root):
     tiny.svhn(root / "svhn")
     (root / "svhn" / "test_32x32.mat").unlink()
-    with pytest.raises(DataUnavailable) as caught:
+    with pytest.raises(DataUnavailableError) as caught:
         sources.load("svhn", True)
     assert_one_line(caught, root / "svhn", "lacks test_32x32.mat")
     assert (root / "svhn" / "train_32x32.mat").exists()
@@ -228,7 +228,7 @@ def test_the_next_address_is_tried(origin, monkeypatch):
 def test_checksum_mismatch_leaves_no_files(root, origin, monkeypatch):
     (first, second) = origin[1]
     monkeypatch.setattr(sources, "remote", lambda kind: [first, (*second[:2], "0" * 32)])
-    with pytest.raises(DataUnavailable) as caught:
+    with pytest.raises(DataUnavailableError) as caught:
         sources.load("svhn", True)
     assert_one_line(caught, "MD5 is", second[0])
     assert sources.find("svhn") is None

@@ -6,7 +6,7 @@ from scipy import stats
 
 import fedscale as fs
 from fedscale.config import from_json
-from fedscale.data.catalogue import DataUnavailable
+from fedscale.data.catalogue import DataUnavailableError
 from fedscale.data.synthetic import Synthetic, describe
 from fedscale.engine.problems import problem_key
 
@@ -88,7 +88,7 @@ def test_a_local_folder_named_synthetic_takes_precedence(cache, tmp_path):
 
 
 def test_dataset_larger_than_memory_is_rejected():
-    with pytest.raises(DataUnavailable, match="does not fit in memory"):
+    with pytest.raises(DataUnavailableError, match="does not fit in memory"):
         Synthetic(10**6, samples=10**6).generate()
 
 

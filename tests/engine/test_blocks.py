@@ -6,7 +6,7 @@ import torch
 
 from fedscale.config import preset
 from fedscale.engine import blocks
-from fedscale.payload import Payload, distinct
+from fedscale.payload import Payload, find_distinct_models
 
 
 def test_ragged_blocks_are_padded_and_missing_ones_are_zero():
@@ -41,7 +41,7 @@ def test_what_is_sent_depends_on_the_head():
 
 def test_equal_models_are_found():
     block = {"a": np.array([[1.0], [2.0], [1.0], [3.0]]), "b": np.zeros((4, 2))}
-    first, where = distinct(block)
+    first, where = find_distinct_models(block)
     assert first.tolist() == [0, 1, 3] and where.tolist() == [0, 1, 0, 2]
 
 

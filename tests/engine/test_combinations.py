@@ -8,7 +8,7 @@ import torch
 
 import fedscale as fs
 from fedscale.config import ConfigError
-from fedscale.engine.errors import ClientFailed
+from fedscale.engine.errors import ClientFailedError
 from fedscale.graphs.mixing import mixing_factor
 from tests.engine.test_methods import config, run
 from tests.support.tiny_run import finish
@@ -54,7 +54,9 @@ def test_transport_merges_what_a_client_hears_even_if_that_is_not_itself():
 def test_a_head_that_is_computed_gets_its_statistics_or_says_what_is_missing():
     gram = finish(run(config("afl", regime=Shifted()))).payload()["sent.stats.gram"]
     assert len(np.unique(gram, axis=0)) == len(gram)
-    with pytest.raises(ClientFailed, match=r"head.name=ridge needs statistics .* describe=True"):
+    with pytest.raises(
+        ClientFailedError, match=r"head.name=ridge needs statistics .* describe=True"
+    ):
         run(config("afl", regime=Shifted(says=False))).advance()
 
 

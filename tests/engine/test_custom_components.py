@@ -536,7 +536,7 @@ def test_runs_are_said_to_be_made_again_only_where_the_file_changed(own):
         grid = Plan.make(sweep, Request(seeds=sweep.seeds)).grid
         runs = recorded or [config for config, _ in grid]
         rows = {"run_id": [c.run_id for c in runs], "config": [c.json_text() for c in runs]}
-        return [config for config, _ in grid], reuse.changed(grid, pd.DataFrame(rows))
+        return [config for config, _ in grid], reuse.describe_code_changes(grid, pd.DataFrame(rows))
 
     first, said = told()
     assert said == []  # unfinished ones, or repeated by --fresh
@@ -550,7 +550,7 @@ def test_names_that_covered_less_code_are_told_apart_from_changes(own):
     run = small("dpsgd_pt", **{"merge.name": "trimmed.py:Trimmed"})
     code = run.code("merge")
     before = {"run_id": ["before"], "config": [run.json_text().replace(code, code[:12])]}
-    (said,) = reuse.changed([(run, "")], pd.DataFrame(before))
+    (said,) = reuse.describe_code_changes([(run, "")], pd.DataFrame(before))
     assert said.startswith("1 of these runs were recorded by a fedscale that saw only a part of")
 
 
@@ -563,7 +563,7 @@ def test_only_the_part_whose_file_changed_is_named(own):
     runs = [config for config, _ in grid()]
     rows = {"run_id": [c.run_id for c in runs], "config": [c.json_text() for c in runs]}
     (own / "sign.py").write_text((own / "sign.py").read_text().replace(".sign()", ""))
-    (said,) = reuse.changed(grid(), pd.DataFrame(rows))
+    (said,) = reuse.describe_code_changes(grid(), pd.DataFrame(rows))
     assert said.startswith("sign.py:Sign has changed")
 
 
@@ -686,18 +686,20 @@ def test_the_packages_own_classes_are_sent_by_name():
     from ray.cloudpickle import cloudpickle
 
     from fedscale.identity import serialization
-    from fedscale.models.prompted.shipped import ConvStem
+    from fedscale.models.prompted.bundled import ConvStem
 
     network = torch.nn.Sequential(ConvStem(32), torch.nn.Flatten())
     run = fedscale.preset("fedavg", backbone=network)
     assert run.backbone.origin
-    serialization.check(run.parts, far=True)
+    serialization.check_serializable(run.parts, far=True)
     assert "fedscale" not in cloudpickle.list_registry_pickle_by_value()
 
 
 def test_every_setting_is_explained():
     """On docs/settings.md, which `fedscale.config.help_texts` writes, and by --dry-run."""
-    assert (Path(__file__).parents[2] / "docs/settings.md").read_text() == help_texts.page()
-    assert "|  |\n" not in help_texts.page()
-    said = help_texts.of_run(fedscale.preset("dfrost"))
+    assert (
+        Path(__file__).parents[2] / "docs/settings.md"
+    ).read_text() == help_texts.render_reference()
+    assert "|  |\n" not in help_texts.render_reference()
+    said = help_texts.settings_help(fedscale.preset("dfrost"))
     assert said["regime.participation"].startswith("Share of the clients")

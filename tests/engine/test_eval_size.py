@@ -101,13 +101,13 @@ def test_the_interval_holds_the_full_accuracy_95_times_in_100(alike):
     held = 0
     for _ in range(2000):
         values = right[rng.choice(images, 400, replace=False)]
-        held += abs(values.mean() - right.mean()) <= metrics.interval(values, images)
+        held += abs(values.mean() - right.mean()) <= metrics.confidence_half_width(values, images)
     assert 0.935 < held / 2000 < 0.965
 
 
 def test_an_interval_of_images_that_all_are_wrong_is_not_empty():
-    assert metrics.interval(np.zeros(10), 160) == pytest.approx(0.3085, abs=1e-4)
-    assert metrics.interval(np.zeros(160), 160) == 0
+    assert metrics.confidence_half_width(np.zeros(10), 160) == pytest.approx(0.3085, abs=1e-4)
+    assert metrics.confidence_half_width(np.zeros(160), 160) == 0
 
 
 @pytest.mark.parametrize(

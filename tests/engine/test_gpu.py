@@ -155,12 +155,12 @@ def test_input_cache_respects_the_gpu_share(share, host, kind, monkeypatch):
         return torch.tensor(samples, device="cuda")
 
     with simulated_gpu(memory=4 * x.nbytes):
-        inputs = ondemand.inputs_of(split, rows, prepare, share, warnings.append)
+        inputs = ondemand.load_inputs(split, rows, prepare, share, warnings.append)
         calls = len(batches)
-        selected = ondemand.some(inputs, torch.tensor([7, 280, 3]))[1:]
+        selected = ondemand.select_inputs(inputs, torch.tensor([7, 280, 3]))[1:]
         assert type(inputs) is kind and selected.is_cuda
         np.testing.assert_array_equal(selected.cpu().numpy(), x[rows[[280, 3]]])
-    assert max(batches) <= ondemand.PART
+    assert max(batches) <= ondemand.ON_DEMAND_BATCH
     assert (len(batches) > calls) == bool(warnings) == (kind is ondemand.OnDemand)
 
 

@@ -6,8 +6,8 @@ import pytest
 
 import fedscale
 from fedscale.engine.blocks import tensors
-from fedscale.engine.evaluation import on_own_labels
-from fedscale.engine.problems import shared_out
+from fedscale.engine.evaluation import score_on_local_labels
+from fedscale.engine.problems import partition_data
 from fedscale.records import reading
 from tests.support import records
 from tests.support.tiny_run import config, finish, orchestrator, problem
@@ -27,7 +27,9 @@ def test_it_is_the_mean_over_the_clients_own_images():
     own = [rng.integers(0, 5, 30), np.array([2]), np.array([3, 3, 0]), np.array([3]), labels]
     correct = [np.bincount(labels[each == labels], minlength=5) for each in predicted]
     held = [np.bincount(each, minlength=5) for each in own]
-    found = on_own_labels(np.array(correct), np.bincount(labels, minlength=5), np.array(held))
+    found = score_on_local_labels(
+        np.array(correct), np.bincount(labels, minlength=5), np.array(held)
+    )
     right = [naive(each, labels, mine) for each, mine in zip(predicted, own, strict=True)]
     np.testing.assert_allclose(found, right, rtol=1e-12)
     assert np.isnan(found[3])
@@ -40,7 +42,7 @@ def test_a_run_records_it():
     payload = tensors(run.payload(), "cpu")
     of_class = [worker.test_labels == k for k in range(data.num_classes)]
     right = []
-    for client, mine in enumerate(shared_out(run.config, data)[0]):
+    for client, mine in enumerate(partition_data(run.config, data)[0]):
         own = payload.at(slice(client, client + 1))
         scores = [
             worker.learner.evaluate(own, worker.test_inputs[k], worker.test_labels[k])[0].sum() / n

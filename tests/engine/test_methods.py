@@ -250,7 +250,7 @@ def test_runs_whose_steps_are_not_rounds_are_complete(method, more, tmp_path):
     c = config(method, **more)
     assert c.total_steps != c.rounds
     finish(run(c, str(tmp_path)))
-    assert reading.completed(tmp_path, "tiny") == {c.run_id}
+    assert reading.completed_run_ids(tmp_path, "tiny") == {c.run_id}
 
 
 def test_no_rounds_form_clusters_and_end(tmp_path):
@@ -258,7 +258,7 @@ def test_no_rounds_form_clusters_and_end(tmp_path):
     found = run(c, str(tmp_path))
     chosen = found.last()["clusters"]
     assert found.done and sorted(d for each in chosen for d in each) == list(range(c.data.clients))
-    assert reading.completed(tmp_path, "tiny") == {c.run_id}
+    assert reading.completed_run_ids(tmp_path, "tiny") == {c.run_id}
     table = reading.load(tmp_path / "tiny", "clusters")
     assert table["chosen"].sum() == 1 and (table["thresholds"].map(len) == table["S"]).all()
     trained = run(config("ssdfl"))

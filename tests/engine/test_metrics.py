@@ -62,10 +62,10 @@ def test_consensus_error_of_two_points_by_hand():
 
 def test_receivers_are_counted_per_sender():
     weights = np.array([[0.5, 0.5, 0.0], [0.5, 0.5, 0.0], [0.0, 0.0, 1.0]])
-    assert metrics.receivers(weights).tolist() == [1, 1, 0]
-    assert metrics.receivers(np.array([[0.5, 0.5], [0.0, 1.0]])).tolist() == [0, 1]
-    assert metrics.receivers(np.eye(4)).tolist() == [0, 0, 0, 0]
-    assert metrics.receivers(np.full((4, 4), 0.25)).tolist() == [3, 3, 3, 3]
+    assert metrics.count_receivers(weights).tolist() == [1, 1, 0]
+    assert metrics.count_receivers(np.array([[0.5, 0.5], [0.0, 1.0]])).tolist() == [0, 1]
+    assert metrics.count_receivers(np.eye(4)).tolist() == [0, 0, 0, 0]
+    assert metrics.count_receivers(np.full((4, 4), 0.25)).tolist() == [3, 3, 3, 3]
 
 
 def test_spread_of_each_clients_own_prompts():
@@ -74,8 +74,8 @@ def test_spread_of_each_clients_own_prompts():
     prompts[1] = [5, 7]  # a client whose prompts have become one
     prompts[2] = [[1, 0], [-1, 0], [0, 1], [0, -1]]
     held = np.array([2, 4, 4])
-    assert metrics.spread(prompts, held) == pytest.approx((3 + 0 + 1) / 3)
-    found = metrics.network({"prompts": prompts, PROMPT_COUNTS: held})
+    assert metrics.prompt_spread(prompts, held) == pytest.approx((3 + 0 + 1) / 3)
+    found = metrics.consensus_metrics({"prompts": prompts, PROMPT_COUNTS: held})
     assert found["prompt_spread"] == pytest.approx(4 / 3)
     assert found["prompt_norm"] == pytest.approx((6 + 4 * 74**0.5 + 4) / 10)
     assert found["consensus_error"] is found["disagreement"] is None

@@ -12,7 +12,7 @@ import torch
 
 import fedscale as fs
 from fedscale.engine import api, worker
-from fedscale.engine.errors import ClientFailed, Diverged
+from fedscale.engine.errors import ClientFailedError, DivergedError
 from fedscale.local import cohort
 from fedscale.records import checkpoint, reading
 from tests.support.tiny_run import config, finish, orchestrator, problem, same, untimed, words
@@ -129,7 +129,7 @@ def test_resume_continues_bit_for_bit(tmp_path, keys):
         columns = [column for column in untimed(plain).columns]
         plain = plain[columns].where(plain[columns].notna(), np.nan)
         pd.testing.assert_frame_equal(stored[columns], plain, check_dtype=False, check_exact=True)
-    assert reading.completed(root, "tiny") == {c.run_id}
+    assert reading.completed_run_ids(root, "tiny") == {c.run_id}
 
 
 class Jittered(fs.Merge):
@@ -165,7 +165,7 @@ def test_what_a_part_draws_from_torch_numpy_and_python_is_repeated(merge, tmp_pa
 def test_a_state_keeps_the_order_of_its_arrays(tmp_path):
     """Sums over a payload's arrays go in its order; another one after a resume is another bit."""
     state = {name: np.arange(3.0) for name in ("prompts", "head.weight", "kept.m", "head.bias")}
-    checkpoint.write(str(tmp_path), "s", "run-1", checkpoint.Saved(7, state, {"seconds": 1.5}))
+    checkpoint.write(str(tmp_path), "s", "run-1", checkpoint.Checkpoint(7, state, {"seconds": 1.5}))
     found = checkpoint.read(tmp_path / "s", "run-1")
     assert found is not None and found.round == 7 and found.past == {"seconds": 1.5}
     assert list(found.payload) == list(state)
@@ -177,7 +177,7 @@ def test_the_record_of_a_resumed_run_tells_of_all_its_processes(tmp_path):
     saved = checkpoint.read(tmp_path / "tiny", c.run_id)
     assert saved is not None and saved.past["seconds"] > 0
     past = {**saved.past, "start": "2026-01-01T00:00:00+00:00", "seconds": 1000.0}
-    again = checkpoint.Saved(saved.round, saved.payload, past)
+    again = checkpoint.Checkpoint(saved.round, saved.payload, past)
     checkpoint.write(str(tmp_path), "tiny", c.run_id, again)
     finish(orchestrator(c, str(tmp_path), resume=True))
     row = reading.load(tmp_path / "tiny", "runs").iloc[0]
@@ -235,24 +235,24 @@ def test_a_state_whose_records_are_gone_starts_the_run_over(tmp_path, table):
     assert again.committed == 0
     assert same(finish(again).payload(), whole.payload())
     assert len(reading.load(tmp_path / "tiny", "clients")) == 3 * 8
-    assert reading.completed(root, "tiny") == {c.run_id}
+    assert reading.completed_run_ids(root, "tiny") == {c.run_id}
 
 
 def test_divergence_names_round_and_client_and_is_recorded(tmp_path):
     c = config(**{"optimizer.name": "sgd", "local.lr": 1e30, "local.epochs": 3})
     run = orchestrator(c, str(tmp_path))
-    with pytest.raises(Diverged, match=r"round \d+, client \d+: "):
+    with pytest.raises(DivergedError, match=r"round \d+, client \d+: "):
         finish(run)
     row = reading.load(tmp_path / "tiny", "runs").iloc[0]
     assert row["status"] == "diverged" and "client" in row["reason"]
-    assert reading.completed(str(tmp_path), "tiny") == frozenset()
+    assert reading.completed_run_ids(str(tmp_path), "tiny") == frozenset()
 
 
 def test_a_failing_client_names_round_client_and_cause(tmp_path):
     run = orchestrator(config(), str(tmp_path))
     data = run.pool.workers[0].data
     data.labels[data.rows[5][3]] = 10_000
-    with pytest.raises(ClientFailed, match=r"^round 1, client 5: IndexError: Target 10000"):
+    with pytest.raises(ClientFailedError, match=r"^round 1, client 5: IndexError: Target 10000"):
         finish(run)
     row = reading.load(tmp_path / "tiny", "runs").iloc[0]
     assert row["status"] == "failed" and "round 1, client 5" in row["reason"]
@@ -271,7 +271,7 @@ def test_out_of_memory_names_round_and_clients(tmp_path, monkeypatch, error, lim
 
     monkeypatch.setattr(cohort, "train", tight)
     who = "client 2" if limit == 1 else "clients 0–7"
-    with pytest.raises(ClientFailed, match=rf"^round 3, {who}: (OutOf)?Memory"):
+    with pytest.raises(ClientFailedError, match=rf"^round 3, {who}: (OutOf)?Memory"):
         finish(run)
     row = reading.load(tmp_path / "tiny", "runs").iloc[0]
     assert row["status"] == "failed" and "\n" not in row["reason"]
@@ -289,7 +289,9 @@ def test_errors_outside_of_training_name_round_and_clients(doing, monkeypatch, t
     what = (worker, "mean_merge") if doing == "mixing" else (learner, "evaluate")
     monkeypatch.setattr(*what, broken)
     number = 1 if doing == "mixing" else 2
-    with pytest.raises(ClientFailed, match=rf"^round {number}, {doing}, clients 0–7: MemoryError"):
+    with pytest.raises(
+        ClientFailedError, match=rf"^round {number}, {doing}, clients 0–7: MemoryError"
+    ):
         finish(run)
     assert reading.load(tmp_path / "tiny", "runs")["status"].tolist() == ["failed"]
 
@@ -299,7 +301,7 @@ def test_images_that_are_not_finite_make_the_run_diverge_and_name_the_client(val
     run = orchestrator(config(), str(tmp_path))
     data = run.pool.workers[0].data
     data.inputs[data.rows[5][0]] = value
-    with pytest.raises(Diverged, match=r"^round 1, client 5: loss nan"):
+    with pytest.raises(DivergedError, match=r"^round 1, client 5: loss nan"):
         finish(run)
     row = reading.load(tmp_path / "tiny", "runs").iloc[0]
     assert row["status"] == "diverged" and "client 5" in row["reason"]

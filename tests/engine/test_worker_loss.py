@@ -8,7 +8,7 @@ import pytest
 
 from fedscale.engine import worker_group
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
-from fedscale.engine.pools import RayPool, WorkerLost
+from fedscale.engine.pools import RayPool, WorkerLostError
 from fedscale.placement import sessions
 from fedscale.records import reading
 from tests.support.tiny_run import config, orchestrator, problem, same, untimed
@@ -86,11 +86,13 @@ def test_losses_without_end_fail_the_run_with_the_reason(monkeypatch, tmp_path, 
     found = orchestrator(config(), str(tmp_path))
 
     def lost(answer):
-        raise WorkerLost("ActorDiedError: it died")
+        raise WorkerLostError("ActorDiedError: it died")
 
     monkeypatch.setattr(found.pool, "get", lost)
     monkeypatch.setattr(found.pool, "replace", lambda: replaced)
-    with pytest.raises(WorkerLost, match=f"{worker_group.LOSSES + 1} losses in a row"):
+    with pytest.raises(
+        WorkerLostError, match=f"{worker_group.MAX_WORKER_LOSSES + 1} losses in a row"
+    ):
         found.advance()
     row = reading.load(tmp_path / "tiny", "runs").iloc[0]
     assert row["status"] == "failed" and "it died" in row["reason"]

@@ -99,7 +99,7 @@ def test_conductance_of_any_weights_with_self_loops(n, seed, scale):
     actual = conductance(A, cond.exact)
     assert actual == pytest.approx(brute(A))
     assert cheeger(A) <= actual + 1e-12
-    assert actual <= conductance(A, cond.swept) + 1e-12
+    assert actual <= conductance(A, cond.sweep_conductance) + 1e-12
     sweep = cond.cuts(A, fiedler.spectrum(A).order).min()
     assert sweep**2 / 2 <= 2 * cheeger(A) + 1e-12, "Cheeger holds for the sweep itself"
 
@@ -120,7 +120,7 @@ def test_cheeger_holds_on_connected_graphs_of_up_to_14_nodes_and_sweeps_are_abov
         A = mixing.metropolis(graph)
         phi, gap = conductance(A), 1 - np.linalg.eigvalsh(A)[-2]
         assert phi**2 / 2 - 1e-12 <= gap <= 2 * phi + 1e-12
-        assert phi <= conductance(A, cond.swept) + 1e-12
+        assert phi <= conductance(A, cond.sweep_conductance) + 1e-12
 
 
 def test_known_values():
@@ -164,7 +164,7 @@ def test_prefix_cuts_match_networkx(n, p, seed):
     order = np.random.default_rng(seed).permutation(n)
     sizes = range(1, n)
     for weights in (A, csr_array(A)):
-        whole = cond.whole_prefixes(weights, order)
+        whole = cond.connected_prefixes(weights, order)
         for size, ratio in zip(sizes, cond.cuts(weights, order), strict=True):
             first, second = set(order[:size].tolist()), set(order[size:].tolist())
             cut = nx.cut_size(to_networkx(A), first, weight="weight")

@@ -84,7 +84,7 @@ def test_eigendecomposition_is_used_when_cholesky_fails(caplog):
     R, C = sufficient_statistics(h, y, 4)
     R = R - 1e-13 * torch.eye(6, dtype=torch.float64)
     assert int(torch.linalg.cholesky_ex(R).info)
-    with pytest.raises(analytic.SingularSystem, match="rank 5 of 6"):
+    with pytest.raises(analytic.SingularSystemError, match="rank 5 of 6"):
         analytic.ridge_solve(R, C, 0.0)
     assert not caplog.text
     W = analytic.ridge_solve(R, C, 1e-30)
@@ -189,7 +189,7 @@ def test_units_of_single_features_do_not_matter():
 def test_a_singular_system_error_names_the_remedy(n):
     h, y = problem(n=n)
     R, C = sufficient_statistics(h, y, 4)
-    with pytest.raises(analytic.SingularSystem) as caught:
+    with pytest.raises(analytic.SingularSystemError) as caught:
         analytic.ridge_solve(R, C, 0.0)
     text = str(caught.value)
     assert "use head.lam > 0" in text
@@ -203,7 +203,7 @@ def test_no_samples_and_absent_classes():
     absent = [k for k in range(12) if k % 3]
     assert not W[:, absent].any() and W[:, ::3].any(dim=0).all()
     assert not analytic.ridge_solve(R * 0, C * 0, 1.0).any()
-    with pytest.raises(analytic.SingularSystem, match="rank 0 of 6"):
+    with pytest.raises(analytic.SingularSystemError, match="rank 0 of 6"):
         analytic.ridge_solve(R * 0, C * 0, 0.0)
 
 

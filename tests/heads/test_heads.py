@@ -9,7 +9,7 @@ import fedscale as fs
 from fedscale.config import ConfigError
 from fedscale.data import catalogue
 from fedscale.engine import blocks
-from fedscale.engine.errors import ClientFailed
+from fedscale.engine.errors import ClientFailedError
 from fedscale.graphs import mixing
 from tests.engine.test_methods import config, finish, run
 
@@ -82,7 +82,7 @@ def test_restat_recomputes_statistics():
 
 def test_singular_system_fails_the_run_with_a_remedy():
     c = config("fedcgs", **{"head.lam": 0.0, "data.train_size": 40})
-    with pytest.raises(ClientFailed, match=r"head\.lam=0: .*rank \d+ of 192.*head\.lam > 0"):
+    with pytest.raises(ClientFailedError, match=r"head\.lam=0: .*rank \d+ of 192.*head\.lam > 0"):
         finish(run(c))
 
 

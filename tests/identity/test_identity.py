@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 import fedscale as fs
-from fedscale.engine.problems import load_problem, shared_out
+from fedscale.engine.problems import load_problem, partition_data
 from fedscale.engine.worker import ClientWorker
 from fedscale.identity import fingerprint
 from fedscale.identity.walk import Walk
@@ -393,7 +393,7 @@ def test_a_worker_reuses_its_learner_only_for_an_identical_model():
         keys = {"data.clients": 2, "data.train_size": 20, "data.test_size": 10}
         run = fs.preset("fedavg", backbone=net, **keys)
         problem = load_problem(run)
-        worker.setup(run, problem, range(2), *shared_out(run, problem.dataset))
+        worker.setup(run, problem, range(2), *partition_data(run, problem.dataset))
         learners.append(worker.learner)
     assert learners[0] is learners[1] is not learners[2]
 

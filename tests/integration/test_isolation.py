@@ -98,7 +98,7 @@ def test_full_or_unusable_disk_is_reported(short_tmp, monkeypatch):
     assert local.root() == short_tmp / "ray"
     usage = shutil._ntuple_diskusage(10**11, 97 * 10**9, 3 * 10**9)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
-    assert f"the disk of {short_tmp} is 97 % full (3.0 GB left)" in local.full_disk()
+    assert f"the disk of {short_tmp} is 97 % full (3.0 GB left)" in local.disk_space_warning()
     (short_tmp / "ray").write_text("a file")
     with pytest.raises(ConfigError, match=r"set RAY_TMPDIR"), local._session_directory():
         pass

@@ -34,7 +34,7 @@ GPU = Machine(4, 1)
 @pytest.fixture(scope="module", autouse=True)
 def loopback():
     """Keep all test nodes on the loopback interface."""
-    with local.alone():
+    with local.loopback_only():
         yield
 
 
@@ -96,7 +96,7 @@ def packed(machines, cpus, share):
     st.sampled_from([0, 1, 2, 3, 0.5, 0.3333, 0.25, 0.1666, 0.1]),
 )
 def test_fitting_matches_sequential_placement(machines, cpus, share):
-    assert capacity.fitting(machines, cpus, share) == packed(machines, cpus, share)
+    assert capacity.count_fitting_workers(machines, cpus, share) == packed(machines, cpus, share)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_fitting_matches_sequential_placement(machines, cpus, share):
     ],
 )
 def test_gpu_fractions_that_fit(requested, machines, share):
-    assert capacity.fit(requested, machines) == share
+    assert capacity.check_fit(requested, machines) == share
 
 
 @pytest.mark.parametrize(
@@ -136,15 +136,15 @@ def test_gpu_fractions_that_fit(requested, machines, share):
 )
 def test_oversized_request_suggests_settings_that_fit(requested, machines, message):
     with pytest.raises(ConfigError, match=message) as caught:
-        capacity.fit(requested, machines)
+        capacity.check_fit(requested, machines)
     assert "\n" not in str(caught.value)
 
 
 def test_suggested_settings_fit():
     with pytest.raises(ConfigError, match=r"gpus_per_worker=0.1$"):
-        capacity.fit(layout(80, "0.18"), [Machine(99, 8)])
-    assert capacity.fit(layout(80, "0.1"), [Machine(99, 8)]) == 0.1
-    assert capacity.fit(layout(48, "0.18"), [Machine(99, 8)]) == 0.1666
+        capacity.check_fit(layout(80, "0.18"), [Machine(99, 8)])
+    assert capacity.check_fit(layout(80, "0.1"), [Machine(99, 8)]) == 0.1
+    assert capacity.check_fit(layout(48, "0.18"), [Machine(99, 8)]) == 0.1666
 
 
 @pytest.fixture
@@ -267,7 +267,7 @@ def limits(monkeypatch, tmp_path):
 
 def test_admission_waits_for_the_autoscaler(cluster, limits):
     limits(most=3)
-    assert capacity.most_machines(cluster.address) == 4
+    assert capacity.max_node_count(cluster.address) == 4
     reported, three = [], layout(3, "1")
     with pytest.raises(ConfigError, match="could not be placed within 1 s on"):
         capacity.admit(three, cluster.address, reported.append, growth_s=1)
@@ -296,7 +296,7 @@ def test_admission_waits_for_min_workers(cluster, limits):
 def test_foreign_bootstrap_file_is_ignored(cluster, limits, tmp_path):
     for text in ("", "{}", "cluster_name: x", '{"available_node_types": {}}'):
         (tmp_path / "ray_bootstrap_config.yaml").write_text(text)
-        assert capacity.machines_to_come(cluster.address) == []
+        assert capacity.autoscaler_nodes(cluster.address) == []
 
 
 def test_multi_node_sweep_requires_shared_storage(cluster, tmp_path):

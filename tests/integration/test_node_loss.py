@@ -30,7 +30,7 @@ RUN = config(workers=2, rounds=6, eval_every=1)
 @pytest.fixture(scope="module", autouse=True)
 def loopback():
     """Machines that find each other on the loopback, and ask nobody outside."""
-    with local.alone():
+    with local.loopback_only():
         yield
 
 
@@ -85,7 +85,9 @@ def test_a_run_goes_on_without_a_machine_that_held_a_worker(nodes):
         pd.testing.assert_frame_equal(a, b, check_exact=True)
 
 
-@pytest.mark.parametrize("later", [0, pools.START_S + 20], ids=["a spare one", "a new one, later"])
+@pytest.mark.parametrize(
+    "later", [0, pools.START_TIMEOUT_S + 20], ids=["a spare one", "a new one, later"]
+)
 @pytest.mark.parametrize("whose", ["ClientWorker", "Trial"])
 def test_a_sweep_goes_on_without_a_machine(nodes, tmp_path, monkeypatch, whose, later):
     sweep = Sweep("dfrost", name="small", report=lambda results, name: [])

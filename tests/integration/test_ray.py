@@ -47,14 +47,14 @@ def agree(found, inline):
 def test_a_share_that_cannot_fit_is_refused():
     for share, gpus in (("0.5", 0), ("1", 0), ("0.25", 0)):
         with pytest.raises(ConfigError, match=f"gpus_per_worker={share}"):
-            capacity.fit(config(workers=1, gpus_per_worker=share), [Machine(9, gpus)])
+            capacity.check_fit(config(workers=1, gpus_per_worker=share), [Machine(9, gpus)])
     eight = config(workers=8, gpus_per_worker="0.4")
     with pytest.raises(ConfigError, match="6 would fit"):
-        capacity.fit(eight, [Machine(9, 2)])
-    assert capacity.fit(config(workers=6, gpus_per_worker="0.4"), [Machine(9, 2)]) == 0.3333
-    assert capacity.fit(config(workers=8), [Machine(9, 2)]) == 0.25
-    assert capacity.fit(config(workers=2), [Machine(9, 0)]) == 0
-    assert capacity.fit(config(workers=1), [Machine(9, 4)]) == 1
+        capacity.check_fit(eight, [Machine(9, 2)])
+    assert capacity.check_fit(config(workers=6, gpus_per_worker="0.4"), [Machine(9, 2)]) == 0.3333
+    assert capacity.check_fit(config(workers=8), [Machine(9, 2)]) == 0.25
+    assert capacity.check_fit(config(workers=2), [Machine(9, 0)]) == 0
+    assert capacity.check_fit(config(workers=1), [Machine(9, 4)]) == 1
 
 
 def test_a_stale_address_does_not_hang(monkeypatch, tmp_path):

@@ -223,7 +223,9 @@ def test_up_sweep_results_down(laptop, monkeypatch):
         assert installed[0] == f"{home}/fedscale:" and "-c constraints.txt -e ." in installed[1]
 
     monkeypatch.setattr(tempfile, "tempdir", str(laptop.home))
-    assert "ray exec cluster.yaml 'cd ~/fedscale && python sweeps/" in sessions.elsewhere("local")
+    assert "ray exec cluster.yaml 'cd ~/fedscale && python sweeps/" in sessions.unused_cluster_hint(
+        "local"
+    )
 
     laptop.ray("down", "-y", file)
     limit = time.monotonic() + 10

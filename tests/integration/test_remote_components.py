@@ -62,7 +62,7 @@ SWEEP = ["sweep", "dpsgd_pt", "merge.name=mine.py:Blend", "merge.own=0.2,0.7", *
 @pytest.fixture(scope="module", autouse=True)
 def loopback():
     """Keep all test nodes on the loopback interface."""
-    with local.alone():
+    with local.loopback_only():
         yield
 
 

@@ -110,7 +110,7 @@ def names(root):
 
 def test_results_match_a_local_folder(root, tmp_path):
     for where in (root, tmp_path):
-        assert reading.completed(where, "eps") == frozenset()
+        assert reading.completed_run_ids(where, "eps") == frozenset()
         records.write_sweep(where, epsilons=(0.01, 0.1), seeds=(0, 1))
     sweep = files.join(root, "eps")
     for table in schemas.SCHEMAS:
@@ -124,12 +124,12 @@ def test_results_match_a_local_folder(root, tmp_path):
     assert packs.pack(root, "eps") == 2
     pd.testing.assert_frame_equal(reading.load(sweep), before)
     assert not [name for name in names(root) if "_live" in name]
-    done = reading.completed(root, "eps")
-    assert done == reading.completed(tmp_path, "eps") and len(done) == 6
+    done = reading.completed_run_ids(root, "eps")
+    assert done == reading.completed_run_ids(tmp_path, "eps") and len(done) == 6
     gone = min(done)
-    packs.take_out(root, "eps", anew=[gone])
-    packs.take_out(root, "eps", anew=[gone])
-    assert reading.completed(root, "eps") == done - {gone}
+    packs.remove_or_unpack(root, "eps", anew=[gone])
+    packs.remove_or_unpack(root, "eps", anew=[gone])
+    assert reading.completed_run_ids(root, "eps") == done - {gone}
     assert not any(gone in name for name in names(root))
 
 
@@ -139,7 +139,7 @@ def test_rounds_are_replaced_and_unregistered_runs_rejected(root):
     store.write_rows(root, "s", name, "rounds", rows)
     assert list(reading.load(files.join(root, "s"))["loss"]) == [9.0] * 4
     assert len([n for n in names(root) if "/rounds-" in n]) == 1
-    store.forget(root, "s", name)
+    store.delete_live_run(root, "s", name)
     with pytest.raises(StoreError, match="no record of this run"):
         store.write_rows(root, "s", name, "rounds", [records.round_row(5)])
 
@@ -147,8 +147,8 @@ def test_rounds_are_replaced_and_unregistered_runs_rejected(root):
 def test_checkpoint_round_trips_and_damage_is_detected(root):
     state = {"prompts": np.arange(3_000_000, dtype=np.float32)}  # more than one part of an upload
     assert checkpoint.read(files.join(root, "s"), "run") is None
-    checkpoint.write(root, "s", "run", checkpoint.Saved(3, state, {}))
-    checkpoint.write(root, "s", "run", checkpoint.Saved(4, state, {}))
+    checkpoint.write(root, "s", "run", checkpoint.Checkpoint(3, state, {}))
+    checkpoint.write(root, "s", "run", checkpoint.Checkpoint(4, state, {}))
     result = checkpoint.read(files.join(root, "s"), "run")
     assert result is not None and result.round == 4 and same(result.payload, state)
     files.write_bytes(root, "s/_state/run.safetensors", b"damaged")
@@ -177,7 +177,7 @@ run.advance()
     second = orchestrator(c, root, resume=True)
     assert second.committed == 2
     assert same(finish(second).payload(), uninterrupted.payload())
-    assert reading.completed(root, "tiny") == {c.run_id}
+    assert reading.completed_run_ids(root, "tiny") == {c.run_id}
     for name in ("rounds", "clients"):
         plain = untimed(pd.DataFrame(uninterrupted.tables[name]))
         plain = plain.where(plain.notna(), np.nan)
@@ -190,33 +190,35 @@ def lease_lost() -> None:
 
 
 def test_lease_excludes_other_writers_until_it_expires(root, monkeypatch):
-    monkeypatch.setattr(lock, "RENEW_S", 0.3)
-    monkeypatch.setattr(lock, "DEAD_S", 3.0)
+    monkeypatch.setattr(lock, "RENEW_SECONDS", 0.3)
+    monkeypatch.setattr(lock, "LEASE_SECONDS", 3.0)
     sweep = files.join(root, "s")
-    with lock.claimed(sweep, lease_lost), lock.claimed(files.join(root, "other"), lease_lost):
+    with lock.hold_lock(sweep, lease_lost), lock.hold_lock(files.join(root, "other"), lease_lost):
         time.sleep(4)
         assert lock.is_locked(sweep)
         with (
-            pytest.raises(lock.Claimed, match="another sweep is writing to s3://bucket/") as caught,
-            lock.claimed(sweep, lease_lost),
+            pytest.raises(
+                lock.SweepLockedError, match="another sweep is writing to s3://bucket/"
+            ) as caught,
+            lock.hold_lock(sweep, lease_lost),
         ):
             pass
         assert "\n" not in str(caught.value)
     assert names(root) == [] and not lock.is_locked(sweep)
     files.write_bytes(root, "s/_writer-dead", b"")
-    with pytest.raises(lock.Claimed), lock.claimed(sweep, lease_lost):
+    with pytest.raises(lock.SweepLockedError), lock.hold_lock(sweep, lease_lost):
         pass
     time.sleep(4)
-    with lock.claimed(sweep, lease_lost):
+    with lock.hold_lock(sweep, lease_lost):
         assert len(names(root)) == 1 and names(root) != ["s/_writer-dead"]
     assert names(root) == []
 
 
 def test_writer_stops_after_losing_its_lease(root, monkeypatch):
-    monkeypatch.setattr(lock, "RENEW_S", 0.3)
+    monkeypatch.setattr(lock, "RENEW_SECONDS", 0.3)
     sweep, stopped = files.join(root, "s"), threading.Event()
     system, folder = files.locate(sweep)
-    with lock.claimed(sweep, stopped.set):
+    with lock.hold_lock(sweep, stopped.set):
         lease = names(root)[0]
         files.write_bytes(root, "s/_writer-other", b"")
         system.delete_file(f"{folder}/{lease.removeprefix('s/')}")
@@ -226,9 +228,9 @@ def test_writer_stops_after_losing_its_lease(root, monkeypatch):
 
 
 def test_writer_stops_when_a_competing_lease_persists(root, monkeypatch):
-    monkeypatch.setattr(lock, "RENEW_S", 0.3)
+    monkeypatch.setattr(lock, "RENEW_SECONDS", 0.3)
     sweep, stopped = files.join(root, "s"), threading.Event()
-    with lock.claimed(sweep, stopped.set):
+    with lock.hold_lock(sweep, stopped.set):
         files.write_bytes(root, "s/_writer-other", b"")
         assert stopped.wait(5)
     assert names(root) == ["s/_writer-other"]
@@ -237,7 +239,7 @@ def test_writer_stops_when_a_competing_lease_persists(root, monkeypatch):
 @pytest.mark.slow
 def test_concurrent_sweep_is_rejected_without_changes(root, server):
     records.write(root, "dfrost_eps", records.config(), status="running", upto=2)
-    with lock.claimed(files.join(root, "dfrost_eps"), lease_lost):
+    with lock.hold_lock(files.join(root, "dfrost_eps"), lease_lost):
         before = names(root)
         assert_refused(root, server[1], "another sweep is writing to", start="error: ")
         assert names(root) == before

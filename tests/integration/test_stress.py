@@ -58,7 +58,7 @@ def baseline():
 def assert_resume_matches(root, baseline):
     again = finish(orchestrator(baseline.config, str(root), resume=True))
     assert same(again.payload(), baseline.payload())
-    assert reading.completed(root, "tiny") == {baseline.config.run_id}
+    assert reading.completed_run_ids(root, "tiny") == {baseline.config.run_id}
     for name in ("rounds", "clients"):
         plain = untimed(pd.DataFrame(baseline.tables[name]))
         plain = plain.where(plain.notna(), np.nan)
@@ -209,7 +209,7 @@ def test_reads_are_consistent_during_concurrent_writes(tmp_path):
             frame = reading.load(tmp_path / "s", table)
             keys = ["run_id", "round"] + (["client"] if table == "clients" else [])
             assert not frame.duplicated(keys).any()
-        reading.completed(tmp_path, "s")
+        reading.completed_run_ids(tmp_path, "s")
     turns = [int(process.communicate()[0]) for process in writers]
     assert all(process.returncode == 0 for process in writers)
     assert reads and min(turns) >= 4, (reads, turns)
@@ -250,4 +250,4 @@ def test_only_sweeps_with_different_names_run_concurrently(tmp_path):
     for name in ("dfrost_eps", "dfrost_lambda"):
         runs = reading.load(tmp_path / name, "runs")
         assert (runs["status"] == "completed").all()
-        assert reading.completed(tmp_path, name) == set(runs["run_id"])
+        assert reading.completed_run_ids(tmp_path, name) == set(runs["run_id"])

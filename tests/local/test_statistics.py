@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from fedscale.config.settings import choices
 from fedscale.data import catalogue
 from fedscale.data.base import Data
-from fedscale.data.partitioning import counts
+from fedscale.data.partitioning import count_labels
 from fedscale.local import statistics
 from fedscale.models.prompted.learner import normalise
 
@@ -93,7 +93,9 @@ def test_client_sums_match_pooled_sums_for_every_partition(keys, chunk):
     pooled = statistics.unpack_symmetric(actual.gram.sum(0))
     torch.testing.assert_close(pooled, R, rtol=1e-12, atol=1e-12)
     torch.testing.assert_close(actual.sums.sum(0), C, rtol=1e-12, atol=1e-12)
-    np.testing.assert_array_equal(actual.counts, counts(labels, [r.numpy() for r in rows], 40))
+    np.testing.assert_array_equal(
+        actual.counts, count_labels(labels, [r.numpy() for r in rows], 40)
+    )
     last = statistics.sufficient_statistics(h[rows[-1]], y[rows[-1]], 40)
     value = statistics.unpack_symmetric(actual.gram[-1])
     torch.testing.assert_close(value, last[0], rtol=1e-12, atol=1e-12)

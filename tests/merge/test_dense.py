@@ -121,7 +121,7 @@ def test_the_ensemble_is_the_weighted_sum():
 def test_clients_with_samples_vote_equally():
     payload = clients(4)
     payload["conv1.bias"][2, 0] = torch.nan
-    chosen, weights = dense.voters(payload, [7, 1, 0, 100])
+    chosen, weights = dense.select_teachers(payload, [7, 1, 0, 100])
     assert weights.tolist() == pytest.approx([1 / 3] * 3)
     for name, value in payload.items():
         assert torch.equal(chosen[name], value[[0, 1, 3]])
@@ -212,18 +212,18 @@ def test_the_student_takes_the_steps_of_torchs_sgd():
         dense.distillation_loss(plain(x, params), teacher, 20.0).backward()
         optimizer.step()
     moments = SGD(momentum=dense.MOMENTUM).init(student)
-    dense.study(CNN, student, moments, lessons, lr=0.01, temperature=20.0)
+    dense.train_student(CNN, student, moments, lessons, lr=0.01, temperature=20.0)
     for name, value in params.items():
         torch.testing.assert_close(student[name][0], value.detach())
 
 
 def test_a_pass_is_a_permutation_cut_into_batches():
-    batches = dense.shuffled(23, 5, 0, seed=1, epoch=4)
+    batches = dense.shuffle_batches(23, 5, 0, seed=1, epoch=4)
     assert [len(b) for b in batches] == [5, 5, 5, 5, 3]
     assert sorted(torch.cat(batches).tolist()) == list(range(23))
-    few = dense.shuffled(23, 5, 2, seed=1, epoch=4)
+    few = dense.shuffle_batches(23, 5, 2, seed=1, epoch=4)
     assert [b.tolist() for b in few] == [b.tolist() for b in batches[:2]]
-    other = dense.shuffled(23, 5, 0, seed=1, epoch=5)
+    other = dense.shuffle_batches(23, 5, 0, seed=1, epoch=5)
     assert torch.cat(other).tolist() != torch.cat(batches).tolist()
 
 
@@ -232,7 +232,7 @@ def test_perturbed_images_step_along_the_sign_of_a_numeric_gradient():
     rng = np.random.default_rng(0)
     images = torch.tensor(rng.uniform(-1, 1, (2, 1, 8, 8)))
     u = torch.tensor(rng.uniform(-1, 1, (2, 5)))
-    moved = coboosting.perturbed(CNN, payload, images, weights, u) - images
+    moved = coboosting.perturb_images(CNN, payload, images, weights, u) - images
 
     def objective(x):
         return float((u * (plain_ensemble(x, payload, weights) / 4).softmax(1)).sum())
@@ -255,7 +255,7 @@ def test_client_weights_take_a_sign_step_inside_the_unit_interval(weights, epoch
     client_logits = torch.tensor(rng.normal(0, 2, (len(weights), 7, 4)))
     labels = torch.tensor(rng.integers(4, size=7))
     w = torch.tensor(weights, dtype=torch.float64)
-    actual = coboosting.reweighted(client_logits, labels, w, epoch)
+    actual = coboosting.update_ensemble_weights(client_logits, labels, w, epoch)
     assert actual.min() >= 0
     assert actual.max() <= 1
 
@@ -273,13 +273,13 @@ def test_client_weights_take_a_sign_step_inside_the_unit_interval(weights, epoch
 
 
 def test_client_weights_stay_in_the_unit_interval_all_along(monkeypatch):
-    seen, step = [], coboosting.reweighted
+    seen, step = [], coboosting.update_ensemble_weights
 
     def spy(client_logits, labels, weights, epoch):
         seen.append((epoch, actual := step(client_logits, labels, weights, epoch)))
         return actual
 
-    monkeypatch.setattr(coboosting, "reweighted", spy)
+    monkeypatch.setattr(coboosting, "update_ensemble_weights", spy)
     monkeypatch.setattr(coboosting, "WEIGHT_RATE", 0.3)
     coboosting.distil(CNN, clients(), [1, 1, 1], **{**TINY, "epochs": 4})
     assert [epoch for epoch, _ in seen] == [0, 1, 1, 2, 2, 2, 3, 3, 3, 3]
@@ -292,7 +292,11 @@ def test_client_weights_stay_in_the_unit_interval_all_along(monkeypatch):
 def test_coboosting_stages_run_in_order(monkeypatch):
     """Each epoch generates hard samples, reweights the ensemble, then distills with it."""
     made, weighed, lessons = [], [], []
-    synthesise, reweighted, study = dense.synthesise, coboosting.reweighted, dense.study
+    synthesise, reweighted, study = (
+        dense.synthesise,
+        coboosting.update_ensemble_weights,
+        dense.train_student,
+    )
 
     def make(cnn, payload, weights, student, **options):
         assert options["hard"]
@@ -310,13 +314,13 @@ def test_coboosting_stages_run_in_order(monkeypatch):
         study(cnn, student, moments, lessons[-1][0], **options)
 
     monkeypatch.setattr(dense, "synthesise", make)
-    monkeypatch.setattr(coboosting, "reweighted", weigh)
-    monkeypatch.setattr(dense, "study", learn)
+    monkeypatch.setattr(coboosting, "update_ensemble_weights", weigh)
+    monkeypatch.setattr(dense, "train_student", learn)
     payload = clients()
     coboosting.distil(CNN, payload, [1, 1, 1], **TINY)
     assert [len(taught) for taught, _ in lessons] == [1, 2]
     (images, _), ((seen, teacher),) = made[0], lessons[0][0]
-    order = dense.shuffled(6, 6, 0, seed=TINY["seed"], epoch=0)[0]
+    order = dense.shuffle_batches(6, 6, 0, seed=TINY["seed"], epoch=0)[0]
     steps = (seen - images[order]) / coboosting.PERTURBATION
     assert steps.abs().max() == pytest.approx(1)
     torch.testing.assert_close(steps, steps.round())

@@ -188,7 +188,7 @@ def test_prompt_counts_grow_under_drift_until_the_limit():
         )
         means.append(float(counts.double().mean()))
     assert all(after > 2 * before for before, after in itertools.pairwise(means))
-    with pytest.raises(pfpt.TooManyPrompts) as caught:
+    with pytest.raises(pfpt.TooManyPromptsError) as caught:
         prompts = prompts + torch.randn(prompts.shape, generator=generator)
         pfpt.merge_neighbourhoods(
             ring, prompts, counts, clients=range(m), **{**keys, "round": 4, "limit": 60}
@@ -205,7 +205,9 @@ def test_prompt_limit_is_inclusive():
         complete_support(2), prompts, counts, clients=range(2), **{**KEYS, "limit": 7}
     )
     assert sizes.tolist() == [7, 7]
-    with pytest.raises(pfpt.TooManyPrompts, match=r"limit=6: client 0 has 7 prompts .* round 1"):
+    with pytest.raises(
+        pfpt.TooManyPromptsError, match=r"limit=6: client 0 has 7 prompts .* round 1"
+    ):
         pfpt.merge_neighbourhoods(
             complete_support(2), prompts, counts, clients=range(2), **{**KEYS, "limit": 6}
         )

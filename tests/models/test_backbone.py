@@ -16,15 +16,15 @@ from timm.models.convit import GPSA, MHSA, ConVit
 from timm.models.vision_transformer import VisionTransformer
 
 from fedscale.models import base, weights
-from fedscale.models.base import KNOWN, Nano
-from fedscale.models.prompted.shipped import ConvStem
-from fedscale.models.weights import WeightsUnavailable
+from fedscale.models.base import FROZEN_BACKBONES, Nano
+from fedscale.models.prompted.bundled import ConvStem
+from fedscale.models.weights import WeightsUnavailableError
 
-PRETRAINED = [name for name, kind in KNOWN.items() if kind().network.repo]
+PRETRAINED = [name for name, kind in FROZEN_BACKBONES.items() if kind().network.repo]
 
 
 def build(name, source="pretrained"):
-    return KNOWN[name](weights=str(source)).module()
+    return FROZEN_BACKBONES[name](weights=str(source)).module()
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def small():
     """A timm model of the same kind as the paper's, small enough to write to disk."""
     kind = base.register_frozen("small", "timm:vit_tiny_patch16_224.augreg_in21k_ft_in1k", "")
     yield kind().network
-    del KNOWN["small"]
+    del FROZEN_BACKBONES["small"]
 
 
 @pytest.fixture(params=PRETRAINED)
@@ -52,7 +52,7 @@ def shrunk(request, monkeypatch):
 
 def model_of(name):
     """Return the timm model name of a built-in backbone."""
-    return KNOWN[name].source[0].removeprefix("timm:")
+    return FROZEN_BACKBONES[name].source[0].removeprefix("timm:")
 
 
 def one_line(error) -> str:
@@ -66,9 +66,9 @@ def same(left, right) -> bool:
     return first.keys() == second.keys() and all(torch.equal(first[k], second[k]) for k in first)
 
 
-@pytest.mark.parametrize("name", KNOWN)
+@pytest.mark.parametrize("name", FROZEN_BACKBONES)
 def test_spec_matches_the_built_model(name):
-    spec, network = KNOWN[name]().spec, KNOWN[name]().network
+    spec, network = FROZEN_BACKBONES[name]().spec, FROZEN_BACKBONES[name]().network
     with torch.device("meta"):
         model = network.make(0)
     of_cls = 0 if name == "convit_base" else 1
@@ -81,7 +81,7 @@ def test_spec_matches_the_built_model(name):
 
 def test_names_build_the_expected_architectures():
     with torch.device("meta"):
-        models = {name: KNOWN[name]().network.make(0) for name in PRETRAINED}
+        models = {name: FROZEN_BACKBONES[name]().network.make(0) for name in PRETRAINED}
     kinds = {name: type(model) for name, model in models.items()}
     assert kinds.pop("convit_base") is ConVit and set(kinds.values()) == {VisionTransformer}
     assert set(kinds) == {"vit_b32", "deit_b16", "clip_b16"}
@@ -112,7 +112,7 @@ def test_bundled_backbones_match_timm():
     torch.manual_seed(5)
     norm = partial(torch.nn.LayerNorm, eps=1e-6)
     twin = VisionTransformer(**size, num_classes=0, embed_layer=Stem, norm_layer=norm).eval()
-    assert same(twin, weights.drawn(Nano().network, 5))
+    assert same(twin, weights.build_random(Nano().network, 5))
     for name in ("nano", "skills"):
         model = build(name)
         twin.load_state_dict(model.state_dict())
@@ -155,7 +155,7 @@ def test_tokens_are_in_row_major_order(nano):
 
 def test_random_weights_depend_only_on_the_seed(nano):
     assert same(nano, build("nano", "random"))
-    assert not same(nano, weights.drawn(Nano().network, 1))
+    assert not same(nano, weights.build_random(Nano().network, 1))
 
 
 def test_building_preserves_the_global_random_state(tmp_path, nano, small):
@@ -164,15 +164,15 @@ def test_building_preserves_the_global_random_state(tmp_path, nano, small):
     build("nano", "random")
     build("nano", tmp_path / "nano.safetensors")
     build("small", "random")
-    KNOWN["nano"]().module(weights.arrays(nano))
+    FROZEN_BACKBONES["nano"]().module(weights.to_arrays(nano))
     assert torch.equal(before, torch.random.get_rng_state())
 
 
 def test_arrays_round_trip_bit_for_bit_without_a_copy(nano):
-    arrays = weights.arrays(nano)
+    arrays = weights.to_arrays(nano)
     for array in arrays.values():
         array.flags.writeable = False  # as the object store hands them out
-    again = KNOWN["nano"]().module(arrays)
+    again = FROZEN_BACKBONES["nano"]().module(arrays)
     assert same(nano, again)
     assert not any(parameter.requires_grad for parameter in again.parameters())
     for key, value in again.state_dict().items():
@@ -183,13 +183,13 @@ def test_arrays_round_trip_bit_for_bit_without_a_copy(nano):
 
 def test_arrays_of_timms_models_round_trip(small):
     model = build("small", "random")
-    assert same(model, KNOWN["small"]().module(weights.arrays(model)))
+    assert same(model, FROZEN_BACKBONES["small"]().module(weights.to_arrays(model)))
 
 
 def test_arrays_of_every_pretrained_backbone_round_trip(shrunk):
-    model = weights.drawn(KNOWN[shrunk]().network, 2)
-    arrays = weights.arrays(model)
-    again = KNOWN[shrunk]().module(arrays)
+    model = weights.build_random(FROZEN_BACKBONES[shrunk]().network, 2)
+    arrays = weights.to_arrays(model)
+    again = FROZEN_BACKBONES[shrunk]().module(arrays)
     assert same(model, again)
     assert all(np.shares_memory(v.numpy(), arrays[k]) for k, v in again.state_dict().items())
     assert not any(buffer.is_meta for buffer in again.buffers())
@@ -199,7 +199,7 @@ def test_arrays_of_every_pretrained_backbone_round_trip(shrunk):
 
 def test_arrays_of_another_backbone_are_refused(nano, small):
     with pytest.raises(ValueError, match="the weights do not fit small") as error:
-        KNOWN["small"]().module(weights.arrays(nano))
+        FROZEN_BACKBONES["small"]().module(weights.to_arrays(nano))
     one_line(error)
 
 
@@ -209,7 +209,7 @@ def test_a_local_file_in_half_precision_is_read_as_float32(tmp_path, nano):
     save_file(halves, file, metadata={"seed": "7"})
     state = build("nano", file).state_dict()
     assert all(torch.equal(state[key], halves[key].float()) for key in halves)
-    assert weights.metadata(file) == {"seed": "7"}
+    assert weights.read_metadata(file) == {"seed": "7"}
 
 
 def test_a_local_timm_checkpoint_with_a_classifier_loads(tmp_path, small):
@@ -268,7 +268,7 @@ def open_clip_state(model):
 
 @pytest.mark.parametrize("shrunk", ["clip_b16"], indirect=True)
 def test_open_clip_names_are_converted(tmp_path, shrunk):
-    model = weights.drawn(KNOWN[shrunk]().network, 5)
+    model = weights.build_random(FROZEN_BACKBONES[shrunk]().network, 5)
     save_file(open_clip_state(model), tmp_path / "clip.safetensors")
     assert same(build(shrunk, tmp_path / "clip.safetensors"), model)
 
@@ -280,7 +280,7 @@ def test_weights_of_other_sizes_are_refused_not_resized(tmp_path, shrunk, size):
     """timm's filter would resize the patches of the first and the positions of the second."""
     other = timm.create_model(model_of(shrunk), **size)
     save_file(other.state_dict(), tmp_path / "other.safetensors")
-    with pytest.raises(WeightsUnavailable, match=f"the weights do not fit {shrunk}") as error:
+    with pytest.raises(WeightsUnavailableError, match=f"the weights do not fit {shrunk}") as error:
         build(shrunk, tmp_path / "other.safetensors")
     one_line(error)
 
@@ -303,7 +303,7 @@ def test_mismatched_names_or_shapes_are_rejected(tmp_path, shrunk, corrupt):
     state = build(shrunk, "random").state_dict()
     corrupt(state)
     save_file(state, tmp_path / "other.safetensors")
-    with pytest.raises(WeightsUnavailable, match=f"the weights do not fit {shrunk}") as error:
+    with pytest.raises(WeightsUnavailableError, match=f"the weights do not fit {shrunk}") as error:
         build(shrunk, tmp_path / "other.safetensors")
     one_line(error)
 
@@ -322,14 +322,14 @@ def test_a_pickle_is_rejected_without_loading_it(tmp_path, shrunk, suffix):
     file = tmp_path / f"weights{suffix}"
     file.write_bytes(pickle.dumps({"a": Trap()}))
     for name in ("nano", "skills", shrunk):
-        with pytest.raises(WeightsUnavailable, match="not a safetensors file") as error:
+        with pytest.raises(WeightsUnavailableError, match="not a safetensors file") as error:
             build(name, file)
         assert str(file) in one_line(error)
     assert not Trap.opened
 
 
 def test_error_names_a_missing_file(tmp_path):
-    with pytest.raises(WeightsUnavailable, match="there is no such file") as error:
+    with pytest.raises(WeightsUnavailableError, match="there is no such file") as error:
         build("nano", tmp_path / "absent.safetensors")
     assert "absent.safetensors" in one_line(error)
 
@@ -337,7 +337,7 @@ def test_error_names_a_missing_file(tmp_path):
 def test_weights_of_another_architecture_are_refused(tmp_path, nano, small):
     file = tmp_path / "nano.safetensors"
     save_file(nano.state_dict(), file)
-    with pytest.raises(WeightsUnavailable, match="the weights do not fit small") as error:
+    with pytest.raises(WeightsUnavailableError, match="the weights do not fit small") as error:
         build("small", file)
     assert f"backbone.weights={file}" in one_line(error)
 
@@ -358,18 +358,18 @@ def test_offline_error_names_the_repository_and_the_setting(monkeypatch, failure
     monkeypatch.setattr(huggingface_hub.utils, "get_session", Session)
     monkeypatch.setattr(huggingface_hub, "try_to_load_from_cache", lambda *_, **__: None)
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", no_download)
-    with pytest.raises(WeightsUnavailable) as error:
+    with pytest.raises(WeightsUnavailableError) as error:
         build(name)
     text = one_line(error)
     assert len(requests) == 1
-    assert KNOWN[name]().network.repo in text and "backbone.weights=PATH" in text
+    assert FROZEN_BACKBONES[name]().network.repo in text and "backbone.weights=PATH" in text
     assert type(failure).__name__ in text
-    cached, how = weights.available(KNOWN[name]().network)
+    cached, how = weights.available(FROZEN_BACKBONES[name]().network)
     assert not cached and text.endswith(how)
 
 
 def test_a_cached_download_needs_no_network(tmp_path, monkeypatch, small):
-    model = weights.drawn(small, 3)
+    model = weights.build_random(small, 3)
     save_file(model.state_dict(), tmp_path / "model.safetensors")
     cached = str(tmp_path / "model.safetensors")
     monkeypatch.setattr(huggingface_hub.utils, "get_session", None)
@@ -383,11 +383,11 @@ def test_bundled_weights_are_small_and_record_their_provenance():
     assert available
     file = weights.ASSETS / "nano.safetensors"
     assert where == str(file) and file.stat().st_size <= 5 * 2**20
-    notes = weights.metadata(file)
+    notes = weights.read_metadata(file)
     for key in ("command", "seed", "images", "steps", "seconds", "torch", "timm", "numpy"):
         assert notes.get(key), f"{key} is missing in the weights' notes"
     done, _, planned = notes["steps"].partition(" of ")
     assert done == planned, "the shipped weights are an unfinished run's"
     model = build("nano")
-    assert not same(model, weights.drawn(Nano().network, int(notes["seed"])))
+    assert not same(model, weights.build_random(Nano().network, int(notes["seed"])))
     assert all(value.isfinite().all() for value in model.state_dict().values())

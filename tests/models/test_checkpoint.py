@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 import fedscale as fs
 from fedscale.models import weights
 from fedscale.models.registry import find
-from fedscale.models.weights import WeightsUnavailable
+from fedscale.models.weights import WeightsUnavailableError
 
 MODELS = ("timm:test_resnet", "timm:test_vit", "timm:test_convnext")
 
@@ -36,7 +36,7 @@ def test_key_prefixes_are_stripped(name, tmp_path):
             wrapped |= {"head.weight": torch.zeros(3, 8), "optimizer.step": torch.zeros(1)}
         arrays = save_and_load(name, wrapped, tmp_path)
         assert arrays and all((arrays[key] == state[key].numpy()).all() for key in arrays)
-        assert arrays.keys() == weights.drawn(find(name)).state_dict().keys()
+        assert arrays.keys() == weights.build_random(find(name)).state_dict().keys()
 
 
 def renamed(state):
@@ -60,7 +60,7 @@ CORRUPTIONS = {
 @pytest.mark.parametrize("message", CORRUPTIONS)
 @pytest.mark.parametrize("name", MODELS)
 def test_mismatched_weights_are_rejected(name, message, tmp_path):
-    with pytest.raises(WeightsUnavailable) as error:
+    with pytest.raises(WeightsUnavailableError) as error:
         save_and_load(name, CORRUPTIONS[message](random_state(name)), tmp_path)
     before, _, text = str(error.value).partition(f": the weights do not fit {name}: ")
     assert before == f"backbone.weights={tmp_path / 'w.safetensors'}"
@@ -70,7 +70,7 @@ def test_mismatched_weights_are_rejected(name, message, tmp_path):
 def test_different_depth_width_or_patch_size_is_rejected(tmp_path):
     for arguments in ({"depth": 8}, {"patch_size": 8}, {"img_size": 96}, {"embed_dim": 32}):
         with pytest.raises(
-            WeightsUnavailable, match="the weights do not fit timm:test_vit: "
+            WeightsUnavailableError, match="the weights do not fit timm:test_vit: "
         ) as error:
             save_and_load("timm:test_vit", random_state("timm:test_vit", **arguments), tmp_path)
         assert "\n" not in str(error.value)
@@ -80,5 +80,5 @@ def test_a_saved_run_is_rejected_as_backbone_weights(tmp_path):
     keys = {"data.train_size": 40, "data.test_size": 10, "data.clients": 2, "rounds": 1}
     run = fs.run(fs.preset("fedavg", **keys), workers=0)
     fs.save_model(run, tmp_path / "mine.safetensors")
-    with pytest.raises(WeightsUnavailable, match="was written by --save-model; open it"):
+    with pytest.raises(WeightsUnavailableError, match="was written by --save-model; open it"):
         weights.load(find("timm:test_resnet"), tmp_path / "mine.safetensors")

@@ -10,7 +10,7 @@ from torch import nn
 
 import fedscale as fs
 from fedscale.config import from_json
-from fedscale.config.settings import make as part
+from fedscale.config.settings import make_component as part
 from fedscale.sweep.axes import Axis, Space
 
 KEYS = {"rounds": 1, "data.clients": 2, "data.train_size": 40, "data.test_size": 20}

@@ -70,7 +70,7 @@ def test_features_match_transformers(cache, kind):
     spec = registry.find(name)
     arrays = weights.load(spec)
     for side, expected in KNOWN[kind]["features"].items():
-        features = weights.frozen(spec, arrays, int(side))(images(int(side)))
+        features = weights.build_frozen(spec, arrays, int(side))(images(int(side)))
         np.testing.assert_allclose(features[:, :4], expected, atol=2e-5)
 
 
@@ -184,9 +184,9 @@ def test_image_size_must_be_a_multiple_of_the_patch_size():
 def test_real_dinov2_loads():
     try:
         spec = registry.find("hf:facebook/dinov2-small")
-        arrays = weights.load(spec, "pretrained", hub.content(spec.repo))
-    except (registry.Unknown, weights.WeightsUnavailable) as error:
+        arrays = weights.load(spec, "pretrained", hub.weights_sha256(spec.repo))
+    except (registry.UnknownModelError, weights.WeightsUnavailableError) as error:
         pytest.skip(str(error))
-    module = weights.frozen(spec, arrays, 56)
+    module = weights.build_frozen(spec, arrays, 56)
     assert module(torch.zeros(1, 3, 56, 56)).shape == (1, 384)
     assert spec.mean == (0.485, 0.456, 0.406)

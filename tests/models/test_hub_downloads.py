@@ -120,7 +120,7 @@ def test_deleting_a_damaged_shared_blob_repairs_the_cache(tmp_path):
     configure().backbone.arrays()
     shared = link_to_shared_blob(tmp_path / "hub")
     shared.write_bytes(shared.read_bytes()[:-8])
-    with pytest.raises(weights.WeightsUnavailable, match=f"delete {shared} to download"):
+    with pytest.raises(weights.WeightsUnavailableError, match=f"delete {shared} to download"):
         configure().backbone.arrays()
     shared.unlink()
     assert configure().backbone.arrays()
@@ -131,17 +131,17 @@ def test_users_are_not_told_to_delete_files_in_their_own_folder(tmp_path):
         (tmp_path / name).write_bytes(content)
     run = configure(tmp_path)
     (tmp_path / "model.safetensors").write_bytes(b"changed")
-    with pytest.raises(weights.WeightsUnavailable, match="has changed; restore "):
+    with pytest.raises(weights.WeightsUnavailableError, match="has changed; restore "):
         run.backbone.arrays()
 
 
 @pytest.mark.parametrize("shrunk", ["clip_b16"], indirect=True)
 def test_clip_falls_back_to_open_clip_weights(server, monkeypatch, shrunk):  # noqa: F811
     spec = ClipB16().network
-    model = weights.drawn(spec, 5)
+    model = weights.build_random(spec, 5)
     content = save(open_clip_state(model))
     server.repos[spec.repo] = {"main": {"open_clip_model.safetensors": content}}
-    assert hub.weight(spec.repo, spec.file) == len(content)
+    assert hub.download_size(spec.repo, spec.file) == len(content)
     assert same(ClipB16().module(), model)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert weights.available(spec)[0] and same(ClipB16().module(), model)
@@ -157,7 +157,7 @@ def test_pickled_timm_weights_are_replaced_by_their_safetensors_version(monkeypa
 
 
 def test_an_unknown_timm_tag_gets_a_suggestion():
-    with pytest.raises(registry.Unknown, match=r"did you mean timm:resnet18\.a1_in1k"):
+    with pytest.raises(registry.UnknownModelError, match=r"did you mean timm:resnet18\.a1_in1k"):
         registry.find("timm:resnet18.a1_in1")
 
 
@@ -214,7 +214,12 @@ def test_a_tokenizer_without_optional_files_works_offline(server, monkeypatch):
     for name in files:
         hf_hub_download("tiny/bert", name)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    assert library.tokenizer(registry.find("hf:tiny/bert"))("ba be")["input_ids"] == [2, 5, 6, 3]
+    assert library.load_tokenizer(registry.find("hf:tiny/bert"))("ba be")["input_ids"] == [
+        2,
+        5,
+        6,
+        3,
+    ]
 
 
 @pytest.mark.parametrize(

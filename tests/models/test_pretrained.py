@@ -70,7 +70,10 @@ def test_dry_run_lists_downloads_without_starting_them(downloaded, tmp_path, mon
     (tmp_path / "file").write_bytes(bytes(2_000_000))
     server = Server(tmp_path)
     monkeypatch.setattr(download, "remote", lambda kind: [("file", [server.address + "file"], "")])
-    uncached = {hub.cached.__name__: lambda *_: None, hub.weight.__name__: lambda *_: 88_000_000}
+    uncached = {
+        hub.cached_path.__name__: lambda *_: None,
+        hub.download_size.__name__: lambda *_: 88_000_000,
+    }
     monkeypatch.setattr(downloads, "hub", SimpleNamespace(**uncached))
     assert run_command(cli, [*SWEEP, "--results", str(tmp_path / "results")]) == 0
     lines = capsys.readouterr().out

@@ -5,7 +5,7 @@ from typing import ClassVar
 import pytest
 
 import fedscale as fs
-from fedscale.engine.errors import ClientFailed
+from fedscale.engine.errors import ClientFailedError
 
 KEYS = {"rounds": 2, "data.clients": 3, "data.train_size": 60, "data.test_size": 20}
 KEYS |= {"regime.participation": 1}
@@ -82,7 +82,7 @@ class Changing(fs.Local):
 
 
 def test_assigning_to_a_component_explains_where_to_store_state():
-    with pytest.raises(ClientFailed, match=r"self.seen cannot be changed: .* as kept.seen"):
+    with pytest.raises(ClientFailedError, match=r"self.seen cannot be changed: .* as kept.seen"):
         run_warnings(local=Changing())
     with pytest.raises(TypeError, match="make another"):
         Changing().lr = 0.1

@@ -137,14 +137,14 @@ def test_passes_run_concurrently_and_return_in_order(threads):
         return item, torch.is_grad_enabled(), torch.get_num_threads()
 
     with torch.no_grad():
-        results = list(passes.side_by_side(work, range(6), CPU))
+        results = list(passes.parallel_map(work, range(6), CPU))
     assert results == [(item, False, 1) for item in range(6)]
 
 
 def test_prefetching_is_bounded(threads):
     threads(2)
     started = []
-    stream = passes.side_by_side(started.append, range(100), CPU)
+    stream = passes.parallel_map(started.append, range(100), CPU)
     next(stream)
     time.sleep(0.05)
     assert len(started) <= 5
@@ -154,9 +154,9 @@ def test_nested_passes_need_no_extra_thread(threads):
     threads(2)
 
     def outer(item):
-        return sum(passes.side_by_side(lambda inner: item * inner, range(3), CPU))
+        return sum(passes.parallel_map(lambda inner: item * inner, range(3), CPU))
 
-    assert list(passes.side_by_side(outer, range(8), CPU)) == [3 * item for item in range(8)]
+    assert list(passes.parallel_map(outer, range(8), CPU)) == [3 * item for item in range(8)]
 
 
 def test_an_error_stops_the_remaining_passes(threads):
@@ -169,7 +169,7 @@ def test_an_error_stops_the_remaining_passes(threads):
         ended.append(1 // item)
 
     with pytest.raises(ZeroDivisionError):
-        list(passes.side_by_side(work, range(20), CPU))
+        list(passes.parallel_map(work, range(20), CPU))
     assert len(started) == len(ended) + 1 < 6
 
 

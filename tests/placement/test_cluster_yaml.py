@@ -108,7 +108,7 @@ def test_aws_cluster_has_an_idle_head_and_bounded_spot_workers():
 
 def test_paper_scale_run_fits_on_the_aws_cluster():
     from fedscale.config import preset
-    from fedscale.placement.capacity import Machine, fit
+    from fedscale.placement.capacity import Machine, check_fit
 
     kinds = read(AWS)["available_node_types"].values()
     machines = [
@@ -116,9 +116,11 @@ def test_paper_scale_run_fits_on_the_aws_cluster():
         for kind in kinds
         for _ in range(max(1, kind["max_workers"]))
     ]
-    assert fit(preset("dfrost", "paper", workers=4), machines) == 1.0
+    assert check_fit(preset("dfrost", "paper", workers=4), machines) == 1.0
     quarters = preset("dfrost", "paper", workers=4, gpus_per_worker="0.25")
-    assert fit(quarters, [Machine(0), Machine(4, 1)]) == 0.25  # one machine holds the whole run
+    assert (
+        check_fit(quarters, [Machine(0), Machine(4, 1)]) == 0.25
+    )  # one machine holds the whole run
 
 
 def test_on_premises_cluster_uses_autoscaler_v1():

@@ -10,9 +10,9 @@ from fedscale.placement import doctor, local, ray_internals, sessions
 def test_old_driver_is_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.version, "cuda", "13.0")
-    assert doctor.gpus(str(tmp_path)) == "none (training runs on the CPU)"
+    assert doctor.describe_gpus(str(tmp_path)) == "none (training runs on the CPU)"
     (tmp_path / "nvidia0").touch()
-    assert "built for CUDA 13.0 and the driver may be older" in doctor.gpus(str(tmp_path))
+    assert "built for CUDA 13.0 and the driver may be older" in doctor.describe_gpus(str(tmp_path))
 
 
 @pytest.mark.parametrize(
@@ -38,4 +38,8 @@ def test_gpus_without_kernels_are_not_used(monkeypatch, capabilities, architectu
     with local.session():
         assert started.get("num_gpus") == (0 if remedy else None)
     assert sessions.preflight(fs.preset("fedavg", workers=0), "local") == (0 if remedy else 1)
-    assert remedy in doctor.gpus() if remedy else doctor.gpus().startswith("Some GPU")
+    assert (
+        remedy in doctor.describe_gpus()
+        if remedy
+        else doctor.describe_gpus().startswith("Some GPU")
+    )

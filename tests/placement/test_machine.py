@@ -16,8 +16,8 @@ Top 10 memory users: PID\tMEM(GB)\tCOMMAND
 @pytest.fixture
 def groups(tmp_path, monkeypatch):
     """Return a function that writes fake cgroup files and this process's cgroup membership."""
-    monkeypatch.setattr(machine, "GROUPS", tmp_path / "cgroup")
-    monkeypatch.setattr(machine, "OWN", tmp_path / "own")
+    monkeypatch.setattr(machine, "CGROUP_ROOT", tmp_path / "cgroup")
+    monkeypatch.setattr(machine, "CGROUP_MEMBERSHIP", tmp_path / "own")
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)), raising=False)
 
     def write(files, membership="0::/\n"):
@@ -63,9 +63,11 @@ def test_cpu_affinity_applies_without_limits(groups):
 
 def test_out_of_memory_message_names_the_largest_process(groups, monkeypatch):
     groups({"memory.events": "oom 0\noom_kill 2", "memory.max": 4 * 10**9})
-    monkeypatch.setattr(machine, "KILLS", machine.memory_kills())
-    message = machine.full_memory(RAY_ERROR)
+    monkeypatch.setattr(machine, "INITIAL_OOM_KILLS", machine.memory_kills())
+    message = machine.describe_out_of_memory(RAY_ERROR)
     assert "15.20 of 16.00 GB were in use, 12.10 GB by: python other.py" in message
-    assert "cpus_per_worker=2" in message and machine.full_memory("a crash") == ""
+    assert "cpus_per_worker=2" in message and machine.describe_out_of_memory("a crash") == ""
     groups({"memory.events": "oom 0\noom_kill 3"})
-    assert "out of memory (Linux killed a process at 4.0 GB)" in machine.full_memory("a crash")
+    assert "out of memory (Linux killed a process at 4.0 GB)" in machine.describe_out_of_memory(
+        "a crash"
+    )

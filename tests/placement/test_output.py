@@ -43,7 +43,7 @@ def full_disk():
 def test_failed_write_does_not_raise(opened, error):
     number = opened()
     with open(number, "w", encoding="ascii") as stream, redirect_stdout(stream):
-        with output.steady() as outlets:
+        with output.tolerate_write_errors() as outlets:
             for _ in range(3):
                 print("ε ✓" * 9000, flush=True)
             assert outlets[0].error.errno == error
@@ -54,7 +54,9 @@ def test_failed_write_does_not_raise(opened, error):
 
 @linux_only
 def test_worker_survives_printing_to_a_full_disk():
-    code = f"from fedscale.placement import output; output.{output.settle.__name__}(); "
+    code = (
+        f"from fedscale.placement import output; output.{output.ignore_write_errors.__name__}(); "
+    )
     code += "print('x' * 99999, flush=True)"
     with open("/dev/full", "w") as full:
         done = subprocess.run([sys.executable, "-c", code], stdout=full, stderr=subprocess.PIPE)

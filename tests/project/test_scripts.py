@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 from matplotlib.figure import Figure
 
-from fedscale.report.reports import REPORTS
+from fedscale.report.dispatch import REPORTS
 from fedscale.sweep import Request, Sweep
 from fedscale.sweep.plan import Plan
 from tests.support import records

@@ -35,15 +35,15 @@ def disk(request, monkeypatch):
 def test_second_writer_gets_an_error_naming_the_first(tmp_path, disk):
     folder = tmp_path / "s"
     assert not lock.is_locked(folder)
-    with lock.claimed(folder, lambda: None):
+    with lock.hold_lock(folder, lambda: None):
         assert lock.is_locked(folder)
-        with pytest.raises(lock.Claimed) as error, lock.claimed(folder, lambda: None):
+        with pytest.raises(lock.SweepLockedError) as error, lock.hold_lock(folder, lambda: None):
             pass
     assert f", process {os.getpid()} on {os.uname().nodename}" in str(error.value)
     assert "\n" not in str(error.value)
     assert ("remove " in str(error.value)) == (disk == "locks")  # Leases expire automatically.
     assert not lock.is_locked(folder)
-    with lock.claimed(folder, lambda: None):
+    with lock.hold_lock(folder, lambda: None):
         pass
 
 
@@ -53,22 +53,22 @@ def test_lock_is_released_when_its_holder_is_killed(tmp_path):
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as other:
         assert other.stdout.readline() == "has it\n" and lock.is_locked(tmp_path)
-        with pytest.raises(lock.Claimed, match=f"process {other.pid} on"):
-            lock.claimed(tmp_path, lambda: None).__enter__()
+        with pytest.raises(lock.SweepLockedError, match=f"process {other.pid} on"):
+            lock.hold_lock(tmp_path, lambda: None).__enter__()
         other.kill()
     assert not lock.is_locked(tmp_path)
-    with lock.claimed(tmp_path, lambda: None):
+    with lock.hold_lock(tmp_path, lambda: None):
         pass
 
 
 def test_lease_is_renewed_and_expired_leases_are_removed(tmp_path, monkeypatch):
     monkeypatch.setattr(fcntl, "flock", lambda *_: (_ for _ in ()).throw(OSError(errno.ENOLCK, "")))
-    monkeypatch.setattr(lock, "RENEW_S", 0.05)
+    monkeypatch.setattr(lock, "RENEW_SECONDS", 0.05)
     dead = tmp_path / "_writer-dead"
     dead.touch()
     os.utime(dead, (1, 1))
     lost = threading.Event()
-    with lock.claimed(tmp_path, lost.set):
+    with lock.hold_lock(tmp_path, lost.set):
         (lease,) = tmp_path.glob("_writer-*")
         os.utime(lease, (1, 1))
         while lease.stat().st_mtime < 2:

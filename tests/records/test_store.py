@@ -254,7 +254,11 @@ def test_unpacked_packed_and_legacy_runs_read_identically(live, table):
     assert set(pd.read_parquet(live / "eps" / table)["run_id"]) == {*some}
     assert packs.pack(live, "eps") == 7
     pd.testing.assert_frame_equal(reading.load(live / "eps", table), result)
-    assert len(reading.completed(live, "eps")) == len(reading.completed(old, "eps")) == 15
+    assert (
+        len(reading.completed_run_ids(live, "eps"))
+        == len(reading.completed_run_ids(old, "eps"))
+        == 15
+    )
 
 
 def test_an_object_store_uri(written):
@@ -265,7 +269,7 @@ def test_an_object_store_uri(written):
             reading.load(f"{root}/eps", table), reading.load(written / "eps", table)
         )
     assert reading.sweeps(root) == ["eps"]
-    assert len(reading.completed(root, "eps")) == 15
+    assert len(reading.completed_run_ids(root, "eps")) == 15
 
 
 # Replays
@@ -331,20 +335,22 @@ def test_restarting_runs_deletes_only_their_rows(live, packed, change):
     packs.pack(live, "eps", names[:packed])
     change(live)
     gone = {names[0], names[-1], "never"}
-    packs.take_out(live, "eps", anew=gone)
-    packs.take_out(live, "eps", anew=gone)
+    packs.remove_or_unpack(live, "eps", anew=gone)
+    packs.remove_or_unpack(live, "eps", anew=gone)
     for table in TABLES:
         assert set(reading.load(live / "eps", table)["run_id"]) == {*names} - gone
-    assert packs.tidy(live, "eps") == {*names} - gone
-    packs.take_out(live, "eps", anew=names)
-    assert reading.completed(live, "eps") == packs.tidy(live, "eps") == set()
+    assert packs.clean_up(live, "eps") == {*names} - gone
+    packs.remove_or_unpack(live, "eps", anew=names)
+    assert reading.completed_run_ids(live, "eps") == packs.clean_up(live, "eps") == set()
 
 
 def test_resumed_run_is_unpacked(results):
     before = {table: reading.load(results / "eps", table) for table in TABLES}
     name = before["runs"]["run_id"][0]
-    packs.take_out(results, "eps", reopen=[name])
-    assert reading.reaches(results, "eps", name, 6) and not reading.reaches(results, "eps", name, 7)
+    packs.remove_or_unpack(results, "eps", reopen=[name])
+    assert reading.has_rounds(results, "eps", name, 6) and not reading.has_rounds(
+        results, "eps", name, 7
+    )
     assert name not in set(pd.read_parquet(results / "eps" / "rounds")["run_id"])
     store.write_rows(results, "eps", name, "rounds", [records.round_row(r) for r in (5, 6)])
     store.write_rows(results, "eps", name, "rounds", [records.round_row(7)])
@@ -379,7 +385,7 @@ def test_packing_is_crash_safe(tmp_path, early, monkeypatch):
                 keys = [k for k in ("run_id", "round", "client", "S") if k in alone]
                 assert not alone.duplicated(keys).any()
                 assert len(alone) == len(expected) or not whole
-        assert len(reading.completed(root, "eps")) == 4
+        assert len(reading.completed_run_ids(root, "eps")) == 4
 
     for number in range(1, 100):
         root, left = shutil.copytree(live, live.with_name(f"killed {number}")), [number]
@@ -433,10 +439,10 @@ def test_unpacking_is_crash_safe(tmp_path, goes, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(files, "put", killed)
             with contextlib.suppress(Killed):
-                packs.take_out(root, "eps", **{goes: [name]})
-        packs.tidy(root, "eps")
+                packs.remove_or_unpack(root, "eps", **{goes: [name]})
+        packs.clean_up(root, "eps")
         if goes == "anew":
-            packs.take_out(root, "eps", anew=[name])
+            packs.remove_or_unpack(root, "eps", anew=[name])
             shutil.copytree(
                 unpacked_files(live, tmp_path / "own", name), root / "eps" / "_live" / name
             )
@@ -453,7 +459,7 @@ def unpacked_files(root, copy, name):
     """Return a folder with the per-run files of a packed run."""
     if not copy.exists():
         shutil.copytree(root, copy)
-        packs.take_out(copy, "eps", reopen=[name])
+        packs.remove_or_unpack(copy, "eps", reopen=[name])
     return copy / "eps" / "_live" / name
 
 
@@ -465,23 +471,23 @@ def test_completed_requires_status_and_all_rows(tmp_path):
     hole = records.write(tmp_path, "s", records.config(4))
     (tmp_path / "s" / "_live" / hole / "rounds-00003-00004.parquet").unlink()
     records.write(tmp_path, "s", records.config(5), upto=0)
-    assert reading.completed(tmp_path, "s") == {whole}
+    assert reading.completed_run_ids(tmp_path, "s") == {whole}
     packs.pack(tmp_path, "s")
-    assert reading.completed(tmp_path, "s") == {whole}
+    assert reading.completed_run_ids(tmp_path, "s") == {whole}
     shutil.rmtree(tmp_path / "s" / "clients")
-    assert reading.completed(tmp_path, "s") == frozenset()
-    assert reading.completed(tmp_path, "other") == set()
-    assert reading.completed(tmp_path / "nowhere", "s") == set()
+    assert reading.completed_run_ids(tmp_path, "s") == frozenset()
+    assert reading.completed_run_ids(tmp_path, "other") == set()
+    assert reading.completed_run_ids(tmp_path / "nowhere", "s") == set()
 
 
 # Ignored and damaged files
 
 
 def test_folders_of_runs_without_a_record_mean_nothing_is_completed(tmp_path):
-    assert reading.completed(tmp_path, "s") == frozenset()
+    assert reading.completed_run_ids(tmp_path, "s") == frozenset()
     (tmp_path / "s" / "_live" / "a").mkdir(parents=True)  # killed before the first record
     (tmp_path / "s" / "_live" / "a" / ".run.parquet.1.tmp").write_bytes(b"PAR1")
-    assert reading.completed(tmp_path, "s") == frozenset()
+    assert reading.completed_run_ids(tmp_path, "s") == frozenset()
 
 
 def test_temporary_files_are_ignored(results):
@@ -584,7 +590,7 @@ def test_temporary_files_are_cleaned_up(tmp_path):
     for path in left:
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(b"half")
-    packs.tidy(tmp_path, "s")
+    packs.clean_up(tmp_path, "s")
     assert not any(path.exists() for path in left) and len(reading.load(tmp_path / "s")) == 6
 
 
@@ -607,7 +613,7 @@ def test_sweep_listing_skips_empty_sweeps(tmp_path):
     for sweep in ("kept", "emptied", "runs"):
         run_id = records.write(tmp_path, sweep, records.config())
         packs.pack(tmp_path, sweep, [run_id], alone=True)
-    packs.take_out(tmp_path, "emptied", anew=[run_id])
+    packs.remove_or_unpack(tmp_path, "emptied", anew=[run_id])
     assert reading.sweeps(tmp_path) == ["kept", "runs"]
     with pytest.raises(
         StoreError, match=r"not the folder of a sweep .*; sweeps in it: kept, runs$"
@@ -789,7 +795,7 @@ for r in range(1, 2001):
     assert len(rounds) >= 20 and rounds == list(range(1, len(rounds) + 1))
 
 
-@pytest.mark.parametrize("module", ["fedscale.records.store", "fedscale.report.report"])
+@pytest.mark.parametrize("module", ["fedscale.records.store", "fedscale.report.build"])
 def test_neither_torch_nor_ray_is_imported(module):
     code = f"import sys, {module}; print([m for m in ('torch', 'ray') if m in sys.modules])"
     done = subprocess.run([sys.executable, "-B", "-c", code], capture_output=True, text=True)

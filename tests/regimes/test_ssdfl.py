@@ -11,7 +11,7 @@ import torch
 
 import fedscale as fs
 from fedscale.engine import steps
-from fedscale.engine.errors import ClientFailed
+from fedscale.engine.errors import ClientFailedError
 from fedscale.engine.orchestrator import RoundOrchestrator
 from fedscale.engine.pools import InlinePool
 from fedscale.engine.problems import load_problem
@@ -114,7 +114,7 @@ def stream(start=1, **keys):
 def mixed(monkeypatch):
     """Give the clients the proximal coefficients MU and the momenta RHO."""
     kinds = [("", float(mu), float(rho)) for mu, rho in zip(MU, RHO, strict=True)]
-    monkeypatch.setattr(optimizers, "kinds", lambda seed, ids: [kinds[i] for i in ids])
+    monkeypatch.setattr(optimizers, "assign_optimizers", lambda seed, ids: [kinds[i] for i in ids])
 
 
 def trajectory(**keys):
@@ -264,7 +264,7 @@ def test_clusters_hold_each_device_once(clusters):
         def clusters(self, run):
             return clusters
 
-    with pytest.raises(ClientFailed, match=r"before round 1, regime\.name=.*Odd: "):
+    with pytest.raises(ClientFailedError, match=r"before round 1, regime\.name=.*Odd: "):
         fs.run(config(regime=Odd))
 
 

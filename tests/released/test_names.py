@@ -7,7 +7,7 @@ import pytest
 from offered import offered
 
 import fedscale as fs
-from fedscale.compat.clusters import GONE
+from fedscale.compat.clusters import REMOVED_KEYS
 from fedscale.compat.older_runs import CHANGED_DEFAULTS
 
 HERE = Path(__file__).parent
@@ -75,7 +75,10 @@ def lost(version, topic, name, before, now):
             same = name.split()[0] in CORRECTED or before == id_with_old_defaults(*name.split())
         return [] if same else [f"{name}: the run {before} is now called {now[name]}"]
     slot = name.partition(".")[0]  # translated keys count as present
-    present = {*now[name], *(key.partition(".")[2] for key in GONE if key.startswith(f"{slot}."))}
+    present = {
+        *now[name],
+        *(key.partition(".")[2] for key in REMOVED_KEYS if key.startswith(f"{slot}.")),
+    }
     return [f"{name}: {word} is gone" for word in before if word not in present]
 
 

@@ -18,7 +18,7 @@ from fedscale.config import from_json
 from fedscale.placement import sessions
 from fedscale.records import files, packs, store
 from fedscale.regimes.server import Server
-from fedscale.report import reports
+from fedscale.report import dispatch
 from fedscale.sweep.options import run_command
 
 HERE = Path(__file__).parent
@@ -44,7 +44,7 @@ def run_and_capture(place, *words):
     output = io.StringIO()
     with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(output):
         patch.chdir(place)
-        patch.setattr(reports, "report_of", lambda *_: lambda *_: [])  # drawing takes seconds
+        patch.setattr(dispatch, "report_of", lambda *_: lambda *_: [])  # drawing takes seconds
         if words[0].endswith(".py"):
             patch.setattr(sys, "argv", list(words))
             with pytest.raises(SystemExit) as ended:

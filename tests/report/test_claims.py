@@ -115,7 +115,7 @@ def test_seeds_that_diverge_count_as_not_having_reached_it():
     records.loc[bad, "status"] = "diverged"
     runs = records.drop_duplicates("run_id")[["run_id", "method", "status", "seed", "regime.tau_a"]]
     early = records["method"].eq("ssdfl") & records["seed"].eq(2)  # before its first record
-    finished = tables.ended(records[~early], runs)
+    finished = tables.finished_rounds(records[~early], runs)
     table = cycles.threshold_table(finished, ["regime.tau_a"]).set_index("method")
     assert set(table.loc["ssdfl", "reached"]) == {1} and set(table.loc["ssdfl", "runs"]) == {3}
     assert set(table.loc["sdfl", "reached"]) == set(table.loc["sdfl", "runs"]) == {3}
@@ -200,5 +200,5 @@ def test_missing_data_raises(draw):
 def test_decay_rate_is_fitted_on_later_rounds():
     rounds = np.arange(1, 13)
     error = pd.Series(0.8**rounds + 5 * 0.3**rounds, index=rounds)
-    assert costs.fall_rate(error) == pytest.approx(0.8, rel=0.01)
-    assert np.isnan(costs.fall_rate(pd.Series(1e-8, index=rounds)))
+    assert costs.decay_rate(error) == pytest.approx(0.8, rel=0.01)
+    assert np.isnan(costs.decay_rate(pd.Series(1e-8, index=rounds)))

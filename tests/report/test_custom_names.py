@@ -13,7 +13,7 @@ import fedscale as fs
 from fedscale.records import packs, store
 from fedscale.records.keys import LATER
 from fedscale.report import costs, escaping, figures, html_report, layout, tables, watch
-from fedscale.report.reports import report_all
+from fedscale.report.dispatch import report_all
 from tests.support import records
 
 NAMES = ["=1+1", "[12] prox", "_base", "*new", "[/b] :smile:", "$$", "@a", "-x--y", "+ a\\"]
@@ -35,14 +35,14 @@ def test_labels_and_settings_stay_literal(tmp_path, capsys):
         assert text in latex
     legend = figures.rounds_curve(fs.load(tmp_path / "s")).legends[0]
     assert {f"{name} (1 run)" for name in NAMES} <= {text.get_text() for text in legend.texts}
-    rows = html_report.sweep(tmp_path / "s", "s")["comparison"]["rows"]
+    rows = html_report.sweep_data(tmp_path / "s", "s")["comparison"]["rows"]
     assert {row[0]["text"] for row in rows} == {"dfrost", *NAMES}
 
 
 def test_swept_values_stay_literal(tmp_path, capsys):
     for name in NAMES[:6]:
         records.write(tmp_path, "s", records.config(rounds=2, kind=name))
-    Console(width=200).print(watch.picture(tmp_path, ["s"]))
+    Console(width=200).print(watch.render_status(tmp_path, ["s"]))
     assert "[/b] :smile:" in capsys.readouterr().out
     costs.cost_bars(fs.load(tmp_path / "s"), "merge.kind").draw_without_rendering()
 
@@ -66,7 +66,7 @@ def test_custom_fields_named_like_later_settings(tmp_path, value):
     assert add(0, dict.fromkeys(keys, value)).loc[0, keys].tolist() == [value] * len(keys)
     assert len(add(1, {})) == 2
     assert add(2, LATER).loc[[1, 2], "data.scale"].tolist() == ["none", "none"]
-    assert len(html_report.sweep(tmp_path / "s", "s")["runs"]) == 3
+    assert len(html_report.sweep_data(tmp_path / "s", "s")["runs"]) == 3
 
 
 def write_metrics(root, metrics, primary="accuracy"):
@@ -84,7 +84,7 @@ def test_custom_metrics_named_like_summary_columns(tmp_path):
     write_metrics(tmp_path, values)
     (row,) = tables.sweep_table(fs.load(tmp_path / "s")).to_dict("records")
     assert (row["name"], row["runs"], row["accuracy"]) == ("dfrost", 1, 0.5)
-    (run,) = html_report.sweep(tmp_path / "s", "s")["runs"]
+    (run,) = html_report.sweep_data(tmp_path / "s", "s")["runs"]
     for name, value in values.items():
         assert [row[name + "_metric" * (name in clashing)]] == run["metrics"][name] == [value]
     assert run["rounds"]["bytes"] == [4000]
@@ -95,7 +95,7 @@ def test_primary_metric_named_like_a_built_in_column(tmp_path, primary):
     write_metrics(tmp_path, {}, primary)
     packs.pack(tmp_path, "s")
     assert tables.sweep_table(fs.load(tmp_path / "s"))[primary].tolist() == [0.5]
-    assert html_report.sweep(tmp_path / "s", "s")["runs"][0]["clients"] == [0.5]
+    assert html_report.sweep_data(tmp_path / "s", "s")["runs"][0]["clients"] == [0.5]
 
 
 def test_evaluated_clients_is_optional_and_appears_in_captions(tmp_path):

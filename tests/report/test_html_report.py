@@ -7,7 +7,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.cli import cli
-from fedscale.records.journal import study as read_study
+from fedscale.records.journal import load_study as read_study
 from fedscale.sweep.options import run_command
 from tests.support import records
 

@@ -35,7 +35,7 @@ def count_markers(figure):
 
 
 def test_figure_shows_every_device_coloured_by_cluster(place):
-    figure = networks.network_picture(place)
+    figure = networks.topology_figure(place)
     chosen = store.load(place, "clusters").query("chosen and method == 'ssdfl'").iloc[0]
     devices, colours = count_markers(figure)
     assert devices == 10 and colours == len(chosen["clusters"])
@@ -46,15 +46,15 @@ def test_figure_shows_every_device_coloured_by_cluster(place):
 
 
 def test_html_report_includes_runs_without_rounds(place):
-    runs = html_report.sweep(place, "tiny")["runs"]
+    runs = html_report.sweep_data(place, "tiny")["runs"]
     assert len(runs) == 5 and all(run["network"]["links"] for run in runs)
 
 
 def test_markers_show_optimizers(place):
-    figure = networks.network_picture(place)
+    figure = networks.topology_figure(place)
     runs = store.load(place, "runs")
     c = config("ssdfl", rounds=0, case="mild", **{"graph.connect": "resample", "local.lr": 0.01})
-    kinds = {kind for kind, _, _ in formation.devices(c)}
+    kinds = {kind for kind, _, _ in formation.describe_optimizers(c)}
     shown = {text.get_text() for text in figure.axes[0].get_legend().get_texts()}
     assert {networks._KINDS[kind] for kind in kinds} <= shown
     assert not ({networks._KINDS[kind] for kind in {"sgd", "prox", "momentum"} - kinds} & shown)
@@ -63,9 +63,9 @@ def test_markers_show_optimizers(place):
 
 def test_run_can_be_selected_by_id(place):
     name = store.load(place, "runs").query("method == 'cstc'")["run_id"].iloc[0]
-    assert count_markers(networks.network_picture(place, name))[0] == 10
+    assert count_markers(networks.topology_figure(place, name))[0] == 10
     with pytest.raises(ValueError, match="run_id='other': no clusters in"):
-        networks.network_picture(place, "other")
+        networks.topology_figure(place, "other")
 
 
 def test_scores_over_the_number_of_clusters(place):

@@ -18,6 +18,7 @@ from fedscale.config import preset
 from fedscale.records import loading, reading, store
 from fedscale.records.loading import load
 from fedscale.report import (
+    build,
     canvas,
     claims,
     costs,
@@ -26,13 +27,12 @@ from fedscale.report import (
     layout,
     legends,
     progress,
-    report,
     scores,
     tables,
     titles,
     watch,
 )
-from fedscale.report.axes import scale
+from fedscale.report.axes import set_x_scale
 from fedscale.sweep.options import run_command
 from tests.support import records
 
@@ -145,7 +145,7 @@ def test_regression_reports_r2(tmp_path):
 
 def watched(root):
     console = Console(width=160, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
-    console.print(watch.picture(root, ["s"]))
+    console.print(watch.render_status(root, ["s"]))
     return console.export_text()
 
 
@@ -237,7 +237,11 @@ def mixed(folder, *sweeps):
 )
 def test_differing_conditions_become_columns(one, other, column, tmp_path):
     table = mixed(tmp_path, ("fedavg", range(3), one), ("fedprox", range(3), other))
-    added = [name for name in table.columns[2:] if name not in tables.columns(scores.of(table))]
+    added = [
+        name
+        for name in table.columns[2:]
+        if name not in tables.columns(scores.primary_metrics(table))
+    ]
     assert added == [column] * bool(column)
     is_data = bool(column) and column.startswith("data.")
     assert table["difference"].isna().all() == is_data
@@ -484,7 +488,7 @@ def test_only_the_newest_code_counts(tmp_path):
         write(0.3, seed, "bbb", 1, 0.3)
         write(0.1, seed, "aaa", 2, 0.6, workers=2)
     write(0.2, 0, "aaa", 2, 0.7)
-    for path in report.report(str(tmp_path), "s")[:1]:
+    for path in build.report(str(tmp_path), "s")[:1]:
         table = pd.read_csv(path)
     # Runs that have not been rerun yet are listed with their code hash.
     assert list(table.columns[2:5]) == ["merge.trim", "merge.code", "runs"]
@@ -511,7 +515,7 @@ def test_current_code_takes_priority_over_newer_runs(tmp_path):
         store.write_run(tmp_path, "s", records.run_record(config, start=start))
         texts.append(json.dumps(config))
     assert set(load(tmp_path / "s")["merge.code"]) == {"bbb"}
-    loading.prefer(tmp_path / "s", texts[:1])
+    loading.prefer_code(tmp_path / "s", texts[:1])
     assert set(load(tmp_path / "s")["merge.code"]) == {"aaa"}
     assert set(load(tmp_path / "s", replaced=True)["merge.code"]) == {"aaa", "bbb"}
 
@@ -719,7 +723,7 @@ def test_methods_are_plotted_at_their_ticks(tmp_path):
 def test_tick_labels_do_not_overlap(names, slanted):
     figure, panels = canvas.canvas("title")
     panels[0].set_xlim(-0.5, len(names) - 0.5)
-    scale(panels[0], [(name, float(place)) for place, name in enumerate(names)])
+    set_x_scale(panels[0], [(name, float(place)) for place, name in enumerate(names)])
     figure.draw_without_rendering()
     labels = panels[0].get_xticklabels()
     assert {label.get_rotation() > 0 for label in labels} == {slanted}
@@ -756,15 +760,15 @@ def test_large_search_uses_a_scatter_plot_and_best_rows(tmp_path, capsys):
         assert dict(zip(x, y, strict=True)) == pytest.approx(
             {value: 20 + number for number, value in enumerate(values)}
         )
-    assert len(figures.rounds_curve(rounds).axes[0].lines) == figures.MOST_LINES // 2
-    report.report(str(tmp_path), "s")
+    assert len(figures.rounds_curve(rounds).axes[0].lines) == figures.MAX_LINES // 2
+    build.report(str(tmp_path), "s")
     output = capsys.readouterr().out
-    assert output.count("│ dfrost") == report.ROWS and "the best 60 of 70 rows" in output
+    assert output.count("│ dfrost") == build.ROWS and "the best 60 of 70 rows" in output
     assert len(pd.read_csv(tmp_path / "figures" / "s.csv")) == 70
     records.write(tmp_path, "s", records.config(method="dpsgd_pt"), label="mean", accuracy=0.1)
-    report.report(str(tmp_path), "s")
+    build.report(str(tmp_path), "s")
     output = capsys.readouterr().out
-    assert output.count("│ dfrost") == report.ROWS and "│ mean" in output
+    assert output.count("│ dfrost") == build.ROWS and "│ mean" in output
     assert "to mean, paired" in " ".join(output.split())
 
 
@@ -796,7 +800,7 @@ def test_saved_files_are_equal_for_equal_records(tmp_path, rounds):
 @pytest.mark.parametrize("form, inches", [("pdf", 7.16), ("pdf-column", 3.5)])
 def test_figures_for_a_paper(tmp_path, rounds, form, inches):
     def drawn(name):
-        with canvas.drawn_for(form):
+        with canvas.output_format(form):
             figure = figures.epsilon_curve(rounds)
             (path,) = canvas.save(figure, tmp_path / name)
         assert figure.get_suptitle() == ""
@@ -814,7 +818,7 @@ def test_figures_for_a_paper(tmp_path, rounds, form, inches):
 
 def test_tables_for_latex(rounds):
     table = tables.sweep_table(rounds, "merge.epsilon")
-    text = layout.latex(layout.render(table, "50 % of_all", report.PAGE))
+    text = layout.latex(layout.render(table, "50 % of_all", build.PAGE))
     assert r"\caption{50 \% of\_all. Mean $\pm$ standard deviation" in text
     body = text.partition(r"\toprule")[2].partition(r"\bottomrule")[0]
     rows = [
@@ -838,7 +842,7 @@ def test_figures_are_saved_to_uris(rounds):
 
 def test_report_returns_the_written_paths(tmp_path, capsys):
     records.write_sweep(tmp_path, seeds=(0, 1))
-    written = report.compare_report("merge.epsilon")(str(tmp_path), "eps")
+    written = build.compare_report("merge.epsilon")(str(tmp_path), "eps")
     names = ["eps.csv", "eps.tex", "eps.png", "eps.svg", "eps_rounds.png", "eps_rounds.svg"]
     assert written == [f"{tmp_path}/figures/{name}" for name in names]
     assert sorted(p.name for p in (tmp_path / "figures").iterdir()) == sorted(names)
@@ -912,7 +916,7 @@ print(type(figure).__name__, [m for m in ("torch", "ray", "matplotlib.pyplot") i
 def test_custom_components_get_unambiguous_short_names(tmp_path):
     for name in ("a/clipped.py:Clipped", "net.py:make", "other.py:make", "timm:resnet18", "ot"):
         records.write(tmp_path, "mine", records.config(rounds=2, name=name))
-    with legends.used(tmp_path / "mine", reading.load(tmp_path / "mine", "runs")):
+    with legends.use_legend(tmp_path / "mine", reading.load(tmp_path / "mine", "runs")):
         shown = [
             legends.name(text) for text in ("a/clipped.py:Clipped", "net.py:make", "timm:resnet18")
         ]
@@ -932,7 +936,7 @@ def test_display_names_and_colours_apply_everywhere(tmp_path, capsys):
     page = (tmp_path / "report.html").read_text()
     assert r"Ours_1 \u003cb>$x$ & 5%[i]" in page
     rounds, runs = load(tmp_path / "eps"), load(tmp_path / "eps", "runs")
-    with legends.used(tmp_path / "eps", runs):
+    with legends.use_legend(tmp_path / "eps", runs):
         figure = figures.sweep_curve(rounds, "merge.epsilon", runs=runs)
     figure.savefig("/dev/null", format="png")  # "$" opens no formula
     assert f"{ours} (3 runs)" in legend(figure)

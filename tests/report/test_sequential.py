@@ -11,9 +11,9 @@ from tests.support import records
 
 
 def test_false_positive_rate_is_5_percent():
-    series = np.random.default_rng(0).standard_normal((4000, sequential.LAST))
+    series = np.random.default_rng(0).standard_normal((4000, sequential.MAX_SEEDS))
     wrong, uncorrected = np.zeros((2, len(series)), bool)
-    for n in range(sequential.FIRST, sequential.LAST + 1):
+    for n in range(sequential.MIN_SEEDS, sequential.MAX_SEEDS + 1):
         seen = series[:, :n]
         sizes = abs(seen.mean(1)) / seen.std(1, ddof=1)
         wrong |= sizes > sequential.half_width(1, n)
@@ -77,11 +77,11 @@ def test_table_shows_verdicts(tmp_path):
             config = records.config(seed, epsilon=epsilon)
             records.write(tmp_path, "s", config, accuracy=mean + rng.normal(0, 0.01))
     folder = str(tmp_path / "s")
-    assert sequential.remembered(folder) is None
+    assert sequential.load_precision(folder) is None
     rounds = load(folder)
     uncorrected = tables.sweep_table(rounds)
-    sequential.remember(folder, 1.0)
-    table = tables.sweep_table(rounds, until=sequential.remembered(folder))
+    sequential.save_precision(folder, 1.0)
+    table = tables.sweep_table(rounds, until=sequential.load_precision(folder))
     assert table["verdict"].tolist() == ["", "open", "worse"]
     np.testing.assert_allclose(table["difference"], uncorrected["difference"])
     assert (table["difference_ci"] > 2 * uncorrected["difference_ci"])[1:].all()
@@ -104,7 +104,7 @@ def test_sweep_adds_seeds_until_decided(tmp_path):
     table = first.table()
     assert table["verdict"].tolist() == ["worse", ""]
     seeds = table["runs"].tolist()
-    assert sequential.FIRST <= seeds[0] == seeds[1] < sequential.LAST
+    assert sequential.MIN_SEEDS <= seeds[0] == seeds[1] < sequential.MAX_SEEDS
     again = run_sweep()
     assert again.table()["runs"].tolist() == seeds
     assert again.runs["start"].max() == first.runs["start"].max()  # Nothing was rerun.

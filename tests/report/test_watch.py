@@ -5,7 +5,7 @@ from datetime import datetime, timedelta, timezone
 
 from fedscale.cli import cli
 from fedscale.records import files, lock, provenance, store
-from fedscale.report.watch import bars
+from fedscale.report.watch import sparkline
 from fedscale.sweep.options import run_command
 from tests.support import records
 
@@ -14,7 +14,7 @@ def test_status_lists_running_best_and_failed_runs(tmp_path, capsys):
     records.write_sweep(tmp_path, epsilons=(0.1, 1.0), seeds=(0, 1))
     records.write(tmp_path, "eps", records.config(7), status="running", upto=4, accuracy=0.9)
     failed = records.write(tmp_path, "eps", records.config(8), status="failed", upto=0)
-    with lock.claimed(tmp_path / "eps", lambda: None):
+    with lock.hold_lock(tmp_path / "eps", lambda: None):
         assert run_command(cli, ["watch", str(tmp_path)]) == 0
     output = capsys.readouterr().out
     assert "eps: 8 runs: 1 running, 6 completed, 1 failed" in output
@@ -41,7 +41,7 @@ def test_time_estimate_excludes_rounds_before_resume(tmp_path, capsys):
         begun |= {record["run_id"]: 80} if done == 98 else {}
     plan = {"runs": 2, "rounds": 120, "begun": begun, "since": since}
     files.write_bytes(tmp_path / "s", "_plan.json", json.dumps(plan).encode())
-    with lock.claimed(tmp_path / "s", lambda: None):
+    with lock.hold_lock(tmp_path / "s", lambda: None):
         assert run_command(cli, ["watch", str(tmp_path)]) == 0
     assert "about 22 min left" in capsys.readouterr().out  # 82 rounds, 38 took 10 minutes
 
@@ -52,5 +52,5 @@ def test_folder_without_sweeps_gives_one_error(tmp_path, capsys):
 
 
 def test_sparkline():
-    assert bars([0, 0.5, 1]) == "▁▅█" and len(bars([0.1] * 100)) == 20
-    assert bars([-3.0, -0.2, 7.0]) == "▁▁█"
+    assert sparkline([0, 0.5, 1]) == "▁▅█" and len(sparkline([0.1] * 100)) == 20
+    assert sparkline([-3.0, -0.2, 7.0]) == "▁▁█"

@@ -6,7 +6,7 @@ import torch
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import fedscale as fs
-from fedscale.regimes.base import sampled
+from fedscale.regimes.base import sample_clients
 from tests.support.tabular import CLASSES, FEATURES, assert_close, config, dataset, start
 from tests.support.tiny_run import finish, same
 
@@ -35,7 +35,7 @@ def test_matches_a_plain_loop(method, mu):
     inputs, labels = map(torch.tensor, dataset(120)[0])
     x, m, v = flat(run.payload()), 0, 1e-6
     for round in range(1, 7):
-        cohort = [run.parts[c] for c in np.flatnonzero(sampled(run.config, 0.25, round))]
+        cohort = [run.parts[c] for c in np.flatnonzero(sample_clients(run.config, 0.25, round))]
         delta = sum(len(rows) * client_update(x, inputs[rows], labels[rows], mu) for rows in cohort)
         delta /= sum(map(len, cohort))
         if method == "fedavgm":

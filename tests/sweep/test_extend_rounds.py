@@ -11,7 +11,7 @@ pytestmark = pytest.mark.usefixtures("small_transformers")
 
 
 def ready(root, runs, done=None):
-    done = reading.completed(root, "tiny") if done is None else done
+    done = reading.completed_run_ids(root, "tiny") if done is None else done
     return Ledger(str(root), "tiny", False).ready(runs, done)
 
 
@@ -34,7 +34,7 @@ def test_longer_run_resumes_from_the_shorter_one(tmp_path, packed):
         expected = untimed(pd.DataFrame(from_scratch.tables[table]))
         expected = expected.where(expected.notna(), float("nan"))
         pd.testing.assert_frame_equal(actual[expected.columns], expected, check_dtype=False)
-    assert reading.completed(tmp_path, "tiny") >= {short.run_id, long.run_id}
+    assert reading.completed_run_ids(tmp_path, "tiny") >= {short.run_id, long.run_id}
 
 
 def test_interrupted_extension_resumes(tmp_path):

@@ -5,7 +5,7 @@ import pytest
 
 import fedscale
 from fedscale.records import journal
-from fedscale.report.report import compare_report
+from fedscale.report.build import compare_report
 from fedscale.sweep import Request, Sweep, running
 from fedscale.sweep.plan import Plan
 from tests.support.tiny_run import KEYS, config

@@ -14,7 +14,7 @@ from fedscale.cli import cli
 from fedscale.placement import capacity, sessions
 from fedscale.placement.capacity import Machine
 from fedscale.sweep import Request, Sweep, duration
-from fedscale.sweep.interrupt import Stop
+from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.options import run_command
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.tune_runner import TuneRunner
@@ -27,7 +27,7 @@ ARGUMENTS = ["fedavg", "--address", "local", *(f"{key}={value}" for key, value i
 def probing(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(duration, "BUDGET", 120.0)
-    monkeypatch.setattr(duration, "FIRST", 120.0)
+    monkeypatch.setattr(duration, "FIRST_BUDGET", 120.0)
 
 
 @pytest.mark.parametrize("command", ["run", "sweep"])
@@ -80,9 +80,9 @@ def test_memory_per_worker_respects_node_boundaries(workers, expected):
 )
 def test_adaptive_seeds_count_gpus_and_memory(monkeypatch, gpus, memory, runs):
     plan = Plan.make(Sweep("fedavg"), Request(address="local", until=0.0))
-    runner = TuneRunner(plan, Console(), Stop(Console()))
+    runner = TuneRunner(plan, Console(), StopHandler(Console()))
     runner.gpus_per_worker, runner.memory_per_worker = gpus, memory
-    monkeypatch.setattr(capacity, "machines_here", lambda: [Machine(64, 1, memory=16)])
+    monkeypatch.setattr(capacity, "live_nodes", lambda: [Machine(64, 1, memory=16)])
     batches = []
     monkeypatch.setattr(runner.adaptive_seeds, "next", lambda n: batches.append(n) or [])
     runner.progress = Mock()

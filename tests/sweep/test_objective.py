@@ -13,7 +13,7 @@ from fedscale.records import journal
 from fedscale.sweep import Axis, Request, Sweep
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.progress import Display
-from fedscale.sweep.search import Study, Suggestions
+from fedscale.sweep.search import Study, StudySearcher
 
 SPACE = {"x": optuna.distributions.FloatDistribution(0, 1)}
 both_modes = pytest.mark.parametrize(("mode", "sign"), [("max", 1), ("min", -1)])
@@ -78,7 +78,7 @@ def test_sampler_treats_failures_as_the_worst_possible_score(tmp_path, mode, sig
     best, failed, *_ = study.findings()
     assert best.startswith(f"best of the search: x={reference.best_params['x']:.4g} ")
     assert failed.endswith(f": {sum(point['x'] > 0.6 for point in study.points)} of 25")
-    assert journal.study(tmp_path).best_params == reference.best_params
+    assert journal.load_study(tmp_path).best_params == reference.best_params
 
 
 @both_modes
@@ -113,7 +113,7 @@ def test_second_half_of_a_small_search_depends_on_the_objective(tmp_path, sample
 
 
 def test_small_search_waits_for_its_startup_results(tmp_path):
-    searcher = Suggestions(make_study(tmp_path, startup=2), "max", lambda point: [point])
+    searcher = StudySearcher(make_study(tmp_path, startup=2), "max", lambda point: [point])
     assert searcher.suggest("a") and searcher.suggest("b")
     for name in "ab":
         assert searcher.suggest("c") is None

@@ -3,18 +3,18 @@
 from ray.exceptions import ActorDiedError
 from ray.tune.experiment import Trial
 
-from fedscale.engine.worker_group import LOSSES
+from fedscale.engine.worker_group import MAX_WORKER_LOSSES
 from fedscale.sweep.progress import ShowProgress
 
 
 def test_only_consecutive_failures_end_a_run(tmp_path, monkeypatch):
     monkeypatch.setattr(Trial, "local_path", str(tmp_path))  # for Tune's file of errors
-    trial = Trial("any", stub=True, max_failures=LOSSES)
-    for _ in range(3 * LOSSES):
+    trial = Trial("any", stub=True, max_failures=MAX_WORKER_LOSSES)
+    for _ in range(3 * MAX_WORKER_LOSSES):
         trial.handle_error(ActorDiedError())
         assert trial.should_recover()
         ShowProgress().on_trial_result(1, [trial], trial, {})
-    for _ in range(LOSSES):
+    for _ in range(MAX_WORKER_LOSSES):
         trial.handle_error(ActorDiedError())
         assert trial.should_recover()
     trial.handle_error(ActorDiedError())

@@ -13,13 +13,13 @@ from rich.console import Console
 from fedscale.config import ConfigError
 from fedscale.records import checkpoint, packs, reading, reuse
 from fedscale.records import journal as records_journal
-from fedscale.records.journal import OtherSearch
+from fedscale.records.journal import SearchJournalError
 from fedscale.report import importance
 from fedscale.sweep import Axis, Request, Sweep, tune_runner
-from fedscale.sweep.interrupt import Stop
-from fedscale.sweep.plan import EARLY, Plan
+from fedscale.sweep.interrupt import StopHandler
+from fedscale.sweep.plan import ABORTED, Plan
 from fedscale.sweep.running import _report_problems
-from fedscale.sweep.search import Study, Suggestions
+from fedscale.sweep.search import Study, StudySearcher
 from tests.support.tiny_run import KEYS, config, finish, orchestrator
 
 pytestmark = pytest.mark.usefixtures("small_transformers")
@@ -112,7 +112,7 @@ def test_searches_with_different_settings_coexist(tmp_path, other):
 )
 def test_damaged_journal_is_reported_in_one_line(tmp_path, text):
     (tmp_path / "_search.json").write_text(text)
-    with pytest.raises(OtherSearch, match=r"damaged .*remove _search\.json") as caught:
+    with pytest.raises(SearchJournalError, match=r"damaged .*remove _search\.json") as caught:
         study(tmp_path)
     assert "\n" not in str(caught.value)
     study(tmp_path, fresh=True).next()
@@ -164,7 +164,7 @@ def test_journal_from_an_incompatible_optuna_is_rejected(tmp_path):
     (tmp_path / "_search.json").write_text(text.replace(str(point), str(point * (1 + 1e-12))))
     assert study(tmp_path).points[0]["merge.epsilon"] == point * (1 + 1e-12)
     (tmp_path / "_search.json").write_text(text.replace(str(point), "0.5"))
-    with pytest.raises(OtherSearch, match="another version of Optuna"):
+    with pytest.raises(SearchJournalError, match="another version of Optuna"):
         study(tmp_path)
 
 
@@ -178,22 +178,22 @@ def test_repeated_point_keeps_its_saved_results(tmp_path, flags):
     (tmp_path / "tiny").rename(tmp_path / "small")
     plan = Plan.make(sweep, request)
     plan.skip_completed(Console(quiet=True))
-    assert reading.completed(tmp_path, "small") == {run.run_id}  # until it starts
+    assert reading.completed_run_ids(tmp_path, "small") == {run.run_id}  # until it starts
     plan.clear(Console(quiet=True))
     plan.prepare({"merge.epsilon": 0.1})
-    kept = reading.completed(tmp_path, "small")
+    kept = reading.completed_run_ids(tmp_path, "small")
     assert kept == (frozenset() if "fresh" in flags else {run.run_id})
     assert plan.run_ids == {run.run_id}
     (tmp_path / "small").rename(tmp_path / "tiny")
     finish(orchestrator(run, str(tmp_path)))  # the trial that has the point now
     (tmp_path / "tiny").rename(tmp_path / "small")
     plan.prepare({"merge.epsilon": 0.1})
-    assert reading.completed(tmp_path, "small") == {run.run_id}
+    assert reading.completed_run_ids(tmp_path, "small") == {run.run_id}
 
 
 def test_only_conclusive_trials_are_recorded(tmp_path):
     search = study(tmp_path)
-    searcher = Suggestions(search, "max", lambda point: [point])
+    searcher = StudySearcher(search, "max", lambda point: [point])
     assert [searcher.suggest(name)["runs"][0] for name in "abcde"] == search.points
     result = {"score": 0.25, "done": True, "conclusive": True}
     searcher.on_trial_complete("a", result)
@@ -220,7 +220,7 @@ CHOICE = optuna.distributions.CategoricalDistribution(["a", "b"])
 def test_finite_space_is_exhausted_without_duplicates(tmp_path, space, points, parallel):
     options = {"space": space, "about": {"metric": "accuracy_mean"}}
     search = study(tmp_path, **options)
-    searcher = Suggestions(search, "max", lambda point: [point])
+    searcher = StudySearcher(search, "max", lambda point: [point])
     result = {"score": 0.5, "done": True, "conclusive": True}
     busy, tried = [], []
     while (results := searcher.suggest(str(len(tried)))) != searcher.FINISHED:
@@ -275,12 +275,12 @@ def test_fresh_deletes_the_runs_of_the_replaced_search(tmp_path):
     run = config(workers=0, **search.points[search.next()])
     finish(orchestrator(run, str(tmp_path)))
     _planned(tmp_path, sweep, **options)
-    assert reading.completed(tmp_path, "tiny") == {run.run_id}
+    assert reading.completed_run_ids(tmp_path, "tiny") == {run.run_id}
     other = {**options, "num_samples": 3, "overrides": {**SMALL, "merge.steps": 7}}
     kept = _planned(tmp_path, sweep, **other).study
     kept.next()
     _planned(tmp_path, sweep, **options, fresh=True)
-    assert not reading.completed(tmp_path, "tiny")
+    assert not reading.completed_run_ids(tmp_path, "tiny")
     assert not _planned(tmp_path, sweep, **options).study.points
     assert _planned(tmp_path, sweep, **other).study.points == kept.points
 
@@ -412,7 +412,7 @@ def test_suggested_reference_keeps_its_results_and_label(tmp_path):
     plan = _planned(tmp_path, sweep, **options)
     finish(orchestrator(run, str(tmp_path)))
     assert plan.prepare({"merge.epsilon": 0.1})[0].run_id == run.run_id
-    assert reading.completed(tmp_path, "tiny") == {run.run_id}
+    assert reading.completed_run_ids(tmp_path, "tiny") == {run.run_id}
     assert plan.labels == {run.run_id: "mine"}
 
 
@@ -522,7 +522,7 @@ def test_aborted_sweep_exits_with_an_error(tmp_path, capsys):
     runs = pd.DataFrame([{"run_id": name, "status": "completed"} for name in plan.run_ids])
     arguments = runs.assign(reason="", warnings=""), Console(), "the command"
     assert _report_problems(plan, *arguments) == 0 and "resume" not in capsys.readouterr().out
-    plan.reasons[EARLY] = "No space left on device"
+    plan.reasons[ABORTED] = "No space left on device"
     assert _report_problems(plan, *arguments) == 1
     assert "resume with: the command" in capsys.readouterr().out
 
@@ -535,7 +535,7 @@ def test_completed_search_reports_its_best_point_again(tmp_path):
     assert study.findings()[0].startswith("the search found nothing")  # all runs have failed
     study.tell(study.next(), 0.75)
     plan = Plan.make(sweep, Request(**options))
-    tune_runner.execute(plan, Console(), Stop(Console()))
+    tune_runner.execute(plan, Console(), StopHandler(Console()))
     assert plan.findings[0].startswith("best of the search: merge.epsilon=")
     assert plan.findings[0].endswith("(accuracy_mean 0.7500)")
 
@@ -547,7 +547,7 @@ def test_html_report_and_terminal_show_the_same_importances(tmp_path):
         search.next()
         point = search.points[number]
         search.tell(number, 1 - abs(point["merge.epsilon"] - 1) / 10 - point["merge.steps"] / 500)
-    figure = importance.draw(records_journal.study(tmp_path))
+    figure = importance.draw(records_journal.load_study(tmp_path))
     bars = dict(zip(figure.data[0].y, figure.data[0].x, strict=True))
     line = next(each for each in search.findings() if each.startswith("  all: "))
     assert line == "  all: " + ", ".join(

@@ -17,7 +17,7 @@ import pytest
 import fedscale
 from fedscale.config import ConfigError
 from fedscale.sweep import Request, Sweep, tune_runner
-from fedscale.sweep.interrupt import same_command, typed
+from fedscale.sweep.interrupt import build_resume_command, qualify_commands
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.running import run as run_plan
 from tests.support.tiny_run import config, finish, orchestrator, untimed, words
@@ -88,12 +88,12 @@ def test_trial_matches_a_single_run(grid):
 
 
 def test_deterministic_error_fails_the_run_without_retries(tmp_path):
-    from fedscale.sweep.trial import Shared, Trial
+    from fedscale.sweep.trial import Trial, TrialContext
 
     keys = {"data.partition": "labels_per_client", "data.labels_per_client": 9, "workers": 0}
     bad = config(**keys, **{"data.train_size": 10, "data.clients": 8})
     trial = Trial.__new__(Trial)
-    shared = Shared(str(tmp_path), "s", "accuracy_mean", 0.0, 0, False, {}, {}, (), {})
+    shared = TrialContext(str(tmp_path), "s", "accuracy_mean", 0.0, 0, False, {}, {}, (), {})
     trial.setup({"runs": [bad]}, shared)
     result = trial.step()
     assert (result["status"], result["done"]) == ("failed", True)
@@ -228,7 +228,7 @@ def test_ctrl_c_that_a_library_swallows_still_stops(tmp_path, capsys, monkeypatc
 
 def test_printed_commands_quote_paths_with_spaces(monkeypatch):
     monkeypatch.setattr(sys, "executable", "/my files/bin/python")
-    captured = typed("python sweeps/a.py, or fedscale report results")
+    captured = qualify_commands("python sweeps/a.py, or fedscale report results")
     assert (
         captured == "'/my files/bin/python' sweeps/a.py, or '/my files/bin/fedscale' report results"
     )
@@ -271,12 +271,12 @@ def test_resume_command(monkeypatch):
     monkeypatch.setattr("sys.argv", ["sweeps/x.py", "--fresh", "--results", "a b", "rounds=2"])
     environment, again = os.path.dirname(sys.executable), "sweeps/x.py --results 'a b' rounds=2"
     monkeypatch.setenv("PATH", environment)
-    assert same_command(fresh=False) == f"python {again}"
-    assert same_command(fresh=True) == f"python {again.replace('x.py', 'x.py --fresh')}"
+    assert build_resume_command(fresh=False) == f"python {again}"
+    assert build_resume_command(fresh=True) == f"python {again.replace('x.py', 'x.py --fresh')}"
     monkeypatch.chdir(os.path.dirname(environment))
     monkeypatch.setenv("PATH", "")
-    assert same_command(fresh=False) == f"{os.path.basename(environment)}/python {again}"
+    assert build_resume_command(fresh=False) == f"{os.path.basename(environment)}/python {again}"
     spec = importlib.machinery.ModuleSpec("fedscale.cli", None, origin="/there/fedscale/cli.py")
     monkeypatch.setattr(sys.modules["__main__"], "__spec__", spec)
     monkeypatch.setattr(sys, "argv", [spec.origin, "run"])
-    assert same_command(fresh=False).endswith("python -m fedscale.cli run")
+    assert build_resume_command(fresh=False).endswith("python -m fedscale.cli run")

@@ -301,11 +301,13 @@ def test_saved_runs_with_other_settings_are_reported():
         for run in grid(overrides={"regime.participation": 0.5})
     ]
     recorded = pd.DataFrame(rows)
-    (note,) = reuse.beside(grid(), ["merge.epsilon"], recorded)
+    (note,) = reuse.describe_other_settings(grid(), ["merge.epsilon"], recorded)
     assert note.startswith("runs with regime.participation=0.5 are saved in the same folder")
-    assert not reuse.beside(grid(), ["regime.participation"], recorded)
+    assert not reuse.describe_other_settings(grid(), ["regime.participation"], recorded)
     other = recorded.assign(method="dpsgd_pt", **{"data.alpha": 0.1, "data.clients": 4})
-    (note,) = reuse.beside(grid(), ["merge.epsilon"], other)  # only data keys count
+    (note,) = reuse.describe_other_settings(
+        grid(), ["merge.epsilon"], other
+    )  # only data keys count
     assert note.startswith("runs with data.clients=4 are saved in the same folder")
 
 

@@ -91,7 +91,7 @@ def test_failing_tracker_is_reported_once_and_others_continue(monkeypatch):
 
 
 def test_hanging_tracker_times_out(monkeypatch):
-    monkeypatch.setattr(tracking, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(tracking, "FLUSH_TIMEOUT_S", 0.2)
     assert track(monkeypatch, "hangs") == ["--track: some metrics were still unsent after 0 s"]
 
 

@@ -143,7 +143,10 @@ def test_padding_has_no_loss():
 
 
 def test_metrics_are_derived_from_settings():
-    assert [each.name for each in measures.of({"task.measures": "r2 rmse"})] == ["r2", "rmse"]
+    assert [each.name for each in measures.task_metrics({"task.measures": "r2 rmse"})] == [
+        "r2",
+        "rmse",
+    ]
     assert measures.score({}).mean == "accuracy_mean" and measures.score({}).factor == 100
     assert measures.score({"task.measures": "top_5"}).label == "top 5"
 

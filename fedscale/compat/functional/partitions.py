@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.config.settings import make
+from fedscale.config.settings import make_component
 from fedscale.data import partitioning
 from fedscale.data.base import Dirichlet, Extreme, LabelsPerClient
 
@@ -44,11 +44,13 @@ def iid(
     labels: np.ndarray, num_clients: int, *, seed: int, allow_empty: bool = False, domain: int = 0
 ) -> list[np.ndarray]:
     """Split the shuffled samples evenly, as `data.partition=iid`."""
-    _, rng = partitioning.shuffled(labels, num_clients, int(not allow_empty), seed, domain)
+    _, rng = partitioning.shuffle_by_class(labels, num_clients, int(not allow_empty), seed, domain)
     return [np.sort(rows) for rows in np.array_split(rng.permutation(len(labels)), num_clients)]
 
 
 def _partition(
     cls: Any, labels: np.ndarray, clients: int, seed: int, domain: int, **settings: Any
 ) -> list[np.ndarray]:
-    return list(make(cls, {"clients": clients, **settings}).deal(labels, clients, seed, domain))
+    return list(
+        make_component(cls, {"clients": clients, **settings}).deal(labels, clients, seed, domain)
+    )

@@ -9,9 +9,9 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
-from fedscale.config.settings import find, make
+from fedscale.config.settings import find_component_class, make_component
 from fedscale.graphs.base import CONNECT_DRAWS, Graph
-from fedscale.graphs.topology import NotConnected, bridged, graph_of
+from fedscale.graphs.topology import NotConnectedError, bridged, build_graph
 
 Seed = int | np.random.Generator
 Sampler = Callable[[np.random.Generator], nx.Graph]
@@ -52,7 +52,7 @@ def _sampler(name: str, n: int, settings: dict[str, Any]) -> Sampler:
         raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
     if n < 1:
         raise ValueError(f"data.clients={n}: a graph needs at least 1 client")
-    cls = find(Graph, name)
+    cls = find_component_class(Graph, name)
     values = {k: v for k, v in settings.items() if k in cls.model_fields and v is not None}
     if name in ("regular", "erdos_renyi") and not values:
         raise ValueError(f"graph.name={name}: pass a degree")
@@ -60,7 +60,7 @@ def _sampler(name: str, n: int, settings: dict[str, Any]) -> Sampler:
         degree = values.pop("degree", 0)
         if values.setdefault("probability", degree / max(n - 1, 1)) == 0:
             return lambda rng: nx.empty_graph(n)
-    component = make(cls, values)
+    component = make_component(cls, values)
     component.check(SimpleNamespace(data=SimpleNamespace(clients=n)))
     return lambda rng: component.shape(n) if name in ("ring", "grid") else component.draw(n, rng)
 
@@ -84,7 +84,7 @@ def connect(graph: nx.Graph, policy: str, seed: Seed, draw: Sampler | None = Non
     for _ in range(CONNECT_DRAWS):
         if nx.is_connected(candidate := draw(rng)):
             return candidate
-    raise NotConnected(
+    raise NotConnectedError(
         f"graph.connect=resample: none of {CONNECT_DRAWS} sampled graphs was connected; use a "
         "denser topology or graph.connect=bridge"
     )
@@ -93,7 +93,7 @@ def connect(graph: nx.Graph, policy: str, seed: Seed, draw: Sampler | None = Non
 def permuted(graph: nx.Graph, seed: Seed) -> nx.Graph:
     """Relabel the nodes with a uniformly random permutation."""
     label = np.random.default_rng(seed).permutation(len(graph)).tolist()
-    return graph_of(len(graph), ((label[u], label[v]) for u, v in graph.edges))
+    return build_graph(len(graph), ((label[u], label[v]) for u, v in graph.edges))
 
 
 def draw(graph: str, clients: int, *, rng: np.random.Generator, **settings: Any) -> nx.Graph:

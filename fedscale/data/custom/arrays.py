@@ -7,15 +7,24 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data.custom.table import CLIENTS, LABELS, SAMPLES, TOKENS, BadData, Table, few, key_of
+from fedscale.data.custom.table import (
+    CLIENTS,
+    LABELS,
+    SAMPLES,
+    TOKENS,
+    BadDataError,
+    RawSplit,
+    join_first,
+    name_key,
+)
 
-ARRAYS = {"samples": SAMPLES, "labels": LABELS, "clients": CLIENTS}
+ARRAY_NAMES = {"samples": SAMPLES, "labels": LABELS, "clients": CLIENTS}
 """Recognized array names by role. A name may include its split: x_train, train_x, x_test."""
 
 
-def tables(
+def read_named_arrays(
     by_name: Mapping[str, Any], label: str = "", read: Callable[[Any], np.ndarray] = np.asarray
-) -> tuple[Table, Table | None]:
+) -> tuple[RawSplit, RawSplit | None]:
     """Return the training split and the test split (None if there is none).
 
     Args:
@@ -26,15 +35,15 @@ def tables(
     Raises:
         BadDataError: the samples or the labels are missing.
     """
-    arrays = {key_of(name): array for name, array in by_name.items()}
-    known = {**ARRAYS, "labels": (key_of(label),)} if label else ARRAYS
+    arrays = {name_key(name): array for name, array in by_name.items()}
+    known = {**ARRAY_NAMES, "labels": (name_key(label),)} if label else ARRAY_NAMES
 
     def find(role: str, split: str) -> tuple[str, Any]:
         forms = ("{}_train", "train_{}", "{}") if split == "train" else ("{}_test", "test_{}")
         names = (form.format(name) for form in forms for name in known[role])
         return next(((name, arrays[name]) for name in names if name in arrays), ("", None))
 
-    splits: list[Table | None] = []
+    splits: list[RawSplit | None] = []
     for split in ("train", "test"):
         (sample_name, samples), (label_name, labels) = find("samples", split), find("labels", split)
         if samples is None and labels is None and split == "test":
@@ -42,13 +51,16 @@ def tables(
             continue
         for role, array in (("samples", samples), ("labels", labels)):
             if array is None:
-                raise BadData(
-                    f"no array of {split} {role} was found among {few([*arrays], 12) or 'nothing'}"
+                raise BadDataError(
+                    f"no array of {split} {role} was found among "
+                    f"{join_first([*arrays], 12) or 'nothing'}"
                     f"; name it one of {', '.join(known[role])} (append _test for the test set)"
                 )
         tokens = any(name in sample_name for name in TOKENS)
         clients = find("clients", split)[1]
         owners = None if clients is None else read(clients)
-        splits.append(Table(read(samples), read(labels), owners, label=label_name, tokens=tokens))
+        splits.append(
+            RawSplit(read(samples), read(labels), owners, label=label_name, tokens=tokens)
+        )
     assert splits[0] is not None
     return splits[0], splits[1]

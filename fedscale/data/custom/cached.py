@@ -17,51 +17,51 @@ import numpy as np
 
 from fedscale.data import sources
 from fedscale.data.custom import hashing
-from fedscale.data.custom.conversion import make
+from fedscale.data.custom.conversion import convert_splits
 from fedscale.data.custom.decoding import Decoder
-from fedscale.data.custom.mapped import mapped
-from fedscale.data.custom.metadata import Facts, ReadOptions, UserData
-from fedscale.data.custom.table import BadData, Info, Table
+from fedscale.data.custom.mapped import map_array
+from fedscale.data.custom.metadata import DatasetMetadata, ReadOptions, UserData
+from fedscale.data.custom.table import BadDataError, Info, RawSplit
 from fedscale.data.custom.texts import Texts
-from fedscale.data.custom.values import TEXT_NOT_IMAGES, of_side
+from fedscale.data.custom.values import TEXT_NOT_IMAGES, resize_to_square
 
 log = logging.getLogger(__name__)
 
-FORMAT = "9"
+CACHE_VERSION = "9"
 """Cache version. Increment it whenever the same files would be read differently."""
-MANY = 5_000
+MANY_IMAGES = 5_000
 """Number of images above which decoding is announced in the log."""
-LARGE = 256 * 256
+LARGE_IMAGE_PIXELS = 256 * 256
 """Pixels per image above which the user is advised to set `data.image_size`."""
 
 
 def root() -> Path:
     """Return the cache folder for custom datasets."""
-    return sources.cache() / "own"
+    return sources.cache_directory() / "own"
 
 
-def folder_of(sha: str, options: ReadOptions) -> Path:
+def entry_path(sha: str, options: ReadOptions) -> Path:
     """Return the cache entry for a dataset hash and its read options."""
     columns = "\n".join([options.label, *filter(None, [options.text])])
-    suffix = hashing.of_text(columns)[:8] if columns else ""
+    suffix = hashing.hash_text(columns)[:8] if columns else ""
     kind = "amounts" * options.amounts
     return root() / "-".join(
-        filter(None, [FORMAT, sha[:32], suffix, str(options.side or ""), kind])
+        filter(None, [CACHE_VERSION, sha[:32], suffix, str(options.side or ""), kind])
     )
 
 
-def kept(
-    sha: str, name: str, options: ReadOptions, read: Callable[[], tuple[Table, Table | None]]
-) -> Facts:
+def ensure_cached(
+    sha: str, name: str, options: ReadOptions, read: Callable[[], tuple[RawSplit, RawSplit | None]]
+) -> DatasetMetadata:
     """Return a dataset's metadata, calling `read` to fill the cache entry if it is missing."""
     from filelock import FileLock
 
-    folder = folder_of(sha, options)
+    folder = entry_path(sha, options)
     if (folder / "facts.json").is_file():
         return _link_by_hash(folder, options)
     train, test = read()
     if options.label and not train.label:
-        raise BadData(
+        raise BadDataError(
             f"data.label={options.label}: this dataset has no columns; remove the setting"
         )
     try:
@@ -77,20 +77,20 @@ def kept(
                     _write(complete, sha, name, options, train, test)
                     os.rename(complete, folder)
     except OSError as error:
-        raise BadData(
+        raise BadDataError(
             f"cannot write the cache in {folder.parent} ({error.strerror or error}); set "
             "XDG_CACHE_HOME to a writable folder"
         ) from None
     return _link_by_hash(folder, options)
 
 
-def _link_by_hash(folder: Path, options: ReadOptions) -> Facts:
+def _link_by_hash(folder: Path, options: ReadOptions) -> DatasetMetadata:
     """Return a cache entry's metadata, and make the entry reachable by its dataset hash.
 
     The dataset hash differs from the hash of the files if an earlier release misread them.
     """
-    facts = facts_in(folder)
-    link = folder_of(facts.sha256, options)
+    facts = read_metadata(folder)
+    link = entry_path(facts.sha256, options)
     if not link.exists():
         with suppress(FileExistsError):
             link.symlink_to(folder.name)
@@ -98,25 +98,29 @@ def _link_by_hash(folder: Path, options: ReadOptions) -> Facts:
 
 
 def _write(
-    folder: Path, sha: str, name: str, options: ReadOptions, train: Table, test: Table | None
+    folder: Path, sha: str, name: str, options: ReadOptions, train: RawSplit, test: RawSplit | None
 ) -> None:
     def store(items: np.ndarray | Decoder | Texts) -> np.ndarray | Texts:
         if isinstance(items, Decoder):
             return _decode_to_file(folder / "items.npy", name, items)
         if isinstance(items, Texts):
             if options.side:
-                raise BadData(TEXT_NOT_IMAGES.format(options.side))
+                raise BadDataError(TEXT_NOT_IMAGES.format(options.side))
             np.save(folder / "items.npy", items.content)
             rows["ends"] = items.ends
             return items
-        np.save(folder / "items.npy", of_side(items, options.side) if options.side else items)
-        return mapped(folder / "items.npy")
+        np.save(
+            folder / "items.npy", resize_to_square(items, options.side) if options.side else items
+        )
+        return map_array(folder / "items.npy")
 
     rows: dict[str, Any] = {}
-    data, corrected = make(train, test, store, options.text, options.amounts, options.side)
+    data, corrected = convert_splits(
+        train, test, store, options.text, options.amounts, options.side
+    )
     # A corrected reading gets a new hash, so that runs on the misread data are not reused.
-    sha = hashing.of_text(f"{sha} read anew") if corrected else sha
-    sha = hashing.of_text(f"{sha} revision {data.revision}") if data.revision else sha
+    sha = hashing.hash_text(f"{sha} read anew") if corrected else sha
+    sha = hashing.hash_text(f"{sha} revision {data.revision}") if data.revision else sha
     rows |= {"labels": data.labels, "testing": data.testing}
     if data.clients is not None:
         rows["clients"] = data.clients
@@ -135,16 +139,16 @@ def _decode_to_file(file: Path, name: str, decoder: Decoder) -> np.ndarray:
     size = int(np.prod(shape))
     free = shutil.disk_usage(file.parent).free
     if size > free:
-        raise BadData(
+        raise BadDataError(
             f"the decoded images need {size / 1e9:.1f} GB but {root()} has {free / 1e9:.1f} GB "
             "free; shrink them with data.image_size=64, or set XDG_CACHE_HOME to another disk"
         )
-    if count > MANY:
+    if count > MANY_IMAGES:
         log.warning(
             "data.name=%s: decoding %s images once into the cache (%.1f GB in %s)",
             name, f"{count:,}", size / 1e9, root(),
         )  # fmt: skip
-    if width * height > LARGE and not decoder.side:
+    if width * height > LARGE_IMAGE_PIXELS and not decoder.side:
         advice = (
             f"images of {width}x{height} take {width * height * 3 / 1e6:.1f} MB each; training "
             f"would be about {width * height // 64**2:,} times faster with data.image_size=64"
@@ -155,21 +159,21 @@ def _decode_to_file(file: Path, name: str, decoder: Decoder) -> np.ndarray:
         np.lib.format.write_array_header_2_0(stream, header)
         for block in decoder:
             stream.write(block.data)
-    return mapped(file)
+    return map_array(file)
 
 
-def facts_in(folder: Path) -> Facts:
+def read_metadata(folder: Path) -> DatasetMetadata:
     """Read the metadata of a cache entry."""
-    return Facts.of(json.loads((folder / "facts.json").read_text("utf-8")))
+    return DatasetMetadata.of(json.loads((folder / "facts.json").read_text("utf-8")))
 
 
 def read(folder: Path) -> UserData:
     """Open a cache entry, memory-mapping its samples."""
     with np.load(folder / "rows.npz", allow_pickle=False) as file:
         rows = dict(file)
-    items = mapped(folder / "items.npy")
+    items = map_array(folder / "items.npy")
     return UserData(
-        facts=facts_in(folder),
+        facts=read_metadata(folder),
         items=Texts(items, rows["ends"]) if "ends" in rows else items,
         labels=rows["labels"],
         clients=rows.get("clients"),

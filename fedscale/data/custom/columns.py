@@ -18,20 +18,20 @@ from fedscale.data.custom.table import (
     TESTS,
     TOKENS,
     TRAINS,
-    BadData,
-    Pictures,
-    Table,
-    few,
-    key_of,
-    plain,
+    BadDataError,
+    EncodedImages,
+    RawSplit,
+    join_first,
+    name_key,
+    normalize_name,
 )
-from fedscale.data.custom.values import PAD, remark_of_padding
+from fedscale.data.custom.values import PAD, padding_note
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
 
-def table(columns: pa.Table, label: str = "") -> Table:
+def to_split(columns: pa.Table, label: str = "") -> RawSplit:
     """Convert an Arrow table to one dataset split.
 
     The samples are one column of encoded images or numeric lists, or else all remaining columns.
@@ -45,23 +45,23 @@ def table(columns: pa.Table, label: str = "") -> Table:
     """
     index = _index_columns(columns)
     names = [name for name in columns.column_names if name not in index]
-    label_name, client, lacks = labels_or_text(columns.select(names), label)
+    label_name, client, lacks = find_optional_label(columns.select(names), label)
     rest = [name for name in names if name not in (label_name, client)]
-    items: np.ndarray | Pictures | Frame
+    items: np.ndarray | EncodedImages | Frame
     sample, note = _sample_column(columns, rest), ""
     if sample:
         items, note = read_samples(columns[sample], sample)
         if unused := [name for name in rest if name != sample]:
-            ignored = f"only column {sample} is used as input; ignored: {few(unused, 8)}"
+            ignored = f"only column {sample} is used as input; ignored: {join_first(unused, 8)}"
             note = "; ".join(filter(None, [note, ignored]))
     elif rest:
         items = Frame(columns.select(rest))
     else:
-        raise BadData(f"the table has only the label column {label_name}; add feature columns")
+        raise BadDataError(f"the table has only the label column {label_name}; add feature columns")
     clients = None if client is None else _values(columns[client])
-    tokens = key_of(sample) in TOKENS or "tokens" in note
+    tokens = name_key(sample) in TOKENS or "tokens" in note
     values = _values(columns[label_name]) if label_name else np.zeros(len(columns), np.int64)
-    split = Table(items, values, clients, note, label_name, sample, tokens=tokens, lacks=lacks)
+    split = RawSplit(items, values, clients, note, label_name, sample, tokens=tokens, lacks=lacks)
     return replace(split, revision=FileFormat.of(columns).revision)
 
 
@@ -108,19 +108,20 @@ def _sample_column(columns: pa.Table, names: Sequence[str]) -> str:
         return sample
     nested = [name for name in names if not _is_scalar(columns[name].type)]
     if len(nested) > 1:
-        raise BadData(
-            f"several columns could hold the samples ({few(nested)}); rename one to image, x or "
+        raise BadDataError(
+            f"several columns could hold the samples ({join_first(nested)}); rename one to image, "
+            f"x or "
             "tokens"
         )
     return nested[0] if nested else ""
 
 
-def features(columns: pa.Table) -> Frame:
+def select_features(columns: pa.Table) -> Frame:
     """Return the feature columns of an unlabelled table, without its pandas index."""
     return Frame(columns.drop_columns(_index_columns(columns)))
 
 
-def labels_or_text(columns: pa.Table, label: str = "") -> tuple[str, str | None, str]:
+def find_optional_label(columns: pa.Table, label: str = "") -> tuple[str, str | None, str]:
     """Return the label column, the client column and an error message if labels are missing.
 
     A table of texts may be unlabelled; its label column is then "".
@@ -129,32 +130,32 @@ def labels_or_text(columns: pa.Table, label: str = "") -> tuple[str, str | None,
         BadDataError: the table has neither labels nor texts.
     """
     try:
-        return *named_columns(columns.column_names, label), ""
-    except BadData as error:
+        return *find_label_and_client(columns.column_names, label), ""
+    except BadDataError as error:
         if label or not any(is_prose(name, columns[name]) for name in columns.column_names):
             raise
         return "", find_column(columns.column_names, CLIENTS), str(error)
 
 
-def named_columns(names: Sequence[str], label: str = "") -> tuple[str, str | None]:
+def find_label_and_client(names: Sequence[str], label: str = "") -> tuple[str, str | None]:
     """Return the names of the label column and the client column (None if there is none).
 
     Raises:
         BadDataError: there is no label column.
     """
-    label_name = find_column(names, (key_of(label),) if label else LABELS)
+    label_name = find_column(names, (name_key(label),) if label else LABELS)
     if label_name is None:
-        columns = f"the columns are {few([plain(name) for name in names], 30)}"
+        columns = f"the columns are {join_first([normalize_name(name) for name in names], 30)}"
         if label:
-            raise BadData(f"no column matches data.label={label}; {columns}")
-        raise BadData(
+            raise BadDataError(f"no column matches data.label={label}; {columns}")
+        raise BadDataError(
             f"no label column was found (looked for {', '.join(LABELS)}); {columns}; set "
             "data.label=NAME for a file, or rename the column"
         )
     return label_name, find_column([name for name in names if name != label_name], CLIENTS)
 
 
-def halves(columns: pa.Table, label: str = "") -> tuple[Table, Table | None]:
+def to_splits(columns: pa.Table, label: str = "") -> tuple[RawSplit, RawSplit | None]:
     """Divide a table into training and test splits by its `split` column, if it has one.
 
     If several evaluation splits occur, the first in `TESTS` is used.
@@ -163,19 +164,19 @@ def halves(columns: pa.Table, label: str = "") -> tuple[Table, Table | None]:
         BadDataError: no row belongs to the training split.
     """
     name = find_column(columns.column_names, ("split",))
-    if name is None or _is_number(columns[name].type) or (label and key_of(label) == "split"):
-        return table(columns, label), None
+    if name is None or _is_number(columns[name].type) or (label and name_key(label) == "split"):
+        return to_split(columns, label), None
     split = np.array([str(value).strip().lower() for value in columns[name].to_pylist()])
     columns = columns.drop_columns([name])
     rows = [next((split == n for n in names if n in split), None) for names in (TRAINS, TESTS)]
     if rows[0] is None:
-        raise BadData(
+        raise BadDataError(
             f"column {name} marks no training rows (it has {', '.join(sorted({*split})[:6])}); use "
             f"{' or '.join(TRAINS)} for training and one of {', '.join(TESTS)} for testing"
         )
     unused = ~rows[0] if rows[1] is None else ~(rows[0] | rows[1])
     train, test = (
-        None if chosen is None else table(columns.filter(chosen), label) for chosen in rows
+        None if chosen is None else to_split(columns.filter(chosen), label) for chosen in rows
     )
     assert train is not None
     if unused.any():
@@ -194,7 +195,7 @@ def _index_columns(frame: pa.Table) -> list[str]:
     return [
         name
         for name in frame.column_names
-        if (name in index and key_of(name) not in known)
+        if (name in index and name_key(name) not in known)
         or name.startswith(("__index_level_", "Unnamed: "))  # "Unnamed" comes from read_csv
     ]
 
@@ -220,7 +221,7 @@ def _is_scalar(kind: pa.DataType) -> bool:
 
 def find_column(names: Iterable[str], known: Iterable[str]) -> str | None:
     """Return the column that matches the earliest of the `known` names, ignoring case."""
-    by_key = {key_of(name): name for name in reversed([*names])}
+    by_key = {name_key(name): name for name in reversed([*names])}
     return next((by_key[name] for name in known if name in by_key), None)
 
 
@@ -240,7 +241,7 @@ def _values(column: pa.ChunkedArray) -> np.ndarray:
     return np.array(values, dtype=object)
 
 
-def read_samples(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray | Pictures, str]:
+def read_samples(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray | EncodedImages, str]:
     """Return a column of encoded images or numeric lists as samples, with a note for the user."""
     import pyarrow.types as kinds
 
@@ -254,7 +255,7 @@ def read_samples(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray | Pictu
 
 def _encoded_images(
     column: pa.ChunkedArray, name: str, part: str = "", path: bool = False
-) -> Pictures:
+) -> EncodedImages:
     def get(number: int) -> Any:
         value = column[number]
         if part:
@@ -262,7 +263,7 @@ def _encoded_images(
             return content if content is not None or not path else value["path"].as_py()
         return value.as_py()
 
-    return Pictures(len(column), get, lambda number: f"{name} of row {number}")
+    return EncodedImages(len(column), get, lambda number: f"{name} of row {number}")
 
 
 def _stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
@@ -280,19 +281,21 @@ def _stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
         or kinds.is_fixed_size_list(values.type)
     ):
         if values.null_count:
-            raise BadData(f"column {name}: {values.null_count:,} samples are missing; remove them")
+            raise BadDataError(
+                f"column {name}: {values.null_count:,} samples are missing; remove them"
+            )
         lengths = pc.unique(pc.list_value_length(values)).to_pylist()
         if len(lengths) > 1:
             if len(shape) > 1 or not kinds.is_integer(values.type.value_type):
-                raise BadData(
+                raise BadDataError(
                     f"column {name}: the lists have {min(lengths)} to {max(lengths)} numbers; make "
                     "them equally long (only lists of integer tokens are padded)"
                 )
-            return _padded(values, max(lengths)), remark_of_padding(min(lengths), max(lengths))
+            return _padded(values, max(lengths)), padding_note(min(lengths), max(lengths))
         values = values.flatten()
         shape.append(lengths[0] if lengths else 0)
     if len(shape) < 2 or not _is_number(values.type):
-        raise BadData(
+        raise BadDataError(
             f"column {name} has the unsupported type {column.type}; use PNG or JPEG bytes, or "
             "lists of numbers"
         )

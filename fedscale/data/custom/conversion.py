@@ -11,19 +11,19 @@ import numpy as np
 
 from fedscale.data.custom import labels
 from fedscale.data.custom.decoding import Decoder
-from fedscale.data.custom.frame import Frame, reasons
-from fedscale.data.custom.metadata import Facts, UserData
+from fedscale.data.custom.frame import Frame, format_ignored
+from fedscale.data.custom.metadata import DatasetMetadata, UserData
 from fedscale.data.custom.parsing import FileFormat
-from fedscale.data.custom.table import BadData, Info, Pictures, Table, few
+from fedscale.data.custom.table import BadDataError, EncodedImages, Info, RawSplit, join_first
 from fedscale.data.custom.texts import TEXT, Texts
-from fedscale.data.custom.validation import doubts, subsample
+from fedscale.data.custom.validation import find_problems, subsample
 from fedscale.data.custom.values import PAD, Concatenation, Samples, read_array
-from fedscale.data.scaling import Spread
+from fedscale.data.scaling import FeatureStatistics
 
-Keep = Callable[[Any], Any]
+StoreSamples = Callable[[Any], Any]
 """Stores an array, `Texts` or the output of a `Decoder`, and returns the stored samples."""
 
-SHOWN = 40
+MAX_LISTED_COLUMNS = 40
 """Maximum number of column names listed in a dataset's summary."""
 MAX_COPIED_BYTES = 1 << 28
 """Size above which a float32 feature matrix is referenced instead of copied."""
@@ -31,7 +31,9 @@ _MAX_SCALE_ROWS = 2_000_000
 """Maximum number of training rows from which `data.scale=auto` is decided."""
 
 
-def samples_of(train: Table, test: Table | None, training: np.ndarray, text: str = "") -> Samples:
+def convert_samples(
+    train: RawSplit, test: RawSplit | None, training: np.ndarray, text: str = ""
+) -> Samples:
     """Return the samples of both splits, training samples first.
 
     Args:
@@ -43,14 +45,16 @@ def samples_of(train: Table, test: Table | None, training: np.ndarray, text: str
         BadDataError: the splits differ in sample type or shape, or a value is missing.
     """
     kinds = {type(split.items) for split in (train, test) if split is not None}
-    if len(kinds) > 1 and kinds & {Pictures, Frame, Texts}:
-        raise BadData("the training and test samples have different types; use one format for both")
+    if len(kinds) > 1 and kinds & {EncodedImages, Frame, Texts}:
+        raise BadDataError(
+            "the training and test samples have different types; use one format for both"
+        )
     if text and not isinstance(train.items, Frame):
-        raise BadData(f"data.text={text}: this dataset has no text column; remove the setting")
+        raise BadDataError(f"data.text={text}: this dataset has no text column; remove the setting")
     if isinstance(train.items, Texts):
         test_items: Any = test.items if test else ()
         return _texts([*train.items, *test_items])
-    if isinstance(train.items, Pictures):
+    if isinstance(train.items, EncodedImages):
         return Samples(_join_images(train.items, test.items) if test else train.items)
     if isinstance(train.items, Frame):
         frame = train.items.joined(test.items) if test else train.items
@@ -61,8 +65,8 @@ def samples_of(train: Table, test: Table | None, training: np.ndarray, text: str
         features = frame.features(training)
         many = f"{len(features.used)} columns are" if len(features.used) > 1 else "one column is"
         numbers = read_array(features.items)
-        about = f"{many} used: {few(features.used, SHOWN)}"
-        left = f"ignored: {reasons(features.left)}" if features.left else ""
+        about = f"{many} used: {join_first(features.used, MAX_LISTED_COLUMNS)}"
+        left = f"ignored: {format_ignored(features.left)}" if features.left else ""
         return Samples(
             numbers.items,
             features.notes + numbers.notes,
@@ -78,17 +82,17 @@ def _texts(texts: list[str | None], column: str = "", columns: Sequence[str] = (
     """Pack text samples, with notes on ignored columns and empty texts."""
     notes = []
     if unused := [name for name in columns if name != column]:
-        notes.append(f"only column {column} is used as input; ignored: {few(unused, 8)}")
+        notes.append(f"only column {column} is used as input; ignored: {join_first(unused, 8)}")
     if empty := [row + 1 for row, text in enumerate(texts) if not (text or "").strip()]:
         notes.append(f"{len(empty):,} of {len(texts):,} texts are empty (first: row {empty[0]:,})")
     about = (f"texts: {column}",) if column else ()
     return Samples(Texts.of(texts), tuple(notes), about)
 
 
-def _join_images(train: Pictures, test: Any) -> Pictures:
+def _join_images(train: EncodedImages, test: Any) -> EncodedImages:
     count = len(train)
 
-    def locate(number: int) -> tuple[Pictures, int]:
+    def locate(number: int) -> tuple[EncodedImages, int]:
         return (train, number) if number < count else (test, number - count)
 
     def get(number: int) -> Any:
@@ -99,10 +103,10 @@ def _join_images(train: Pictures, test: Any) -> Pictures:
         part, index = locate(number)
         return part.name(index)
 
-    return Pictures(count + len(test), get, name)
+    return EncodedImages(count + len(test), get, name)
 
 
-def _join_arrays(train: Table, test: Table) -> Samples:
+def _join_arrays(train: RawSplit, test: RawSplit) -> Samples:
     """Concatenate the splits. Arrays of similar type and range are interpreted together."""
     splits = [np.asarray(train.items), np.asarray(test.items)]
     if train.tokens and all(split.ndim == 2 for split in splits):
@@ -124,7 +128,7 @@ def _join_arrays(train: Table, test: Table) -> Samples:
     items = [split.items for split in read]
     if items[0].shape[1:] != items[1].shape[1:] or items[0].dtype != items[1].dtype:
         text = [f"{split.dtype} {split.shape[1:]}" for split in items]
-        raise BadData(
+        raise BadDataError(
             f"training samples are {text[0]} but test samples are {text[1]}; give both the same "
             "type and shape"
         )
@@ -132,29 +136,31 @@ def _join_arrays(train: Table, test: Table) -> Samples:
     return replace(read[0], items=joined, anew=anew)
 
 
-def _encode_labels(train: Table, test: Table | None, regression: bool) -> labels.Classes:
+def _encode_labels(
+    train: RawSplit, test: RawSplit | None, regression: bool
+) -> labels.EncodedLabels:
     """Encode the labels of both splits, matching their classes by name."""
     if train.lacks or (test and test.lacks):
-        return labels.none(train.labels, None if test is None else test.labels)
+        return labels.encode_unlabelled(train.labels, None if test is None else test.labels)
     if test is None:
-        return labels.numbered(train.labels, None, train.classes, regression)
+        return labels.encode_labels(train.labels, None, train.classes, regression)
     if not train.classes:
-        return labels.numbered(train.labels, test.labels, (), regression)
+        return labels.encode_labels(train.labels, test.labels, (), regression)
     names, codes, note = labels.match_classes(train.classes, test.classes)
     test_labels = labels.renumber(test.labels, codes, len(names))
-    classes = labels.numbered(train.labels, test_labels, names, regression)
+    classes = labels.encode_labels(train.labels, test_labels, names, regression)
     return replace(classes, notes=(note, *classes.notes))
 
 
-def _test_mask(train: Table, test: Table | None, strata: np.ndarray) -> np.ndarray:
+def _test_mask(train: RawSplit, test: RawSplit | None, strata: np.ndarray) -> np.ndarray:
     """Return the (N,) mask of test samples, holding some out if there is no test split."""
     if test is not None:
         return np.repeat([False, True], [len(train.labels), len(test.labels)])
     if train.indices is None:
-        return labels.held_out(strata)
+        return labels.hold_out(strata)
     # All copies of a repeated sample must end up in the same split.
     _, first, inverse = np.unique(train.indices, return_index=True, return_inverse=True)
-    return labels.held_out(strata[first])[inverse]
+    return labels.hold_out(strata[first])[inverse]
 
 
 def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
@@ -165,9 +171,9 @@ def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
     return clients
 
 
-def _store(samples: Samples, store: Keep, side: int) -> Samples:
+def _store(samples: Samples, store: StoreSamples, side: int) -> Samples:
     """Store the samples, decoding them first if they are image files."""
-    if not isinstance(samples.items, Pictures):
+    if not isinstance(samples.items, EncodedImages):
         return replace(samples, items=store(samples.items))
     decoder = Decoder(samples.items, side)
     items = store(decoder)
@@ -175,10 +181,10 @@ def _store(samples: Samples, store: Keep, side: int) -> Samples:
     return Samples(items, tuple(decoder.notes), preprocessing=settings, revision=decoder.revision)
 
 
-def make(
-    train: Table,
-    test: Table | None,
-    keep: Keep,
+def convert_splits(
+    train: RawSplit,
+    test: RawSplit | None,
+    keep: StoreSamples,
     text: str = "",
     amounts: bool = False,
     side: int = 0,
@@ -195,13 +201,13 @@ def make(
     splits = [train] if test is None else [train, test]
     unlabelled = train.lacks or splits[-1].lacks
     classes = _encode_labels(train, test, amounts)
-    owners = labels.owners(train.clients, None if test is None else test.clients)
+    owners = labels.encode_clients(train.clients, None if test is None else test.clients)
     strata = owners if unlabelled and owners is not None else classes.numbers
     testing = _test_mask(train, test, strata)
     clients = None if owners is None else _training_clients(owners, testing)
-    samples = samples_of(train, test, ~testing, text)
+    samples = convert_samples(train, test, ~testing, text)
     if unlabelled and not isinstance(samples.items, Texts):
-        raise BadData(unlabelled)
+        raise BadDataError(unlabelled)
     samples = _store(samples, keep, side)
     facts = _metadata(splits, samples, classes, testing)
     facts = replace(facts, clients=0 if clients is None else int(clients.max()) + 1)
@@ -213,8 +219,8 @@ def make(
 
 
 def _metadata(
-    splits: Sequence[Table], samples: Samples, classes: labels.Classes, testing: np.ndarray
-) -> Facts:
+    splits: Sequence[RawSplit], samples: Samples, classes: labels.EncodedLabels, testing: np.ndarray
+) -> DatasetMetadata:
     """Describe a converted dataset, except for its hash and its number of clients."""
     train, items = splits[0], samples.items
     values = classes.numbers
@@ -222,14 +228,14 @@ def _metadata(
         values = classes.targets
     messages = [*(split.note for split in splits), *samples.notes, *classes.notes]
     messages += [labels.similar_clients(train.clients)]
-    messages += doubts(items, values, testing, samples.names)
+    messages += find_problems(items, values, testing, samples.names)
     notes = dict.fromkeys(filter(None, messages))
     columns = samples.about[:1] or (train.sample and f"samples: {train.sample}",)
     about = (*columns, train.label and f"label: {train.label}", *samples.about[1:])
     training = items.train if isinstance(items, Concatenation) else items
     rows = subsample(~testing, _MAX_SCALE_ROWS)
     preprocessing = {"sample": train.sample, **train.preprocessing, **samples.preprocessing}
-    return Facts(
+    return DatasetMetadata(
         sha256="",
         classes=classes.names,
         train=int((~testing).sum()),
@@ -241,7 +247,7 @@ def _metadata(
         about="; ".join(filter(None, about)),
         black_white=samples.black_white,
         in_scale=items.dtype != np.float32
-        or (values is classes.numbers and Spread.of(training, rows).in_scale),
+        or (values is classes.numbers and FeatureStatistics.of(training, rows).in_scale),
         labels_are=classes.labels_are,
         warnings=tuple(note for note in notes if not isinstance(note, Info)),
         preprocessing=json.dumps(preprocessing),

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data.custom.table import BadData, Pictures, few
+from fedscale.data.custom.table import BadDataError, EncodedImages, join_first
 from fedscale.machine import cpu_count
 
 BLOCK = 256
@@ -21,7 +21,7 @@ _COLOUR16 = re.compile(r"(RGB[AX]?|LA);16([BLN])")
 """Pillow's raw modes for 16-bit multi-channel pixels: the channels, then the byte order."""
 
 
-def picture(
+def decode_image(
     source: Any, size: tuple[int, int] | None = None, shift: int = 8, shrink: bool = False
 ) -> np.ndarray:
     """Decode one image to uint8 (H, W, 3), applying EXIF rotation and a white background.
@@ -118,13 +118,13 @@ def _decode_as(content: bytes, raw_mode: str) -> np.ndarray:
         return np.asarray(ImageOps.exif_transpose(image))
 
 
-def largest(image: Any) -> int:
+def brightest_value(image: Any) -> int:
     """Return the brightest value of a 16-bit PIL image, or 0 for any other image."""
     values = _values16(image)
     return 0 if values is None else int(np.atleast_3d(values)[..., :3].max())
 
 
-def shift_of(most: int) -> int:
+def bits_to_drop(most: int) -> int:
     """Return how many low bits to drop so that the brightest value, `most`, fits into 8 bits.
 
     Scanners often use only 10 or 12 of the 16 bits.
@@ -132,7 +132,7 @@ def shift_of(most: int) -> int:
     return max(0, most.bit_length() - 8)
 
 
-def looked_at(source: str | bytes) -> tuple[tuple[int, int], int]:
+def inspect_image(source: str | bytes) -> tuple[tuple[int, int], int]:
     """Return an image file's upright (W, H) and its brightest 16-bit value (0 for 8 bits)."""
     return _inspect(source)[:2]
 
@@ -144,7 +144,7 @@ def _inspect(source: str | bytes) -> tuple[tuple[int, int], int, bool]:
     with Image.open(_file(source)) as image:
         width, height = image.size
         colour16 = bool(_colour16(image))
-        brightest = largest(image)  # before getexif, which may load the pixels
+        brightest = brightest_value(image)  # before getexif, which may load the pixels
         rotated = image.getexif().get(ExifTags.Base.Orientation, 1) in (5, 6, 7, 8)
         return (height, width) if rotated else (width, height), brightest, colour16
 
@@ -152,7 +152,7 @@ def _inspect(source: str | bytes) -> tuple[tuple[int, int], int, bool]:
 class Decoder:
     """Decodes a sequence of images in order, using all CPU cores."""
 
-    def __init__(self, pictures: Pictures, side: int = 0) -> None:
+    def __init__(self, pictures: EncodedImages, side: int = 0) -> None:
         """Scan the images to find their most common size and their bit depth.
 
         Args:
@@ -170,7 +170,7 @@ class Decoder:
             for size, value, colour16 in block:
                 sizes[size] += 1
                 brightest[colour16] = max(brightest[colour16], value)
-        shifts = {shift_of(value) for value in brightest.values() if value}
+        shifts = {bits_to_drop(value) for value in brightest.values() if value}
         self.shift = max(shifts, default=8)
         # Revision 0 always dropped 8 bits from colour images; see `RawSplit.revision`.
         self.revision = int(brightest[True] > 0 and shifts != {8})
@@ -192,7 +192,9 @@ class Decoder:
             BadDataError: some files are truncated.
         """
         shrink = bool(self.side)
-        for block in self._blocks(lambda encoded: picture(encoded, self.size, self.shift, shrink)):
+        for block in self._blocks(
+            lambda encoded: decode_image(encoded, self.size, self.shift, shrink)
+        ):
             yield np.stack(block)
 
     def _blocks(self, work: Any) -> Iterator[list[Any]]:
@@ -214,7 +216,7 @@ class Decoder:
                 if not broken:
                     yield pictures
         if broken:
-            raise BadData(
+            raise BadDataError(
                 f"{len(broken):,} of {len(self.pictures):,} files are not readable 8-bit or 16-bit "
-                f"images: {few(sorted(broken))}; replace or remove them"
+                f"images: {join_first(sorted(broken))}; replace or remove them"
             )

@@ -16,18 +16,18 @@ from io import StringIO
 from typing import TYPE_CHECKING, Any
 
 from fedscale.data.custom import parsing
-from fedscale.data.custom.columns import labels_or_text
-from fedscale.data.custom.table import LABELS, TEXT_COLUMNS, BadData, few, key_of
+from fedscale.data.custom.columns import find_optional_label
+from fedscale.data.custom.table import LABELS, TEXT_COLUMNS, BadDataError, join_first, name_key
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-ENDINGS = (".csv", ".tsv", ".tab")
-TEXTS = (".txt", ".data")
+CSV_EXTENSIONS = (".csv", ".tsv", ".tab")
+TEXT_EXTENSIONS = (".txt", ".data")
 """Extensions of files that may be delimited tables, possibly separated by spaces."""
-PACKED: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
+DECOMPRESSORS: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
 """The function that opens each supported compression format, by file extension."""
-LOOKED_AT = 1 << 18
+SNIFF_LENGTH = 1 << 18
 """Number of leading characters used to detect a file's layout."""
 _TOTAL = re.compile(
     r"(grand )?(total|sum|mean|average|avg|count|std|min|max|summe|gesamt|mittelwert)\b", re.I
@@ -42,10 +42,10 @@ _BYTE_ORDER_MARKS = {
 }
 
 
-def ending(path: str) -> str:
+def file_extension(path: str) -> str:
     """Return a file's lower-case extension, ignoring a compression suffix such as .gz."""
     stem, end = os.path.splitext(path.lower())
-    return os.path.splitext(stem)[1] if end in PACKED else end
+    return os.path.splitext(stem)[1] if end in DECOMPRESSORS else end
 
 
 def read(place: str, label: str = "") -> tuple[pa.Table, list[str]]:
@@ -60,21 +60,21 @@ def read(place: str, label: str = "") -> tuple[pa.Table, list[str]]:
     """
     import pyarrow as pa
 
-    table, notes, separator = cells(place, label)
-    label_name, client_name, _ = labels_or_text(table, label)
+    table, notes, separator = read_cells(place, label)
+    label_name, client_name, _ = find_optional_label(table, label)
     file_format = parsing.FileFormat.of(table)
     typed = {}
     if client_name:
         typed[client_name], revision = parsing.parse_clients(table[client_name])
         file_format.revision = max(file_format.revision, revision)
-    if label_name and parsing.has_amounts(table[label_name]):
+    if label_name and parsing.has_decimal_labels(table[label_name]):
         notes += parsing.colliding_labels(table[label_name])
     elif label_name:
-        typed[label_name] = parsing.names(table[label_name])
+        typed[label_name] = parsing.parse_labels(table[label_name])
     values = {name: table[name] for name in table.column_names if name not in typed}
-    file_format.decimal, note = parsing.decimal(values, separator == ";")
+    file_format.decimal, note = parsing.detect_decimal_mark(values, separator == ";")
     for name, column in values.items():
-        typed[name] = parsing.typed(name, column, file_format.decimal)
+        typed[name] = parsing.parse_column(name, column, file_format.decimal)
         if pa.types.is_timestamp(typed[name].type):
             file_format.dates[name] = parsing.date_format(column)
     table = pa.table({name: typed[name] for name in table.column_names})
@@ -92,7 +92,7 @@ def _long_fields() -> Iterator[None]:
 
 
 @_long_fields()
-def cells(
+def read_cells(
     place: str, label: str = "", features: Sequence[str] = ()
 ) -> tuple[pa.Table, list[str], str]:
     """Read a delimited file as strings. Return the table, notes for the user and the delimiter.
@@ -103,8 +103,8 @@ def cells(
         features: for a file without labels, the column names that identify its header.
     """
     text, notes = _table_text(place)
-    labels = set() if features else {key_of(label)} if label else {*LABELS}
-    known = labels | {key_of(name) for name in features if name and not name.isdecimal()}
+    labels = set() if features else {name_key(label)} if label else {*LABELS}
+    known = labels | {name_key(name) for name in features if name and not name.isdecimal()}
     separator, names, body, skipped = _detect_layout(text, known)
     revision = 0
     if label.isdecimal() and 0 < int(label) <= len(names) and not _is_numbering(names):
@@ -129,18 +129,18 @@ def _is_numbering(names: Sequence[str]) -> bool:
     return any(named == [str(first + n) for n in range(len(named))] for first in (0, 1))
 
 
-def text_of(place: str) -> tuple[str, list[str]]:
+def read_text(place: str) -> tuple[str, list[str]]:
     """Return a file's text with Unix line endings, and a note if its encoding was guessed.
 
     Raises:
         BadDataError: the file cannot be read or decoded.
     """
-    opener = PACKED.get(os.path.splitext(place.lower())[1], open)
+    opener = DECOMPRESSORS.get(os.path.splitext(place.lower())[1], open)
     try:
         with opener(place, "rb") as stream:
             content: bytes = stream.read()
     except (OSError, EOFError, lzma.LZMAError, zlib.error) as error:
-        raise BadData(f"the file cannot be read ({error})") from None
+        raise BadDataError(f"the file cannot be read ({error})") from None
     kind = next((kind for mark, kind in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), "")
     if not kind and content[1:400:2].count(0) > 100:
         kind = "utf-16-le"
@@ -149,7 +149,9 @@ def text_of(place: str) -> tuple[str, list[str]]:
         text = content.decode(kind or "utf-8")
     except UnicodeDecodeError:
         if kind:
-            raise BadData(f"the file is not valid {kind} text; save it again as UTF-8") from None
+            raise BadDataError(
+                f"the file is not valid {kind} text; save it again as UTF-8"
+            ) from None
         text = content.decode("cp1252", "replace")
         notes = ["the file is not UTF-8 and is read as Windows-1252; check accented characters"]
     return text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", ""), notes
@@ -157,8 +159,8 @@ def text_of(place: str) -> tuple[str, list[str]]:
 
 def _table_text(place: str) -> tuple[str, list[str]]:
     """Return a table's text and notes, converting space-separated columns to commas."""
-    text, notes = text_of(place)
-    if ending(place) in TEXTS and not re.search("[,;\t|]", text[:LOOKED_AT]):
+    text, notes = read_text(place)
+    if file_extension(place) in TEXT_EXTENSIONS and not re.search("[,;\t|]", text[:SNIFF_LENGTH]):
         text = re.sub(r"(?m)^ +| +$", "", text)
         text = re.sub(" +", ",", text)
     return text, notes
@@ -172,8 +174,8 @@ def _detect_layout(text: str, known: set[str]) -> tuple[str, list[str], str, int
         known: column names that identify the header row.
     """
     start = text
-    if len(text) > LOOKED_AT:
-        start = text[: text.rfind("\n", 0, LOOKED_AT) + 1] or text
+    if len(text) > SNIFF_LENGTH:
+        start = text[: text.rfind("\n", 0, SNIFF_LENGTH) + 1] or text
     declared = re.match(r'"?sep=(.)"?\n', start)  # Excel's delimiter hint
     separator = declared[1] if declared else _detect_separator(start)
     rows, ends = [], []
@@ -184,14 +186,15 @@ def _detect_layout(text: str, known: set[str]) -> tuple[str, list[str], str, int
     filled = [sum(map(bool, row)) for row in rows]
     usual = Counter(filter(None, filled)).most_common(1)
     if not usual:
-        raise BadData("the file is empty")
+        raise BadDataError("the file is empty")
     wide = [n for n, count in enumerate(filled) if count >= max(2, 0.6 * usual[0][0])]
     first = next(row for row in rows if any(row))
-    if not wide and key_of(first[0]) in {*TEXT_COLUMNS, *known}:  # a single named column
+    if not wide and name_key(first[0]) in {*TEXT_COLUMNS, *known}:  # a single named column
         wide = [n for n, count in enumerate(filled) if count]
     if not wide:
-        raise BadData(
-            f"the file has only one column ({few(first)[:60]!r}); separate columns with commas, "
+        raise BadDataError(
+            f"the file has only one column ({join_first(first)[:60]!r}); "
+            f"separate columns with commas, "
             "tabs or semicolons"
         )
     top = next(
@@ -231,7 +234,7 @@ def _is_data(names: Sequence[str], below: Sequence[Sequence[str]], known: set[st
     numbers = [name for name in names if re.fullmatch(r"[-+]?\d*[.,]?\d+([eE][-+]?\d+)?", name)]
     if numbers and numbers == [str(n) for n in range(len(names))][: len(numbers)]:
         return False
-    if any(key_of(name) in {*known, *TEXT_COLUMNS} for name in names if name not in numbers):
+    if any(name_key(name) in {*known, *TEXT_COLUMNS} for name in names if name not in numbers):
         below = [row for row in below if row != names]  # the header may be repeated
     recurring = [name for place, name in enumerate(names) if name and _is_value(name, place, below)]
     if 2 * len(recurring) > sum(map(bool, names)):
@@ -251,7 +254,7 @@ def _is_header(names: Sequence[str], below: Sequence[Sequence[str]], known: set[
     if not any(map(_NUMBER.fullmatch, names)):
         below = [row for row in below if row != names]  # the header may be repeated
     return any(
-        key_of(name) in known and not _is_value(name, place, below)
+        name_key(name) in known and not _is_value(name, place, below)
         for place, name in enumerate(names)
     )
 
@@ -262,7 +265,7 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
     import pyarrow.compute as pc
 
     if not body.strip(f" \n{separator}"):
-        raise BadData("the file has a header but no rows")
+        raise BadDataError("the file has a header but no rows")
     positions = [str(number) for number in range(len(names))]
     table = _parse(body, separator, positions)
     if separator == "\t" and '"' in body:
@@ -314,13 +317,13 @@ def _parse_ragged(body: str, separator: str, positions: Sequence[str]) -> pa.Tab
     try:
         for row in csv.reader(StringIO(body), delimiter=separator, skipinitialspace=True):
             if any(cell.strip() for cell in row[len(positions) :]):
-                raise BadData(
+                raise BadDataError(
                     f"row {len(rows) + 1} has {len(row)} values for {len(positions)} columns "
                     f"({separator.join(row)[:60]!r}); quote values that contain the delimiter"
                 )
             rows.append((row + [""] * len(positions))[: len(positions)])
     except csv.Error as error:
-        raise BadData(f"row {len(rows) + 1} cannot be parsed ({error})") from None
+        raise BadDataError(f"row {len(rows) + 1} cannot be parsed ({error})") from None
     return pa.table(dict(zip(positions, map(pa.array, zip(*rows, strict=True)), strict=True)))
 
 
@@ -334,7 +337,7 @@ def _drop_non_data_rows(table: pa.Table, known: set[str]) -> tuple[pa.Table, lis
             empty = pc.and_(empty, pc.equal(column, ""))
         table = table.filter(pc.invert(empty))
     notes = []
-    label = next((n for n, name in enumerate(table.column_names) if key_of(name) in known), None)
+    label = next((n for n, name in enumerate(table.column_names) if name_key(name) in known), None)
     if len(table) > 2:
         first = [column[0].as_py() for column in table.columns]
         bare = label is not None and not first[label] and not any(map(_has_digits, first))
@@ -360,7 +363,7 @@ def _drop_non_data_rows(table: pa.Table, known: set[str]) -> tuple[pa.Table, lis
 
 
 def _preview(table: pa.Table, row: int) -> str:
-    return few([cell[:40] for column in table.columns if (cell := column[row].as_py())])
+    return join_first([cell[:40] for column in table.columns if (cell := column[row].as_py())])
 
 
 def _is_annotation(table: pa.Table, row: int) -> bool:

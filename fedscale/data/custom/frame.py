@@ -11,12 +11,12 @@ import numpy as np
 
 from fedscale.data.custom import parsing
 from fedscale.data.custom.labels import similar_names
-from fedscale.data.custom.table import TEXT_COLUMNS, BadData, Info, few, key_of
+from fedscale.data.custom.table import TEXT_COLUMNS, BadDataError, Info, join_first, name_key
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-MANY_WORDS = 100
+MAX_CATEGORIES = 100
 """Maximum number of distinct strings in a categorical column."""
 _ID = re.compile(r"(^|[\W_])(id|uid|uuid|guid)$|^(index|idx|nr|no|row|rows|#)\.?$", re.I)
 _CAMEL = re.compile(r"[a-z](ID|Id)$")
@@ -127,13 +127,15 @@ class Frame:
 
         names = self.columns.column_names
         if missing := [name for name in names if name not in test.columns.column_names]:
-            raise BadData(f"the test set lacks column {few(missing)}; use the same columns in both")
+            raise BadDataError(
+                f"the test set lacks column {join_first(missing)}; use the same columns in both"
+            )
         try:
             both = pa.concat_tables(
                 [self.columns, test.columns.select(names)], promote_options="permissive"
             )
         except pa.ArrowException as error:
-            raise BadData(
+            raise BadDataError(
                 "column types differ between the training and test sets "
                 f"({str(error).splitlines()[0][:90]})"
             ) from None
@@ -151,13 +153,13 @@ class Frame:
         """
         names = self.columns.column_names
         if asked:
-            match = next((name for name in names if key_of(name) == key_of(asked)), None)
+            match = next((name for name in names if name_key(name) == name_key(asked)), None)
             if match is None:
-                raise BadData(
-                    f"no column matches data.text={asked}; the columns are {few(names, 30)}"
+                raise BadDataError(
+                    f"no column matches data.text={asked}; the columns are {join_first(names, 30)}"
                 )
             if not _is_string(self.columns[match]):
-                raise BadData(
+                raise BadDataError(
                     f"data.text={asked}: the column has type {self.columns[match].type}; choose a "
                     "text column"
                 )
@@ -170,11 +172,13 @@ class Frame:
                 return ""
             if _is_string(column) and not _is_id(name) and _has_high_cardinality(train):
                 texts.append(name)
-        by_key = {key_of(name): name for name in texts}
+        by_key = {name_key(name): name for name in texts}
         if match := next((by_key[name] for name in TEXT_COLUMNS if name in by_key), None):
             return match
         if len(texts) > 1:
-            raise BadData(f"several columns contain text ({few(texts)}); set data.text=NAME")
+            raise BadDataError(
+                f"several columns contain text ({join_first(texts)}); set data.text=NAME"
+            )
         return texts[0] if texts else ""
 
     def features(self, training: np.ndarray) -> Features:
@@ -212,13 +216,13 @@ class Frame:
             if count := pc.sum(pc.is_null(column, nan_is_null=True)).as_py():
                 missing[name] = count
         if not parts:
-            raise BadData(f"no column is usable as a feature: {reasons(ignored)}")
+            raise BadDataError(f"no column is usable as a feature: {format_ignored(ignored)}")
         if missing:
             worst = sorted(missing, key=lambda name: -missing[name])
-            counts = few([f"{missing[name]:,} in column {name}" for name in worst], 6)
+            counts = join_first([f"{missing[name]:,} in column {name}" for name in worst], 6)
             notes.append(f"missing values ({counts}) are replaced by the training mean")
         if ignored:
-            notes.append(f"ignored columns: {reasons(ignored)}")
+            notes.append(f"ignored columns: {format_ignored(ignored)}")
         items, used = np.concatenate(parts, axis=1), tuple(each.name for each in encoders)
         return Features(items, tuple(names), used, ignored, tuple(notes), tuple(encoders))
 
@@ -242,12 +246,12 @@ def is_prose(name: str, column: pa.ChunkedArray) -> bool:
     if not _is_string(column):
         return False
     words = pc.count_substring_regex(column[:200].drop_null(), r"[^\W\d]{2,}")
-    return (pc.mean(words).as_py() or 0) > 3 or key_of(name) in TEXT_COLUMNS
+    return (pc.mean(words).as_py() or 0) > 3 or name_key(name) in TEXT_COLUMNS
 
 
-def reasons(left: dict[str, str]) -> str:
+def format_ignored(left: dict[str, str]) -> str:
     """Format the ignored columns and their reasons for a message."""
-    return few([f"{name} ({reason})" for name, reason in left.items()], 8)
+    return join_first([f"{name} ({reason})" for name, reason in left.items()], 8)
 
 
 def _infer_type(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray:
@@ -261,7 +265,7 @@ def _infer_type(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray:
     if kinds.is_decimal(column.type):
         return column.cast(pa.float64())
     if kinds.is_string(column.type) or kinds.is_large_string(column.type):
-        return parsing.typed(name, pc.utf8_trim_whitespace(column))
+        return parsing.parse_column(name, pc.utf8_trim_whitespace(column))
     return column
 
 
@@ -279,7 +283,7 @@ def _has_high_cardinality(train: pa.ChunkedArray) -> bool:
     """Return whether a string column has too many distinct values to be categorical."""
     import pyarrow.compute as pc
 
-    return bool(pc.count_distinct(train).as_py() > min(MANY_WORDS, max(2, len(train) / 2)))
+    return bool(pc.count_distinct(train).as_py() > min(MAX_CATEGORIES, max(2, len(train) / 2)))
 
 
 def _reason_to_ignore(name: str, column: pa.ChunkedArray, train: pa.ChunkedArray) -> str:
@@ -335,7 +339,7 @@ def _to_floats(name: str, column: pa.ChunkedArray) -> np.ndarray:
             column = column.cast(pa.uint8())
         values = pc.fill_null(column.cast(pa.float64(), safe=False), np.nan).to_numpy()
     if infinite := int((np.abs(values) > np.finfo(np.float32).max).sum()):
-        raise BadData(
+        raise BadDataError(
             f"column {name}: {infinite:,} values are infinite or too large; correct or clear them"
         )
     return values

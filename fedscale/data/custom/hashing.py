@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedscale.data.custom.frame import Frame
-from fedscale.data.custom.table import Pictures, Table, plain
+from fedscale.data.custom.table import EncodedImages, RawSplit, normalize_name
 from fedscale.data.custom.texts import Texts
 from fedscale.machine import cpu_count
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 CHUNK = 1 << 22
 
 
-def of_files(place: str, files: Sequence[File], root: Path) -> str:
+def hash_files(place: str, files: Sequence[File], root: Path) -> str:
     """Return the hash of the files' relative names and contents.
 
     The hash is cached under `root` and recomputed only if a name, size or change time differs.
@@ -65,12 +65,12 @@ def _hash_file(path: str) -> bytes:
     return content.digest()
 
 
-def of_text(text: str) -> str:
+def hash_text(text: str) -> str:
     """Return the hash of a string after Unicode normalization."""
-    return hashlib.sha256(plain(text).encode()).hexdigest()
+    return hashlib.sha256(normalize_name(text).encode()).hexdigest()
 
 
-def of_arrays(*arrays: np.ndarray | None) -> str:
+def hash_arrays(*arrays: np.ndarray | None) -> str:
     """Return the hash of the arrays' dtypes, shapes and values."""
     content = hashlib.sha256()
     for chunk in _chunks(arrays):
@@ -92,7 +92,7 @@ def _chunks(arrays: Sequence[np.ndarray | None]) -> Iterator[bytes | memoryview]
             yield np.ascontiguousarray(array[start : start + step], dtype).view(np.uint8).data
 
 
-def arrays(items: np.ndarray | Frame | Texts) -> Iterator[np.ndarray]:
+def content_arrays(items: np.ndarray | Frame | Texts) -> Iterator[np.ndarray]:
     """Yield the arrays from which the samples' content hash is computed."""
     if isinstance(items, Frame):
         yield from items.hashed()
@@ -102,20 +102,20 @@ def arrays(items: np.ndarray | Frame | Texts) -> Iterator[np.ndarray]:
         yield items
 
 
-def of_tables(tables: tuple[Table, Table | None]) -> str:
+def hash_splits(tables: tuple[RawSplit, RawSplit | None]) -> str:
     """Return the content hash of raw splits. Images are hashed without being decoded."""
     content = hashlib.sha256()
     for table in tables:
         if table is None:
             content.update(b"none")
             continue
-        if isinstance(table.items, Pictures):
+        if isinstance(table.items, EncodedImages):
             for number in range(len(table.items)):
                 source = table.items.get(number)
                 content.update(_hash_file(source) if isinstance(source, str) else source or b"none")
         else:
-            for array in arrays(table.items):
-                content.update(of_arrays(array).encode())
+            for array in content_arrays(table.items):
+                content.update(hash_arrays(array).encode())
         for each in (table.labels, table.clients):
             content.update(b"none" if each is None else "\0".join(map(str, each.tolist())).encode())
     return content.hexdigest()

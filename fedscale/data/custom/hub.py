@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from fedscale.data.custom import columns
-from fedscale.data.custom.table import CLIENTS, LABELS, TESTS, BadData, Table, key_of
+from fedscale.data.custom.table import CLIENTS, LABELS, TESTS, BadDataError, RawSplit, name_key
 from fedscale.install import install_command
 
 
@@ -29,7 +29,7 @@ def load(name: str) -> Any:
         if getattr(datasets, "__file__", "") is None:  # a local folder that is named datasets
             raise ImportError
     except ImportError:
-        raise BadData(
+        raise BadDataError(
             f"the datasets library is missing; install it with: {install_command('huggingface')}"
         ) from None
     datasets.disable_progress_bars()
@@ -47,7 +47,7 @@ def load(name: str) -> Any:
             return datasets.load_dataset(repository, config or None)
     except Exception as error:  # the library raises many unrelated types
         reason = (str(error).splitlines() or [""])[0].partition(" (")[0][:160]
-        raise BadData(
+        raise BadDataError(
             f"the dataset cannot be loaded ({type(error).__name__}: {reason}); check its name and "
             "the network connection, or use a local copy"
         ) from None
@@ -72,7 +72,7 @@ def _from_cache_if_offline() -> Iterator[None]:
         datasets.config.HF_HUB_OFFLINE, constants.HF_HUB_OFFLINE = before
 
 
-def tables(dataset: Any, label: str = "") -> tuple[Table, Table | None]:
+def read_splits(dataset: Any, label: str = "") -> tuple[RawSplit, RawSplit | None]:
     """Return the training and test splits of a `Dataset` or `DatasetDict`.
 
     The validation split is used if there is no test split, or if all test labels are hidden (−1).
@@ -83,7 +83,7 @@ def tables(dataset: Any, label: str = "") -> tuple[Table, Table | None]:
     splits = dict(dataset) if isinstance(dataset, Mapping) else {"train": dataset}
     if "train" not in splits:
         if len(splits) > 1:
-            raise BadData(f"no split is named train (found {', '.join(splits)}); rename one")
+            raise BadDataError(f"no split is named train (found {', '.join(splits)}); rename one")
         splits = {"train": next(iter(splits.values()))}
     rows = to_arrow(splits["train"])
     hidden = ""
@@ -127,7 +127,7 @@ def class_names(split: Any) -> dict[str, tuple[str, ...]]:
 def check_not_streamed(split: Any) -> None:
     """Reject a streaming dataset, which could download an unbounded amount of data."""
     if not hasattr(split, "with_format") or not hasattr(split, "__len__"):
-        raise BadData(
+        raise BadDataError(
             "streaming datasets are not supported; load it without streaming=True, or use "
             "Dataset.from_list(list(stream.take(10_000)))"
         )
@@ -139,13 +139,13 @@ def to_arrow(split: Any) -> Any:
     rows = split.with_format("arrow")[:]
     if split.format["output_all_columns"]:
         return rows
-    visible = {*map(key_of, split.format["columns"]), *LABELS, *CLIENTS}
-    return rows.select([name for name in rows.column_names if key_of(name) in visible])
+    visible = {*map(name_key, split.format["columns"]), *LABELS, *CLIENTS}
+    return rows.select([name for name in rows.column_names if name_key(name) in visible])
 
 
-def _table(rows: Any, classes: Mapping[str, tuple[str, ...]], label: str) -> Table:
+def _table(rows: Any, classes: Mapping[str, tuple[str, ...]], label: str) -> RawSplit:
     """Convert one split, attaching the class names of its label column."""
-    table = columns.table(rows, label)
+    table = columns.to_split(rows, label)
     if table.labels.dtype.kind in "iu" and table.labels.min(initial=0) >= 0:
         table = replace(table, classes=classes.get(table.label, ()))
     return table

@@ -11,25 +11,56 @@ from dataclasses import replace
 import numpy as np
 
 from fedscale.data.custom import delimited, parsing
-from fedscale.data.custom.columns import named_columns
+from fedscale.data.custom.columns import find_label_and_client
 from fedscale.data.custom.listing import (
     CLIENTS_FOLDER,
-    PICTURES,
+    IMAGE_EXTENSIONS,
     File,
-    chosen,
-    half_of,
-    halves,
-    unwrapped,
+    choose_splits,
+    split_files,
+    split_from_name,
+    strip_enclosing_folders,
 )
-from fedscale.data.custom.table import TESTS, TRAINS, BadData, Pictures, Table, few, plain
+from fedscale.data.custom.table import (
+    TESTS,
+    TRAINS,
+    BadDataError,
+    EncodedImages,
+    RawSplit,
+    join_first,
+    normalize_name,
+)
 
-BESIDE = ("", ".txt", ".md", ".csv", ".json", ".xml", ".yaml", ".yml", ".ini", ".db", ".py")
+AUXILIARY_EXTENSIONS = (
+    "",
+    ".txt",
+    ".md",
+    ".csv",
+    ".json",
+    ".xml",
+    ".yaml",
+    ".yml",
+    ".ini",
+    ".db",
+    ".py",
+)
 """Extensions of auxiliary files that are skipped without a warning."""
-NO_CLASSES = {*TRAINS, *TESTS, "images", "image", "img", "imgs", "pictures", "photos", "jpg", "png"}
+GENERIC_FOLDERS = {
+    *TRAINS,
+    *TESTS,
+    "images",
+    "image",
+    "img",
+    "imgs",
+    "pictures",
+    "photos",
+    "jpg",
+    "png",
+}
 """Generic folder names that are not taken as class names."""
 
 
-def read(files: Sequence[File], label: str = "") -> tuple[Table, Table | None]:
+def read(files: Sequence[File], label: str = "") -> tuple[RawSplit, RawSplit | None]:
     """Read CLASS/FILE.png, or train/CLASS/FILE.png and test/CLASS/FILE.png.
 
     CLASS may be replaced by clients/CLIENT/CLASS. Without class folders, the labels come from
@@ -38,14 +69,18 @@ def read(files: Sequence[File], label: str = "") -> tuple[Table, Table | None]:
     Raises:
         BadDataError: the folder has none of these layouts, or an image has no class.
     """
-    images = unwrapped([file for file in files if file.name.lower().endswith(PICTURES)])
-    train, test = halves(images)
+    images = strip_enclosing_folders(
+        [file for file in files if file.name.lower().endswith(IMAGE_EXTENSIONS)]
+    )
+    train, test = split_files(images)
     folders = {file.name.rpartition("/")[0].partition("/")[0].lower() for file in train}
-    tables = [file for file in files if delimited.ending(file.path) in delimited.ENDINGS]
+    tables = [
+        file for file in files if delimited.file_extension(file.path) in delimited.CSV_EXTENSIONS
+    ]
     if tables and images and folders != {CLIENTS_FOLDER.strip("/")}:
-        if label or len(folders - NO_CLASSES - {""}) < 2:
+        if label or len(folders - GENERIC_FOLDERS - {""}) < 2:
             return _from_label_tables(images, tables, label)
-        with suppress(BadData):
+        with suppress(BadDataError):
             rows, test_rows = _from_label_tables(images, tables, label)
             count = len(rows.labels) + (len(test_rows.labels) if test_rows else 0)
             if 2 * count > len(images) and _contradicts_folders(rows):
@@ -53,11 +88,11 @@ def read(files: Sequence[File], label: str = "") -> tuple[Table, Table | None]:
                 return replace(rows.with_notes(note), anew=True), test_rows
     if not any("/" in file.name for file in train):
         if not images:
-            raise BadData(
+            raise BadDataError(
                 "the folder contains no supported images, tables or texts; use CLASS/FILE.png, "
                 "CLASS/FILE.txt, train.csv and test.csv, or one table per client"
             )
-        raise BadData(
+        raise BadDataError(
             f"the folder has {len(images):,} images but no class folders; use CLASS/FILE.png, "
             "train/CLASS/FILE.png, or a labels.csv with the columns file and label"
         )
@@ -68,9 +103,13 @@ def read(files: Sequence[File], label: str = "") -> tuple[Table, Table | None]:
     with os.scandir(root) as entries:
         empty = [e.name for e in entries if e.is_dir() and not e.name.startswith((".", "__"))]
     if empty := sorted({*empty} - full):
-        raise BadData(f"class folder {few(empty)} has no images; add some or remove the folder")
+        raise BadDataError(
+            f"class folder {join_first(empty)} has no images; add some or remove the folder"
+        )
     if loose := [file.name for file in [*train, *(test or ())] if "/" not in file.name]:
-        raise BadData(f"some images are in no class folder: {few(loose)}; move or remove them")
+        raise BadDataError(
+            f"some images are in no class folder: {join_first(loose)}; move or remove them"
+        )
     test_split, hidden = _test_split(images, train, test, tables)
     notes = [
         note for note in (_unsupported_files(files), _nested_classes_warning(train), hidden) if note
@@ -84,7 +123,7 @@ def _test_split(
     train: Sequence[File],
     test: Sequence[File] | None,
     tables: Sequence[File],
-) -> tuple[Table | None, str]:
+) -> tuple[RawSplit | None, str]:
     """Return the test split, or None and a warning if the test images have no labels.
 
     Args:
@@ -92,26 +131,28 @@ def _test_split(
         train, test: the files in subfolders of train/ and test/.
         tables: CSV files that may contain the labels.
     """
-    if test and {file.name.partition("/")[0].lower() for file in test} - NO_CLASSES:
+    if test and {file.name.partition("/")[0].lower() for file in test} - GENERIC_FOLDERS:
         return _from_class_folders(test), ""
     known = {file.path for file in train}
     if not (unused := [file for file in images if file.path not in known]):
         return None, ""
-    with suppress(BadData):
+    with suppress(BadDataError):
         return _from_label_tables(unused, tables, "")[0], ""
     return None, f"{len(unused):,} images outside {TRAINS[0]}/ have no label and are ignored"
 
 
-def _from_class_folders(files: Sequence[File], depth: int = 0) -> Table:
+def _from_class_folders(files: Sequence[File], depth: int = 0) -> RawSplit:
     paths, names = [file.path for file in files], [file.name for file in files]
     labels = np.array([name.split("/")[depth] for name in names])
-    return Table(Pictures(len(paths), paths.__getitem__, names.__getitem__), labels)
+    return RawSplit(EncodedImages(len(paths), paths.__getitem__, names.__getitem__), labels)
 
 
-def _from_client_folders(files: Sequence[File]) -> Table:
+def _from_client_folders(files: Sequence[File]) -> RawSplit:
     """Read clients/CLIENT/CLASS/FILE.png."""
     if misplaced := [file.name for file in files if file.name.count("/") < 3]:
-        raise BadData(f"{few(misplaced)} is misplaced; use {CLIENTS_FOLDER}CLIENT/CLASS/FILE.png")
+        raise BadDataError(
+            f"{join_first(misplaced)} is misplaced; use {CLIENTS_FOLDER}CLIENT/CLASS/FILE.png"
+        )
     owners = np.array([file.name.split("/")[1] for file in files])
     return replace(_from_class_folders(files, depth=2), clients=owners)
 
@@ -119,9 +160,15 @@ def _from_client_folders(files: Sequence[File]) -> Table:
 def _unsupported_files(files: Sequence[File]) -> str:
     """Return a warning about files that may be images in an unsupported format, or ""."""
     endings = Counter(os.path.splitext(file.name)[1].lower() for file in files)
-    others = {end: count for end, count in endings.items() if end not in (*PICTURES, *BESIDE)}
+    others = {
+        end: count
+        for end, count in endings.items()
+        if end not in (*IMAGE_EXTENSIONS, *AUXILIARY_EXTENSIONS)
+    }
     count = sum(others.values())
-    return f"{count:,} unsupported files are ignored ({few(sorted(others))})" if others else ""
+    return (
+        f"{count:,} unsupported files are ignored ({join_first(sorted(others))})" if others else ""
+    )
 
 
 def _nested_classes_warning(files: Sequence[File]) -> str:
@@ -134,38 +181,41 @@ def _nested_classes_warning(files: Sequence[File]) -> str:
     if len(inside) < 2 or len(shared) < 2:
         return ""
     return (
-        f"the folders {few(sorted(inside))} are read as classes, but each contains {few(shared)}; "
+        f"the folders {join_first(sorted(inside))} are read as classes, "
+        f"but each contains {join_first(shared)}; "
         f"if they are clients, move them into a folder named {CLIENTS_FOLDER}"
     )
 
 
 def _from_label_tables(
     images: Sequence[File], tables: Sequence[File], label: str
-) -> tuple[Table, Table | None]:
+) -> tuple[RawSplit, RawSplit | None]:
     """Read the splits from CSV files that list image names and labels.
 
     Raises:
         BadDataError: there is no usable training table, or a split has several tables.
     """
     by_name = _index_by_name(images)
-    by_split: dict[str, Table] = {}
+    by_split: dict[str, RawSplit] = {}
     notes: list[str] = []
     for file in tables:
         name = os.path.basename(file.name)
         try:
             rows = _read_label_table(file, by_name, label)
-        except BadData as error:
+        except BadDataError as error:
             if len(tables) == 1:
-                raise BadData(f"{name}: {error}") from None
+                raise BadDataError(f"{name}: {error}") from None
             notes.append(f"{name} is ignored: {str(error).partition(';')[0]}")
             continue
-        split = (half_of(name) if len(tables) > 1 else "") or TRAINS[0]
+        split = (split_from_name(name) if len(tables) > 1 else "") or TRAINS[0]
         if split in by_split:
-            raise BadData(f"found several label tables ({few([f.name for f in tables])}); keep one")
+            raise BadDataError(
+                f"found several label tables ({join_first([f.name for f in tables])}); keep one"
+            )
         by_split[split] = rows
-    first, second, unused = chosen(by_split)
+    first, second, unused = choose_splits(by_split)
     if not first:
-        raise BadData(f"no table contains training labels; {'; '.join(notes)}")
+        raise BadDataError(f"no table contains training labels; {'; '.join(notes)}")
     notes += [unused] if unused else []
     train, test = by_split[first], by_split.get(second)
     unnamed = len(images) - sum(len(split.labels) for split in by_split.values())
@@ -174,9 +224,9 @@ def _from_label_tables(
     return train.with_notes(*notes), test
 
 
-def _contradicts_folders(table: Table) -> bool:
+def _contradicts_folders(table: RawSplit) -> bool:
     """Return whether a table's labels group the images differently from their folders."""
-    assert isinstance(table.items, Pictures)
+    assert isinstance(table.items, EncodedImages)
     folders = [table.items.name(number).partition("/")[0] for number in range(len(table.items))]
     pairs = {*zip(folders, table.labels.tolist(), strict=True)}
     return not len(pairs) == len({*folders}) == len({*table.labels.tolist()})
@@ -186,17 +236,17 @@ def _index_by_name(images: Sequence[File]) -> dict[str, File | None]:
     """Index images by path and file name, with and without extension; None marks ambiguity."""
     by_name: dict[str, File | None] = {}
     for file in images:
-        name = plain(file.name).lower()
+        name = normalize_name(file.name).lower()
         short = name.rpartition("/")[2]
         for each in {name, os.path.splitext(name)[0], short, os.path.splitext(short)[0]}:
             by_name[each] = None if each in by_name else file
     return by_name
 
 
-def _read_label_table(file: File, by_name: dict[str, File | None], label: str) -> Table:
+def _read_label_table(file: File, by_name: dict[str, File | None], label: str) -> RawSplit:
     """Read a CSV file of image names, labels and optionally clients."""
-    cells, notes, _ = delimited.cells(file.path, label)
-    label_name, client = named_columns(cells.column_names, label)
+    cells, notes, _ = delimited.read_cells(file.path, label)
+    label_name, client = find_label_and_client(cells.column_names, label)
     rows: list[File | None] = []
     column = ""
     for name in cells.column_names:
@@ -205,9 +255,9 @@ def _read_label_table(file: File, by_name: dict[str, File | None], label: str) -
             if len(matches) - matches.count(None) > len(rows) - rows.count(None):
                 rows, column = matches, name
     if rows.count(None) >= 0.5 * len(cells):
-        raise BadData(
+        raise BadDataError(
             "no column matches the names of the image files in most rows; the columns are "
-            f"{few(cells.column_names, 9)}"
+            f"{join_first(cells.column_names, 9)}"
         )
     exists = np.array([row is not None for row in rows])
     if lacking := int((~exists).sum()):
@@ -215,9 +265,9 @@ def _read_label_table(file: File, by_name: dict[str, File | None], label: str) -
         notes.append(f"{lacking:,} rows are ignored because their images are missing ({first})")
     files = [row for row in rows if row is not None]
     clients, revision = parsing.parse_clients(cells[client]) if client else (None, 0)
-    return Table(
-        Pictures(len(files), lambda n: files[n].path, lambda n: files[n].name),
-        np.array(parsing.names(cells[label_name]).to_pylist(), object)[exists],
+    return RawSplit(
+        EncodedImages(len(files), lambda n: files[n].path, lambda n: files[n].name),
+        np.array(parsing.parse_labels(cells[label_name]).to_pylist(), object)[exists],
         None if clients is None else np.array(clients.to_pylist(), object)[exists],
         "; ".join(notes),
         label_name,
@@ -227,7 +277,7 @@ def _read_label_table(file: File, by_name: dict[str, File | None], label: str) -
 
 def _find_image(cell: str, by_name: dict[str, File | None]) -> File | None:
     """Return the image that a cell refers to, dropping leading folders until one matches."""
-    name = plain(cell).replace("\\", "/").removeprefix("./").lower()
+    name = normalize_name(cell).replace("\\", "/").removeprefix("./").lower()
     while name:
         if (image := by_name.get(name)) is not None:
             return image

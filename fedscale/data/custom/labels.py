@@ -12,14 +12,16 @@ from unicodedata import normalize
 import numpy as np
 
 from fedscale.data import partitioning
-from fedscale.data.custom.table import BadData, Info, few, key_of, plain
+from fedscale.data.custom.table import BadDataError, Info, join_first, name_key, normalize_name
 
 HELD_OUT = 5
 """Without a test set, one in this many samples of each class is held out."""
-MANY = 100
+MANY_CLASSES = 100
 """Number of integer classes above which a warning may suggest regression."""
-AMOUNTS = Info("the labels are not integers, so the task is regression (task.name=regression)")
-RANGES = 10
+REGRESSION_NOTE = Info(
+    "the labels are not integers, so the task is regression (task.name=regression)"
+)
+QUANTILE_BINS = 10
 """Number of quantile bins that stand in for classes when regression data is partitioned."""
 _MAX_COMPARED = 10_000
 """Maximum number of client names that are checked for inconsistent spelling."""
@@ -28,7 +30,7 @@ _PUNCTUATION = re.compile(r"""[_.,;:!?'"`´‘’“”„«»()\[\]{}/\\…。�
 
 
 @dataclass(frozen=True)
-class Classes:
+class EncodedLabels:
     """The encoded labels of all samples, training samples first.
 
     Attributes:
@@ -54,9 +56,9 @@ class Classes:
         return "numbers" if self.targets.ndim == 1 else "several"
 
 
-def numbered(
+def encode_labels(
     train: np.ndarray, test: np.ndarray | None, known: Sequence[str] = (), amounts: bool = False
-) -> Classes:
+) -> EncodedLabels:
     """Encode labels. Non-integers mean regression, and a binary matrix means multi-label data.
 
     Args:
@@ -70,7 +72,7 @@ def numbered(
     """
     splits = [train] if test is None else [train, test]
     if all(map(_is_binary_matrix, splits)) and not all(map(_is_one_hot, splits)):
-        return several(train, test, known)
+        return encode_multilabel(train, test, known)
     both = (
         _validate_labels(train)
         if test is None
@@ -78,44 +80,49 @@ def numbered(
     )
     fractions = both.dtype.kind == "f" and ((both != np.rint(both)) | ~np.isfinite(both)).any()
     if amounts or fractions:
-        return ranges(both, len(train), () if amounts else (AMOUNTS,))
+        return encode_regression(both, len(train), () if amounts else (REGRESSION_NOTE,))
     if both.dtype.kind == "f":
         if np.abs(both).max(initial=0) >= 2.0**63:
-            raise BadData("some labels are too large to be classes; set task.name=regression")
+            raise BadDataError("some labels are too large to be classes; set task.name=regression")
         both = both.astype(np.int64)
     classes, numbers = _factorize(both)
     if both.dtype.kind == "i" and len(both) and both.min() < 0 and classes.tolist() != [-1, 1]:
-        raise BadData(
+        raise BadDataError(
             f"{int((both < 0).sum()):,} labels are negative ({both.min()}); use integers from 0 or "
             "strings as classes, or set task.name=regression"
         )
     names, anew = [str(name) for name in classes], False
     if known and both.dtype.kind == "i" and len(known) > classes[-1]:
         names = [known[number] for number in classes]
-    if both.dtype.kind == "U" and len({*map(plain, names)}) < len(names):
-        names, place = merged(names)
+    if both.dtype.kind == "U" and len({*map(normalize_name, names)}) < len(names):
+        names, place = merge_spellings(names)
         numbers, anew = place[numbers], True
     notes = []
-    present = {*map(plain, names)} - {""}
-    dotted = [n for n in map(plain, names) if n.endswith(".") and n.rstrip(".") in present]
+    present = {*map(normalize_name, names)} - {""}
+    dotted = [n for n in map(normalize_name, names) if n.endswith(".") and n.rstrip(".") in present]
     if dotted:  # as in the test file of UCI Adult
-        names, place = merged([n.rstrip(".") if n in dotted else n for n in map(plain, names)])
+        names, place = merge_spellings(
+            [n.rstrip(".") if n in dotted else n for n in map(normalize_name, names)]
+        )
         numbers = place[numbers]
         notes.append(
-            f"the labels {few([*map(repr, dotted)])} are merged with the same labels without the "
+            f"the labels {join_first([*map(repr, dotted)])} are merged with the same labels "
+            f"without the "
             "final dot; rename them if they are different classes"
         )
     if len(names) < 2:
         only = f" ({names[0]})" if names else ""
-        raise BadData(f"the dataset has {len(names)} class{only}; at least 2 are needed")
+        raise BadDataError(f"the dataset has {len(names)} class{only}; at least 2 are needed")
     unseen = np.flatnonzero(np.bincount(numbers[: len(train)], minlength=len(names)) == 0)
     if len(unseen):
-        raise BadData(
+        raise BadDataError(
             f"class {names[unseen[0]]} is in the test set but not in the training set; check its "
             "spelling or remove its samples"
         )
     notes += _label_warnings(names, numbers, both.dtype.kind == "i")
-    return Classes((*map(plain, names),), numbers, (*notes,), anew, revision=int(bool(dotted)))
+    return EncodedLabels(
+        (*map(normalize_name, names),), numbers, (*notes,), anew, revision=int(bool(dotted))
+    )
 
 
 def _factorize(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -145,12 +152,13 @@ def match_classes(
     if not reference or tuple(reference[: len(other)]) == tuple(other):
         return tuple(reference or other), None, ""
     names = [*reference]
-    index = {key_of(name): n for n, name in enumerate(names)}
+    index = {name_key(name): n for n, name in enumerate(names)}
     index |= {name: n for n, name in enumerate(names)}
-    codes = np.array([index.get(name, index.get(key_of(name), -1)) for name in other], np.int64)
+    codes = np.array([index.get(name, index.get(name_key(name), -1)) for name in other], np.int64)
     if (codes < 0).all():
         note = (
-            f"the class names {few(other)} have nothing in common with {few(names)}, so classes "
+            f"the class names {join_first(other)} have nothing in common with "
+            f"{join_first(names)}, so classes "
             "are matched by index; check that they correspond"
         )
         return tuple(names), None, note
@@ -176,7 +184,7 @@ def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.nda
         reordered[:, codes] = labels
         return reordered
     if _is_binary_matrix(labels) or not np.isin(labels, np.arange(len(codes))).all():
-        raise BadData(
+        raise BadDataError(
             "parts of the dataset have different class names, and some labels match none of them; "
             "use the same classes everywhere"
         )
@@ -189,12 +197,13 @@ def similar_names(names: Sequence[str], noun: str) -> str:
     for name in names:
         signed = re.sub(r"^-|-+$", lambda signs: "−" * len(signs[0]), normalize("NFKC", name))
         separated = re.sub(r"(?<=\d)[\W_](?=\d)", "·", signed)  # 1.2 is not 12
-        groups.setdefault(_PUNCTUATION.sub("", key_of(separated)) or name, []).append(name)
+        groups.setdefault(_PUNCTUATION.sub("", name_key(separated)) or name, []).append(name)
     similar = [repr(name[:40]) for group in groups.values() if len(group) > 1 for name in group]
     if not similar:
         return ""
     return (
-        f"{few(similar, 6)} are different {noun} but differ only in case, spacing or punctuation; "
+        f"{join_first(similar, 6)} are different {noun} but differ only in case, "
+        f"spacing or punctuation; "
         "use one spelling if they mean the same"
     )
 
@@ -204,10 +213,12 @@ def similar_clients(clients: np.ndarray | None) -> str:
     names = {*clients.tolist()} if clients is not None and clients.dtype.kind in "OU" else set()
     if len(names) > _MAX_COMPARED:
         return ""
-    return similar_names(sorted({plain(str(name)) for name in names}), "clients")
+    return similar_names(sorted({normalize_name(str(name)) for name in names}), "clients")
 
 
-def ranges(values: np.ndarray, training: int, notes: tuple[str, ...] = ()) -> Classes:
+def encode_regression(
+    values: np.ndarray, training: int, notes: tuple[str, ...] = ()
+) -> EncodedLabels:
     """Encode regression targets, with quantile bins as their classes for partitioning.
 
     Args:
@@ -220,26 +231,32 @@ def ranges(values: np.ndarray, training: int, notes: tuple[str, ...] = ()) -> Cl
     """
     if values.dtype.kind == "U":
         if invalid := [word for word in values.tolist() if not _is_number(word)]:
-            raise BadData(f"label {invalid[0][:40]!r} is not a number, which regression requires")
+            raise BadDataError(
+                f"label {invalid[0][:40]!r} is not a number, which regression requires"
+            )
         values = values.astype(np.float64)
     if not np.isfinite(values).all():
-        raise BadData(f"label {values[~np.isfinite(values)][0]:g} is not finite; remove the sample")
+        raise BadDataError(
+            f"label {values[~np.isfinite(values)][0]:g} is not finite; remove the sample"
+        )
     if not training:
-        raise BadData("the dataset has no samples")
+        raise BadDataError("the dataset has no samples")
     for name, split in (("", values[:training]), (" of the test set", values[training:])):
         if len(split) and split.min() == split.max():
-            raise BadData(f"all labels{name} are {split[0]:g}: there is nothing to predict")
+            raise BadDataError(f"all labels{name} are {split[0]:g}: there is nothing to predict")
     known = np.sort(values[:training])
-    count = max(2, min(RANGES, len(known) // RANGES))
+    count = max(2, min(QUANTILE_BINS, len(known) // QUANTILE_BINS))
     edges = known[(np.arange(1, count) * len(known)) // count - 1]
     edges = np.unique(edges[edges < known[-1]]) if edges[0] < known[-1] else known[:1]
     numbers = np.searchsorted(edges, values, side="left").astype(np.int64)
     ends = [f"{end:.4g}" for end in edges]
     names = [f"up to {ends[0]}", *(f"{a} to {b}" for a, b in pairwise(ends)), f"above {ends[-1]}"]
-    return Classes(tuple(names), numbers, notes, targets=values.astype(np.float64))
+    return EncodedLabels(tuple(names), numbers, notes, targets=values.astype(np.float64))
 
 
-def several(train: np.ndarray, test: np.ndarray | None, known: Sequence[str] = ()) -> Classes:
+def encode_multilabel(
+    train: np.ndarray, test: np.ndarray | None, known: Sequence[str] = ()
+) -> EncodedLabels:
     """Encode multi-label targets.
 
     For partitioning, a sample's class is its rarest label. A sample without any label is assigned
@@ -253,7 +270,7 @@ def several(train: np.ndarray, test: np.ndarray | None, known: Sequence[str] = (
         BadDataError: the splits differ in K, or all training samples have the same labels.
     """
     if test is not None and test.shape[1:] != train.shape[1:]:
-        raise BadData(
+        raise BadDataError(
             f"training labels have shape {train.shape} but test labels {test.shape}; use the same "
             "label columns in both"
         )
@@ -261,29 +278,31 @@ def several(train: np.ndarray, test: np.ndarray | None, known: Sequence[str] = (
     names = tuple(known) if len(known) == train.shape[1] else (*map(str, range(train.shape[1])),)
     counts = flags[: len(train)].sum(0)
     if np.isin(counts, (0, len(train))).all():
-        raise BadData("all training samples have the same labels: there is nothing to predict")
+        raise BadDataError("all training samples have the same labels: there is nothing to predict")
     lone = [repr(names[place]) for place in np.flatnonzero(counts == 0)]
-    notes = (f"no training sample has the label {few(lone)}",) if lone else ()
+    notes = (f"no training sample has the label {join_first(lone)}",) if lone else ()
     order = np.argsort(counts, kind="stable")
     rarest = np.where(flags.any(1), order[flags[:, order].argmax(1)], order[-1])
-    return Classes(names, rarest.astype(np.int64), notes, targets=flags)
+    return EncodedLabels(names, rarest.astype(np.int64), notes, targets=flags)
 
 
-def none(train: np.ndarray, test: np.ndarray | None) -> Classes:
+def encode_unlabelled(train: np.ndarray, test: np.ndarray | None) -> EncodedLabels:
     """Assign all unlabelled texts to a single placeholder class."""
-    return Classes(("text",), np.zeros(len(train) + (0 if test is None else len(test)), np.int64))
+    return EncodedLabels(
+        ("text",), np.zeros(len(train) + (0 if test is None else len(test)), np.int64)
+    )
 
 
-def merged(names: Sequence[str]) -> tuple[list[str], np.ndarray]:
+def merge_spellings(names: Sequence[str]) -> tuple[list[str], np.ndarray]:
     """Deduplicate names after Unicode normalization. Return them and each input's new index."""
     index: dict[str, int] = {}
-    codes = [index.setdefault(plain(name), len(index)) for name in names]
+    codes = [index.setdefault(normalize_name(name), len(index)) for name in names]
     return [*index], np.array(codes)
 
 
 def _label_warnings(names: Sequence[str], numbers: np.ndarray, integers: bool) -> Iterator[str]:
     """Warn about labels that look like regression targets, typos or inconsistent spellings."""
-    if integers and len(names) > max(MANY, len(numbers) / 20):
+    if integers and len(names) > max(MANY_CLASSES, len(numbers) / 20):
         yield (
             f"the labels are {len(names):,} distinct integers, each treated as a class; set "
             "task.name=regression if they are quantities"
@@ -291,10 +310,10 @@ def _label_warnings(names: Sequence[str], numbers: np.ndarray, integers: bool) -
     else:
         lone = [names[n] for n in np.flatnonzero(np.bincount(numbers) == 1).tolist()]
         if lone:
-            yield f"these classes have a single sample: {few([repr(name) for name in lone])}"
+            yield f"these classes have a single sample: {join_first([repr(name) for name in lone])}"
     if not integers and all(map(_is_number, names)):
         yield (
-            f"the labels {few([repr(name) for name in names])} are treated as classes; set "
+            f"the labels {join_first([repr(name) for name in names])} are treated as classes; set "
             "task.name=regression if they are quantities"
         )
     if note := similar_names(names, "classes"):
@@ -314,16 +333,20 @@ def _validate_labels(column: Any) -> np.ndarray:
         labels = labels[:, 0]
     if _is_binary_matrix(labels) and _is_one_hot(labels):
         labels = labels.argmax(1)
-    if labels.ndim > 1 and labels.dtype.kind == "f" and (missing := absent(labels)):
-        raise BadData(f"{missing:,} of {labels.size:,} labels are missing; remove those samples")
+    if labels.ndim > 1 and labels.dtype.kind == "f" and (missing := count_missing(labels)):
+        raise BadDataError(
+            f"{missing:,} of {labels.size:,} labels are missing; remove those samples"
+        )
     if labels.ndim != 1:
-        raise BadData(
+        raise BadDataError(
             f"the labels have shape {labels.shape}; use one label per sample, or an (N, K) matrix "
             "of zeros and ones for multi-label data"
         )
-    missing = absent(labels)
+    missing = count_missing(labels)
     if missing:
-        raise BadData(f"{missing:,} of {len(labels):,} labels are missing; remove those samples")
+        raise BadDataError(
+            f"{missing:,} of {len(labels):,} labels are missing; remove those samples"
+        )
     if labels.dtype.kind == "O":
         words = all(isinstance(each, str) for each in labels)
         labels = (
@@ -332,7 +355,7 @@ def _validate_labels(column: Any) -> np.ndarray:
     if labels.dtype.kind in "bu":
         labels = labels.astype(np.int64)
     if labels.dtype.kind not in "ifU":
-        raise BadData(f"the labels have type {labels.dtype}; use either numbers or strings")
+        raise BadDataError(f"the labels have type {labels.dtype}; use either numbers or strings")
     return labels
 
 
@@ -358,7 +381,7 @@ def _is_numeric(column: np.ndarray) -> bool:
     return all(isinstance(each, int | float | np.number) for each in column)
 
 
-def absent(column: np.ndarray) -> int:
+def count_missing(column: np.ndarray) -> int:
     """Count the values that are None, NaN or an empty string."""
     if column.dtype.kind == "f":
         return int(np.isnan(column).sum())
@@ -370,7 +393,7 @@ def absent(column: np.ndarray) -> int:
     return 0
 
 
-def owners(train: np.ndarray | None, test: np.ndarray | None) -> np.ndarray | None:
+def encode_clients(train: np.ndarray | None, test: np.ndarray | None) -> np.ndarray | None:
     """Return each sample's client index, numbering the clients in sorted order.
 
     Training samples come first. Test samples are included only if all of them have a client. The
@@ -382,32 +405,34 @@ def owners(train: np.ndarray | None, test: np.ndarray | None) -> np.ndarray | No
     if train is None:
         return None
     parts = [_clients(train)]
-    if test is not None and not absent(np.asarray(test)):
+    if test is not None and not count_missing(np.asarray(test)):
         parts.append(_clients(test))
     names, numbers = _factorize(np.concatenate(parts))
-    if names.dtype.kind == "U" and len({*map(plain, names)}) < len(names):
-        numbers = merged(names.tolist())[1][numbers]
+    if names.dtype.kind == "U" and len({*map(normalize_name, names)}) < len(names):
+        numbers = merge_spellings(names.tolist())[1][numbers]
     return numbers
 
 
 def _clients(column: np.ndarray) -> np.ndarray:
     ids = _decode_bytes(np.asarray(column))
     if ids.ndim != 1:
-        raise BadData(f"the client IDs have shape {ids.shape}; use one ID per sample")
-    if missing := absent(ids):
-        raise BadData(f"{missing:,} of {len(ids):,} samples have no client; assign or remove them")
+        raise BadDataError(f"the client IDs have shape {ids.shape}; use one ID per sample")
+    if missing := count_missing(ids):
+        raise BadDataError(
+            f"{missing:,} of {len(ids):,} samples have no client; assign or remove them"
+        )
     return ids
 
 
-def held_out(labels: np.ndarray) -> np.ndarray:
+def hold_out(labels: np.ndarray) -> np.ndarray:
     """Return an (N,) mask that holds out a fixed fifth of each class for testing.
 
     Raises:
         BadDataError: every class has fewer than five samples.
     """
-    chosen = partitioning.held_out(labels, lambda count: count // HELD_OUT)
+    chosen = partitioning.stratified_holdout(labels, lambda count: count // HELD_OUT)
     if not chosen.any():
-        raise BadData(
+        raise BadDataError(
             f"no class has {HELD_OUT} samples, so none can be held out for testing; add samples or "
             "a test set"
         )

@@ -11,48 +11,50 @@ from typing import Any
 import numpy as np
 
 from fedscale.data.custom import delimited
-from fedscale.data.custom.listing import File, halves
-from fedscale.data.custom.table import BadData, Table, few
-from fedscale.data.custom.values import padded
+from fedscale.data.custom.listing import File, split_files
+from fedscale.data.custom.table import BadDataError, RawSplit, join_first
+from fedscale.data.custom.values import pad_tokens
 
-PICTURE = 28 * 28
+FEMNIST_PIXELS = 28 * 28
 """Values per FEMNIST sample. LEAF stores each image as a flat list of floats in [0, 1]."""
 
 
 def is_leaf(path: str) -> bool:
     """Return whether a JSON file starts like a LEAF file."""
     with open(path, "rb") as stream:
-        start = stream.read(delimited.LOOKED_AT).replace(b"\0", b"")
+        start = stream.read(delimited.SNIFF_LENGTH).replace(b"\0", b"")
     keys = rb'"user_data"\s*:\s*\{|^[^[{]*\{[^[{]*"(users|num_samples|hierarchies)"\s*:\s*\['
     return bool(re.search(keys, start))
 
 
-def read(files: Sequence[File]) -> tuple[Table, Table | None]:
+def read(files: Sequence[File]) -> tuple[RawSplit, RawSplit | None]:
     """Read train/*.json and test/*.json, or all files as one training split.
 
     Raises:
         BadDataError: a file is not valid JSON in LEAF's format.
     """
-    train, test = halves(files)
+    train, test = split_files(files)
     return _read_users(train), None if test is None else _read_users(test)
 
 
-def _read_users(files: Sequence[File]) -> Table:
+def _read_users(files: Sequence[File]) -> RawSplit:
     samples, labels, clients = [], [], []
     for file in files:
-        name, text = os.path.basename(file.path), delimited.text_of(file.path)[0]
+        name, text = os.path.basename(file.path), delimited.read_text(file.path)[0]
         try:
             content = json.loads(text)
         except ValueError as error:
-            raise BadData(f"{name} is not valid JSON ({error})") from None
+            raise BadDataError(f"{name} is not valid JSON ({error})") from None
         if not _has_fields(content, users=list, user_data=dict):
-            raise BadData(f"{name} is not in LEAF format; it needs the keys users and user_data")
+            raise BadDataError(
+                f"{name} is not in LEAF format; it needs the keys users and user_data"
+            )
         for user in content["users"]:
             record = content["user_data"].get(str(user))
             if not _has_fields(record, x=list, y=list):
-                raise BadData(f"{name}: user {user} has no x and y lists in user_data")
+                raise BadDataError(f"{name}: user {user} has no x and y lists in user_data")
             if len(record["x"]) != len(record["y"]):
-                raise BadData(
+                raise BadDataError(
                     f"user {user} has {len(record['x'])} samples but {len(record['y'])} labels"
                 )
             if record["x"]:
@@ -60,17 +62,19 @@ def _read_users(files: Sequence[File]) -> Table:
                 labels += record["y"]
                 clients += [user] * len(record["y"])
     if not samples:
-        raise BadData("the dataset has no samples")
+        raise BadDataError("the dataset has no samples")
     shapes, note = {each.shape[1:] for each in samples}, ""
     if len(shapes) == 1:
         items = np.concatenate(samples)
     elif all(each.dtype.kind in "iu" and each.ndim == 2 for each in samples):
-        items, note = padded([row for each in samples for row in each])
+        items, note = pad_tokens([row for each in samples for row in each])
     else:
-        raise BadData(f"the samples differ in shape: {few([str(s) for s in sorted(shapes)])}")
+        raise BadDataError(
+            f"the samples differ in shape: {join_first([str(s) for s in sorted(shapes)])}"
+        )
     if items.dtype.kind == "f":
         items = items.astype(np.float32, copy=False)
-    if items.shape[1:] == (PICTURE,) and items.min() >= 0:
+    if items.shape[1:] == (FEMNIST_PIXELS,) and items.min() >= 0:
         maximum = items.max()
         if maximum <= 1 or (items.dtype.kind in "iu" and maximum <= 255):
             items = np.rint(items * 255 if maximum <= 1 else items).astype(np.uint8)
@@ -78,8 +82,8 @@ def _read_users(files: Sequence[File]) -> Table:
     try:
         targets = np.array(labels)
     except ValueError:
-        raise BadData("the labels differ in shape; use one label per sample") from None
-    return Table(items, targets, np.array(clients), note, tokens=bool(note))
+        raise BadDataError("the labels differ in shape; use one label per sample") from None
+    return RawSplit(items, targets, np.array(clients), note, tokens=bool(note))
 
 
 def _has_fields(value: Any, **types: type) -> bool:
@@ -98,6 +102,8 @@ def _sequences(samples: Any, user: str) -> list[np.ndarray]:
     if not rows or not kinds <= {"i", "u", "f"} or rows[0].ndim < 2 or len(rows) not in (
         1, len(samples),
     ):  # fmt: skip
-        raise BadData(f"user {user}: the samples are not lists of numbers; convert them to .npz")
+        raise BadDataError(
+            f"user {user}: the samples are not lists of numbers; convert them to .npz"
+        )
     with np.errstate(over="ignore"):  # infinite values are rejected later
         return [each.astype(np.float32) if each.dtype.kind == "f" else each for each in rows]

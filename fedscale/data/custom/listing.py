@@ -7,9 +7,9 @@ import re
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from fedscale.data.custom.table import TESTS, TRAINS, few
+from fedscale.data.custom.table import TESTS, TRAINS, join_first
 
-PICTURES = (
+IMAGE_EXTENSIONS = (
     ".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm",
     ".pgm", ".jp2", ".avif",
 )  # fmt: skip
@@ -31,7 +31,7 @@ class File(NamedTuple):
     changed: int
 
 
-def listed(place: str) -> list[File]:
+def list_files(place: str) -> list[File]:
     """List a folder's files recursively, sorted by name. A file path yields just that file.
 
     Hidden entries and system folders such as `__MACOSX` are skipped.
@@ -55,7 +55,7 @@ def listed(place: str) -> list[File]:
     return sorted(files)
 
 
-def halves(files: Sequence[File]) -> tuple[list[File], list[File] | None]:
+def split_files(files: Sequence[File]) -> tuple[list[File], list[File] | None]:
     """Return the training and test files, with `train/` and `test/` removed from their names."""
     halves: dict[str, list[File]] = {}
     for file in files:
@@ -74,7 +74,7 @@ def halves(files: Sequence[File]) -> tuple[list[File], list[File] | None]:
     return (list(files), None) if train is None else (train, test)
 
 
-def unwrapped(files: Sequence[File]) -> list[File]:
+def strip_enclosing_folders(files: Sequence[File]) -> list[File]:
     """Strip enclosing folders, as created by unpacking an archive, from the file names."""
     files = list(files)
     while files:
@@ -86,17 +86,17 @@ def unwrapped(files: Sequence[File]) -> list[File]:
     return files
 
 
-def half_of(name: str) -> str:
+def split_from_name(name: str) -> str:
     """Return the split that a file name starts with (train.csv, val_labels.csv), or ""."""
     stem = re.split(r"[^a-z]", name.lower())[0]
     return stem if stem in (*TRAINS, *TESTS) else ""
 
 
-def chosen(halves: Collection[str]) -> tuple[str, str, str]:
+def choose_splits(halves: Collection[str]) -> tuple[str, str, str]:
     """Return the training and test split names ("" if absent), and a note on unused splits.
 
     If there are several evaluation splits, the first in `TESTS` is used.
     """
     train, test = (next((n for n in names if n in halves), "") for names in (TRAINS, TESTS))
     left = sorted({*halves} - {train, test})
-    return train, test, f"the {few(left)} split is not used" if left else ""
+    return train, test, f"the {join_first(left)} split is not used" if left else ""

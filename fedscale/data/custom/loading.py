@@ -19,35 +19,35 @@ from typing import Any
 import numpy as np
 
 from fedscale.data import sources
-from fedscale.data.catalogue import Dataset, DataUnavailable
+from fedscale.data.catalogue import Dataset, DataUnavailableError
 from fedscale.data.custom import cached, hashing, hub, objects, plays, readers
-from fedscale.data.custom.conversion import make
+from fedscale.data.custom.conversion import convert_splits
 from fedscale.data.custom.decoding import Decoder
-from fedscale.data.custom.listing import listed
+from fedscale.data.custom.listing import list_files
 from fedscale.data.custom.metadata import (
     ARRAYS_PREFIX,
-    AS_IS,
+    DEFAULT_OPTIONS,
     HUB_PREFIX,
-    Facts,
+    DatasetMetadata,
     ReadOptions,
     UserData,
-    short,
+    short_name,
 )
-from fedscale.data.custom.table import BadData
+from fedscale.data.custom.table import BadDataError
 from fedscale.data.custom.texts import Texts
-from fedscale.data.custom.values import TEXT_NOT_IMAGES, of_side
+from fedscale.data.custom.values import TEXT_NOT_IMAGES, resize_to_square
 
 __all__ = [
-    "BadData",
-    "Facts",
+    "BadDataError",
+    "DatasetMetadata",
     "ReadOptions",
     "UserData",
+    "cached_metadata",
     "exists",
-    "give",
-    "known",
+    "inspect_dataset",
     "load",
-    "look",
-    "short",
+    "register_dataset",
+    "short_name",
 ]
 
 log = logging.getLogger(__name__)
@@ -58,13 +58,13 @@ _regression_loaders: dict[str, Callable[[], str]] = {}
 """For each in-memory dataset, a function that registers it for regression and returns its hash."""
 _classification_errors: dict[str, str] = {}
 """For in-memory datasets that suit only regression, the error to raise for classification."""
-_looked: dict[tuple[str, ReadOptions], tuple[float, float, Facts]] = {}
+_looked: dict[tuple[str, ReadOptions], tuple[float, float, DatasetMetadata]] = {}
 """For each inspected path: the time, the duration of a check for changes, and the metadata."""
 _said: set[tuple[str, str]] = set()
 """The (dataset hash, note) pairs that have already been logged."""
 
 
-def place_of(name: str) -> str:
+def resolve_path(name: str) -> str:
     """Return the absolute path, in whichever Unicode normalization exists on disk."""
     path = os.path.abspath(os.path.expanduser(name))
     forms = (path, *(unicodedata.normalize(form, path) for form in ("NFC", "NFD")))
@@ -76,11 +76,11 @@ def exists(name: str) -> bool:
     return (
         name.startswith((HUB_PREFIX, ARRAYS_PREFIX))
         or name in plays.NAMES
-        or os.path.exists(place_of(name))
+        or os.path.exists(resolve_path(name))
     )
 
 
-def give(value: Any) -> str:
+def register_dataset(value: Any) -> str:
     """Register data passed as a Python object, and return its `data.name`.
 
     Args:
@@ -89,21 +89,21 @@ def give(value: Any) -> str:
     Raises:
         BadDataError: the data is invalid or of an unsupported type.
     """
-    train, test = objects.tables(value)
+    train, test = objects.read_object(value)
 
     def store(items: np.ndarray | Decoder | Texts) -> np.ndarray | Texts:
         return np.concatenate([*items]) if isinstance(items, Decoder) else items
 
     @cache
     def as_regression() -> str:
-        return _register(make(train, test, store, amounts=True)[0])
+        return _register(convert_splits(train, test, store, amounts=True)[0])
 
     try:
-        sha = _register(make(train, test, store)[0])
-    except BadData as error:
+        sha = _register(convert_splits(train, test, store)[0])
+    except BadDataError as error:
         try:
             sha = as_regression()
-        except BadData:
+        except BadDataError:
             raise error from None
         _classification_errors[sha] = str(error)
     _regression_loaders[sha] = as_regression
@@ -113,13 +113,13 @@ def give(value: Any) -> str:
 def _register(data: UserData) -> str:
     """Store a dataset in this process and return its content hash."""
     targets = () if data.targets is None else (data.targets,)
-    arrays = hashing.arrays(data.items)
-    sha = hashing.of_arrays(*arrays, data.labels, data.testing, data.clients, *targets)
+    arrays = hashing.content_arrays(data.items)
+    sha = hashing.hash_arrays(*arrays, data.labels, data.testing, data.clients, *targets)
     held[sha] = replace(data, facts=replace(data.facts, sha256=sha))
     return sha
 
 
-def look(name: str, options: ReadOptions = AS_IS) -> Facts:
+def inspect_dataset(name: str, options: ReadOptions = DEFAULT_OPTIONS) -> DatasetMetadata:
     """Return a dataset's metadata, reading and caching the dataset on first use.
 
     A path that was checked a moment ago is not checked again, so large sweeps are planned quickly.
@@ -130,18 +130,18 @@ def look(name: str, options: ReadOptions = AS_IS) -> Facts:
     if name.startswith(ARRAYS_PREFIX):
         sha = next((sha for sha in held if name == f"{ARRAYS_PREFIX}{sha[:12]}"), None)
         if sha is None:
-            raise BadData(
+            raise BadDataError(
                 "this dataset existed only in the memory of another process; pass it again with "
                 "data=(samples, labels)"
             )
         facts = _in_memory(sha, options).facts
-        say("given in Python", facts, *facts.notes)
+        report_once("given in Python", facts, *facts.notes)
         return facts
-    path = name if name.startswith(HUB_PREFIX) or name in plays.NAMES else place_of(name)
+    path = name if name.startswith(HUB_PREFIX) or name in plays.NAMES else resolve_path(name)
     started = time.monotonic()
     if (path, options) in _looked:
         when, duration, facts = _looked[path, options]
-        if started - when < 20 * duration and known(facts.sha256, options):
+        if started - when < 20 * duration and cached_metadata(facts.sha256, options):
             return facts
     open_source = (
         _open_hub
@@ -151,13 +151,13 @@ def look(name: str, options: ReadOptions = AS_IS) -> Facts:
         else _open_files
     )
     duration, sha, read = open_source(path, options)
-    facts = cached.kept(sha, name, options, read)
+    facts = cached.ensure_cached(sha, name, options, read)
     _looked[path, options] = time.monotonic(), duration, facts
-    say(name, facts, *facts.notes)
+    report_once(name, facts, *facts.notes)
     return facts
 
 
-def say(name: str, facts: Facts, *notes: str) -> None:
+def report_once(name: str, facts: DatasetMetadata, *notes: str) -> None:
     """Log each note about a dataset at most once per process."""
     for note in notes:
         if (facts.sha256, note) not in _said:
@@ -165,19 +165,23 @@ def say(name: str, facts: Facts, *notes: str) -> None:
             log.warning("data.name=%s: %s", name, note)
 
 
-def known(sha: str, options: ReadOptions = AS_IS) -> Facts | None:
+def cached_metadata(sha: str, options: ReadOptions = DEFAULT_OPTIONS) -> DatasetMetadata | None:
     """Return the metadata for a dataset hash, or None if this machine has not read it."""
     if sha in held:
         return _in_memory(sha, options).facts
     try:
-        facts = cached.facts_in(cached.folder_of(sha, options))
+        facts = cached.read_metadata(cached.entry_path(sha, options))
     except (OSError, ValueError):
         return None
     return facts if facts.sha256 == sha else None  # a corrected reading is a different dataset
 
 
 def load(
-    name: str, sha: str, options: ReadOptions = AS_IS, train_size: int = 0, test_size: int = 0
+    name: str,
+    sha: str,
+    options: ReadOptions = DEFAULT_OPTIONS,
+    train_size: int = 0,
+    test_size: int = 0,
 ) -> Dataset:
     """Load a custom dataset, verifying its content hash.
 
@@ -190,17 +194,17 @@ def load(
     Raises:
         DataUnavailable: the dataset is missing or has changed.
     """
-    if sha not in held and known(sha, options) is None:
+    if sha not in held and cached_metadata(sha, options) is None:
         try:
-            changed = look(name, options).sha256 != sha
-        except BadData as error:
-            raise DataUnavailable(f"data.name={name}: {error}") from None
+            changed = inspect_dataset(name, options).sha256 != sha
+        except BadDataError as error:
+            raise DataUnavailableError(f"data.name={name}: {error}") from None
         if changed:
-            raise DataUnavailable(
+            raise DataUnavailableError(
                 f"data.name={name}: the content no longer matches data.sha256={sha}; restore the "
                 "original files or start a new run"
             )
-    data = _in_memory(sha, options) if sha in held else cached.read(cached.folder_of(sha, options))
+    data = _in_memory(sha, options) if sha in held else cached.read(cached.entry_path(sha, options))
     return data.dataset(name, train_size, test_size)
 
 
@@ -208,21 +212,23 @@ def _in_memory(sha: str, options: ReadOptions) -> UserData:
     """Return an in-memory dataset with the read options applied."""
     data = held[sha]
     if options.label:
-        raise BadData(f"data.label={options.label} applies only to files; pass (samples, labels)")
+        raise BadDataError(
+            f"data.label={options.label} applies only to files; pass (samples, labels)"
+        )
     if options.text:
-        raise BadData(f"data.text={options.text} applies only to files; pass (texts, labels)")
+        raise BadDataError(f"data.text={options.text} applies only to files; pass (texts, labels)")
     if sha in _classification_errors and not options.amounts:
-        raise BadData(_classification_errors[sha])
+        raise BadDataError(_classification_errors[sha])
     if options.amounts and data.facts.labels_are == "classes":
         sha = _regression_loaders[sha]()
         data = held[sha]
     if not options.side or data.items.shape[1:] == (options.side, options.side, 3):
         return data
     if isinstance(data.items, Texts):
-        raise BadData(TEXT_NOT_IMAGES.format(options.side))
+        raise BadDataError(TEXT_NOT_IMAGES.format(options.side))
     key = f"{sha}-{options.side}"
     if key not in held:
-        items = of_side(data.items, options.side)
+        items = resize_to_square(data.items, options.side)
         facts = replace(data.facts, shape=items.shape[1:], dtype=str(items.dtype), in_scale=True)
         held[key] = replace(data, items=items, facts=facts)
     return held[key]
@@ -232,28 +238,32 @@ def _open_files(path: str, options: ReadOptions) -> tuple[float, str, Callable[[
     """Return the time needed to check for changes, the content hash and a reader function."""
     started = time.monotonic()
     if not os.path.exists(path):
-        raise BadData("no such file or folder")
+        raise BadDataError("no such file or folder")
     try:
-        files = listed(path)
+        files = list_files(path)
         duration = time.monotonic() - started + 0.002  # plus the fixed cost of a cache look-up
-        sha = hashing.of_files(path, files, cached.root())
+        sha = hashing.hash_files(path, files, cached.root())
     except OSError as error:
-        raise BadData(f"the files cannot be read: {error.strerror or error}") from None
-    return duration, sha, lambda: readers.of_files(path, files, options.label)
+        raise BadDataError(f"the files cannot be read: {error.strerror or error}") from None
+    return duration, sha, lambda: readers.read_path(path, files, options.label)
 
 
 def _open_plays(name: str, options: ReadOptions) -> tuple[float, str, Callable[[], readers.Tables]]:
     """Open a built-in dataset of plays like `_open_files`, downloading it if necessary."""
     try:
         folder = sources.find(name) or sources.fetch(name)
-    except sources.DataUnavailable as error:
-        raise BadData(str(error)) from None
+    except sources.DataUnavailableError as error:
+        raise BadDataError(str(error)) from None
     duration, sha, _ = _open_files(str(folder), options)
-    return duration, hashing.of_text(f"{sha} by speaker"), lambda: plays.read(listed(str(folder)))
+    return (
+        duration,
+        hashing.hash_text(f"{sha} by speaker"),
+        lambda: plays.read(list_files(str(folder))),
+    )
 
 
 def _open_hub(path: str, options: ReadOptions) -> tuple[float, str, Callable[[], readers.Tables]]:
     started = time.monotonic()
-    tables = hub.tables(hub.load(path.removeprefix(HUB_PREFIX)), options.label)
-    sha = hashing.of_tables(tables)
+    tables = hub.read_splits(hub.load(path.removeprefix(HUB_PREFIX)), options.label)
+    sha = hashing.hash_splits(tables)
     return time.monotonic() - started, sha, lambda: tables

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 
-class Mapped(np.memmap):
+class MappedArray(np.memmap):
     """A read-only memory-mapped .npy file that is pickled as its path.
 
     Slices are pickled by value, like ordinary arrays.
@@ -18,17 +18,17 @@ class Mapped(np.memmap):
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         if self.place:
-            return mapped, (self.place,)
+            return map_array, (self.place,)
         return np.asarray(self).__reduce_ex__(protocol)
 
 
-def mapped(file: str | Path) -> np.ndarray:
+def map_array(file: str | Path) -> np.ndarray:
     """Map a .npy file into memory."""
-    array = np.load(file, mmap_mode="r", allow_pickle=False).view(Mapped)
+    array = np.load(file, mmap_mode="r", allow_pickle=False).view(MappedArray)
     array.place = str(file)
     return array
 
 
 def by_value(array: np.ndarray) -> np.ndarray:
     """Return a view that is pickled by value, for machines that do not have the file."""
-    return np.asarray(array) if isinstance(array, Mapped) else array
+    return np.asarray(array) if isinstance(array, MappedArray) else array

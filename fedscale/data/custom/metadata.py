@@ -10,8 +10,8 @@ import numpy as np
 
 from fedscale.data.catalogue import Dataset, Domain, Split
 from fedscale.data.custom.texts import TEXT, Texts
-from fedscale.data.custom.values import USUAL, Concatenation
-from fedscale.data.partitioning import balanced
+from fedscale.data.custom.values import UINT8_RANGE, Concatenation
+from fedscale.data.partitioning import balanced_subset
 
 HUB_PREFIX, ARRAYS_PREFIX = "hf:", "arrays:"
 """Prefixes of `data.name` for Hugging Face datasets and for data passed as Python objects."""
@@ -33,11 +33,11 @@ class ReadOptions(NamedTuple):
     amounts: bool = False
 
 
-AS_IS = ReadOptions()
+DEFAULT_OPTIONS = ReadOptions()
 
 
 @dataclass(frozen=True)
-class Facts:
+class DatasetMetadata:
     """The metadata of a custom dataset, used to plan and validate runs.
 
     Attributes:
@@ -67,7 +67,7 @@ class Facts:
     dtype: str
     notes: tuple[str, ...] = ()
     about: str = ""
-    black_white: tuple[float, float] = USUAL
+    black_white: tuple[float, float] = UINT8_RANGE
     in_scale: bool = True
     labels_are: str = "classes"
     warnings: tuple[str, ...] = ()
@@ -90,16 +90,16 @@ class Facts:
 
     def domain(self, name: str) -> Domain:
         """Describe the dataset as a single catalogue domain."""
-        return Domain(short(name), len(self.classes), self.train, self.test, "your own")
+        return Domain(short_name(name), len(self.classes), self.train, self.test, "your own")
 
     @staticmethod
-    def of(written: dict[str, Any]) -> Facts:
+    def of(written: dict[str, Any]) -> DatasetMetadata:
         """Rebuild the metadata from its JSON form."""
         values: dict[str, Any] = {
             key: tuple(value) if isinstance(value, list) else value
             for key, value in written.items()
         }
-        return Facts(**values)
+        return DatasetMetadata(**values)
 
 
 @dataclass(frozen=True, eq=False)
@@ -117,7 +117,7 @@ class UserData:
         revision: see `RawSplit`.
     """
 
-    facts: Facts
+    facts: DatasetMetadata
     items: np.ndarray | Texts
     labels: np.ndarray
     clients: np.ndarray | None
@@ -143,7 +143,9 @@ class UserData:
         splits, domain = [], self.facts.domain(name)
         for train, requested in ((True, train_size), (False, test_size)):
             split, size = self._split(train), domain.size(train, requested)
-            splits.append(split.at(balanced(split.labels, size)) if size < len(split) else split)
+            splits.append(
+                split.at(balanced_subset(split.labels, size)) if size < len(split) else split
+            )
         named, black_white = self.facts.classes, self.facts.black_white
         return Dataset(
             domain.name,
@@ -156,7 +158,7 @@ class UserData:
         )
 
 
-def short(name: str) -> str:
+def short_name(name: str) -> str:
     """Return the short dataset name shown in results and figures."""
     return (
         name.partition(":")[0]

@@ -9,64 +9,66 @@ import numpy as np
 
 from fedscale.data.custom import arrays, columns, hub, torch_datasets
 from fedscale.data.custom.frame import Frame
-from fedscale.data.custom.listing import chosen
-from fedscale.data.custom.table import BadData, Table
+from fedscale.data.custom.listing import choose_splits
+from fedscale.data.custom.table import BadDataError, RawSplit
 from fedscale.data.custom.texts import Texts
-from fedscale.data.custom.values import padded
+from fedscale.data.custom.values import pad_tokens
 
-ALLOWED = (
+SUPPORTED_OBJECTS = (
     "pass (samples, labels), (samples, labels, clients), a DataFrame, a Dataset or DataLoader of "
     "(sample, label) items, a Hugging Face dataset, or a (train, test) pair of these"
 )
 
 
-def tables(value: Any) -> tuple[Table, Table | None]:
+def read_object(value: Any) -> tuple[RawSplit, RawSplit | None]:
     """Return the training split and the test split (None if there is none) of a Python object.
 
     Raises:
         BadDataError: the object is invalid or of an unsupported type.
     """
     if (rows := to_arrow(value)) is not None:
-        return columns.halves(rows)
+        return columns.to_splits(rows)
     if isinstance(value, Mapping):
         return _from_mapping(value)
     if isinstance(value, tuple | list) and len(value) in (2, 3):
         if all(map(_is_split, value)):
             if len(value) == 3:
-                raise BadData("three splits were passed; pass two, as (train, test)")
+                raise BadDataError("three splits were passed; pass two, as (train, test)")
             return _from_splits(*value)
         samples, labels, *clients = value
         for column in (labels, *clients):
             _check_order(samples, column)
         rows = _to_frame(samples)
         items = rows if rows is not None else to_texts(samples) or to_array(samples)
-        return Table(items, to_array(labels), to_array(clients[0]) if clients else None), None
+        return RawSplit(items, to_array(labels), to_array(clients[0]) if clients else None), None
     if _is_split(value):
         return _from_splits(value)
-    raise BadData(f"this {type(value).__name__} is not a supported dataset; {ALLOWED}")
+    raise BadDataError(
+        f"this {type(value).__name__} is not a supported dataset; {SUPPORTED_OBJECTS}"
+    )
 
 
-def _from_mapping(value: Mapping[Any, Any]) -> tuple[Table, Table | None]:
+def _from_mapping(value: Mapping[Any, Any]) -> tuple[RawSplit, RawSplit | None]:
     """Read named splits, or named arrays as in scikit-learn's and CIFAR's dictionaries."""
     named = {n.decode() if isinstance(n, bytes) else str(n): each for n, each in value.items()}
     if named and all(map(_is_stored_table, named.values())):
-        return hub.tables(named)
-    first, second, note = chosen(named)
+        return hub.read_splits(named)
+    first, second, note = choose_splits(named)
     if first and _is_split(named[first]):
         train, test = _from_splits(*(named[name] for name in (first, second) if name))
         return train.with_notes(note), test
-    return arrays.tables(named, read=to_array)
+    return arrays.read_named_arrays(named, read=to_array)
 
 
-def _from_splits(*splits: Any) -> tuple[Table, Table | None]:
+def _from_splits(*splits: Any) -> tuple[RawSplit, RawSplit | None]:
     """Read a training split and an optional test split, each of any supported type."""
     splits = tuple(map(torch_datasets.simplify, splits))
     if all(map(_is_stored_table, splits)):
-        return hub.tables(dict(zip(("train", "test"), splits, strict=False)))
+        return hub.read_splits(dict(zip(("train", "test"), splits, strict=False)))
     if all(map(torch_datasets.is_dataset, splits)):
         converted = torch_datasets.read_splits(splits)
     else:
-        converted = [tables(split)[0] for split in splits]
+        converted = [read_object(split)[0] for split in splits]
     return converted[0], converted[1] if len(converted) > 1 else None
 
 
@@ -96,7 +98,7 @@ def to_arrow(value: Any) -> Any:
     try:
         return pa.Table.from_pandas(value.rename(columns=str))
     except (pa.ArrowException, ValueError) as error:
-        raise BadData(
+        raise BadDataError(
             f"the DataFrame cannot be converted ({str(error)[:80]}); give each column a unique "
             "name and a single type"
         ) from None
@@ -113,7 +115,7 @@ def to_texts(samples: Any) -> Texts | None:
 def _to_frame(samples: Any) -> Frame | None:
     """Return the feature columns of a table, or None if the value is not a table."""
     rows = to_arrow(samples)
-    return None if rows is None else columns.features(rows)
+    return None if rows is None else columns.select_features(rows)
 
 
 def _check_order(samples: Any, labels: Any) -> None:
@@ -122,7 +124,7 @@ def _check_order(samples: Any, labels: Any) -> None:
         return
     rows, labelled = samples.index, labels.index
     if not rows.equals(labelled) and rows.sort_values().equals(labelled.sort_values()):
-        raise BadData(
+        raise BadDataError(
             "the samples and their labels or clients have the same index in a different order; "
             "pass labels.loc[samples.index], or reset_index(drop=True) if the rows already match"
         )
@@ -131,7 +133,9 @@ def _check_order(samples: Any, labels: Any) -> None:
 def to_array(value: Any) -> np.ndarray:
     """Convert a tensor, sparse matrix or nested list to an array, padding ragged token lists."""
     if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
-        raise BadData("the array has masked values; fill them with .filled() or remove the samples")
+        raise BadDataError(
+            "the array has masked values; fill them with .filled() or remove the samples"
+        )
     if hasattr(value, "detach"):
         value = value.detach().cpu()
         value = value.float() if str(value.dtype) == "torch.bfloat16" else value
@@ -140,11 +144,11 @@ def to_array(value: Any) -> np.ndarray:
     try:
         array = np.asarray(value)
     except ValueError:
-        return padded(value)[0]
+        return pad_tokens(value)[0]
     if array.dtype.kind == "O" and array.ndim == 1 and len(array) and np.ndim(array[0]) == 1:
-        return padded(array)[0]
+        return pad_tokens(array)[0]
     if not array.ndim:
-        raise BadData(f"expected an array but got {type(value).__name__}; {ALLOWED}")
+        raise BadDataError(f"expected an array but got {type(value).__name__}; {SUPPORTED_OBJECTS}")
     return array
 
 

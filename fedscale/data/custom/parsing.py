@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from fedscale.data.custom.table import BadData
+from fedscale.data.custom.table import BadDataError
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -58,7 +58,9 @@ class FileFormat:
         return table.replace_schema_metadata(metadata)
 
 
-def decimal(columns: Mapping[str, pa.ChunkedArray], semicolons: bool) -> tuple[str, str]:
+def detect_decimal_mark(
+    columns: Mapping[str, pa.ChunkedArray], semicolons: bool
+) -> tuple[str, str]:
     """Return a file's decimal mark, "," or ".", and a note if it had to be guessed.
 
     Args:
@@ -83,13 +85,13 @@ def decimal(columns: Mapping[str, pa.ChunkedArray], semicolons: bool) -> tuple[s
                     ):
                         pattern[mark] = f"column {name}: {value}"
     if len(sure) == 2:
-        raise BadData(
+        raise BadDataError(
             f"the file mixes decimal commas and decimal points ({sure[',']}; {sure['.']}); use one"
         )
     if sure:
         return next(iter(sure)), ""
     if "," in either and "." in either:
-        raise BadData(
+        raise BadDataError(
             f"the decimal mark is ambiguous ({either[',']}; {either['.']}); remove the thousands "
             "separators"
         )
@@ -99,7 +101,7 @@ def decimal(columns: Mapping[str, pa.ChunkedArray], semicolons: bool) -> tuple[s
         return "," if semicolons else ".", f"{either[',']} is read as {meant}"
     if "." in either and semicolons:
         value = either["."].rpartition(" ")[2]
-        raise BadData(
+        raise BadDataError(
             f"{either['.']} may mean {value.replace('.', '')} or a decimal number; write "
             f"{value.replace('.', '')} or {value.replace('.', ',')}"
         )
@@ -118,7 +120,7 @@ def _first_match(column: pa.ChunkedArray, pattern: str) -> str:
     return "" if row < 0 else str(column[row].as_py())
 
 
-def typed(name: str, column: pa.ChunkedArray, mark: str = ".") -> pa.ChunkedArray:
+def parse_column(name: str, column: pa.ChunkedArray, mark: str = ".") -> pa.ChunkedArray:
     """Parse a string column as numbers, booleans or dates, or else leave it as strings.
 
     Args:
@@ -162,7 +164,7 @@ def _mask_missing(column: pa.ChunkedArray) -> pa.ChunkedArray:
     return pc.if_else(pc.is_in(pc.utf8_lower(column), pa.array(MISSING, column.type)), None, column)
 
 
-def has_amounts(column: pa.ChunkedArray) -> bool:
+def has_decimal_labels(column: pa.ChunkedArray) -> bool:
     """Return whether labels are mostly numeric, some with decimals or thousands separators."""
     import pyarrow.compute as pc
 
@@ -191,14 +193,14 @@ def parse_clients(column: pa.ChunkedArray) -> tuple[pa.ChunkedArray, int]:
     """
     import pyarrow as pa
 
-    parsed = names(column)
+    parsed = parse_labels(column)
     if pa.types.is_floating(parsed.type):
         unchanged = [*map(str, parsed.unique().to_pylist())] == column.unique().to_pylist()
         return column, int(not unchanged)
     return (parsed, 0) if len(parsed.unique()) == len(column.unique()) else (column, 1)
 
 
-def names(column: pa.ChunkedArray) -> pa.ChunkedArray:
+def parse_labels(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Parse labels as numbers if possible, so that 10 sorts after 9. Codes like 007 stay text."""
     import pyarrow as pa
     import pyarrow.compute as pc
@@ -244,7 +246,7 @@ def _reject_mixed(name: str, text: pa.ChunkedArray, mark: str) -> None:
     )
     if pc.sum(number).as_py() > 0.5 * (len(text) - text.null_count):
         row = pc.index(number, False).as_py()
-        raise BadData(
+        raise BadDataError(
             f"column {name}: {str(text[row].as_py())[:40]!r} in row {row + 1} is not a number, "
             "unlike most of the column; correct it or leave the cell empty"
         )

@@ -9,31 +9,32 @@ import numpy as np
 
 from fedscale.data.custom import delimited
 from fedscale.data.custom.listing import File
-from fedscale.data.custom.table import Info, Table
+from fedscale.data.custom.table import Info, RawSplit
 from fedscale.data.custom.texts import Texts
 
 NAMES = ("shakespeare",)
 """The values of `data.name` that are read as plays; `data.layouts` lists their files."""
-LEAST = 2_000
+MIN_CHARACTERS = 2_000
 """Minimum number of characters per speaker, so that enough text remains for testing."""
 
 
-def read(files: Sequence[File]) -> tuple[Table, None]:
+def read(files: Sequence[File]) -> tuple[RawSplit, None]:
     """Read speeches that start with a `NAME:` line and are separated by blank lines."""
     speeches: list[tuple[str, str]] = []
     for file in files:
-        for part in delimited.text_of(file.path)[0].split("\n\n"):
+        for part in delimited.read_text(file.path)[0].split("\n\n"):
             name, colon, text = part.strip().partition(":\n")
             if colon and text.strip():
                 speeches.append((name, text.strip()))
     spoken: Counter[str] = Counter()
     for name, text in speeches:
         spoken[name] += len(text)
-    kept = [(name, text) for name, text in speeches if spoken[name] >= LEAST]
+    kept = [(name, text) for name, text in speeches if spoken[name] >= MIN_CHARACTERS]
     names = np.array([name for name, _ in kept], dtype=object)
     note = Info(
-        f"using {len({*names}):,} of {len(spoken):,} speakers with at least {LEAST:,} characters"
+        f"using {len({*names}):,} of {len(spoken):,} speakers with at least {MIN_CHARACTERS:,} "
+        f"characters"
     )
     texts = Texts.of(text for _, text in kept)
     labels = np.zeros(len(kept), np.int64)
-    return Table(texts, labels, names, note, lacks="the plays have no labels"), None
+    return RawSplit(texts, labels, names, note, lacks="the plays have no labels"), None

@@ -24,8 +24,15 @@ from fedscale.data.custom import (
     values,
 )
 from fedscale.data.custom.frame import ColumnEncoder
-from fedscale.data.custom.listing import PICTURES, listed
-from fedscale.data.custom.table import SAMPLES, TEXT_COLUMNS, BadData, Pictures, few, key_of
+from fedscale.data.custom.listing import IMAGE_EXTENSIONS, list_files
+from fedscale.data.custom.table import (
+    SAMPLES,
+    TEXT_COLUMNS,
+    BadDataError,
+    EncodedImages,
+    join_first,
+    name_key,
+)
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -98,14 +105,18 @@ class Preprocessor:
     def _read(self, path: str) -> Any:
         """Return the table, the named arrays or the image paths at a path."""
         if not os.path.exists(path):
-            raise BadData(f"{path[:200]}: no such file or folder")
-        extension = delimited.ending(path)
-        if os.path.isdir(path) or extension in PICTURES:
-            return [file.path for file in listed(path) if file.path.lower().endswith(PICTURES)]
+            raise BadDataError(f"{path[:200]}: no such file or folder")
+        extension = delimited.file_extension(path)
+        if os.path.isdir(path) or extension in IMAGE_EXTENSIONS:
+            return [
+                file.path
+                for file in list_files(path)
+                if file.path.lower().endswith(IMAGE_EXTENSIONS)
+            ]
         if extension == ".npz":
             return readers.load_npz(path)
         if extension in table_files.DELIMITED:
-            table, notes, _ = delimited.cells(path, features=self.inputs or TEXT_COLUMNS)
+            table, notes, _ = delimited.read_cells(path, features=self.inputs or TEXT_COLUMNS)
         else:
             table, notes = table_files.read_table(path)
         for note in notes:
@@ -130,13 +141,13 @@ class Preprocessor:
         if table is None or not self.file_format.numbered:
             return table
         # The training file had no header, so columns are matched by position.
-        table = columns.features(table).columns
+        table = columns.select_features(table).columns
         if {*table.column_names} == {*self.inputs}:
             return table
         for names in (self.inputs, [str(n + 1) for n in range(self.file_format.numbered)]):
             if len(names) == table.num_columns:
                 return table.rename_columns(names).replace_schema_metadata(table.schema.metadata)
-        raise BadData(
+        raise BadDataError(
             f"the table has {table.num_columns} columns; pass the {len(self.inputs)} input columns "
             "in the order of the training file"
         )
@@ -150,7 +161,7 @@ class Preprocessor:
     def _from_table(self, table: pa.Table, texts: bool) -> Any:
         """Extract the model's input from a table; columns that it does not need are ignored."""
         if not len(table):
-            raise BadData("the table has no rows")
+            raise BadDataError("the table has no rows")
         if texts:
             name = self.settings.get("text") or columns.find_column(
                 table.column_names, TEXT_COLUMNS
@@ -158,18 +169,25 @@ class Preprocessor:
             return [text or "" for text in _column(table, name or "text").to_pylist()]
         if name := self.settings.get("sample"):
             items = columns.read_samples(_column(table, name), name)[0]
-            return [*map(items.get, range(len(items)))] if isinstance(items, Pictures) else [*items]
-        if {*map(key_of, table.column_names)} & {key_of(each.name) for each in self.encoders}:
+            return (
+                [*map(items.get, range(len(items)))]
+                if isinstance(items, EncodedImages)
+                else [*items]
+            )
+        if {*map(name_key, table.column_names)} & {name_key(each.name) for each in self.encoders}:
             mark = self._decimal_mark(table)
             parts = [_encode(each, _column(table, each.name), mark) for each in self.encoders]
             return np.concatenate(parts, axis=1)
         try:
-            inputs = columns.features(table).columns.columns
+            inputs = columns.select_features(table).columns.columns
             return np.stack([each.cast("float64", safe=False).to_numpy() for each in inputs], 1)
         except (ValueError, NotImplementedError):
-            remedy = f"the columns {few(self.inputs, 8)}" if self.inputs else "a numeric array"
-            raise BadData(
-                f"the model has no encoding for columns {few(table.column_names)}; pass {remedy}"
+            remedy = (
+                f"the columns {join_first(self.inputs, 8)}" if self.inputs else "a numeric array"
+            )
+            raise BadDataError(
+                f"the model has no encoding for columns {join_first(table.column_names)}; "
+                f"pass {remedy}"
             ) from None
 
     def _decimal_mark(self, table: pa.Table) -> str:
@@ -178,25 +196,27 @@ class Preprocessor:
         if separator in ("", self.file_format.separator):
             return self.file_format.decimal
         numeric = [each.name for each in self.encoders if each.categories is None]
-        return parsing.decimal({n: _column(table, n) for n in numeric}, separator == ";")[0]
+        return parsing.detect_decimal_mark(
+            {n: _column(table, n) for n in numeric}, separator == ";"
+        )[0]
 
     def _decode(self, images: Sequence[Any]) -> np.ndarray:
         """Decode images with the size and the bit depth of the training images."""
         if self.dtype != np.uint8:
-            raise BadData(
+            raise BadDataError(
                 f"the samples are images or strings, but this model was trained on {self.dtype} "
                 f"arrays of shape {self.shape}; apply the same transform as for training"
             )
         white = int(self.pixel_range[1])
-        shift = self.settings.get("shift", decoding.shift_of(white) if white > 255 else 8)
+        shift = self.settings.get("shift", decoding.bits_to_drop(white) if white > 255 else 8)
         size, shrink = (self.shape[1], self.shape[0]), self.settings.get("shrink", False)
         decoded = []
         for index, image in enumerate(images):
             try:
                 source = decoding.lossless_source(image)
-                decoded.append(decoding.picture(source, size, shift, shrink))
+                decoded.append(decoding.decode_image(source, size, shift, shrink))
             except (OSError, ValueError, SyntaxError) as error:
-                raise BadData(f"image {index} cannot be read ({error})") from None
+                raise BadDataError(f"image {index} cannot be read ({error})") from None
         array = np.stack(decoded)
         # Dark training arrays were stretched to the full range, so dark images must be too.
         return self._from_array(array) if 1 < white < values.DARK > array.max() else array
@@ -204,23 +224,23 @@ class Preprocessor:
     def _from_array(self, array: np.ndarray) -> np.ndarray:
         """Convert an array's dtype, layout, pixel range and image size."""
         if not array.size:
-            raise BadData("no samples were given")
+            raise BadDataError("no samples were given")
         images, single = self.dtype == np.uint8, array.ndim == len(self.shape)
         if images and single:  # it may also be a batch of greyscale images
             single = array.shape[2] in values.CHANNELS or array.shape[0] == 3
         if single or array.ndim < 2:
-            raise BadData(
+            raise BadDataError(
                 f"the input of shape {array.shape} looks like a single sample; add a batch "
                 "dimension with sample[None]"
             )
         if self.dtype.kind == "f" and len(self.shape) == 1 and array[0].size != self.shape[0]:
-            raise BadData(
+            raise BadDataError(
                 f"the samples have shape {array.shape[1:]}, but this model was trained on "
                 f"{self.shape[0]} features; pass them in the same form as the training data"
             )
         if images and array.dtype == np.uint16 and "shift" in self.settings:
             array = np.minimum(array >> self.settings["shift"], 255).astype(np.uint8)
-        array = values.as_trained(array, self.dtype, self.shape, self.pixel_range)
+        array = values.match_training_format(array, self.dtype, self.shape, self.pixel_range)
         return values.fit_images(array, *self.shape[:2]) if images and self.resizes else array
 
 
@@ -246,7 +266,9 @@ def _without_labels(source: Any) -> Any:
     """Return the samples of a dataset, loader or mapping, and any other value unchanged."""
     if isinstance(source, Mapping):
         if (samples := torch_loaders.sample_of(source)) is None:
-            raise BadData(f"no array of samples was found; name it one of {', '.join(SAMPLES)}")
+            raise BadDataError(
+                f"no array of samples was found; name it one of {', '.join(SAMPLES)}"
+            )
         return samples
     if torch_loaders.is_loader(source) or torch_loaders.is_stream(source):
         items = [*map(_input_of, torch_loaders.finite(source, type(source).__name__))]
@@ -270,11 +292,11 @@ def _input_of(item: Any) -> Any:
 def _column(table: pa.Table, name: str) -> pa.ChunkedArray:
     if table.schema.get_field_index(name) >= 0:
         return table[name]
-    if match := columns.find_column(table.column_names, [key_of(name)]):
+    if match := columns.find_column(table.column_names, [name_key(name)]):
         return table[match]
-    raise BadData(
+    raise BadDataError(
         f"the table lacks column {name}, which this model was trained on; its columns are "
-        f"{few(table.column_names, 30)}"
+        f"{join_first(table.column_names, 30)}"
     )
 
 
@@ -286,7 +308,9 @@ def _encode(encoder: ColumnEncoder, column: pa.ChunkedArray, decimal_mark: str) 
     if encoder.categories is not None:
         column = parsing.to_strings(column)
         if unseen := sorted({*column.unique().to_pylist()} - {*encoder.categories, "", None}):
-            log.warning("column %s: unseen categories are encoded as zeros: %s", name, few(unseen))
+            log.warning(
+                "column %s: unseen categories are encoded as zeros: %s", name, join_first(unseen)
+            )
         return encoder.encode(column)
     if pa.types.is_dictionary(column.type):
         column = column.cast(column.type.value_type)
@@ -294,11 +318,12 @@ def _encode(encoder: ColumnEncoder, column: pa.ChunkedArray, decimal_mark: str) 
     if column.type in strings:
         text = parsing.to_strings(column)
         parsed = parsing.parse_dates(text, encoder.date_format) if dates else None
-        column = parsing.typed(name, text, decimal_mark) if parsed is None else parsed
+        column = parsing.parse_column(name, text, decimal_mark) if parsed is None else parsed
     wrong = column.type in strings or pa.types.is_nested(column.type)
     if len(column.drop_null()) and (wrong or pa.types.is_temporal(column.type) != dates):
-        raise BadData(
+        raise BadDataError(
             f"column {name} must contain {'dates' if dates else 'numbers'}, as it did in training, "
-            f"but it has {few([str(value)[:40] for value in column.drop_null()[:3].to_pylist()])}"
+            f"but it has "
+            f"{join_first([str(value)[:40] for value in column.drop_null()[:3].to_pylist()])}"
         )
     return encoder.encode(column)

@@ -26,14 +26,14 @@ from fedscale.data.custom import (
     table_folders,
     text_files,
 )
-from fedscale.data.custom.listing import PICTURES, File, listed
-from fedscale.data.custom.table import BadData, Pictures, Table, few
+from fedscale.data.custom.listing import IMAGE_EXTENSIONS, File, list_files
+from fedscale.data.custom.table import BadDataError, EncodedImages, RawSplit, join_first
 
-Tables = tuple[Table, Table | None]
-TABLES = (*delimited.ENDINGS, ".parquet", ".arrow", ".feather")
+Tables = tuple[RawSplit, RawSplit | None]
+TABLE_EXTENSIONS = (*delimited.CSV_EXTENSIONS, ".parquet", ".arrow", ".feather")
 
 
-def of_files(place: str, files: Sequence[File], label: str = "") -> Tables:
+def read_path(place: str, files: Sequence[File], label: str = "") -> Tables:
     """Read a dataset from a file or folder.
 
     Args:
@@ -46,17 +46,17 @@ def of_files(place: str, files: Sequence[File], label: str = "") -> Tables:
     """
     if os.path.isdir(place):
         return _read_folder(files, label)
-    ending = delimited.ending(place)
+    ending = delimited.file_extension(place)
     if ending == ".zip":
         return _read_zip(place, label)
     if ending == ".npz":
         return _read_npz(place, label)
-    if ending == text_files.ENDING and not label and text_files.is_prose(place):
+    if ending == text_files.EXTENSION and not label and text_files.is_prose(place):
         return text_files.read(files)
     if ending == ".json" and leaf.is_leaf(place):
         return leaf.read([File(os.path.basename(place), place, 0, 0)])
     table, notes = table_files.read_table(place, label)
-    train, test = columns.halves(table, label)
+    train, test = columns.to_splits(table, label)
     return train.with_notes(*notes), test
 
 
@@ -64,22 +64,22 @@ def _read_folder(files: Sequence[File], label: str) -> Tables:
     """Read a folder of images, LEAF files, tables or texts, in that order of preference."""
 
     def having(*extensions: str) -> list[File]:
-        return [file for file in files if delimited.ending(file.path) in extensions]
+        return [file for file in files if delimited.file_extension(file.path) in extensions]
 
-    if any(file.name.lower().endswith(PICTURES) for file in files):
+    if any(file.name.lower().endswith(IMAGE_EXTENSIONS) for file in files):
         return image_folders.read(files, label)
     if any(leaf.is_leaf(file.path) for file in having(".json")):
         return leaf.read(having(".json"))
-    texts, secondary = having(text_files.ENDING), (*table_files.JSON_LINES, ".data")
+    texts, secondary = having(text_files.EXTENSION), (*table_files.JSON_LINES, ".data")
     tables = having(*secondary) or having(".json")
     if len(texts) > len(tables) and not label:  # the tables only describe the texts
         tables = []
-    tables = having(*TABLES) or tables or (texts if label else [])
+    tables = having(*TABLE_EXTENSIONS) or tables or (texts if label else [])
     if not tables:
         return text_files.read(files) if texts else image_folders.read(files, label)
     train, test = table_folders.read_folder(tables, label)
     if unused := sorted({*having(*secondary, ".json", *table_files.WORKBOOKS)} - {*tables}):
-        names = few([file.name for file in unused])
+        names = join_first([file.name for file in unused])
         train = train.with_notes(f"files in other formats are ignored: {names}")
     return train, test
 
@@ -91,22 +91,22 @@ def _read_zip(place: str, label: str) -> Tables:
         with zipfile.ZipFile(place) as archive:
             archive.extractall(scratch.name)
     except (OSError, RuntimeError, zipfile.BadZipFile, zlib.error) as error:
-        raise BadData(f"the archive cannot be unpacked ({str(error)[:80]})") from None
-    files = listed(scratch.name)
+        raise BadDataError(f"the archive cannot be unpacked ({str(error)[:80]})") from None
+    files = list_files(scratch.name)
     inside = files[0].path if len(files) == 1 else scratch.name
-    train, test = of_files(inside, listed(inside), label)
+    train, test = read_path(inside, list_files(inside), label)
     return _keep_alive(train, scratch), None if test is None else _keep_alive(test, scratch)
 
 
-def _keep_alive(table: Table, scratch: Any) -> Table:
+def _keep_alive(table: RawSplit, scratch: Any) -> RawSplit:
     """Attach the temporary folder to a split's images, so that it outlives their decoding."""
-    if not isinstance(table.items, Pictures):
+    if not isinstance(table.items, EncodedImages):
         return table
     return replace(table, items=replace(table.items, folder=scratch))
 
 
 def _read_npz(place: str, label: str) -> Tables:
-    return by_name.tables(load_npz(place), label)
+    return by_name.read_named_arrays(load_npz(place), label)
 
 
 def load_npz(path: str) -> dict[str, np.ndarray]:
@@ -118,8 +118,10 @@ def load_npz(path: str) -> dict[str, np.ndarray]:
         raise
     except Exception as error:  # zipfile, zlib and NumPy raise many unrelated types
         if "Object arrays" in str(error):
-            raise BadData(
+            raise BadDataError(
                 "object arrays are not loaded because they require pickle; save lists of tokens "
                 "as .parquet"
             ) from None
-        raise BadData("the file is not a valid .npz archive; save it with numpy.savez") from None
+        raise BadDataError(
+            "the file is not a valid .npz archive; save it with numpy.savez"
+        ) from None

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 
-class BadData(ValueError):
+class BadDataError(ValueError):
     """A custom dataset is invalid. The message is one line; callers add the dataset's name."""
 
     def __str__(self) -> str:
@@ -43,7 +43,7 @@ TESTS = ("test", "testing", "validation", "valid", "val", "dev", "eval")
 
 
 @dataclass(frozen=True)
-class Pictures:
+class EncodedImages:
     """A lazy sequence of encoded images.
 
     Attributes:
@@ -64,7 +64,7 @@ class Pictures:
 
 
 @dataclass(frozen=True)
-class Table:
+class RawSplit:
     """One raw dataset split: N samples, their labels and optionally their clients.
 
     Attributes:
@@ -103,29 +103,29 @@ class Table:
         """Check that every sample has exactly one label and one client."""
         for what, column in (("labels", self.labels), ("clients", self.clients)):
             if column is not None and len(column) != len(self.items):
-                raise BadData(
+                raise BadDataError(
                     f"there are {len(self.items):,} samples but {len(column):,} {what}; provide "
                     "one per sample"
                 )
 
-    def with_notes(self, *notes: str) -> Table:
+    def with_notes(self, *notes: str) -> RawSplit:
         """Return a copy with the non-empty notes appended."""
         distinct = [*dict.fromkeys(filter(None, [self.note, *notes]))]
         routine = all(isinstance(note, Info) for note in distinct)
         return replace(self, note=(Info if routine else str)("; ".join(distinct)))
 
 
-def plain(name: str) -> str:
+def normalize_name(name: str) -> str:
     """Normalize a name to Unicode NFC, trimmed and without control characters."""
     return re.sub(r"[\x00-\x1f\x7f]+", " ", unicodedata.normalize("NFC", name)).strip()
 
 
-def key_of(name: str) -> str:
+def name_key(name: str) -> str:
     """Normalize a name for comparison: "Fine Label" becomes "fine_label"."""
-    return re.sub(r"[\s-]+", "_", plain(name)).lower()
+    return re.sub(r"[\s-]+", "_", normalize_name(name)).lower()
 
 
-def few(names: Sequence[str], most: int = 3) -> str:
+def join_first(names: Sequence[str], most: int = 3) -> str:
     """Join the first `most` names for a message, as in "a, b, c and 4 more"."""
     more = f" and {len(names) - most:,} more" if len(names) > most else ""
     return f"{', '.join(names[:most])}{more}"

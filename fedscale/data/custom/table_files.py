@@ -8,15 +8,17 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from fedscale.data.custom import delimited
-from fedscale.data.custom.table import BadData
+from fedscale.data.custom.table import BadDataError
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-DELIMITED = (*delimited.ENDINGS, *delimited.TEXTS)
+DELIMITED = (*delimited.CSV_EXTENSIONS, *delimited.TEXT_EXTENSIONS)
 JSON_LINES = (".jsonl", ".ndjson")
 WORKBOOKS = (".xlsx", ".xls", ".ods")
-KNOWN = "a folder, .csv, .tsv, .parquet, .arrow, .npz, .json, .jsonl, or a .zip of one of these"
+SUPPORTED_FILES = (
+    "a folder, .csv, .tsv, .parquet, .arrow, .npz, .json, .jsonl, or a .zip of one of these"
+)
 
 
 def read_table(path: str, label: str = "") -> tuple[pa.Table, list[str]]:
@@ -25,7 +27,7 @@ def read_table(path: str, label: str = "") -> tuple[pa.Table, list[str]]:
     Raises:
         BadDataError: the format is unsupported or the file is invalid.
     """
-    extension = delimited.ending(path)
+    extension = delimited.file_extension(path)
     if extension in DELIMITED:
         return delimited.read(path, label)
     if extension in (".json", *JSON_LINES):
@@ -33,11 +35,11 @@ def read_table(path: str, label: str = "") -> tuple[pa.Table, list[str]]:
     elif extension in (".parquet", ".arrow", ".feather"):
         table, notes = _read_binary(path, extension == ".parquet"), []
     elif extension in WORKBOOKS:
-        raise BadData("spreadsheet workbooks are not supported; save the sheet as CSV")
+        raise BadDataError("spreadsheet workbooks are not supported; save the sheet as CSV")
     else:
-        raise BadData(f"the file type is not supported; use {KNOWN}")
+        raise BadDataError(f"the file type is not supported; use {SUPPORTED_FILES}")
     if len({*table.column_names}) < table.num_columns:
-        raise BadData("several columns have the same name; rename them")
+        raise BadDataError("several columns have the same name; rename them")
     return table, notes
 
 
@@ -55,7 +57,9 @@ def _read_binary(path: str, parquet: bool) -> pa.Table:
                 return _validated(pa.ipc.open_stream(source).read_all())
     except (pa.ArrowException, OSError, ValueError) as error:
         kind = "Parquet" if parquet else "Arrow"
-        raise BadData(f"the file is not valid {kind} ({str(error)[:80]}); save it again") from None
+        raise BadDataError(
+            f"the file is not valid {kind} ({str(error)[:80]}); save it again"
+        ) from None
 
 
 def _validated(table: pa.Table) -> pa.Table:
@@ -73,19 +77,19 @@ def _read_json(path: str, lines: bool) -> tuple[pa.Table, list[str]]:
     if lines:
         with suppress(pa.ArrowException, OSError, ValueError):  # fast path: UTF-8, short lines
             return _validated(pyarrow.json.read_json(path)), []
-    text, notes = delimited.text_of(path)
+    text, notes = delimited.read_text(path)
     if not lines or text.lstrip().startswith("["):
         try:
             return _from_document(json.loads(text)), notes
         except json.JSONDecodeError as error:
             if error.msg != "Extra data":
-                raise BadData(f"the file is not valid JSON ({error})") from None
+                raise BadDataError(f"the file is not valid JSON ({error})") from None
     content = text.replace("\n\ufeff", "\n").encode()
     options = pyarrow.json.ReadOptions(block_size=min(len(content) + 1, 1 << 30))
     try:
         return _validated(pyarrow.json.read_json(pa.BufferReader(content), options)), notes
     except (pa.ArrowException, ValueError) as error:
-        raise BadData(
+        raise BadDataError(
             f"the file is not a valid JSON Lines table ({str(error)[:120]}); write one object per "
             "line, with one type per field"
         ) from None
@@ -102,7 +106,7 @@ def _from_document(content: Any) -> pa.Table:
             content = {name: [*column.values()] for name, column in content.items()}
         return pa.Table.from_pandas(pd.DataFrame(content), preserve_index=False)
     except (ValueError, TypeError, AttributeError, OverflowError, pa.ArrowException) as error:
-        raise BadData(
+        raise BadDataError(
             f"the JSON is not a table ({str(error)[:120]}); use a list of objects with one type "
             "per field, or LEAF's format"
         ) from None

@@ -10,8 +10,16 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from fedscale.data.custom import columns, delimited, parsing, table_files
-from fedscale.data.custom.listing import File, chosen, half_of
-from fedscale.data.custom.table import TESTS, TRAINS, BadData, Info, Table, few, key_of
+from fedscale.data.custom.listing import File, choose_splits, split_from_name
+from fedscale.data.custom.table import (
+    TESTS,
+    TRAINS,
+    BadDataError,
+    Info,
+    RawSplit,
+    join_first,
+    name_key,
+)
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -29,14 +37,14 @@ class _Shard:
     rows: pa.Table = None
 
 
-def read_folder(files: Sequence[File], label: str) -> tuple[Table, Table | None]:
+def read_folder(files: Sequence[File], label: str) -> tuple[RawSplit, RawSplit | None]:
     """Combine table files into a training and an optional test split, matching columns by name.
 
     Raises:
         BadDataError: the role of a file is unclear, or the files have different columns.
     """
     shards, notes = _read_shards(_assign_splits(files), label)
-    first, second, unused = chosen({shard.split for shard in shards})
+    first, second, unused = choose_splits({shard.split for shard in shards})
     shards = [shard for shard in shards if shard.split in (first, second)]
     _unify_types(shards, label)
     tables, _, class_notes = columns.align_class_columns(
@@ -48,25 +56,25 @@ def read_folder(files: Sequence[File], label: str) -> tuple[Table, Table | None]
         shard.rows = rows
     client_note = _add_clients(shards, label)
     training = _concatenate([shard for shard in shards if shard.split == first])
-    test: Table | None
+    test: RawSplit | None
     if second:
         testing = _concatenate([shard for shard in shards if shard.split == second])
-        train, test = columns.table(training, label), columns.table(testing, label)
+        train, test = columns.to_split(training, label), columns.to_split(testing, label)
     else:
-        train, test = columns.halves(training, label)
+        train, test = columns.to_splits(training, label)
     if client_note and train.lacks and not test:  # such texts are held out client by client
         revision = max(revision, 1)
-    train = train.with_notes(client_note, few(notes, 6), *class_notes, unused)
+    train = train.with_notes(client_note, join_first(notes, 6), *class_notes, unused)
     return replace(train, revision=revision), test
 
 
 def _locate(file: File) -> _Shard:
     """Parse CLIENT.csv, CLIENT/train.csv, train/CLIENT.csv, CLIENT_train.csv or train-0.csv."""
     *folders, name = file.name.split("/")
-    stem = name[: name.lower().rindex(delimited.ending(name))]
+    stem = name[: name.lower().rindex(delimited.file_extension(name))]
     splits = [folder for folder in folders if folder.lower() in (*TRAINS, *TESTS)]
     folders = [folder for folder in folders if folder not in splits]
-    if split := half_of(name):
+    if split := split_from_name(name):
         return _Shard(file, split, "/".join(folders))
     if match := _SPLIT_SUFFIX.fullmatch(stem):
         stem, splits = match[1], [match[2]]
@@ -76,18 +84,19 @@ def _locate(file: File) -> _Shard:
 def _assign_splits(files: Sequence[File]) -> list[_Shard]:
     """Give every file a split, and return the training files first."""
     shards = [_locate(file) for file in files]
-    if len(shards) == 1 and not half_of(os.path.basename(files[0].name)):
+    if len(shards) == 1 and not split_from_name(os.path.basename(files[0].name)):
         shards[0].split = ""
     unmarked = [shard for shard in shards if not shard.split]
     marked = any(shard.split in TRAINS for shard in shards)
     if marked and unmarked:
-        raise BadData(
-            f"{few([shard.file.name for shard in unmarked])} belongs to neither the training nor "
+        raise BadDataError(
+            f"{join_first([shard.file.name for shard in unmarked])} belongs to neither the "
+            f"training nor "
             "the test set; start its name with train or test, or remove it"
         )
     if not marked and not unmarked:
-        names = few([file.name for file in files])
-        raise BadData(f"the folder has no training table, only {names}; add a train.csv")
+        names = join_first([file.name for file in files])
+        raise BadDataError(f"the folder has no training table, only {names}; add a train.csv")
     for shard in unmarked:
         shard.split = TRAINS[0]
     return sorted(shards, key=lambda shard: shard.split not in TRAINS)
@@ -101,16 +110,16 @@ def _read_shards(shards: Sequence[_Shard], label: str) -> tuple[list[_Shard], li
         name, training = shard.file.name, shard.split in TRAINS
         try:
             rows, file_notes = table_files.read_table(shard.file.path, label)
-            no_labels = columns.labels_or_text(rows, label)[2]
+            no_labels = columns.find_optional_label(rows, label)[2]
             if no_labels and labelled and not training:
-                raise BadData(no_labels)
-        except BadData as error:
+                raise BadDataError(no_labels)
+        except BadDataError as error:
             if training:
-                raise BadData(f"{name}: {error}") from None
+                raise BadDataError(f"{name}: {error}") from None
             notes.append(f"{name} is ignored: {str(error).partition(';')[0]}")
             continue
         labelled = not no_labels if training else labelled
-        names = [spellings.setdefault(key_of(column), column) for column in rows.column_names]
+        names = [spellings.setdefault(name_key(column), column) for column in rows.column_names]
         if len({*names}) == len(names):
             rows = rows.rename_columns(names).replace_schema_metadata(rows.schema.metadata)
         usable.append(replace(shard, rows=rows))
@@ -130,8 +139,8 @@ def _unify_types(shards: Sequence[_Shard], label: str) -> None:
             for index, field in enumerate(shard.rows.schema)
             if field.name in textual and field.type not in (*strings, pa.null())
         ]
-        if parsed and delimited.ending(shard.file.path) in table_files.DELIMITED:
-            cells = delimited.cells(shard.file.path, label)[0]
+        if parsed and delimited.file_extension(shard.file.path) in table_files.DELIMITED:
+            cells = delimited.read_cells(shard.file.path, label)[0]
             for index, name in parsed:
                 shard.rows = shard.rows.set_column(index, name, cells[index])
 
@@ -152,19 +161,19 @@ def _add_clients(shards: Sequence[_Shard], label: str) -> str:
     clients = sorted({shard.client for shard in shards if shard.split in TRAINS})
     if len(clients) < 2:
         return ""
-    if column := columns.labels_or_text(shards[0].rows, label)[1]:
+    if column := columns.find_optional_label(shards[0].rows, label)[1]:
         return Info(f"the clients come from column {column}, not from the file names")
-    name = "client_id" if key_of(label) == "client" else "client"
+    name = "client_id" if name_key(label) == "client" else "client"
     for shard in shards:
-        if column := columns.labels_or_text(shard.rows, label)[1]:
-            raise BadData(
+        if column := columns.find_optional_label(shard.rows, label)[1]:
+            raise BadDataError(
                 f"{shard.file.name} has the client column {column} but {shards[0].file.name} does "
                 "not; use the same columns in every file"
             )
         shard.rows = shard.rows.append_column(name, pa.repeat(shard.client or ".", len(shard.rows)))
     testing = [shard.file.name for shard in shards if shard.split in TESTS]
-    suffix = f"; the test set is {few(testing)}" if testing else ""
-    return Info(f"the file names define {len(clients):,} clients: {few(clients, 4)}{suffix}")
+    suffix = f"; the test set is {join_first(testing)}" if testing else ""
+    return Info(f"the file names define {len(clients):,} clients: {join_first(clients, 4)}{suffix}")
 
 
 def _concatenate(shards: Sequence[_Shard]) -> pa.Table:
@@ -172,17 +181,19 @@ def _concatenate(shards: Sequence[_Shard]) -> pa.Table:
     import pyarrow as pa
 
     first = shards[0]
-    expected = {*columns.features(first.rows).columns.column_names}
+    expected = {*columns.select_features(first.rows).columns.column_names}
     for shard in shards[1:]:
         # Row indexes, which only some files may have, are never used as features.
-        if different := ({*columns.features(shard.rows).columns.column_names} ^ expected) - {""}:
-            raise BadData(
+        if different := ({*columns.select_features(shard.rows).columns.column_names} ^ expected) - {
+            ""
+        }:
+            raise BadDataError(
                 f"only one of {first.file.name} and {shard.file.name} has column "
-                f"{few(sorted(different))}; use the same columns in every file"
+                f"{join_first(sorted(different))}; use the same columns in every file"
             )
     try:
         return pa.concat_tables([shard.rows for shard in shards], promote_options="permissive")
     except pa.ArrowException as error:
-        raise BadData(
+        raise BadDataError(
             f"column types differ between the files ({str(error)[:120]}); use one type per column"
         ) from None

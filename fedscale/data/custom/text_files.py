@@ -9,17 +9,17 @@ from collections.abc import Sequence
 import numpy as np
 
 from fedscale.data.custom import delimited
-from fedscale.data.custom.listing import CLIENTS_FOLDER, File, halves, unwrapped
-from fedscale.data.custom.table import BadData, Table, few
+from fedscale.data.custom.listing import CLIENTS_FOLDER, File, split_files, strip_enclosing_folders
+from fedscale.data.custom.table import BadDataError, RawSplit, join_first
 from fedscale.data.custom.texts import Texts
 
-ENDING = ".txt"
+EXTENSION = ".txt"
 NO_LABELS = "the texts are not in class folders; use CLASS/FILE.txt"
 
 
 def is_prose(place: str) -> bool:
     """Return whether a .txt file contains prose rather than a delimited table."""
-    start = delimited.text_of(place)[0][: delimited.LOOKED_AT]
+    start = delimited.read_text(place)[0][: delimited.SNIFF_LENGTH]
     lines = [line for line in start.split("\n") if line.strip()]
     for separator, least in (("\t", 2), (";", 2), (r"\|", 2), (",", 2), (r"\s+", 3)):
         widths = np.array([len(re.split(separator, line.strip())) for line in lines])
@@ -28,7 +28,7 @@ def is_prose(place: str) -> bool:
     return bool(re.search(r"[^\W\d]{2,} [^\W\d]{2,}", start))
 
 
-def read(files: Sequence[File]) -> tuple[Table, Table | None]:
+def read(files: Sequence[File]) -> tuple[RawSplit, RawSplit | None]:
     """Read labelled texts from CLASS/FILE.txt, or unlabelled texts from FILE.txt.
 
     Paths may start with `train/` or `test/`, followed by `clients/CLIENT/`. In an unlabelled file,
@@ -37,19 +37,21 @@ def read(files: Sequence[File]) -> tuple[Table, Table | None]:
     Raises:
         BadDataError: only some of the files are in class or client folders.
     """
-    texts = unwrapped([file for file in files if file.name.lower().endswith(ENDING)] or files)
-    train, test = halves(texts)
+    texts = strip_enclosing_folders(
+        [file for file in files if file.name.lower().endswith(EXTENSION)] or files
+    )
+    train, test = split_files(texts)
     return _read_split(train), None if test is None else _read_split(test)
 
 
-def _read_split(files: Sequence[File]) -> Table:
+def _read_split(files: Sequence[File]) -> RawSplit:
     texts: list[str] = []
     clients: list[str] = []
     classes: list[str] = []
     notes: list[str] = []
     for file in files:
         client, name = _client_and_class(file.name)
-        text, file_notes = delimited.text_of(file.path)
+        text, file_notes = delimited.read_text(file.path)
         samples = [text.strip()] if name else _paragraphs(text)
         texts += samples
         clients += [client] * len(samples)
@@ -58,12 +60,14 @@ def _read_split(files: Sequence[File]) -> Table:
     for what, names in (("class", classes), ("client", clients)):
         if any(names) and not all(names):
             row = texts[names.index("")]
-            raise BadData(f"some texts are in no {what} folder ({row[:40]!r}); move or remove them")
-    return Table(
+            raise BadDataError(
+                f"some texts are in no {what} folder ({row[:40]!r}); move or remove them"
+            )
+    return RawSplit(
         Texts.of(texts),
         np.array(classes, dtype=object),
         np.array(clients, dtype=object) if any(clients) else None,
-        few(notes),
+        join_first(notes),
         lacks="" if any(classes) else NO_LABELS,
     )
 
@@ -74,7 +78,7 @@ def _client_and_class(name: str) -> tuple[str, str]:
     if f"{first.lower()}/" != CLIENTS_FOLDER:
         return "", first
     if len(folders) < 2:
-        raise BadData(f"{name} is misplaced; use {CLIENTS_FOLDER}CLIENT/FILE{ENDING}")
+        raise BadDataError(f"{name} is misplaced; use {CLIENTS_FOLDER}CLIENT/FILE{EXTENSION}")
     return folders[0], folders[1]
 
 

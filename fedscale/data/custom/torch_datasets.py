@@ -13,13 +13,13 @@ import numpy as np
 from fedscale.data.custom import decoding, hub, torch_loaders
 from fedscale.data.custom.columns import find_column
 from fedscale.data.custom.labels import match_classes, renumber
-from fedscale.data.custom.table import LABELS, BadData, Table, few
+from fedscale.data.custom.table import LABELS, BadDataError, RawSplit, join_first
 from fedscale.data.custom.texts import Texts
 from fedscale.data.custom.torch_loaders import as_pair, is_loader, is_stream
 from fedscale.data.custom.validation import warn_if_black
-from fedscale.data.custom.values import padded
+from fedscale.data.custom.values import pad_tokens
 
-AGAIN = 8
+REREAD_SAMPLES = 8
 """Minimum number of samples that are read twice to detect random transforms."""
 _RANDOM = (
     "the dataset applies random transforms, but each sample is read only once and a new process "
@@ -75,21 +75,23 @@ def simplify(source: Any) -> Any:
     return source.dataset.select(epoch.indices)
 
 
-def read_splits(sources: Sequence[Any]) -> list[Table]:
+def read_splits(sources: Sequence[Any]) -> list[RawSplit]:
     """Read every item of each dataset or loader once. All images share one bit depth."""
     splits = [_read(source) for source in sources]
     images = [[_inspect(each) for each in split.samples if is_image(each)] for split in splits]
     brightest = max((value for split in images for _, value in split), default=0)
-    shift = decoding.shift_of(brightest) if brightest else 8
+    shift = decoding.bits_to_drop(brightest) if brightest else 8
     sizes = Counter(size for size, _ in images[0])
     size = min(sizes, key=lambda each: (-sizes[each], each), default=None)
     classes = _align_classes(splits)
     tables = []
     for split in splits:
-        samples = [decoding.picture(x, size, shift) if is_image(x) else x for x in split.samples]
+        samples = [
+            decoding.decode_image(x, size, shift) if is_image(x) else x for x in split.samples
+        ]
         split.notes += warn_if_black(samples) if size else []
         repeats = split.indices is not None and len({*split.indices}) < len(split.indices)
-        table = Table(
+        table = RawSplit(
             _stack(samples),
             split.labels,
             classes=classes,
@@ -109,11 +111,13 @@ def is_image(sample: Any) -> bool:
 def _inspect(image: Any) -> tuple[tuple[int, int], int]:
     """Return an image's size and its brightest 16-bit value."""
     if not isinstance(image, bytes):
-        return image.size, decoding.largest(image)
+        return image.size, decoding.brightest_value(image)
     try:
-        return decoding.looked_at(image)
+        return decoding.inspect_image(image)
     except OSError:
-        raise BadData("a sample consists of bytes that are not an image; decode it first") from None
+        raise BadDataError(
+            "a sample consists of bytes that are not an image; decode it first"
+        ) from None
 
 
 def _read(source: Any) -> _Items:
@@ -136,7 +140,7 @@ def _read(source: Any) -> _Items:
 def _read_indices(dataset: Any, indices: list[Any]) -> _Items:
     items = _unzip(dataset, [dataset[index] for index in indices])
     items.indices = indices
-    step = max(1, len(indices) // AGAIN)
+    step = max(1, len(indices) // REREAD_SAMPLES)
     again = _unzip(dataset, [dataset[index] for index in indices[::step]])
     if not all(map(np.array_equal, items.samples[::step], again.samples)):
         items.notes.append(_RANDOM)
@@ -146,7 +150,7 @@ def _read_indices(dataset: Any, indices: list[Any]) -> _Items:
 def _read_collated(loader: Any, epoch: torch_loaders.Epoch) -> _Items:
     dataset, indices = loader.dataset, epoch.indices
     items = _unzip(dataset, torch_loaders.collate(loader, epoch.batches))
-    again = _unzip(dataset, torch_loaders.collate(loader, epoch.batches[:AGAIN]))
+    again = _unzip(dataset, torch_loaders.collate(loader, epoch.batches[:REREAD_SAMPLES]))
     stable = all(map(np.array_equal, items.samples, again.samples))
     if len({np.shape(sample) for sample in items.samples}) > 1:
         # The collate function pads each batch to its own length; let it pad everything at once.
@@ -164,21 +168,23 @@ def _unzip(dataset: Any, items: Sequence[Any]) -> _Items:
     samples, labels, notes = [], [], []
     for position, item in enumerate(items):
         if (pair := as_pair(item)) is None:
-            raise BadData(
+            raise BadDataError(
                 f"item {position} of the dataset is not a (sample, label) pair; return a tuple, "
                 "or a dictionary with the keys x and label"
             )
         if position == 0 and isinstance(item, Mapping) and len(item) > 2:
             unused = [str(key) for key in item if all(item[key] is not used for used in pair)]
-            notes.append(f"these fields of the dataset's items are ignored: {few(unused, 8)}")
+            notes.append(
+                f"these fields of the dataset's items are ignored: {join_first(unused, 8)}"
+            )
         samples.append(decoding.lossless_source(_to_numpy(pair[0])))
         labels.append(pair[1].item() if getattr(pair[1], "ndim", 1) == 0 else _to_numpy(pair[1]))
     if not samples:
-        raise BadData("the dataset has no samples")
+        raise BadDataError("the dataset has no samples")
     try:
         return _Items(dataset, samples, np.array(labels), notes)
     except ValueError:
-        raise BadData("the labels differ in shape; use one label per sample") from None
+        raise BadDataError("the labels differ in shape; use one label per sample") from None
 
 
 def _to_numpy(value: Any) -> Any:
@@ -194,9 +200,11 @@ def _stack(samples: list[Any]) -> np.ndarray | Texts:
         return Texts.of(samples)
     shapes = {np.shape(sample) for sample in samples}
     if len(shapes) > 1 and all(len(shape) == 1 for shape in shapes):
-        return padded(samples)[0]
+        return pad_tokens(samples)[0]
     if len(shapes) > 1:
-        raise BadData(f"the samples have {len(shapes)} different shapes; resize them to one shape")
+        raise BadDataError(
+            f"the samples have {len(shapes)} different shapes; resize them to one shape"
+        )
     return np.stack([np.asarray(sample) for sample in samples])
 
 
@@ -270,7 +278,7 @@ def _align_classes(splits: Sequence[_Items]) -> tuple[str, ...]:
             if codes is not None and (
                 uncertain or np.size(split.labels[0]) not in (1, len(shared))
             ):
-                raise BadData(
+                raise BadDataError(
                     "parts of the dataset number their classes differently, and a wrapper or "
                     "transform may change the labels; give all parts the same class_to_idx"
                 )

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data.custom.table import LABELS, SAMPLES, TEXT_COLUMNS, BadData, key_of
+from fedscale.data.custom.table import LABELS, SAMPLES, TEXT_COLUMNS, BadDataError, name_key
 
 Pair = tuple[Any, Any]
 MAX_STREAM_ITEMS, MAX_STREAM_BYTES = 2_000_000, 2**31
@@ -73,7 +73,7 @@ def sample_of(item: Any) -> Any:
 def _field(item: Any, names: Iterable[str]) -> Any:
     if not isinstance(item, Mapping):
         return None
-    fields = {key_of(str(name)): value for name, value in item.items()}
+    fields = {name_key(str(name)): value for name, value in item.items()}
     return next((fields[name] for name in names if name in fields), None)
 
 
@@ -114,7 +114,7 @@ def finite(values: Iterable[Any], name: str) -> Iterator[Any]:
             count += len(value) if isinstance(value, list) and not pair else 1
             size += getattr(pair[0], "nbytes", 0) if pair else 0
             if count > MAX_STREAM_ITEMS or size > MAX_STREAM_BYTES:
-                raise BadData(
+                raise BadDataError(
                     f"the {name} did not end after {count:,} items; make it finite and give it a "
                     "__len__"
                 )
@@ -138,7 +138,7 @@ def plan_epoch(loader: Any) -> Epoch:
     with seeded(loader):
         first, second = _draw(sampler), _draw(sampler)
         if not first.indices:
-            raise BadData("the DataLoader yields no samples; check its sampler and drop_last")
+            raise BadDataError("the DataLoader yields no samples; check its sampler and drop_last")
         size, shuffled = max(map(len, first.batches)), first != second
         note = ""
         if type(sampler) is BatchSampler and sampler.drop_last:
@@ -184,7 +184,7 @@ def unbatch(batch: Any) -> list[Pair]:
             return list(zip(*pair, strict=True))
     except (TypeError, ValueError):
         pass
-    raise BadData(
+    raise BadDataError(
         "the DataLoader's batches are not (samples, labels) with the batch dimension first; change "
         "its collate_fn, or pass loader.dataset"
     )

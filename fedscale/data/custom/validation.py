@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
-from fedscale.data.custom.table import few
+from fedscale.data.custom.table import join_first
 from fedscale.data.custom.texts import Texts
 
-MOST_BYTES = 2**31
+MAX_SEARCHED_BYTES = 2**31
 """Largest dataset, in bytes, that is searched for test samples in the training set."""
-SAME = 0.01
+TOLERATED_DUPLICATES = 0.01
 """Fraction of duplicated test samples that is tolerated as coincidence."""
 _MAX_VALUES = 1 << 23
 """Approximate number of values per split from which feature statistics are computed."""
@@ -19,7 +19,7 @@ _NEARLY_BLACK = 16
 """Pixel value below which a whole dataset is reported as nearly black."""
 
 
-def doubts(
+def find_problems(
     items: np.ndarray | Texts, labels: np.ndarray, testing: np.ndarray, names: Sequence[str] = ()
 ) -> Iterator[str]:
     """Yield a warning for each problem found in a dataset.
@@ -30,7 +30,7 @@ def doubts(
         testing: (N,) mask of the test samples.
         names: the feature names of a table.
     """
-    if items.nbytes <= MOST_BYTES:
+    if items.nbytes <= MAX_SEARCHED_BYTES:
         yield from _duplicates(items, testing)
     if isinstance(items, Texts):
         return
@@ -44,7 +44,7 @@ def doubts(
     train, test = items[rows].astype(np.float64), items[subsample(testing, limit)]
     what = "label" if labels.dtype.kind == "f" else "class"
     if leaks := [features[i] for i in np.flatnonzero(_leaks_label(train, labels[rows])).tolist()]:
-        yield f"{few(leaks)} alone determines the {what}; remove it if it is a copy of the label"
+        yield f"{join_first(leaks)} alone determines the {what}; remove it if it is a copy of the label"
     mean, std = train.mean(0), train.std(0)
     shifted = np.abs(test.mean(0) - mean) > 5 * std
     if (std > 0).any() and shifted[std > 0].mean() > 0.5:
@@ -76,7 +76,7 @@ def _duplicates(items: np.ndarray | Texts, testing: np.ndarray) -> Iterator[str]
     keys = np.fromiter(map(hash, _contents(items)), np.int64, len(items))
     train, test = np.sort(keys[~testing]), np.sort(keys[testing])
     count = int((train[np.searchsorted(train[:-1], test)] == test).sum())
-    if count > SAME * len(test):
+    if count > TOLERATED_DUPLICATES * len(test):
         yield (
             f"{count:,} of {len(test):,} test samples are among the training samples too, which "
             "may inflate test scores"

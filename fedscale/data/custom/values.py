@@ -12,10 +12,10 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data.custom.table import BadData, Info
+from fedscale.data.custom.table import BadDataError, Info
 
 CHANNELS = (1, 3, 4)
-FLAT = {28 * 28: (1, 28, 28), 3 * 32 * 32: (3, 32, 32)}
+FLAT_IMAGE_SHAPES = {28 * 28: (1, 28, 28), 3 * 32 * 32: (3, 32, 32)}
 """The (channels, height, width) of common flattened images, keyed by their length."""
 PAD = 0
 """The token ID that pads short sequences on the right."""
@@ -23,9 +23,9 @@ _LEVELS = 256
 _MAX_INSPECTED = 1 << 20
 DARK = 64
 """Image arrays whose maximum is below this value are stretched to the range 0 to 255."""
-BlackWhite = tuple[float, float]
+PixelRange = tuple[float, float]
 """A pixel range: the values of black and of white."""
-USUAL: BlackWhite = (0.0, 255.0)
+UINT8_RANGE: PixelRange = (0.0, 255.0)
 TEXT_NOT_IMAGES = "data.image_size={} applies only to images, but the samples are texts; remove it"
 
 
@@ -77,7 +77,7 @@ class Samples:
     about: tuple[str, ...] = ()
     names: tuple[str, ...] = ()
     anew: bool = False
-    black_white: BlackWhite = USUAL
+    black_white: PixelRange = UINT8_RANGE
     preprocessing: dict[str, Any] = field(default_factory=dict)
     revision: int = 0
 
@@ -98,24 +98,26 @@ def read_array(samples: Any, tokens: bool = False) -> Samples:
     """
     array = np.asarray(samples)
     if array.dtype.kind not in "buif" or array.ndim < 2 or not array.size:
-        raise BadData(
+        raise BadDataError(
             f"the samples are {array.dtype} {array.shape}; use a non-empty numeric array of shape "
             "(N, …) with at least two dimensions"
         )
     if array.dtype.kind == "f":
         _check_finite(array)
-    if as_images := pixels(array):
+    if as_images := to_images(array):
         images, (black, white) = as_images
         integers = array.dtype.kind != "f"
         usual = (
-            (black, white) == USUAL if integers else (black, white) == (0, 1) and array.ndim == 4
+            (black, white) == UINT8_RANGE
+            if integers
+            else (black, white) == (0, 1) and array.ndim == 4
         )
         note = Info(f"the samples are read as images: {black:g} is black, {white:g} is white")
         anew = not usual and not (integers and white == 1)
         return Samples(images, (note,) * anew, anew=anew, black_white=(black, white))
     if array.dtype.kind in "ui":
         low, high = int(array.min()), int(array.max())
-        flat = array.shape[1] in FLAT and array.ndim == 2 and high <= 255
+        flat = array.shape[1] in FLAT_IMAGE_SHAPES and array.ndim == 2 and high <= 255
         if tokens or (low >= 0 and array.ndim < 4 and not flat):
             note = Info(
                 f"the samples are read as token IDs from {low} to {high:,}; convert them to float "
@@ -126,7 +128,7 @@ def read_array(samples: Any, tokens: bool = False) -> Samples:
     with np.errstate(over="ignore"):
         numbers = array.astype(np.float32, copy=False)
     if array.itemsize > 4 and not np.isfinite(numbers).all():
-        raise BadData("some values are too large for float32; scale them")
+        raise BadDataError("some values are too large for float32; scale them")
     return Samples(numbers, _flat_image_hint(array))
 
 
@@ -134,7 +136,7 @@ def _check_finite(array: np.ndarray) -> None:
     if array.size and not np.isfinite([array.min(), array.max()]).all():
         broken = ~np.isfinite(array)
         rows = np.unique(np.nonzero(broken)[0])
-        raise BadData(
+        raise BadDataError(
             f"{int(broken.sum()):,} values are missing or infinite, the first in sample "
             f"{rows[0]}; fill them in or remove the {len(rows):,} affected samples"
         )
@@ -142,9 +144,14 @@ def _check_finite(array: np.ndarray) -> None:
 
 def _flat_image_hint(array: np.ndarray) -> tuple[str, ...]:
     """Suggest `data.image_size` if feature vectors look like flattened images."""
-    if array.ndim != 2 or array.shape[1] not in FLAT or array.min() < 0 or array.max() > 255:
+    if (
+        array.ndim != 2
+        or array.shape[1] not in FLAT_IMAGE_SHAPES
+        or array.min() < 0
+        or array.max() > 255
+    ):
         return ()
-    side = FLAT[array.shape[1]][1]
+    side = FLAT_IMAGE_SHAPES[array.shape[1]][1]
     hint = (
         f"each sample is read as {array.shape[1]} features; set data.image_size={side} to read "
         f"them as {side}x{side} images"
@@ -152,9 +159,9 @@ def _flat_image_hint(array: np.ndarray) -> tuple[str, ...]:
     return (Info(hint),)
 
 
-def pixels(
-    array: np.ndarray, black_white: BlackWhite | None = None
-) -> tuple[np.ndarray, BlackWhite] | None:
+def to_images(
+    array: np.ndarray, black_white: PixelRange | None = None
+) -> tuple[np.ndarray, PixelRange] | None:
     """Return images as uint8 (N, H, W, 3) with their pixel range, or None for other arrays.
 
     Args:
@@ -181,7 +188,7 @@ def pixels(
         return None
     black, white = black_white
     array = np.minimum(array, array.dtype.type(white)) if high > white else array
-    if black_white != USUAL or array.dtype.kind == "f":
+    if black_white != UINT8_RANGE or array.dtype.kind == "f":
         array = array - np.float32(black) if black else array
         array = np.rint(array * np.float32(255 / (white - black)))
     images = array.astype(np.uint8, copy=False)
@@ -192,16 +199,16 @@ def pixels(
     return images[..., :3], black_white
 
 
-def _integer_range(array: np.ndarray, low: float, high: float) -> BlackWhite | None:
+def _integer_range(array: np.ndarray, low: float, high: float) -> PixelRange | None:
     """Return the pixel range of an integer array, or None if it does not look like images."""
     if low < 0 or high >= (2**16 if array.dtype == np.uint16 or array.ndim == 4 else 2**8):
         return None
     if high > 255:  # scanners often use only 10 or 12 of the 16 bits
         return 0.0, float(2 ** int(high).bit_length() - 1)
-    return (0.0, max(high, 1.0)) if high < DARK else USUAL
+    return (0.0, max(high, 1.0)) if high < DARK else UINT8_RANGE
 
 
-def _float_range(array: np.ndarray, low: float, high: float) -> BlackWhite | None:
+def _float_range(array: np.ndarray, low: float, high: float) -> PixelRange | None:
     """Return the pixel range of a float array, or None if it does not look like images."""
     flat = array.ndim == 3
     if not flat and low >= 0 and high <= 1:
@@ -213,7 +220,7 @@ def _float_range(array: np.ndarray, low: float, high: float) -> BlackWhite | Non
     if flat and not quantized:
         return None
     if low >= 0 and high <= 255 and (quantized or array.shape[3:] == (3,)):
-        return (0.0, 1.0) if high <= 1 else (0.0, high) if high < DARK else USUAL
+        return (0.0, 1.0) if high <= 1 else (0.0, high) if high < DARK else UINT8_RANGE
     return (-1.0, 1.0) if -1 <= low < -0.5 and high <= 1 else None
 
 
@@ -223,7 +230,7 @@ def _is_quantized(array: np.ndarray) -> bool:
     return 2 < len(np.unique(array[:: max(1, len(array) // rows)])) <= _LEVELS
 
 
-def of_side(items: np.ndarray, side: int) -> np.ndarray:
+def resize_to_square(items: np.ndarray, side: int) -> np.ndarray:
     """Resize images to side × side, or reshape flattened images of that size.
 
     Raises:
@@ -231,11 +238,11 @@ def of_side(items: np.ndarray, side: int) -> np.ndarray:
     """
     items = np.asanyarray(items)
     if items.dtype != np.uint8:
-        rows = unrolled(items, side, side)
+        rows = unflatten_images(items, side, side)
         rows = rows if rows is None or items.max() > 1 else rows * np.float32(255)
-        images = None if rows is None else pixels(np.rint(rows), USUAL)
+        images = None if rows is None else to_images(np.rint(rows), UINT8_RANGE)
         if images is None:
-            raise BadData(
+            raise BadDataError(
                 f"data.image_size={side} applies only to images, but the samples are "
                 f"{items.dtype} {items.shape[1:]}; remove it"
             )
@@ -256,7 +263,7 @@ def fit_images(items: np.ndarray, height: int, width: int) -> np.ndarray:
     return resized
 
 
-def unrolled(items: np.ndarray, height: int, width: int) -> np.ndarray | None:
+def unflatten_images(items: np.ndarray, height: int, width: int) -> np.ndarray | None:
     """Reshape flattened images to (N, c, H, W), or return None if their length does not fit."""
     size = items.shape[1] // (height * width) if items.ndim == 2 else 0
     if size not in (1, 3) or size * height * width != items.shape[1]:
@@ -264,7 +271,7 @@ def unrolled(items: np.ndarray, height: int, width: int) -> np.ndarray | None:
     return items.reshape(-1, size, height, width)
 
 
-def padded(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
+def pad_tokens(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
     """Pad token sequences on the right to (N, longest). Return them and a note for the user.
 
     Raises:
@@ -273,24 +280,24 @@ def padded(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
     rows = [np.asarray(each) for each in samples]
     lengths = np.array([len(row) if row.ndim == 1 else -1 for row in rows])
     if (lengths < 0).any() or any(row.dtype.kind not in "ui" for row in rows if len(row)):
-        raise BadData(
+        raise BadDataError(
             "the samples differ in size, and only token sequences are padded; resize them, or "
             "pass images as a folder"
         )
     tokens = np.full((len(rows), max(1, lengths.max())), PAD, np.int64)
     tokens[np.arange(tokens.shape[1]) < lengths[:, None]] = np.concatenate(rows)
-    return tokens, remark_of_padding(int(lengths.min()), int(lengths.max()))
+    return tokens, padding_note(int(lengths.min()), int(lengths.max()))
 
 
-def remark_of_padding(least: int, most: int) -> str:
+def padding_note(least: int, most: int) -> str:
     """Return the note that tells the user that sequences were padded."""
     return Info(
         f"the samples have {least:,} to {most:,} tokens; shorter ones are padded with {PAD}"
     )
 
 
-def as_trained(
-    samples: Any, kind: np.dtype, shape: tuple[int, ...], black_white: BlackWhite
+def match_training_format(
+    samples: Any, kind: np.dtype, shape: tuple[int, ...], black_white: PixelRange
 ) -> np.ndarray:
     """Convert an array to the dtype, layout and pixel range that a model was trained on.
 
@@ -310,17 +317,17 @@ def as_trained(
         return array
     low, high = (array.min(), array.max()) if array.size else (0, 0)
     if kind == np.uint8 and array.dtype.kind in "buif":
-        rows = unrolled(array, *shape[:2])
-        if black_white in (USUAL, (0.0, 1.0)):  # these two ranges are interchangeable
-            fractions = high <= 1 and (array.dtype.kind == "f" or black_white != USUAL)
-            black_white = (0.0, 1.0) if fractions else USUAL
-        images = pixels(array if rows is None else rows, black_white)
+        rows = unflatten_images(array, *shape[:2])
+        if black_white in (UINT8_RANGE, (0.0, 1.0)):  # these two ranges are interchangeable
+            fractions = high <= 1 and (array.dtype.kind == "f" or black_white != UINT8_RANGE)
+            black_white = (0.0, 1.0) if fractions else UINT8_RANGE
+        images = to_images(array if rows is None else rows, black_white)
         if images:
             return images[0]
     allowed = f"images with values from {black_white[0]:g} to {black_white[1]:g}"
-    if black_white in (USUAL, (0.0, 1.0)):
+    if black_white in (UINT8_RANGE, (0.0, 1.0)):
         allowed = "images: integers from 0 to 255, or floats from 0 to 1"
-    raise BadData(
+    raise BadDataError(
         f"samples are {array.dtype} from {low:.3g} to {high:.3g}; this model was trained on "
         f"{allowed if kind == np.uint8 else kind}"
     )

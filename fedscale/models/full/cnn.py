@@ -22,7 +22,7 @@ from torch import Tensor
 
 from fedscale import seeds
 from fedscale.models.learner import Learner
-from fedscale.models.passes import TOGETHER, adjoining, side_by_side
+from fedscale.models.passes import CLIENTS_PER_PASS, group_adjacent_batches, parallel_map
 from fedscale.payload import Outputs, Payload
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
@@ -110,7 +110,8 @@ class Cnn(Learner):
         The payload has one row per ID in `clients`. With init="shared" all rows are equal.
         """
         draws = [
-            self._random_weights(rng) for rng in seeds.first_draws(seed, "weights", clients, init)
+            self._random_weights(rng)
+            for rng in seeds.initialization_streams(seed, "weights", clients, init)
         ]
         payload = Payload()
         for name, shape in self.shapes.items():
@@ -190,8 +191,8 @@ class Cnn(Learner):
             part_grads = torch.autograd.grad(loss.sum(), list(params.values()))
             return group, Payload(zip(params, part_grads, strict=True)), loss.detach()
 
-        pieces = adjoining(counts, chunk or self._samples_per_pass())
-        for group, part_grads, loss in side_by_side(backward, pieces, self.device):
+        pieces = group_adjacent_batches(counts, chunk or self._samples_per_pass())
+        for group, part_grads, loss in parallel_map(backward, pieces, self.device):
             for name, g in part_grads.items():
                 grads[name][group] += g
             losses[group] += loss
@@ -203,7 +204,7 @@ class Cnn(Learner):
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
         """Return the evaluation batch size for this device."""
-        return self._samples_per_pass() // TOGETHER
+        return self._samples_per_pass() // CLIENTS_PER_PASS
 
     def _samples_per_pass(self) -> int:
         values = CHUNK_VALUES.get(self.device.type, CHUNK_VALUES["cuda"])

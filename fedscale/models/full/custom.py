@@ -15,8 +15,13 @@ import numpy as np
 
 from fedscale.lazy import torch
 from fedscale.models.base import Backbone, Weights
-from fedscale.models.factories import Called, class_calling, class_for, parameters
-from fedscale.models.full.errors import Unfit
+from fedscale.models.factories import (
+    Called,
+    component_from_callable,
+    make_component_class,
+    parameters,
+)
+from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.problem import Problem
 from fedscale.part import Clients, Count, RunSettings
 from fedscale.payload import Payload
@@ -83,18 +88,20 @@ class Own(Backbone):
             UnsupportedModelError: the result is not a module, has no trainable parameters, or has
                 uninitialized lazy layers.
         """
-        from fedscale.models.full.plain import sized, unwrapped
+        from fedscale.models.full.unwrapping import initialize_lazy_layers, unwrap_module
 
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(int(rng.integers(2**63)))
             module = self.build(tuple(x.shape[1:]), classes, weights)
             if not isinstance(module, torch.nn.Module):
-                raise Unfit(
+                raise UnsupportedModelError(
                     f"the function returns {_describe(module)}; it must return a torch.nn.Module"
                 )
-            module = sized(unwrapped(module).float(), x.cpu())
+            module = initialize_lazy_layers(unwrap_module(module).float(), x.cpu())
         if not any(value.requires_grad for value in module.parameters()):
-            raise Unfit("the model has no trainable parameters; add or unfreeze a layer")
+            raise UnsupportedModelError(
+                "the model has no trainable parameters; add or unfreeze a layer"
+            )
         return module
 
     def prepare(self) -> dict[str, Any]:
@@ -159,7 +166,7 @@ class Made(Called, Own):
                 parameter.default is parameter.empty
                 and parameter.kind is not parameter.VAR_POSITIONAL
             ):
-                raise Unfit(
+                raise UnsupportedModelError(
                     f"the model requires the argument {name}, but fedscale supplies only "
                     "num_classes and shape; give it a default value"
                 )
@@ -171,21 +178,23 @@ class Given(Own):
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
         """Return a copy of the user's module."""
-        from fedscale.models.full.plain import copied
+        from fedscale.models.full.unwrapping import copy_module
 
-        return copied(self.source[0])
+        return copy_module(self.source[0])
 
 
-def part_of(found: Any) -> type[Own] | None:
+def backbone_class_for(found: Any) -> type[Own] | None:
     """Return the backbone class that wraps a module or model factory; None for other objects."""
     if isinstance(found, FunctionType | type | partial):
         return _factory_component(found)
     if "torch" in sys.modules and isinstance(found, torch.nn.Module):
         # Copy the module so that later changes by the user do not affect this run.
-        from fedscale.models.full.plain import copied, unwrapped
+        from fedscale.models.full.unwrapping import copy_module, unwrap_module
 
-        module = unwrapped(copied(found))
-        return class_for(Given, module, type(module).__qualname__, type(module).__module__)
+        module = unwrap_module(copy_module(found))
+        return make_component_class(
+            Given, module, type(module).__qualname__, type(module).__module__
+        )
     return None
 
 
@@ -194,7 +203,7 @@ def _factory_component(factory: Any) -> type[Own] | None:
     inner: Any = factory.func if isinstance(factory, partial) else factory
     may_be_module = "torch" in sys.modules and isinstance(inner, type)
     if isinstance(inner, FunctionType) or (may_be_module and issubclass(inner, torch.nn.Module)):
-        return class_calling(Made, factory, ("num_classes", "shape"))
+        return component_from_callable(Made, factory, ("num_classes", "shape"))
     return None
 
 

@@ -29,7 +29,7 @@ _SWITCHES: dict[Any, tuple[int, str, float]] = {
 """For each function with dropout, the position, name and value of the argument that disables it."""
 
 
-def own_draws(device: torch.device, needed: bool = True) -> AbstractContextManager[None]:
+def preserve_rng_state(device: torch.device, needed: bool = True) -> AbstractContextManager[None]:
     """Return a context that restores PyTorch's random state on exit.
 
     The device is passed explicitly because `fork_rng` would otherwise initialize every GPU.
@@ -62,7 +62,7 @@ class NoDropout(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-class Masks(TorchFunctionMode):
+class ClientDropout(TorchFunctionMode):
     """Replaces PyTorch's dropout with masks that are seeded per client, with or without vmap.
 
     A mask depends only on the client's seed and the number of earlier dropout calls, not on the

@@ -1,5 +1,5 @@
 """The exception raised for custom models that fedscale cannot train."""
 
 
-class Unfit(ValueError):
+class UnsupportedModelError(ValueError):
     """The model cannot be trained with the given data or settings."""

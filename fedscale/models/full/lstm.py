@@ -18,9 +18,9 @@ from fedscale.part import Count, RunSettings
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
 
-SIGNS = 256
+VOCABULARY_SIZE = 256
 """Vocabulary size: tokens are the bytes of UTF-8 text."""
-END = ord("\n")
+SEPARATOR_TOKEN = ord("\n")
 """The token that separates texts."""
 
 
@@ -55,26 +55,30 @@ class LSTM(Made):
     def read(self, run: RunSettings, data: Dataset) -> tuple[Dataset, str]:
         """Split the dataset's texts into fixed-length byte sequences."""
         texts: Any = data.train.images[0]
-        tokens = tokenization.Tokens(texts.content, texts.ends)
-        return tokenization.continued(data, tokens, END, SIGNS, self.length)
+        tokens = tokenization.TokenizedTexts(texts.content, texts.ends)
+        return tokenization.next_token_dataset(
+            data, tokens, SEPARATOR_TOKEN, VOCABULARY_SIZE, self.length
+        )
 
     def encoded(self, texts: Sequence[str]) -> np.ndarray:
         """Encode each text as one row of byte tokens."""
         tokens = Texts.of(texts)
-        return tokenization.rows(tokenization.Tokens(tokens.content, tokens.ends), self.length, END)
+        return tokenization.pad_and_truncate(
+            tokenization.TokenizedTexts(tokens.content, tokens.ends), self.length, SEPARATOR_TOKEN
+        )
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
         """Build the LSTM with PyTorch's default initialization and a forget-gate bias of 1."""
-        from fedscale.models.language.full import Row
+        from fedscale.models.language.full import FlattenedLinear
 
         class Characters(torch.nn.Module):
             """Maps tokens (B, T) to flattened next-token logits (B, (T − 1)·V)."""
 
             def __init__(self, width: int) -> None:
                 super().__init__()
-                self.embedding = torch.nn.Embedding(SIGNS, 8)
+                self.embedding = torch.nn.Embedding(VOCABULARY_SIZE, 8)
                 self.lstm = torch.nn.LSTM(8, width, 2, batch_first=True)
-                self.head = Row(width, SIGNS)
+                self.head = FlattenedLinear(width, VOCABULARY_SIZE)
                 for name, value in self.lstm.named_parameters():
                     if name.startswith("bias_ih"):
                         value.data[width : 2 * width] = 1

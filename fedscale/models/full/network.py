@@ -28,13 +28,13 @@ from torch.func import functional_call
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from fedscale.models.full.dropout import NoDropout, own_draws, rng_state
-from fedscale.models.full.errors import Unfit
+from fedscale.models.full.dropout import NoDropout, preserve_rng_state, rng_state
+from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.payload import BUFFERS, Outputs, Payload
 from fedscale.tasks.base import Task
 
 Tensors = dict[str, Tensor]
-WIDEST = 4096
+MAX_CACHED_FEATURES = 4096
 """Largest feature size per sample that is cached when only the head is trained."""
 
 _NO_CHECKPOINTING = (
@@ -49,11 +49,11 @@ def _check_logits(logits: Any, shape: tuple[int, int], when: str = "") -> None:
         if shape[1] == 1:
             if got == shape[:1]:
                 return
-            raise Unfit(
+            raise UnsupportedModelError(
                 f"the model returns {got}{when}; it must return a number for each sample"
             )
         binary = shape[1] == 2 and got in ((shape[0],), (shape[0], 1))
-        raise Unfit(
+        raise UnsupportedModelError(
             f"the model returns {got}{when} for {shape[0]} samples of {shape[1]} classes; it must "
             f"return logits {shape}{', one for each of two classes' * binary}"
         )
@@ -81,7 +81,7 @@ def _parameter_slots(module: nn.Module, shared: Mapping[str, str]) -> dict[str, 
 
 
 @contextmanager
-def plain_attention() -> Iterator[None]:
+def use_math_attention() -> Iterator[None]:
     """Use the math attention kernel, because vmap cannot batch the fused kernels."""
     before = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)
@@ -126,14 +126,14 @@ class Network:
         self.loss = getattr(module, "loss", None)
         norms = [layer for layer in module.modules() if isinstance(layer, _BatchNorm)]
         if any(layer.running_mean is None for layer in norms):
-            raise Unfit(
+            raise UnsupportedModelError(
                 "BatchNorm without running statistics is not supported; set "
                 "track_running_stats=True or use GroupNorm"
             )
         self.batch_norms = {layer: _is_trainable(layer) for layer in norms}
         self.mode: tuple[bool, bool] | None = None
         self.half, self.deep = False, False
-        with own_draws(x.device):
+        with preserve_rng_state(x.device):
             before = rng_state(x.device)
             self.head, self.values = self._trace_layers(x, classes)
             after = rng_state(x.device)
@@ -141,7 +141,7 @@ class Network:
         self.dropout_in_eval = without_dropout != after
         self.random_in_eval = without_dropout != before
         if self.head is None and train != "all":
-            raise Unfit(
+            raise UnsupportedModelError(
                 f"backbone.train={train}: the model has no identifiable output layer; end it with "
                 "nn.Linear or use backbone.train=all"
             )
@@ -186,7 +186,9 @@ class Network:
         self.spoils = not torch.equal(copied, x)
         _check_logits(out, (len(x), classes))
         if not out.isfinite().all():
-            raise Unfit("the model's output is not finite; check its initialization and the data")
+            raise UnsupportedModelError(
+                "the model's output is not finite; check its initialization and the data"
+            )
         name, last = outputs[-1] if outputs else ("", None)
         is_head = isinstance(last, Tensor) and last.shape == out.shape
         total = sum(each.numel() for _, each in outputs if isinstance(each, Tensor))
@@ -195,7 +197,7 @@ class Network:
     @torch.no_grad()
     def _rng_state_without_dropout(self, x: Tensor) -> bytes:
         """Return PyTorch's random state after a forward pass with all dropout disabled."""
-        with own_draws(x.device), NoDropout():
+        with preserve_rng_state(x.device), NoDropout():
             self.module(x.clone())
             return rng_state(x.device)
 
@@ -204,7 +206,7 @@ class Network:
         """Make evaluation repeatable: disable dropout and seed any other random numbers."""
         disable = self.dropout_in_eval and (not training or self.train == "head")
         seed = self.random_in_eval and not training
-        with NoDropout() if disable else nullcontext(), own_draws(device, seed):
+        with NoDropout() if disable else nullcontext(), preserve_rng_state(device, seed):
             if seed:
                 torch.manual_seed(0)
             yield
@@ -346,7 +348,7 @@ class Network:
             and close(last, whole)
             and torch.equal(features, again)
             and close(alone, features[:1])
-            and features[0].numel() <= WIDEST
+            and features[0].numel() <= MAX_CACHED_FEATURES
         ):
             return None
         self.deep, self.values = True, features[0].numel() + last[0].numel()
@@ -362,7 +364,7 @@ class Network:
         last = self._head_module if self.head else None
         if not isinstance(last, nn.Linear) or last.bias is None:
             kind = type(last).__name__ if self.head else "unknown"
-            raise Unfit(
+            raise UnsupportedModelError(
                 f"the model's last layer is {kind}; it must be a torch.nn.Linear with a bias"
             )
         return last.in_features
@@ -392,7 +394,9 @@ class Network:
         losses = [self.loss(z[:n], y[:n]) for z, y, n in zip(logits, labels, sizes, strict=True)]
         for loss in losses:
             if not isinstance(loss, Tensor) or not loss.is_floating_point():
-                raise Unfit(f"loss returns {type(loss).__name__}; return a float tensor")
+                raise UnsupportedModelError(
+                    f"loss returns {type(loss).__name__}; return a float tensor"
+                )
         return torch.stack([loss.mean() * n for loss, n in zip(losses, sizes, strict=True)])
 
     def state(self, payload: Payload) -> Tensors:

@@ -16,12 +16,12 @@ from fedscale.models.passes import to_device
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
 
-MIXED = (32, 32)
+FALLBACK_IMAGE_SIZE = (32, 32)
 """The size to which images are resized if a dataset has several sizes."""
 
 
 @dataclass(frozen=True)
-class View:
+class InputTransform:
     """Converts images to normalized float tensors (N, c, H, W); other arrays keep their values.
 
     Attributes:
@@ -42,7 +42,7 @@ class View:
     learned: int = 0
 
     @staticmethod
-    def of(dataset: Dataset, grey: bool) -> View:
+    def of(dataset: Dataset, grey: bool) -> InputTransform:
         """Return the preprocessing for a dataset.
 
         Raises:
@@ -51,13 +51,13 @@ class View:
         arrays = (*dataset.train.images, *dataset.test.images)
         shapes = sorted({array.shape[1:] for array in arrays})
         if all(each.dtype == np.uint8 and each.ndim == 4 and each.shape[3] == 3 for each in arrays):
-            size = shapes[0][:2] if len(shapes) == 1 else MIXED
-            return View((1 if grey else 3, *size), True, len(shapes) > 1)
+            size = shapes[0][:2] if len(shapes) == 1 else FALLBACK_IMAGE_SIZE
+            return InputTransform((1 if grey else 3, *size), True, len(shapes) > 1)
         if len(shapes) > 1:
             raise ValueError(
                 f"{dataset.name}: samples have different shapes {shapes}; pad them to one shape"
             )
-        return View(shapes[0], False)
+        return InputTransform(shapes[0], False)
 
     def inputs(self, array: np.ndarray, device: torch.device) -> Tensor:
         """Convert samples to tensors for caching.

@@ -9,16 +9,16 @@ import torch
 from torch import Tensor
 
 from fedscale import seeds
-from fedscale.models.full.dropout import Masks, own_draws, rng_state
-from fedscale.models.full.errors import Unfit
+from fedscale.models.full.dropout import ClientDropout, preserve_rng_state, rng_state
+from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.full.network import Network
-from fedscale.models.side_effects import remembers, unheld
+from fedscale.models.side_effects import find_hidden_state, find_unregistered_weights
 from fedscale.payload import DRAWS, Payload
 
 _close = partial(torch.allclose, rtol=1e-3, atol=1e-4)
 
 
-def tried(learner: Any, kept: Tensor, x: Tensor) -> None:
+def probe_model(learner: Any, kept: Tensor, x: Tensor) -> None:
     """Probe a learner's model; shorthand for `ModelProbe(learner, kept, x).run()`."""
     ModelProbe(learner, kept, x).run()
 
@@ -86,7 +86,9 @@ class ModelProbe:
         grads, losses = learner.gradients(payload, inputs, y, [count, count])
         learner.evaluate(payload, cached, y[:count])
         if not losses.isfinite().all():
-            raise Unfit("the loss is not finite before training; check the loss and the data")
+            raise UnsupportedModelError(
+                "the loss is not finite before training; check the loss and the data"
+            )
         return Payload(grads) | buffers
 
     def _vmap_failure(self, expected: Payload) -> str:
@@ -105,12 +107,12 @@ class ModelProbe:
     def _check_common_mistakes(self) -> bool:
         """Warn about code that gives plausible but wrong results; return whether it is stateful."""
         module = self.network.module
-        if state := remembers(module, self._seeded_logits, self.x):
+        if state := find_hidden_state(module, self._seeded_logits, self.x):
             self._warn(
                 f"{_abbreviate(state)} changes from batch to batch, so results may depend on the "
                 "number of workers; make it a buffer: self.register_buffer(NAME, tensor)"
             )
-        if unregistered := unheld(module):
+        if unregistered := find_unregistered_weights(module):
             self._warn(
                 f"{_abbreviate(unregistered)} is never trained because it is not registered with "
                 "the module; use nn.ModuleList, nn.ModuleDict or nn.Parameter"
@@ -166,7 +168,7 @@ class ModelProbe:
     def _layers_without_gradient(self) -> list[str]:
         """Return the names of trainable layers that receive no gradient."""
         params, entries = self._params(), self.network.entries
-        with own_draws(self.device), torch.enable_grad():
+        with preserve_rng_state(self.device), torch.enable_grad():
             loss = self._train_logits(self.x, params).square().sum()
             grads = torch.autograd.grad(loss, [*params.values()], allow_unused=True)
         names = [k for k, grad in zip(params, grads, strict=True) if grad is None and k in entries]
@@ -177,14 +179,17 @@ class ModelProbe:
 
         Comparing outputs would miss rare events, such as a layer that is occasionally skipped.
         """
-        with own_draws(self.device), Masks([0], torch.tensor(0, device=self.device)):
+        with (
+            preserve_rng_state(self.device),
+            ClientDropout([0], torch.tensor(0, device=self.device)),
+        ):
             before = rng_state(self.device)
             self._train_logits(self.x, self._params())
             return rng_state(self.device) != before
 
     def _seeded_logits(self, x: Tensor, seed: int = 0) -> Tensor:
         """Return the first client's logits (B, K) in training mode, with a fixed random seed."""
-        with own_draws(self.device):
+        with preserve_rng_state(self.device):
             torch.manual_seed(seed)
             return self._train_logits(x, self._params()).detach()
 
@@ -195,7 +200,7 @@ class ModelProbe:
             value.requires_grad_()
         logits = self.network.call(params, self._buffers(), x).logits
         if not logits.requires_grad:
-            raise Unfit(
+            raise UnsupportedModelError(
                 "the model's output does not depend on any trainable parameter; remove detach() "
                 "or torch.no_grad() from forward()"
             )

@@ -21,14 +21,20 @@ from torch.func import vmap
 
 from fedscale import seeds
 from fedscale.models import passes
-from fedscale.models.full.dropout import Masks, own_draws
-from fedscale.models.full.errors import Unfit
-from fedscale.models.full.network import Network, plain_attention
-from fedscale.models.full.plain import check_fit
-from fedscale.models.full.preprocessing import View
+from fedscale.models.full.dropout import ClientDropout, preserve_rng_state
+from fedscale.models.full.errors import UnsupportedModelError
+from fedscale.models.full.network import Network, use_math_attention
+from fedscale.models.full.preprocessing import InputTransform
 from fedscale.models.full.probing import ModelProbe
+from fedscale.models.full.unwrapping import check_shapes_match
 from fedscale.models.learner import Learner
-from fedscale.models.passes import MANY, TOGETHER, Piece, gathered, to_device
+from fedscale.models.passes import (
+    CLIENTS_PER_PASS,
+    UNLIMITED_AHEAD,
+    BatchSlice,
+    gather_padded,
+    to_device,
+)
 from fedscale.part import RunSettings
 from fedscale.payload import DRAWS, Outputs, Payload
 
@@ -39,7 +45,7 @@ if TYPE_CHECKING:
 CHUNK_VALUES = {"cpu": 2**22, "cuda": 2**28}
 """Maximum activations per forward pass: 16 MB on a CPU and 1 GB on a GPU."""
 
-TRIED = 4
+PROBE_SAMPLES = 4
 """Number of samples used to probe a model."""
 
 SMALL_COHORT = 64
@@ -99,11 +105,11 @@ class Stacked(Learner):
         """
         self.device, self.seed, self.task = torch.device(device), run.seed, run.task
         self.classes = run.task.outputs(dataset)
-        self.view = View.of(dataset, grey and not part.coloured)
+        self.view = InputTransform.of(dataset, grey and not part.coloured)
         self.part, self.weights = part, weights
         self.one_by_one, self.uncut_batches, self.random = False, False, False
         array = dataset.train.images[0]
-        rows = np.linspace(0, len(array) - 1, TRIED).astype(int)
+        rows = np.linspace(0, len(array) - 1, PROBE_SAMPLES).astype(int)
         cached = self.view.inputs(dataset.train.given(array[rows]), self.device)
         self.few = self.view.ready(cached)
         subset = dataset.train.at(np.resize(np.arange(len(dataset.train)), len(rows)))
@@ -124,7 +130,7 @@ class Stacked(Learner):
             ModelProbe(self, cached, x).run()
             if run.head.from_statistics:
                 self.width = self.network.width
-        except Unfit as error:
+        except UnsupportedModelError as error:
             raise ValueError(f"{part.as_setting}: {error}") from None
         except Exception as error:
             raise ValueError(f"{part.as_setting}: {failure}") from error
@@ -143,8 +149,11 @@ class Stacked(Learner):
         x = self.view.inputs(images, self.device)
         if not self.network.deep:
             return x
-        ready, ahead = map(self.view.ready, x.split(self.body)), MANY if self.part.pure else 0
-        return torch.cat([*passes.side_by_side(self.network.read, ready, self.device, ahead)])
+        ready, ahead = (
+            map(self.view.ready, x.split(self.body)),
+            UNLIMITED_AHEAD if self.part.pure else 0,
+        )
+        return torch.cat([*passes.parallel_map(self.network.read, ready, self.device, ahead)])
 
     def ready(self, x: Tensor) -> Tensor:
         """Preprocess cached samples for the forward pass."""
@@ -187,8 +196,10 @@ class Stacked(Learner):
         """
         expected = self.network.held(self.network.module, seeds.stream(0, "weights"))
         added = self.network.added
-        check_fit(expected, {k: value[0] for k, value in payload.items() if k not in added})
-        check_fit(self.fixed(), fixed)
+        check_shapes_match(
+            expected, {k: value[0] for k, value in payload.items() if k not in added}
+        )
+        check_shapes_match(self.fixed(), fixed)
         state = self.network.module.state_dict()
         for name, value in fixed.items():
             state[name].copy_(value)
@@ -213,12 +224,16 @@ class Stacked(Learner):
 
         Running statistics and dropout seeds are updated in `payload`. See `Learner.gradients`.
         """
-        groups = list(passes.passes(counts, chunk or self._samples_per_pass(), self.uncut_batches))
+        groups = list(
+            passes.plan_training_passes(
+                counts, chunk or self._samples_per_pass(), self.uncut_batches
+            )
+        )
         # If one pass holds all clients in order, nothing needs to be gathered or scattered.
         direct = len(groups) == 1 and [p.client for p in groups[0]] == [*range(len(counts))]
         forward = (self._forward(payload, inputs, labels, counts, g, direct) for g in groups)
-        with own_draws(self.device, self.random):
-            results = passes.gradients(forward, self.device)
+        with preserve_rng_state(self.device, self.random):
+            results = passes.run_backward_passes(forward, self.device)
             if direct:
                 ((_, grads, losses),) = results
                 grads = _writable(grads)
@@ -239,7 +254,7 @@ class Stacked(Learner):
         inputs: Tensor,
         labels: Tensor,
         counts: Sequence[int],
-        group: list[Piece],
+        group: list[BatchSlice],
         all_clients: bool,
     ) -> tuple[Tensor, Payload, Tensor]:
         """Run one training forward pass; return its client indices, parameters and losses."""
@@ -251,7 +266,7 @@ class Stacked(Learner):
             params = params.at(index)
         params = Payload({k: v.detach().contiguous().requires_grad_() for k, v in params.items()})
         buffers = self.buffers(payload, index)
-        x, y = gathered(inputs, labels, group)
+        x, y = gather_padded(inputs, labels, group)
         self.network.set_mode(True, group[0].size)
         keys = []
         if self.random:
@@ -270,7 +285,7 @@ class Stacked(Learner):
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
         """Return the evaluation batch size for this device."""
-        return self._samples_per_pass() // TOGETHER
+        return self._samples_per_pass() // CLIENTS_PER_PASS
 
     def clients_per_pass(self, clients: int, batch: Tensor) -> int:
         """Return how many clients share a forward pass; large cohorts fill the memory budget."""
@@ -295,7 +310,7 @@ class Stacked(Learner):
         self.network.set_mode(training, inputs.shape[1])
         buffers = self.buffers(payload, torch.arange(len(inputs), device=self.device))
         keys = payload[DRAWS].tolist() if training and self.random else []
-        with own_draws(self.device, self.random):
+        with preserve_rng_state(self.device, self.random):
             outputs = self._outputs(payload.trained, buffers, self.ready(inputs), keys)
         for name, k in self.network.buffers.items():
             if training and name in payload:
@@ -333,14 +348,14 @@ class Stacked(Learner):
         """Run every client's model on x, which is (C, B, …), or (B, …) if `shared`."""
 
         def forward(params: Any, buffers: Any, x: Tensor, position: Tensor) -> Outputs:
-            with Masks(keys, position) if keys else nullcontext():
+            with ClientDropout(keys, position) if keys else nullcontext():
                 return self.network.call(params, buffers, x)
 
         count = len(next(iter(params.values())))
         positions = torch.arange(count, device=x.device)
         if not self.one_by_one and count > 1:
             axes = (0, 0, None if shared else 0, 0)
-            with plain_attention():
+            with use_math_attention():
                 batched: Outputs = vmap(forward, axes, randomness="same")(
                     dict(params), dict(buffers), x, positions
                 )

@@ -11,7 +11,7 @@ from pydantic import Field
 from fedscale.models.language import library
 from fedscale.models.named import OfHub
 from fedscale.models.problem import Problem
-from fedscale.models.specs import Source, Weights
+from fedscale.models.specs import LanguageModelSpec, Weights
 from fedscale.part import RunSettings
 
 if TYPE_CHECKING:
@@ -30,9 +30,9 @@ class Language(OfHub):
     patch: ClassVar[int] = 1
 
     @property
-    def model(self) -> Source:
+    def model(self) -> LanguageModelSpec:
         """The model's configuration and the location of its weights."""
-        source: Source = self.source[0]
+        source: LanguageModelSpec = self.source[0]
         return source
 
     def check(self, run: RunSettings) -> None:
@@ -83,18 +83,20 @@ class Language(OfHub):
         from fedscale.data.custom import cached
         from fedscale.models.language import tokenization
 
-        tokenizer, causal = library.tokenizer(self.model), self.model.causal
-        tokens = tokenization.tokens(data, tokenizer, not causal, cached.root() / "tokens")
+        tokenizer, causal = library.load_tokenizer(self.model), self.model.causal
+        tokens = tokenization.tokenize_dataset(
+            data, tokenizer, not causal, cached.root() / "tokens"
+        )
         if not causal:
-            return tokenization.classified(data, tokens, tokenizer, self.length)
-        end = tokenization.end_of(tokenizer)
-        return tokenization.continued(data, tokens, end, len(tokenizer), self.length)
+            return tokenization.classification_dataset(data, tokens, tokenizer, self.length)
+        end = tokenization.separator_id(tokenizer)
+        return tokenization.next_token_dataset(data, tokens, end, len(tokenizer), self.length)
 
     def encoded(self, texts: Sequence[str]) -> np.ndarray:
         """Tokenize texts for inference, truncating them to `length` tokens."""
         from fedscale.models.language import inference
 
-        return inference.tokens(self.model, texts, self.length)
+        return inference.encode_texts(self.model, texts, self.length)
 
     def written(self, network: Any, prompts: Any, text: str, **how: Any) -> str:
         """Return `text` and its continuation; `how` is passed to transformers' `generate`."""
@@ -102,7 +104,7 @@ class Language(OfHub):
             return super().written(network, prompts, text)
         from fedscale.models.language import inference
 
-        return inference.written(self.model, network.model, prompts, text, **how)
+        return inference.generate_text(self.model, network.model, prompts, text, **how)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the learner's cache key, including the sequence length."""
@@ -111,14 +113,14 @@ class Language(OfHub):
     def arrays(self) -> Weights:
         """Verify and load the weights as NumPy arrays."""
         self.unchanged()
-        return library.arrays(self.model, self.weights, self.sha256)
+        return library.load_weights(self.model, self.weights, self.sha256)
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
         """Build a trainable module that maps token IDs to logits."""
         from fedscale.models.language import full
 
         model = library.build(self.model, weights)
-        return full.network(model, self.model.causal, classes, self.train)
+        return full.wrap_for_training(model, self.model.causal, classes, self.train)
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
         """Create the learner for prompt tuning or fine-tuning, depending on `train`."""

@@ -26,7 +26,7 @@ class Encoder(nn.Module):
         return logits
 
 
-class Row(nn.Linear):
+class FlattenedLinear(nn.Linear):
     """A linear output layer that flattens the logits of all positions into one row per sample."""
 
     def forward(self, x: Tensor) -> Tensor:
@@ -34,12 +34,12 @@ class Row(nn.Linear):
         return super().forward(x).flatten(1)
 
 
-class Writer(nn.Module):
+class CausalLM(nn.Module):
     """A causal language model that returns flattened next-token logits, (B, (T − 1)·V)."""
 
     def __init__(self, model: Any) -> None:
         super().__init__()
-        model.get_output_embeddings().__class__ = Row
+        model.get_output_embeddings().__class__ = FlattenedLinear
         self.model = model
 
     def forward(self, tokens: Tensor) -> Tensor:
@@ -55,11 +55,11 @@ class Writer(nn.Module):
         return output
 
 
-def network(model: Any, causal: bool, classes: int, train: str) -> nn.Module:
+def wrap_for_training(model: Any, causal: bool, classes: int, train: str) -> nn.Module:
     """Wrap a language model for training. With LoRA, the embeddings and the LM head stay frozen."""
     model.requires_grad_(True)
     if train == "lora":
         embeddings = [each for each in model.modules() if isinstance(each, nn.Embedding)]
         for layer in (*embeddings, *([model.get_output_embeddings()] if causal else [])):
             layer.requires_grad_(False)
-    return Writer(model) if causal else Encoder(model, classes)
+    return CausalLM(model) if causal else Encoder(model, classes)

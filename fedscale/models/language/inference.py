@@ -9,22 +9,26 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedscale.data.custom.table import BadData
+from fedscale.data.custom.table import BadDataError
 from fedscale.data.custom.texts import Texts
 from fedscale.models.language import library, tokenization
-from fedscale.models.specs import Source
+from fedscale.models.specs import LanguageModelSpec
 
 
-def tokens(source: Source, texts: Sequence[str], length: int) -> np.ndarray:
+def encode_texts(source: LanguageModelSpec, texts: Sequence[str], length: int) -> np.ndarray:
     """Tokenize N texts into a padded (N, T) array, truncating them to `length` tokens."""
-    tokenizer = library.tokenizer(source)
-    tokenized = tokenization.made(Texts.of(texts), tokenizer, marked=not source.causal)
+    tokenizer = library.load_tokenizer(source)
+    tokenized = tokenization.tokenize_texts(Texts.of(texts), tokenizer, marked=not source.causal)
     special_ids = {*tokenizer.all_special_ids}
-    return tokenization.rows(tokenized, length, tokenization.end_of(tokenizer), special_ids)
+    return tokenization.pad_and_truncate(
+        tokenized, length, tokenization.separator_id(tokenizer), special_ids
+    )
 
 
 @torch.no_grad()
-def written(source: Source, model: Any, prompts: Tensor | None, text: str, **how: Any) -> str:
+def generate_text(
+    source: LanguageModelSpec, model: Any, prompts: Tensor | None, text: str, **how: Any
+) -> str:
     """Return `text` followed by the continuation that a causal model generates.
 
     Args:
@@ -37,12 +41,14 @@ def written(source: Source, model: Any, prompts: Tensor | None, text: str, **how
     Raises:
         BadDataError: the prompts, text and continuation exceed the model's context length.
     """
-    tokenizer = library.tokenizer(source)
-    ids = tokenizer(text, add_special_tokens=False)["input_ids"] or [tokenization.end_of(tokenizer)]
+    tokenizer = library.load_tokenizer(source)
+    ids = tokenizer(text, add_special_tokens=False)["input_ids"] or [
+        tokenization.separator_id(tokenizer)
+    ]
     new = how.setdefault("max_new_tokens", 50) or 0
     n_prompts = 0 if prompts is None else len(prompts)
     if 0 < source.longest < n_prompts + len(ids) + new:
-        raise BadData(
+        raise BadDataError(
             f"the text has {len(ids):,} tokens, but with max_new_tokens={new} {source.name} "
             f"accepts at most {max(0, source.longest - n_prompts - new):,}; "
             "shorten the text or lower max_new_tokens"
@@ -54,6 +60,6 @@ def written(source: Source, model: Any, prompts: Tensor | None, text: str, **how
     if prompts is not None:
         embeddings = torch.cat([prompts.to(embeddings)[None], embeddings], 1)
     mask = torch.ones(embeddings.shape[:2], dtype=torch.long, device=embeddings.device)
-    how = {"pad_token_id": tokenization.end_of(tokenizer), **how}
+    how = {"pad_token_id": tokenization.separator_id(tokenizer), **how}
     generated = model.generate(inputs_embeds=embeddings, attention_mask=mask, **how)
     return text + str(tokenizer.decode(generated[0], skip_special_tokens=True))

@@ -13,20 +13,20 @@ from typing import Any
 
 from fedscale.install import install_command
 from fedscale.models import hub
-from fedscale.models.errors import WeightsUnavailable
-from fedscale.models.hub import check_whole
-from fedscale.models.specs import Source, Weights
+from fedscale.models.errors import WeightsUnavailableError
+from fedscale.models.hub import verify_checksum
+from fedscale.models.specs import LanguageModelSpec, Weights
 
 INSTALL = "language models need the transformers library; install it with"
 TOKENIZER = "tokenizer.json"
-OTHERS = (
+VOCABULARY_FILES = (
     "vocab.json", "merges.txt", "vocab.txt", "spiece.model", "tokenizer.model",
     "sentencepiece.bpe.model", "special_tokens_map.json", "added_tokens.json",
 )  # fmt: skip
 """Tokenizer files to look for if the model has no tokenizer.json."""
 
 
-def library() -> Any:
+def import_transformers() -> Any:
     """Import `transformers` and silence its logging.
 
     Raises:
@@ -41,7 +41,7 @@ def library() -> Any:
     return transformers
 
 
-def source_of(name: str, repo: str, settings: Mapping[str, Any]) -> Source | None:
+def describe_model(name: str, repo: str, settings: Mapping[str, Any]) -> LanguageModelSpec | None:
     """Describe a language model from its config.json; return None for other kinds of model.
 
     Raises:
@@ -52,7 +52,7 @@ def source_of(name: str, repo: str, settings: Mapping[str, Any]) -> Source | Non
         raise ValueError(
             "encoder-decoder models are not supported; use an encoder or a causal model"
         )
-    library()
+    import_transformers()
     from transformers.models.auto import modeling_auto
 
     causal = kind in modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
@@ -60,10 +60,10 @@ def source_of(name: str, repo: str, settings: Mapping[str, Any]) -> Source | Non
     if not (causal or masked):
         return None
     generates = architectures[0].endswith(("CausalLM", "LMHeadModel")) or not masked
-    return Source(name, repo, generates, dict(settings))
+    return LanguageModelSpec(name, repo, generates, dict(settings))
 
 
-def build(source: Source, weights: Weights) -> Any:
+def build(source: LanguageModelSpec, weights: Weights) -> Any:
     """Build a frozen model from `weights`, or with fixed-seed random weights if that is empty."""
     import torch
 
@@ -78,14 +78,14 @@ def build(source: Source, weights: Weights) -> Any:
     return model.eval().requires_grad_(False)
 
 
-def _config(source: Source) -> Any:
-    library()
+def _config(source: LanguageModelSpec) -> Any:
+    import_transformers()
     from transformers import AutoConfig
 
     return AutoConfig.for_model(**source.settings)
 
 
-def _random_model(source: Source) -> Any:
+def _random_model(source: LanguageModelSpec) -> Any:
     import torch
 
     config = _config(source)
@@ -95,7 +95,7 @@ def _random_model(source: Source) -> Any:
     return kind.from_config(config, dtype=torch.float32, trust_remote_code=False)
 
 
-def _from_state_dict(source: Source, state: dict[str, Any]) -> tuple[Any, list[str]]:
+def _from_state_dict(source: LanguageModelSpec, state: dict[str, Any]) -> tuple[Any, list[str]]:
     """Build a model from a state dict; return it with the names of the missing parameters."""
     import torch
 
@@ -112,7 +112,7 @@ def _from_state_dict(source: Source, state: dict[str, Any]) -> tuple[Any, list[s
     return model, sorted(name for name in loading_info["missing_keys"] if "pooler" not in name)
 
 
-def arrays(source: Source, weights: str, sha256: str) -> Weights:
+def load_weights(source: LanguageModelSpec, weights: str, sha256: str) -> Weights:
     """Load a language model's weights as NumPy arrays.
 
     Args:
@@ -132,17 +132,17 @@ def arrays(source: Source, weights: str, sha256: str) -> Weights:
         file = Path(weights)
         if weights == "pretrained":
             file = hub.fetch(source.repo, source.file)
-            check_whole(source.name, file, sha256, source.repo)
+            verify_checksum(source.name, file, sha256, source.repo)
         model, missing = _from_state_dict(source, load_file(file))
-    except hub.Unavailable as error:
-        raise WeightsUnavailable(f"{source.name}: {error}") from None
-    except WeightsUnavailable:
+    except hub.HubError as error:
+        raise WeightsUnavailableError(f"{source.name}: {error}") from None
+    except WeightsUnavailableError:
         raise
     except (OSError, SafetensorError, RuntimeError) as error:
         text = str(error).partition("\n")[0][:160]
-        raise WeightsUnavailable(f"backbone.weights={weights}: {text}") from None
+        raise WeightsUnavailableError(f"backbone.weights={weights}: {text}") from None
     if missing:
-        raise WeightsUnavailable(
+        raise WeightsUnavailableError(
             f"backbone.weights={weights}: the file lacks {len(missing)} parameters of "
             f"{source.name}, such as {missing[0]}; use weights saved from this architecture"
         )
@@ -150,7 +150,7 @@ def arrays(source: Source, weights: str, sha256: str) -> Weights:
 
 
 @lru_cache(maxsize=8)
-def tokenizer(source: Source) -> Any:
+def load_tokenizer(source: LanguageModelSpec) -> Any:
     """Load the model's tokenizer, downloading it if necessary.
 
     Raises:
@@ -162,9 +162,9 @@ def tokenizer(source: Source) -> Any:
     try:
         hub.fetch_optional(source.repo, "tokenizer_config.json")
         files = hub.fetch_optional(source.repo, TOKENIZER)
-        files = files or hub.fetch_optional(source.repo, *OTHERS)
+        files = files or hub.fetch_optional(source.repo, *VOCABULARY_FILES)
         if not files:
-            raise WeightsUnavailable(
+            raise WeightsUnavailableError(
                 f"{source.name}: the model has no tokenizer files; save a tokenizer with it or "
                 "choose another model"
             )
@@ -172,8 +172,10 @@ def tokenizer(source: Source) -> Any:
         return AutoTokenizer.from_pretrained(
             folder, local_files_only=True, trust_remote_code=False, config=config
         )
-    except hub.Unavailable as error:
-        raise WeightsUnavailable(f"{source.name}: cannot download the tokenizer: {error}") from None
+    except hub.HubError as error:
+        raise WeightsUnavailableError(
+            f"{source.name}: cannot download the tokenizer: {error}"
+        ) from None
     except (OSError, ValueError, KeyError, json.JSONDecodeError) as error:
         text = str(error).partition("\n")[0][:160]
-        raise WeightsUnavailable(f"{source.name}: cannot load the tokenizer: {text}") from None
+        raise WeightsUnavailableError(f"{source.name}: cannot load the tokenizer: {text}") from None

@@ -17,13 +17,13 @@ from torch import Tensor
 
 from fedscale import seeds
 from fedscale.models.learner import Learner
-from fedscale.models.passes import side_by_side
+from fedscale.models.passes import parallel_map
 from fedscale.models.prompted.fast import DTYPES
 from fedscale.models.prompted.learner import PromptLearner, chunks, on_device
 from fedscale.payload import Outputs, Payload
 from fedscale.tasks.base import Task
 
-OUTPUTS = {"cpu": 2**24, "cuda": 2**30}
+MAX_LOGITS = {"cpu": 2**24, "cuda": 2**30}
 """Maximum number of logits per forward pass, by device type. Logits dominate memory use."""
 
 
@@ -112,7 +112,7 @@ class PromptedLanguageModel:
         seed: int,
     ) -> Tensor:
         """Return initial prompts (C, n, d): the embeddings of randomly sampled tokens."""
-        streams = seeds.first_draws(seed, "prompts", clients, init)
+        streams = seeds.initialization_streams(seed, "prompts", clients, init)
         rows = [rng.integers(len(self.words), size=count) for rng in streams]
         return self.words[torch.tensor(np.stack(rows), device=self.device)].float()
 
@@ -189,7 +189,7 @@ class NextToken(Learner):
             return clients, torch.autograd.grad(loss.sum(), leaf)[0], loss.detach()
 
         pieces = chunks(counts, chunk or self._chunk_size(inputs))
-        for clients, grad, loss in side_by_side(backward, pieces, self.device):
+        for clients, grad, loss in parallel_map(backward, pieces, self.device):
             grads[clients] += grad
             losses[clients] += loss
         return Payload({"prompts": grads}), losses
@@ -212,7 +212,7 @@ class NextToken(Learner):
 
     @cached_property
     def _max_tokens(self) -> int:
-        return OUTPUTS.get(self.device.type, OUTPUTS["cuda"]) // len(self.model.words)
+        return MAX_LOGITS.get(self.device.type, MAX_LOGITS["cuda"]) // len(self.model.words)
 
     def _chunk_size(self, inputs: Tensor) -> int:
         return max(1, self._max_tokens // inputs.shape[1])

@@ -17,16 +17,16 @@ import numpy as np
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.custom.texts import Texts
 
-END = -1
+PADDING_ID = -1
 """The token ID used for padding."""
-AT_ONCE = 10_000
+BATCH_SIZE = 10_000
 """Number of texts per call to the tokenizer."""
-UNKNOWN = 0.2
+MAX_UNKNOWN_FRACTION = 0.2
 """Fraction of unknown tokens above which the tokenizer is rejected as unsuitable for the data."""
 
 
 @dataclass(frozen=True)
-class Tokens:
+class TokenizedTexts:
     """The concatenated token IDs of N texts (`ids`) and the end offset of each text (`ends`)."""
 
     ids: np.ndarray
@@ -37,7 +37,9 @@ class Tokens:
         return self.ids[self.ends[row - 1] if row else 0 : self.ends[row]]
 
 
-def classified(data: Dataset, found: Tokens, tokenizer: Any, length: int) -> tuple[Dataset, str]:
+def classification_dataset(
+    data: Dataset, found: TokenizedTexts, tokenizer: Any, length: int
+) -> tuple[Dataset, str]:
     """Build a classification dataset of padded token IDs; return it with a note on truncation.
 
     Args:
@@ -51,12 +53,14 @@ def classified(data: Dataset, found: Tokens, tokenizer: Any, length: int) -> tup
     if cut := int((sizes > length).sum()):
         note += f"; {cut:,} of {len(sizes):,} are truncated to {length} (backbone.length)"
     marks = {*tokenizer.all_special_ids}
-    images: Any = (rows(found, length, end_of(tokenizer), marks),)
+    images: Any = (pad_and_truncate(found, length, separator_id(tokenizer), marks),)
     train, test = (replace(split, images=images) for split in (data.train, data.test))
     return replace(data, train=train, test=test, vocabulary=len(tokenizer)), note
 
 
-def rows(found: Tokens, length: int, end: int, marks: Collection[int] = ()) -> np.ndarray:
+def pad_and_truncate(
+    found: TokenizedTexts, length: int, end: int, marks: Collection[int] = ()
+) -> np.ndarray:
     """Truncate and pad N tokenized texts into an (N, T) array.
 
     Args:
@@ -67,7 +71,7 @@ def rows(found: Tokens, length: int, end: int, marks: Collection[int] = ()) -> n
     """
     sizes = np.diff(found.ends, prepend=0)
     longest = int(min(length, sizes.max(initial=1)))
-    padded = np.full((len(sizes), longest), END, np.int64)
+    padded = np.full((len(sizes), longest), PADDING_ID, np.int64)
     for row, size in enumerate(sizes.tolist()):
         ids = found[row]
         padded[row, :size] = ids[:longest]
@@ -78,8 +82,8 @@ def rows(found: Tokens, length: int, end: int, marks: Collection[int] = ()) -> n
     return padded
 
 
-def continued(
-    data: Dataset, found: Tokens, end: int, vocabulary: int, length: int
+def next_token_dataset(
+    data: Dataset, found: TokenizedTexts, end: int, vocabulary: int, length: int
 ) -> tuple[Dataset, str]:
     """Build a next-token dataset of fixed-length sequences; return it with a note on its size.
 
@@ -126,7 +130,7 @@ def continued(
 def _split_from_sequences(
     split: Split, sequences: list[np.ndarray], owners: list[tuple[int, int]], length: int
 ) -> Split:
-    tokens = np.full((len(sequences), length), END, np.int64)
+    tokens = np.full((len(sequences), length), PADDING_ID, np.int64)
     for row, piece in enumerate(sequences):
         tokens[row, : len(piece)] = piece
     clients, labels = np.array(owners, np.int64).reshape(-1, 2).T
@@ -135,7 +139,7 @@ def _split_from_sequences(
     return Split(images, labels.copy(), np.zeros_like(labels), given)
 
 
-def end_of(tokenizer: Any) -> int:
+def separator_id(tokenizer: Any) -> int:
     """Return the ID of the token that separates texts: EOS, else SEP, else BOS, else 0."""
     for token_id in (tokenizer.eos_token_id, tokenizer.sep_token_id, tokenizer.bos_token_id):
         if token_id is not None:
@@ -143,7 +147,7 @@ def end_of(tokenizer: Any) -> int:
     return 0
 
 
-def tokens(data: Dataset, tokenizer: Any, marked: bool, cache: Path) -> Tokens:
+def tokenize_dataset(data: Dataset, tokenizer: Any, marked: bool, cache: Path) -> TokenizedTexts:
     """Tokenize all texts of a dataset, or load the result from the cache.
 
     Args:
@@ -165,13 +169,13 @@ def tokens(data: Dataset, tokenizer: Any, marked: bool, cache: Path) -> Tokens:
         path = cache / f"{key.hexdigest()[:32]}.npz"
     tokenized = None if path is None else _read_cache(path)
     if tokenized is None:
-        tokenized = made(texts, tokenizer, marked)
+        tokenized = tokenize_texts(texts, tokenizer, marked)
         if path is not None:
             _write_cache(path, tokenized)
     unknown = tokenizer.unk_token_id
     if unknown is not None and unknown != tokenizer.eos_token_id and len(tokenized.ids):
         share = float((tokenized.ids == unknown).mean())
-        if share > UNKNOWN:
+        if share > MAX_UNKNOWN_FRACTION:
             raise ValueError(
                 f"{share:.0%} of the tokens are unknown to the model's tokenizer; use a model "
                 "trained on the texts' language"
@@ -179,30 +183,30 @@ def tokens(data: Dataset, tokenizer: Any, marked: bool, cache: Path) -> Tokens:
     return tokenized
 
 
-def made(texts: Texts, tokenizer: Any, marked: bool) -> Tokens:
+def tokenize_texts(texts: Texts, tokenizer: Any, marked: bool) -> TokenizedTexts:
     """Tokenize texts in batches, adding special tokens if `marked` is true."""
 
     def read() -> Iterator[np.ndarray]:
         os.environ.setdefault("TOKENIZERS_PARALLELISM", "true")  # avoids a warning about forking
-        for start in range(0, len(texts), AT_ONCE):
-            batch = [texts[row] for row in range(start, min(start + AT_ONCE, len(texts)))]
+        for start in range(0, len(texts), BATCH_SIZE):
+            batch = [texts[row] for row in range(start, min(start + BATCH_SIZE, len(texts)))]
             for ids in tokenizer(batch, add_special_tokens=marked)["input_ids"]:
                 yield np.array(ids, np.int32)
 
     rows = [*read()]
     ends = np.cumsum([len(row) for row in rows], dtype=np.int64)
-    return Tokens(np.concatenate(rows), ends)
+    return TokenizedTexts(np.concatenate(rows), ends)
 
 
-def _read_cache(path: Path) -> Tokens | None:
+def _read_cache(path: Path) -> TokenizedTexts | None:
     try:
         with np.load(path, allow_pickle=False) as archive:
-            return Tokens(archive["ids"], archive["ends"])
+            return TokenizedTexts(archive["ids"], archive["ends"])
     except (OSError, ValueError, KeyError):
         return None
 
 
-def _write_cache(path: Path, tokenized: Tokens) -> None:
+def _write_cache(path: Path, tokenized: TokenizedTexts) -> None:
     temporary = path.with_name(f".{os.getpid()}-{path.name}")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)

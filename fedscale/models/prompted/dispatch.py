@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedscale.models.errors import Unknown
+from fedscale.models.errors import UnknownModelError
+from fedscale.models.prompted.bundled import BundledViT
 from fedscale.models.prompted.fast import FastPrompted
-from fedscale.models.prompted.layers import Unsupported
-from fedscale.models.prompted.shipped import Shipped
+from fedscale.models.prompted.layers import UnsupportedLayerError
 from fedscale.models.specs import BackboneSpec
 
 
@@ -15,28 +15,28 @@ def with_prompts(module: Any, spec: BackboneSpec, precision: str, device: str) -
     """Wrap a frozen transformer in `FastPrompted` if it is supported, else in `SlowPrompted`."""
     try:
         return FastPrompted(module, spec, precision=precision, device=device)
-    except Unsupported as error:
+    except UnsupportedLayerError as error:
         from fedscale.models.prompted.general import SlowPrompted
 
         reason = str(error).partition(" with ")[2].removesuffix(" is not supported")
         return SlowPrompted(module, spec, precision=precision, device=device, reason=reason)
 
 
-def check(module: Any, name: str) -> None:
+def check_supports_prompts(module: Any, name: str) -> None:
     """Check that a model supports prompt tuning.
 
     Raises:
         UnknownModelError: it does not; the message lists the alternatives.
     """
-    if isinstance(module, Shipped):
+    if isinstance(module, BundledViT):
         return
     from fedscale.models.prompted import general, timm
 
     try:
         if not isinstance(module, general.TRANSFORMERS):
-            timm.check(module)
-    except Unsupported:
-        raise Unknown(
+            timm.check_supported(module)
+    except UnsupportedLayerError:
+        raise UnknownModelError(
             f"backbone.name={name}: prompt tuning needs a transformer with global attention "
             "(ViT, DeiT, DINO, CLIP, SigLIP, EVA, BEiT, ConViT); choose one of these or set "
             "backbone.train=all, head or lora"

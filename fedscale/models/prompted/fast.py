@@ -10,10 +10,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale.models.passes import side_by_side
+from fedscale.models.passes import parallel_map
+from fedscale.models.prompted.bundled import BundledViT
 from fedscale.models.prompted.frozen import Tape
 from fedscale.models.prompted.layers import Layers
-from fedscale.models.prompted.shipped import Shipped
 
 if TYPE_CHECKING:
     from fedscale.models.specs import BackboneSpec
@@ -22,12 +22,14 @@ Precision = Literal["float32", "bfloat16"]
 DTYPES: dict[str, torch.dtype] = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
 
-def native_bfloat16() -> bool:
+def has_native_bfloat16() -> bool:
     """Return whether this CPU has native bfloat16 instructions."""
     return bool(torch.cpu._is_avx512_bf16_supported() or torch.cpu._is_amx_tile_supported())
 
 
-def scaled(images: np.ndarray | Tensor, spec: BackboneSpec, device: torch.device) -> Tensor:
+def preprocess_images(
+    images: np.ndarray | Tensor, spec: BackboneSpec, device: torch.device
+) -> Tensor:
     """Resize and normalize uint8 images (B, H, W, 3) to the backbone's input (B, 3, S, S)."""
     # Copy, because torch warns about read-only arrays such as those in Ray's object store.
     x = torch.from_numpy(images.copy()) if isinstance(images, np.ndarray) else images
@@ -94,11 +96,11 @@ class FastPrompted:
         def tokens_from(start: int) -> Tensor:
             part = images[start : start + batch]
             # Duplicate a single image: convolutions may round differently at batch size 1.
-            x = scaled(part if len(part) > 1 else part[[0, 0]], self.spec, self.device)
+            x = preprocess_images(part if len(part) > 1 else part[[0, 0]], self.spec, self.device)
             x = self.embed(x).to(self.dtype)[: len(part)]
             return self.project(x) if projected else x
 
-        return torch.cat([*side_by_side(tokens_from, range(0, len(images), batch), self.device)])
+        return torch.cat([*parallel_map(tokens_from, range(0, len(images), batch), self.device)])
 
     @torch.no_grad()
     def project(self, tokens: Tensor) -> Tensor:
@@ -181,11 +183,11 @@ class FastPrompted:
 
 
 def _convert_layers(backbone: Any, dtype: torch.dtype, device: torch.device) -> Layers:
-    if isinstance(backbone, Shipped):
+    if isinstance(backbone, BundledViT):
         return backbone.read(dtype=dtype, device=device)
     from fedscale.models.prompted import timm
 
-    return timm.read(backbone, dtype=dtype, device=device)
+    return timm.convert_model(backbone, dtype=dtype, device=device)
 
 
 class _Backbone(torch.autograd.Function):

@@ -19,8 +19,8 @@ from timm.models.vision_transformer import VisionTransformer
 from timm.models.vision_transformer_relpos import VisionTransformerRelPos
 from torch import Tensor, nn
 
-from fedscale.models.passes import side_by_side
-from fedscale.models.prompted.fast import DTYPES, scaled
+from fedscale.models.passes import parallel_map
+from fedscale.models.prompted.fast import DTYPES, preprocess_images
 from fedscale.models.specs import BackboneSpec
 
 TRANSFORMERS = VisionTransformer, Eva, Beit, VisionTransformerRelPos
@@ -62,13 +62,15 @@ class SlowPrompted:
 
         def tokens_from(start: int) -> Tensor:
             try:
-                self.first.forward_features(scaled(images[start : start + batch], *where))
+                self.first.forward_features(
+                    preprocess_images(images[start : start + batch], *where)
+                )
             except _TokensCapturedError as entered:
                 return entered.tokens.to(self.dtype)
             raise AssertionError("the forward pass never reached a transformer block")
 
         where = self.spec, self.device
-        return torch.cat([*side_by_side(tokens_from, range(0, len(images), batch), self.device)])
+        return torch.cat([*parallel_map(tokens_from, range(0, len(images), batch), self.device)])
 
     def project(self, tokens: Tensor) -> Tensor:
         """Return the tokens unchanged: this implementation precomputes no attention projections."""

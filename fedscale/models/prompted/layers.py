@@ -18,7 +18,7 @@ from fedscale.models.prompted.frozen import (
 )
 
 
-class Unsupported(ValueError):
+class UnsupportedLayerError(ValueError):
     """The model has a layer that the optimized prompt-tuning implementation does not support."""
 
 
@@ -41,7 +41,7 @@ class Layers(NamedTuple):
     norm: FrozenNorm
 
 
-def stack(
+def convert_blocks(
     blocks: Any, norm: Any, dtype: torch.dtype, device: torch.device
 ) -> tuple[list[FrozenBlock], FrozenLastBlock, FrozenNorm]:
     """Convert blocks to frozen layers; return (all but the last, the last, the final norm).
@@ -50,7 +50,7 @@ def stack(
     """
     first = [_block(block, dtype, device) for block in blocks[:-1]]
     last = _last(blocks[-1], dtype, device)
-    return first, last, norm_of(norm, torch.float32, device)
+    return first, last, convert_norm(norm, torch.float32, device)
 
 
 _TIMM_ACTIVATIONS: dict[str, Activation] = {
@@ -60,7 +60,7 @@ _TIMM_ACTIVATIONS: dict[str, Activation] = {
 }
 
 
-def activation(act: nn.Module) -> Activation | None:
+def activation_name(act: nn.Module) -> Activation | None:
     """Return an activation layer's name, or None if its backward pass is not implemented here."""
     if isinstance(act, nn.GELU):
         return "gelu" if act.approximate == "none" else "gelu_tanh"
@@ -68,16 +68,16 @@ def activation(act: nn.Module) -> Activation | None:
     return _TIMM_ACTIVATIONS.get(kind.__name__) if kind.__module__.startswith("timm.") else None
 
 
-def scale_of(block: nn.Module, number: int) -> Any:
+def layer_scale(block: nn.Module, number: int) -> Any:
     """Return a block's first or second LayerScale, or an identity if it has none."""
     return getattr(block, f"ls{number}", nn.Identity())
 
 
 def _gamma(block: nn.Module, number: int) -> Tensor | None:
-    return getattr(scale_of(block, number), "gamma", None)
+    return getattr(layer_scale(block, number), "gamma", None)
 
 
-def norm_of(norm: nn.LayerNorm, dtype: torch.dtype, device: torch.device) -> FrozenNorm:
+def convert_norm(norm: nn.LayerNorm, dtype: torch.dtype, device: torch.device) -> FrozenNorm:
     """Convert a LayerNorm to a `FrozenNorm` with the given dtype and device."""
     weight, bias = (
         None if p is None else p.detach().to(device, dtype) for p in (norm.weight, norm.bias)
@@ -102,7 +102,7 @@ def _query_scale(attn: Any) -> Tensor:
 def _block(block: Any, dtype: torch.dtype, device: torch.device) -> FrozenBlock:
     attn = block.attn
     return FrozenBlock(
-        norm=norm_of(block.norm1, dtype, device),
+        norm=convert_norm(block.norm1, dtype, device),
         qkv=FrozenLinear(*_fold_scale(attn.qkv, _query_scale(attn)), dtype=dtype, device=device),
         proj=FrozenLinear(*_fold_scale(attn.proj, _gamma(block, 1)), dtype=dtype, device=device),
         mlp=_mlp(block, dtype, device),
@@ -124,7 +124,7 @@ def _last(block: Any, dtype: torch.dtype, device: torch.device) -> FrozenLastBlo
         moved = torch.einsum("dhe,he->d", P, v)
         gather_bias = moved if gather_bias is None else gather_bias + moved
     return FrozenLastBlock(
-        norm=norm_of(block.norm1, dtype, device),
+        norm=convert_norm(block.norm1, dtype, device),
         probe=FrozenLinear(probe.flatten(0, 1), probe_bias, dtype=dtype, device=device),
         gather=FrozenLinear(gather.flatten(1), gather_bias, dtype=dtype, device=device),
         mlp=_mlp(block, dtype, device),
@@ -133,11 +133,11 @@ def _last(block: Any, dtype: torch.dtype, device: torch.device) -> FrozenLastBlo
 
 
 def _mlp(block: Any, dtype: torch.dtype, device: torch.device) -> FrozenMLP:
-    act = activation(block.mlp.act)
+    act = activation_name(block.mlp.act)
     assert act is not None, "unsupported activations are rejected before conversion"
     fc2 = _fold_scale(block.mlp.fc2, _gamma(block, 2))
     return FrozenMLP(
-        norm=norm_of(block.norm2, dtype, device),
+        norm=convert_norm(block.norm2, dtype, device),
         fc1=FrozenLinear(*_fold_scale(block.mlp.fc1, None), dtype=dtype, device=device),
         activation=act,
         fc2=FrozenLinear(*fc2, dtype=dtype, device=device),

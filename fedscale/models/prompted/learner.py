@@ -18,10 +18,10 @@ from torch import Tensor
 
 from fedscale import seeds
 from fedscale.models.learner import Learner
-from fedscale.models.passes import blocks, side_by_side
+from fedscale.models.passes import parallel_map, plan_evaluation_passes
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.payload import PROMPT_COUNTS, Outputs, Payload
-from fedscale.tasks.base import Task, no_label
+from fedscale.tasks.base import Task, padding_label
 from fedscale.tasks.classification import CLASSES
 
 CHUNK_VALUES = {"cpu": 2**21, "cuda": 2**23}
@@ -86,7 +86,7 @@ class PromptLearner(Learner):
             return tokens
         with torch.no_grad():
             parts = tokens.split(_chunk_size(self.model, tokens, 0))
-            queries = torch.cat([*side_by_side(self.model.features, parts, self.device)])
+            queries = torch.cat([*parallel_map(self.model.features, parts, self.device)])
         return torch.cat([tokens, queries[:, None].to(tokens.dtype)], 1)
 
     def initial(
@@ -106,7 +106,7 @@ class PromptLearner(Learner):
         """
         width = self.model.width
         v = (6 / (3 * patch * patch + width)) ** 0.5
-        streams = seeds.first_draws(seed, "prompts", clients, init)
+        streams = seeds.initialization_streams(seed, "prompts", clients, init)
         draws = [rng.uniform(-v, v, (count, width)) for rng in streams]
         return Payload(
             {
@@ -150,7 +150,7 @@ class PromptLearner(Learner):
             rows = features.new_zeros(len(sizes) * pad, features.shape[1]).index_copy(
                 0, index, features
             )
-            targets = labels.new_full((len(rows), *labels.shape[1:]), no_label(labels))
+            targets = labels.new_full((len(rows), *labels.shape[1:]), padding_label(labels))
             targets = targets.index_copy(0, index, labels[part])
             weight, bias = leaves["head.weight"], leaves["head.bias"]
             rows = rows.view(len(sizes), pad, -1)
@@ -164,7 +164,7 @@ class PromptLearner(Learner):
             part_grads = torch.autograd.grad(total, list(leaves.values()))
             return clients, Payload(zip(leaves, part_grads, strict=True)), loss.detach()
 
-        for clients, part_grads, loss in side_by_side(backward, chunks(counts, chunk), self.device):
+        for clients, part_grads, loss in parallel_map(backward, chunks(counts, chunk), self.device):
             for name, g in part_grads.items():
                 grads[name][clients] += g
             losses[clients] += loss
@@ -229,8 +229,10 @@ class PromptLearner(Learner):
                 rows.append((part, c, normalise(features) if self.normalise else features))
             return rows
 
-        pieces = blocks(len(inputs), self.scored_at_once(payload, inputs), len(prompt_counts))
-        for rows in side_by_side(features_of, pieces, self.device):
+        pieces = plan_evaluation_passes(
+            len(inputs), self.scored_at_once(payload, inputs), len(prompt_counts)
+        )
+        for rows in parallel_map(features_of, pieces, self.device):
             yield from rows
 
     @torch.no_grad()

@@ -12,16 +12,16 @@ from fedscale import seeds
 from fedscale.part import Clients
 
 
-def first(me: Clients) -> Tensor:
+def initial_prompts(me: Clients) -> Tensor:
     """Return the initial prompts (C, n, d) of a worker's C clients."""
     prompts, ids = me.run.prompts, list(me.ids)
     distinct_ids = ids[:1] if prompts.init == "shared" else ids
-    streams = seeds.first_draws(me.run.seed, "prompts", distinct_ids, prompts.init)
-    samples = [drawn(me.model.model, prompts.held, rng) for rng in streams]
+    streams = seeds.initialization_streams(me.run.seed, "prompts", distinct_ids, prompts.init)
+    samples = [sample_prompts(me.model.model, prompts.held, rng) for rng in streams]
     return torch.stack(samples * (len(ids) // len(samples)))
 
 
-def drawn(model: Any, count: int, rng: np.random.Generator) -> Tensor:
+def sample_prompts(model: Any, count: int, rng: np.random.Generator) -> Tensor:
     """Sample prompts (n, d), each a patch embedding of a different random four-colour gradient.
 
     They are as far apart as patches of photographs, so aggregation by matching can distinguish

@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-PART = 128
+BATCH_SIZE = 128
 """Number of samples per forward pass."""
-KEPT = 4
+MAX_CACHED_SETS = 4
 """Number of sample sets, such as training and test sets, whose features stay cached."""
 
 
@@ -41,9 +41,9 @@ class Promptless:
             order = order[np.argsort((images[order] >= 0).sum(1), kind="stable")]
         name = hashlib.sha256(keys[order].tobytes()).digest()
         if name not in self.seen:
-            rows = np.split(order, range(PART, len(order), PART))
+            rows = np.split(order, range(BATCH_SIZE, len(order), BATCH_SIZE))
             parts = [self.model.features(self.model.tokens(images[part])) for part in rows]
-            for old in [*self.seen][: 1 - KEPT]:
+            for old in [*self.seen][: 1 - MAX_CACHED_SETS]:
                 del self.seen[old]
             self.seen[name] = torch.cat(parts)
         return self.seen[name][torch.from_numpy(np.argsort(order)).to(self.device), None]

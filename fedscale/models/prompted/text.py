@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 
 from fedscale.models.base import Backbone, Prompts
 from fedscale.models.problem import Problem
-from fedscale.models.specs import OWN
+from fedscale.models.specs import PERSONAL_PROMPT_PREFIX
 from fedscale.part import Fraction, Positive, RunSettings, Step
 
 
@@ -86,7 +86,7 @@ class Aligned(Text):
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
         """Exclude the personalized prompts from communication."""
-        return (f"{OWN}.",)
+        return (f"{PERSONAL_PROMPT_PREFIX}.",)
 
     def learner(
         self, run: RunSettings, problem: Problem, module: Any, precision: str, device: str

@@ -20,11 +20,11 @@ from torch import Tensor, nn
 
 from fedscale.models.prompted.layers import (
     Layers,
-    Unsupported,
-    activation,
-    norm_of,
-    scale_of,
-    stack,
+    UnsupportedLayerError,
+    activation_name,
+    convert_blocks,
+    convert_norm,
+    layer_scale,
 )
 
 NORMS = (nn.LayerNorm, LayerNorm, LayerNormFp32)
@@ -33,7 +33,7 @@ GPU_BATCH_SIZE = 32
 takes 79 MB (32 images × 16 heads × 196² float32 values)."""
 
 
-def read(model: Any, *, dtype: torch.dtype, device: torch.device) -> Layers:
+def convert_model(model: Any, *, dtype: torch.dtype, device: torch.device) -> Layers:
     """Convert the layers that process prompts to `dtype`; the final norm stays float32.
 
     The attention scale is folded into the query weights, and LayerScale into the preceding layer.
@@ -41,14 +41,16 @@ def read(model: Any, *, dtype: torch.dtype, device: torch.device) -> Layers:
     Raises:
         UnsupportedLayerError: the model has a layer that cannot be converted exactly.
     """
-    check(model)
+    check_supported(model)
     if isinstance(model, ConVit):
         blocks: Any = model.blocks[model.local_up_to_layer :]
-        rest = stack(blocks, model.norm, dtype, device)
-        return Layers(partial(positional, model), None, *rest)
+        rest = convert_blocks(blocks, model.norm, dtype, device)
+        return Layers(partial(embed_convit, model), None, *rest)
     first = model.norm_pre
-    pre = None if isinstance(first, nn.Identity) else norm_of(first, dtype, device)
-    return Layers(partial(embed, model), pre, *stack(model.blocks, model.norm, dtype, device))
+    pre = None if isinstance(first, nn.Identity) else convert_norm(first, dtype, device)
+    return Layers(
+        partial(embed, model), pre, *convert_blocks(model.blocks, model.norm, dtype, device)
+    )
 
 
 def embed(vit: Any, images: Tensor) -> Tensor:
@@ -57,7 +59,7 @@ def embed(vit: Any, images: Tensor) -> Tensor:
     return tokens
 
 
-def positional(model: Any, images: Tensor) -> Tensor:
+def embed_convit(model: Any, images: Tensor) -> Tensor:
     """Run ConViT's positional blocks and prepend CLS: (B, 3, S, S) → (B, T + 1, d).
 
     The CLS token has no position embedding.
@@ -74,53 +76,53 @@ def positional(model: Any, images: Tensor) -> Tensor:
     return torch.cat(rows)
 
 
-def check(model: Any) -> None:
+def check_supported(model: Any) -> None:
     """Check that the optimized layers can reproduce a timm model's forward pass.
 
     Raises:
         UnsupportedLayerError: names the first unsupported feature.
     """
-    need(type(model) in (VisionTransformer, ConVit), model, "a custom forward pass")
+    require(type(model) in (VisionTransformer, ConVit), model, "a custom forward pass")
     if type(model) is ConVit:
-        need(model.global_pool != "avg", model, "average pooling")
+        require(model.global_pool != "avg", model, "average pooling")
         blocks = model.blocks[model.local_up_to_layer :]
     else:
-        need(model.has_class_token, model, "no CLS token")
-        need(model.attn_pool is None, model, "attention pooling")
-        need(isinstance(model.fc_norm, nn.Identity), model, "a norm after pooling")
+        require(model.has_class_token, model, "no CLS token")
+        require(model.attn_pool is None, model, "attention pooling")
+        require(isinstance(model.fc_norm, nn.Identity), model, "a norm after pooling")
         first = type(model.norm_pre)
-        need(first in (nn.Identity, *NORMS), model, f"first norm {first.__name__}")
+        require(first in (nn.Identity, *NORMS), model, f"first norm {first.__name__}")
         blocks = model.blocks
-    need(len(blocks) > 0, model, "no CLS token before its last block")
-    need(type(model.norm) in NORMS, model, f"final norm {kind(model.norm)}")
+    require(len(blocks) > 0, model, "no CLS token before its last block")
+    require(type(model.norm) in NORMS, model, f"final norm {class_name(model.norm)}")
     for block in blocks:
-        need(type(block) in (Block, convit.Block), model, f"blocks {kind(block)}")
+        require(type(block) in (Block, convit.Block), model, f"blocks {class_name(block)}")
         known = type(block.attn) in (Attention, convit.MHSA)
-        need(known, model, f"attention {kind(block.attn)}")
+        require(known, model, f"attention {class_name(block.attn)}")
         _check_block(model, block)
 
 
 def _check_block(model: nn.Module, block: Any) -> None:
     a, mlp = block.attn, block.mlp
-    need(_absent(a, "q_norm"), model, "normalised queries and keys (qk_norm)")
-    need(_absent(a, "norm"), model, "scale_attn_norm")
-    need(getattr(a, "gate", None) is None, model, "gated attention")
-    need(type(mlp) is Mlp and isinstance(mlp.fc1, nn.Linear), model, f"MLP {kind(mlp)}")
-    need(isinstance(mlp.norm, nn.Identity), model, "scale_mlp_norm")
-    need(activation(mlp.act) is not None, model, f"activation {kind(mlp.act)}")
+    require(_absent(a, "q_norm"), model, "normalised queries and keys (qk_norm)")
+    require(_absent(a, "norm"), model, "scale_attn_norm")
+    require(getattr(a, "gate", None) is None, model, "gated attention")
+    require(type(mlp) is Mlp and isinstance(mlp.fc1, nn.Linear), model, f"MLP {class_name(mlp)}")
+    require(isinstance(mlp.norm, nn.Identity), model, "scale_mlp_norm")
+    require(activation_name(mlp.act) is not None, model, f"activation {class_name(mlp.act)}")
     for norm in (block.norm1, block.norm2):
-        need(type(norm) in NORMS, model, f"norm {kind(norm)}")
-    for scale in (scale_of(block, 1), scale_of(block, 2)):
-        need(type(scale) in (nn.Identity, LayerScale), model, f"scale {kind(scale)}")
+        require(type(norm) in NORMS, model, f"norm {class_name(norm)}")
+    for scale in (layer_scale(block, 1), layer_scale(block, 2)):
+        require(type(scale) in (nn.Identity, LayerScale), model, f"scale {class_name(scale)}")
 
 
-def need(holds: bool, model: nn.Module, what: str) -> None:
+def require(holds: bool, model: nn.Module, what: str) -> None:
     """Raise `UnsupportedLayerError` naming the model's feature `what`, unless `holds` is true."""
     if not holds:
-        raise Unsupported(f"backbone {kind(model)} with {what} is not supported")
+        raise UnsupportedLayerError(f"backbone {class_name(model)} with {what} is not supported")
 
 
-def kind(module: Any) -> str:
+def class_name(module: Any) -> str:
     """Return the name of a module's class."""
     return type(module).__name__
 

@@ -19,10 +19,10 @@ from torch import Tensor
 
 from fedscale import seeds
 from fedscale.models.learner import Learner
-from fedscale.models.passes import side_by_side
+from fedscale.models.passes import parallel_map
 from fedscale.models.problem import Problem
-from fedscale.models.prompted.fast import DTYPES, scaled
-from fedscale.models.specs import OWN, BackboneSpec
+from fedscale.models.prompted.fast import DTYPES, preprocess_images
+from fedscale.models.specs import PERSONAL_PROMPT_PREFIX, BackboneSpec
 from fedscale.part import RunSettings
 from fedscale.payload import Outputs, Payload
 from fedscale.tasks.base import Task
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
 
-HEAD = 64
+HEAD_DIM = 64
 """Width of an attention head, as in CLIP."""
 ITERATIONS = 50
 """Number of Sinkhorn iterations per transport plan."""
@@ -62,7 +62,7 @@ class Tower:
     """
 
     def __init__(self, width: int, classes: int, seed: int, device: torch.device) -> None:
-        rng = seeds.own_stream(seed, type(self).__name__)
+        rng = seeds.component_stream(seed, type(self).__name__)
 
         def sample(rows: int, columns: int, scale: float = 1.0) -> Tensor:
             values = scale * rng.standard_normal((rows, columns))
@@ -76,7 +76,7 @@ class Tower:
             "up": (1, 4),
             "down": (4, 1),
         }
-        self.heads = max(1, width // HEAD)
+        self.heads = max(1, width // HEAD_DIM)
         self.names = sample(classes, width)
         self.layers = {
             name: sample(a * width, b * width, (a * width) ** -0.5)
@@ -146,10 +146,12 @@ class TextLearner(Learner):
         """Encode uint8 images (N, H, W, 3) as CLS features, or as patch features for FedOTP."""
 
         def read_from(start: int) -> Tensor:
-            x = scaled(images[start : start + CHUNK], self.spec, self.device).to(self.read_as)
+            x = preprocess_images(images[start : start + CHUNK], self.spec, self.device).to(
+                self.read_as
+            )
             return self._select_tokens(self.module.forward_features(x))
 
-        return torch.cat([*side_by_side(read_from, range(0, len(images), CHUNK), self.device)])
+        return torch.cat([*parallel_map(read_from, range(0, len(images), CHUNK), self.device)])
 
     def _select_tokens(self, tokens: Tensor) -> Tensor:
         return tokens[:, :1].clone()  # a view would keep all patch tokens in memory
@@ -166,7 +168,7 @@ class TextLearner(Learner):
     ) -> Payload:
         """Sample initial prompts from N(0, 0.02²); see `PromptLearner.initial`."""
         shape = (len(self.names), count, self.spec.width)
-        streams = seeds.first_draws(seed, "prompts", clients, init)
+        streams = seeds.initialization_streams(seed, "prompts", clients, init)
         draws = [0.02 * rng.standard_normal(shape) for rng in streams]
         prompts = torch.from_numpy(np.stack(draws, 1).astype(np.float32))
         return Payload(zip(self.names, prompts, strict=True))
@@ -229,7 +231,7 @@ class AlignedLearner(TextLearner):
     """Trains FedOTP's global `prompts` and personalized `own.prompts`, each (C, n, d)."""
 
     part: TransportSettings
-    names = ("prompts", f"{OWN}.prompts")
+    names = ("prompts", f"{PERSONAL_PROMPT_PREFIX}.prompts")
 
     def _select_tokens(self, tokens: Tensor) -> Tensor:
         return tokens[:, -self.spec.patches :]

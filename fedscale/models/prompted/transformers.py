@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 from fedscale.lazy import torch
 from fedscale.models import hub
-from fedscale.models.errors import Unknown
-from fedscale.models.specs import HALF, Channels, Model, Network, channels
+from fedscale.models.errors import UnknownModelError
+from fedscale.models.specs import HALF, Channels, ModelSpec, VisionModelSpec, parse_channels
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-VISION = ("vit", "deit", "dinov2", "dinov2_with_registers", "clip", "clip_vision_model")
+VISION_MODEL_TYPES = ("vit", "deit", "dinov2", "dinov2_with_registers", "clip", "clip_vision_model")
 """The values of `model_type` that can be converted to timm's `VisionTransformer`."""
 IMAGENET: tuple[Channels, Channels] = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 CLIP_NORMALIZATION: tuple[Channels, Channels] = (
@@ -24,7 +24,7 @@ CLIP_NORMALIZATION: tuple[Channels, Channels] = (
 )
 """The default mean and standard deviation of `transformers.CLIPImageProcessor`."""
 
-NAMES = (
+TENSOR_RENAMES = (
     (r"embeddings\.(cls_token|class_embedding)", "cls_token"),
     (r"embeddings\.(register_tokens|distillation_token)", "reg_token"),
     (r"embeddings\.(position_embeddings|position_embedding\.weight)", "pos_embed"),
@@ -33,7 +33,7 @@ NAMES = (
     (r"(post_)?layernorm", "norm"),
     (r"(encoder\.)?layers?\.(?P<block>\d+)\.", "blocks.{block}."),
 )
-PARTS = (
+BLOCK_RENAMES = (
     (r"(layernorm_before|layer_norm1)", "norm1"),
     (r"(layernorm_after|layer_norm2)", "norm2"),
     (r"(attention\.attention|self_attn|attention)\.(?P<kind>[qkv])(uery|ey|alue|_proj)", "{kind}"),
@@ -43,11 +43,11 @@ PARTS = (
     (r"layer_scale(?P<number>[12])\.lambda1", "ls{number}.gamma"),
 )
 """Renaming rules for the layers inside a block. Unlisted layers already have timm's names."""
-LEFT = ("embeddings.mask_token", "embeddings.position_ids", "pooler.", "classifier.")
+UNUSED_PREFIXES = ("embeddings.mask_token", "embeddings.position_ids", "pooler.", "classifier.")
 """Prefixes of tensors that feature extraction does not need."""
 
 
-def model(name: str, repo: str, config: Mapping[str, Any]) -> Model:
+def describe_model(name: str, repo: str, config: Mapping[str, Any]) -> ModelSpec:
     """Describe a vision or language model from its `transformers` configuration.
 
     Raises:
@@ -55,32 +55,32 @@ def model(name: str, repo: str, config: Mapping[str, Any]) -> Model:
         HubError: the image processor's configuration cannot be downloaded or read.
     """
     kind = str(config.get("model_type", "none"))
-    if kind not in VISION:
+    if kind not in VISION_MODEL_TYPES:
         from fedscale.models.language import library
 
         try:
-            source = library.source_of(name, repo, config)
+            source = library.describe_model(name, repo, config)
         except ValueError as error:
-            raise Unknown(str(error)) from None
+            raise UnknownModelError(str(error)) from None
         if source is not None:
             return source
-        raise Unknown(
+        raise UnknownModelError(
             f"model_type={kind} is not supported; use a language model, a model exported by timm, "
-            f"or one of these vision transformers: {', '.join(VISION)}"
+            f"or one of these vision transformers: {', '.join(VISION_MODEL_TYPES)}"
         )
     (mean, std), legacy = _normalization(repo, kind)
-    arguments = arguments_of(kind, config.get("vision_config", config))
+    arguments = timm_arguments(kind, config.get("vision_config", config))
     make = partial(_build, arguments)
     antialias = kind == "dinov2_with_registers"
     side = arguments["img_size"]
-    return Network(
+    return VisionModelSpec(
         name,
         make,
         side,
         mean,
         std,
         repo,
-        hub.WEIGHTS,
+        hub.WEIGHTS_FILE,
         antialias=antialias,
         legacy_normalization=legacy,
     )
@@ -92,12 +92,12 @@ def _normalization(
     """Return the mean and std of a model's image processor, and its `legacy_normalization`."""
     names = "preprocessor_config.json", "processor_config.json"
     files = hub.fetch_optional(repo, *names)
-    standalone, combined = (hub.settings(repo, name) if name in files else {} for name in names)
+    standalone, combined = (hub.read_config(repo, name) if name in files else {} for name in names)
     processor = combined.get("image_processor") or standalone  # the precedence in transformers
     defaults = IMAGENET if kind.startswith(("dinov2", "deit")) else (HALF, HALF)
     current = _mean_and_std(processor, CLIP_NORMALIZATION if kind.startswith("clip") else defaults)
     if processor.get("do_normalize") is False:
-        current = channels(0), channels(1)
+        current = parse_channels(0), parse_channels(1)
     legacy = _mean_and_std(standalone, defaults)
     return current, None if legacy == current else legacy
 
@@ -107,8 +107,8 @@ def _mean_and_std(
 ) -> tuple[Channels, Channels]:
     mean, std = processor.get("image_mean"), processor.get("image_std")
     return (
-        defaults[0] if mean is None else channels(mean),
-        defaults[1] if std is None else channels(std),
+        defaults[0] if mean is None else parse_channels(mean),
+        defaults[1] if std is None else parse_channels(std),
     )
 
 
@@ -123,7 +123,7 @@ def _build(arguments: Mapping[str, Any], classes: int) -> Any:
     return VisionTransformer(num_classes=classes, norm_layer=norm, **options)
 
 
-def arguments_of(kind: str, config: Mapping[str, Any]) -> dict[str, Any]:
+def timm_arguments(kind: str, config: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a `transformers` configuration to arguments for timm's `VisionTransformer`.
 
     There are two extra keys: `eps` for LayerNorm, and `gated` for SwiGLU MLPs.
@@ -168,7 +168,7 @@ def from_transformers(state: dict[str, Tensor]) -> dict[str, Tensor]:
         return state
     prefix = first[: first.rindex("embeddings.")]
     vision = {k.removeprefix(prefix): v for k, v in state.items() if k.startswith(prefix)}
-    renamed = {_timm_name(k): v for k, v in vision.items() if not k.startswith(LEFT)}
+    renamed = {_timm_name(k): v for k, v in vision.items() if not k.startswith(UNUSED_PREFIXES)}
     for name in [name for name in renamed if re.fullmatch(r"blocks\.\d+\.q\.(weight|bias)", name)]:
         block, _, kind = name.rpartition(".q.")
         parts = [renamed.pop(f"{block}.{each}.{kind}", None) for each in "qkv"]
@@ -183,7 +183,7 @@ def from_transformers(state: dict[str, Tensor]) -> dict[str, Tensor]:
 
 
 def _timm_name(name: str) -> str:
-    for pattern, template in NAMES:
+    for pattern, template in TENSOR_RENAMES:
         if match := re.match(pattern, name):
             rest = name[match.end() :]
             return template.format(**match.groupdict()) + (
@@ -193,7 +193,7 @@ def _timm_name(name: str) -> str:
 
 
 def _timm_block_name(name: str) -> str:
-    for pattern, template in PARTS:
+    for pattern, template in BLOCK_RENAMES:
         if match := re.match(pattern, name):
             return template.format(**match.groupdict()) + name[match.end() :]
     return name

@@ -55,7 +55,7 @@ class Shapes:
     first: np.ndarray
 
 
-def shapes(seed: int) -> Shapes:
+def make_shapes(seed: int) -> Shapes:
     """Sample the contour classes for a seed and render the symbols."""
     rng = stream(seed, "pretrain")
     order = np.arange(1, HARMONICS + 1)
@@ -77,7 +77,7 @@ def shapes(seed: int) -> Shapes:
     return Shapes(_tensor(soft / top), _tensor(slope / top), symbols, first)
 
 
-def labels_of(rng: np.random.Generator, count: int) -> np.ndarray:
+def sample_labels(rng: np.random.Generator, count: int) -> np.ndarray:
     """Sample `count` labels: symbols with probability 0.25, and uniformly within each kind."""
     contour = rng.integers(0, CONTOURS, size=count)
     symbol = rng.integers(CONTOURS, CLASSES, size=count)
@@ -100,7 +100,7 @@ def batch(
         Images (B, 3, 32, 32) float32 in 0..1 and labels (B,) int64.
     """
     rng = stream(seed, "pretrain", step)
-    labels = labels_of(rng, count)
+    labels = sample_labels(rng, count)
     return render(known, labels, rng, easy), torch.from_numpy(labels)
 
 

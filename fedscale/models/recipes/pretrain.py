@@ -29,8 +29,8 @@ from torch import Tensor, nn
 
 from fedscale.models import weights
 from fedscale.models.base import Nano
-from fedscale.models.prompted.fast import native_bfloat16
-from fedscale.models.prompted.shipped import Shipped
+from fedscale.models.prompted.bundled import BundledViT
+from fedscale.models.prompted.fast import has_native_bfloat16
 from fedscale.models.recipes import formula
 
 THUMBNAIL = 16
@@ -85,8 +85,8 @@ class Recipe:
 
 
 def train(
-    recipe: Recipe, on_step: Callable[[int, float, float, Shipped], None] | None = None
-) -> Shipped:
+    recipe: Recipe, on_step: Callable[[int, float, float, BundledViT], None] | None = None
+) -> BundledViT:
     """Train `nano` from its seeded random initialisation; return it frozen.
 
     Matrix products run in bfloat16 if the CPU supports it; the weights stay float32.
@@ -95,7 +95,7 @@ def train(
         recipe: the hyperparameters.
         on_step: called after every step with (step, loss, accuracy on the batch, the model).
     """
-    model: Any = weights.drawn(Nano().network, recipe.seed).requires_grad_(True).train()
+    model: Any = weights.build_random(Nano().network, recipe.seed).requires_grad_(True).train()
     with torch.random.fork_rng(devices=[]):  # nn.Linear consumes global random numbers
         outputs = (formula.CLASSES, formula.CLASSES, THUMBNAIL**2)
         heads = nn.ModuleList(nn.Linear(model.embed_dim, count) for count in outputs)
@@ -115,8 +115,8 @@ def train(
         betas=(0.9, 0.98),
         fused=True,
     )
-    geometry = formula.shapes(recipe.seed)
-    half = native_bfloat16()
+    geometry = formula.make_shapes(recipe.seed)
+    half = has_native_bfloat16()
     for step in range(1, recipe.steps + 1):
         easy = recipe.easy_share(step)
         images, labels = formula.batch(geometry, recipe.seed, step, recipe.batch, easy)
@@ -177,7 +177,7 @@ def provenance(recipe: Recipe, step: int, seconds: float, accuracy: float) -> di
         "steps": f"{step} of {recipe.steps}",
         "seconds": f"{seconds:.0f}",
         "threads": str(torch.get_num_threads()),
-        "precision": "bfloat16" if native_bfloat16() else "float32",
+        "precision": "bfloat16" if has_native_bfloat16() else "float32",
         "training accuracy": f"{accuracy:.3f} over {formula.CLASSES} classes",
         **versions(),
     }
@@ -199,7 +199,7 @@ def _run(recipe: Recipe, out: Path, every: int) -> None:
         task = progress.add_task("nano", total=recipe.steps)
         recent = [0.0, 0.0]
 
-        def on_step(step: int, loss: float, accuracy: float, model: Shipped) -> None:
+        def on_step(step: int, loss: float, accuracy: float, model: BundledViT) -> None:
             keep = min(0.98, 1 - 1 / step)
             recent[:] = [
                 keep * old + (1 - keep) * new
@@ -256,8 +256,8 @@ def main(
     console = Console()
     try:
         models = {name: Nano(weights=name).module() for name in ("random", probed)}
-        notes = weights.metadata(_file(probed))
-    except weights.WeightsUnavailable as error:
+        notes = weights.read_metadata(_file(probed))
+    except weights.WeightsUnavailableError as error:
         raise click.ClickException(str(error)) from None
     for key, value in sorted(notes.items()):
         console.print(f"{key}: {value}", highlight=False)

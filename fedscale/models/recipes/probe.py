@@ -25,10 +25,10 @@ from torch import Tensor
 
 from fedscale import seeds
 from fedscale.data import catalogue
-from fedscale.models.base import KNOWN, Nano, Skills
-from fedscale.models.prompted.fast import FastPrompted, native_bfloat16
+from fedscale.models.base import FROZEN_BACKBONES, Nano, Skills
+from fedscale.models.prompted.bundled import BundledViT
+from fedscale.models.prompted.fast import FastPrompted, has_native_bfloat16
 from fedscale.models.prompted.learner import PromptLearner
-from fedscale.models.prompted.shipped import Shipped
 
 STRENGTHS = (0.001, 0.01, 0.1, 0.3, 1.0, 3.0)
 PROTOCOL = (
@@ -42,7 +42,7 @@ DATA = ("offline", "scenes")
 
 
 @dataclass(frozen=True)
-class Row:
+class ProbeResult:
     """Linear probe results for one domain: split sizes, and each model's accuracy and chosen C."""
 
     domain: str
@@ -54,11 +54,11 @@ class Row:
 
 def probe(
     name: str,
-    models: Mapping[str, Shipped],
+    models: Mapping[str, BundledViT],
     domains: tuple[str, ...] = (),
     train_size: int = 0,
     test_size: int = 0,
-) -> list[Row]:
+) -> list[ProbeResult]:
     """Evaluate a linear probe for every model on every domain of the `offline` dataset.
 
     Args:
@@ -82,17 +82,17 @@ def probe(
             scores[key] = linear_probe(fit_x, fit_y, test_x, test_y)
         accuracy = {key: score for key, (score, _) in scores.items()}
         strength = {key: c for key, (_, c) in scores.items()}
-        rows.append(Row(domain, len(fit_y), len(test_y), accuracy, strength))
+        rows.append(ProbeResult(domain, len(fit_y), len(test_y), accuracy, strength))
     return rows
 
 
 @torch.no_grad()
-def features(name: str, model: Shipped, images: np.ndarray) -> np.ndarray:
+def features(name: str, model: BundledViT, images: np.ndarray) -> np.ndarray:
     """Return the CLS features (N, d) float32 of uint8 images (N, H, W, 3).
 
     Images are resized and normalised as in a run; the blocks are the model's own.
     """
-    tokens = FastPrompted(model, KNOWN[name]().spec).tokens(images)
+    tokens = FastPrompted(model, FROZEN_BACKBONES[name]().spec).tokens(images)
     batches = [model.norm(model.blocks(x))[:, 0].clone() for x in tokens.split(512)]
     return torch.cat(batches).numpy()
 
@@ -114,7 +114,7 @@ def linear_probe(
     return float(regression(best).fit(fit_x, fit_y).score(test_x, test_y)), best
 
 
-def table(rows: list[Row]) -> Table:
+def table(rows: list[ProbeResult]) -> Table:
     """Format linear probe results as a terminal table."""
     result = Table(
         "domain", "train", "test", *rows[0].accuracy, title="Linear probe, test accuracy"
@@ -125,7 +125,7 @@ def table(rows: list[Row]) -> Table:
     return result
 
 
-def with_prompts(
+def tune_prompts(
     model: FastPrompted,
     data: catalogue.Dataset,
     count: int,
@@ -205,8 +205,8 @@ class Gain:
     prompted: np.ndarray
 
 
-def gains(
-    models: Mapping[str, Shipped],
+def measure_gains(
+    models: Mapping[str, BundledViT],
     datasets: Mapping[str, catalogue.Dataset],
     *,
     count: int = 8,
@@ -220,10 +220,10 @@ def gains(
         data, model, seed = job
         backbone = FastPrompted(models[model], Nano().spec, precision=precision)
         if seed < 0:
-            return with_prompts(backbone, datasets[data], 0, epochs=10 * epochs)
-        return with_prompts(backbone, datasets[data], count, epochs=epochs, seed=seed)
+            return tune_prompts(backbone, datasets[data], 0, epochs=10 * epochs)
+        return tune_prompts(backbone, datasets[data], count, epochs=epochs, seed=seed)
 
-    precision = "bfloat16" if native_bfloat16() else "float32"
+    precision = "bfloat16" if has_native_bfloat16() else "float32"
     jobs = [(d, m, seed) for d in datasets for m in models for seed in range(-1, seeds)]
     with ThreadPoolExecutor(threads, initializer=torch.set_num_threads, initargs=(1,)) as pool:
         accuracies = dict(zip(jobs, pool.map(measure, jobs), strict=True))
@@ -264,7 +264,9 @@ def main(prompts: int, epochs: int, seeds: int, size: int, weights: tuple[str, .
     }
     datasets = {name: catalogue.load(name, size) for name in DATA}
     console = Console()
-    console.print(gains_table(gains(models, datasets, count=prompts, epochs=epochs, seeds=seeds)))
+    console.print(
+        gains_table(measure_gains(models, datasets, count=prompts, epochs=epochs, seeds=seeds))
+    )
 
 
 if __name__ == "__main__":

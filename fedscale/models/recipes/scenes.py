@@ -19,9 +19,9 @@ from fedscale.seeds import stream
 
 HUES = 8
 NEGATIVE, FRAMED = HUES, HUES + 1
-MARKS = HUES + 2
+ATTRIBUTES = HUES + 2
 TILE = formula.SIDE // 2
-MOST = 4
+MAX_RELEVANT = 4
 CONTOURS = 60
 """Number of contour classes in scenes. More would be hard to distinguish at half size."""
 
@@ -78,20 +78,24 @@ def objects(known: formula.Shapes, seed: int, count: int) -> Objects:
     return Objects(torch.cat(grey)[:count], torch.cat(labels)[:count])
 
 
-def compose(known: Objects, rng: np.random.Generator, count: int, most: int = MOST) -> Scenes:
+def compose(
+    known: Objects, rng: np.random.Generator, count: int, most: int = MAX_RELEVANT
+) -> Scenes:
     """Compose `count` scenes, each with 1 to `most` attributes that select its target object."""
     rows = np.arange(count)
     pick = torch.from_numpy(rng.integers(0, len(known.grey), (count, 4)))
     grey = known.grey[pick].float() / 255
-    order = rng.random((count, MARKS)).argsort(1)
+    order = rng.random((count, ATTRIBUTES)).argsort(1)
     number = rng.integers(1, most + 1, count)
-    relevant = np.zeros((count, MARKS), bool)
-    np.put_along_axis(relevant, order, np.arange(MARKS) < number[:, None], axis=1)
+    relevant = np.zeros((count, ATTRIBUTES), bool)
+    np.put_along_axis(relevant, order, np.arange(ATTRIBUTES) < number[:, None], axis=1)
     # Distractors get only irrelevant attributes: a hue, and occasionally inversion or a frame.
     chance = rng.random((count, 4, HUES)) - relevant[:, None, :HUES]
-    marks = np.zeros((count, 4, MARKS), bool)
+    marks = np.zeros((count, 4, ATTRIBUTES), bool)
     np.put_along_axis(marks, chance.argmax(2)[..., None], True, axis=2)
-    marks[..., HUES:] = (rng.random((count, 4, MARKS - HUES)) < 0.15) & ~relevant[:, None, HUES:]
+    marks[..., HUES:] = (rng.random((count, 4, ATTRIBUTES - HUES)) < 0.15) & ~relevant[
+        :, None, HUES:
+    ]
     place = rng.integers(0, 4, count)
     mark = order[rows, rng.integers(0, number)]
     marks[rows, place, :HUES] &= (mark >= HUES)[:, None]
@@ -102,7 +106,7 @@ def compose(known: Objects, rng: np.random.Generator, count: int, most: int = MO
         grey,
         known.labels[pick],
         torch.from_numpy(marks),
-        order[:, :MOST],
+        order[:, :MAX_RELEVANT],
         number,
         torch.from_numpy(place),
     )

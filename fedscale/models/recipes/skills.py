@@ -25,15 +25,15 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from fedscale.models.base import Nano
-from fedscale.models.prompted.fast import native_bfloat16
-from fedscale.models.prompted.shipped import Shipped
+from fedscale.models.prompted.bundled import BundledViT
+from fedscale.models.prompted.fast import has_native_bfloat16
 from fedscale.models.recipes import formula, pretrain, scenes
 from fedscale.seeds import stream
 
 VARIANTS = 4
 """Number of learned prompt tokens per object attribute."""
 
-PARTS = (8, 4, 0, 4)
+PROMPTS_PER_MICROBATCH = (8, 4, 0, 4)
 """Number of prompt tokens in each micro-batch of a step; 0 uses single objects, not scenes."""
 
 
@@ -77,15 +77,15 @@ class Student(nn.Module):
             "drawing": pretrain.THUMBNAIL**2,
             "parts": formula.CLASSES,
             "chosen": 1,
-            "early": scenes.MARKS,
-            "late": scenes.MARKS,
+            "early": scenes.ATTRIBUTES,
+            "late": scenes.ATTRIBUTES,
         }
         with torch.random.fork_rng(devices=[]):  # nn.Linear consumes global random numbers
             self.heads = nn.ModuleDict({key: nn.Linear(width, n) for key, n in outputs.items()})
         for values in self.heads.parameters():
             nn.init.zeros_(values)
         rng = stream(seed, "pretrain", client=2)
-        self.marks = nn.Parameter(_random_prompts(rng, (scenes.MARKS, VARIANTS, width)))
+        self.marks = nn.Parameter(_random_prompts(rng, (scenes.ATTRIBUTES, VARIANTS, width)))
 
     def forward(self, images: Tensor, tokens: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return CLS (B, d) and the quadrant means (B, 4, d) entering the first and last blocks.
@@ -148,7 +148,7 @@ def _cls(block: Any, x: Tensor) -> Tensor:
 def _image_loss(
     student: Student, shapes: formula.Shapes, count: int, rng: np.random.Generator
 ) -> tuple[Tensor, dict[str, float]]:
-    labels = formula.labels_of(rng, count)
+    labels = formula.sample_labels(rng, count)
     images = formula.render(shapes, labels, rng, easy=0.15)
     truth = torch.from_numpy(labels)
     cls, _, late = student(images, torch.zeros(count, 0, student.marks.shape[2]))
@@ -209,13 +209,13 @@ def _groups(student: Student, recipe: Recipe) -> list[dict[str, Any]]:
     ]
 
 
-TOLD = ("object location", "object class", "image class")
+ACCURACY_NAMES = ("object location", "object class", "image class")
 """Names of the training accuracies: target location, target class and single-image class."""
 
-Report = Callable[[int, dict[str, float], Shipped], None]
+Report = Callable[[int, dict[str, float], BundledViT], None]
 
 
-def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> Shipped:
+def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> BundledViT:
     """Train `skills` from the weights of `nano` and return the frozen backbone.
 
     Matrix products run in bfloat16 if the CPU supports it; the weights stay float32.
@@ -226,16 +226,19 @@ def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> Sh
         threads: the number of micro-batches computed in parallel; it does not affect the result.
     """
     student = Student(recipe.seed)
-    shapes = formula.shapes(recipe.seed)
+    shapes = formula.make_shapes(recipe.seed)
     objects = scenes.objects(shapes, recipe.seed, recipe.objects)
     groups = _groups(student, recipe)
     parameters = [p for group in groups for p in group["params"]]
     optimizer = torch.optim.AdamW(groups, weight_decay=0.0, betas=(0.9, 0.98), fused=True)
-    half = native_bfloat16()
+    half = has_native_bfloat16()
     level, location_accuracy = 0.0, 0.25
 
     def part(number: int) -> tuple[tuple[Tensor | None, ...], dict[str, float]]:
-        rng, n = stream(recipe.seed, "pretrain", step, client=3 + number), PARTS[number]
+        rng, n = (
+            stream(recipe.seed, "pretrain", step, client=3 + number),
+            PROMPTS_PER_MICROBATCH[number],
+        )
         # Disable the autocast cache: threads would share its tensors and their autograd graphs.
         with torch.autocast("cpu", torch.bfloat16, enabled=half, cache_enabled=False):
             if n:
@@ -247,14 +250,18 @@ def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> Sh
 
     with ThreadPoolExecutor(threads, initializer=torch.set_num_threads, initargs=(1,)) as pool:
         for step in range(1, recipe.steps + 1):
-            done = list(pool.map(part, range(len(PARTS))))
+            done = list(pool.map(part, range(len(PROMPTS_PER_MICROBATCH))))
             for values, *part_grads in zip(parameters, *(grads for grads, _ in done), strict=True):
-                values.grad = sum(g for g in part_grads if g is not None) / len(PARTS)
+                values.grad = sum(g for g in part_grads if g is not None) / len(
+                    PROMPTS_PER_MICROBATCH
+                )
             for group in optimizer.param_groups:
                 group["lr"] = recipe.rate(step) * group["times"]
             nn.utils.clip_grad_norm_(parameters, 1.0)
             optimizer.step()
-            accuracies = {key: [each[key] for _, each in done if key in each] for key in TOLD}
+            accuracies = {
+                key: [each[key] for _, each in done if key in each] for key in ACCURACY_NAMES
+            }
             means = {key: float(np.mean(values)) for key, values in accuracies.items()}
             location_accuracy = 0.95 * location_accuracy + 0.05 * means["object location"]
             if location_accuracy > 0.7:  # curriculum: up to four attributes, and noisier tokens
@@ -272,9 +279,9 @@ def provenance(recipe: Recipe, step: int, began: tuple[float, float], told: str)
         f"--seed {recipe.seed}",
         "seed": str(recipe.seed),
         "steps": f"{step} of {recipe.steps}",
-        "images": str(step * recipe.part * len(PARTS)),
+        "images": str(step * recipe.part * len(PROMPTS_PER_MICROBATCH)),
         "minutes": f"{clock:.1f}, {cpu:.1f} of CPU time",
-        "precision": "bfloat16" if native_bfloat16() else "float32",
+        "precision": "bfloat16" if has_native_bfloat16() else "float32",
         "training accuracy": told,
         **pretrain.versions(),
     }
@@ -294,7 +301,7 @@ def main(steps: int, seed: int, out: Path, every: int, threads: int) -> None:
     began = time.perf_counter(), time.process_time()
     sums: dict[str, float] = {}
 
-    def on_step(step: int, accuracies: dict[str, float], model: Shipped) -> None:
+    def on_step(step: int, accuracies: dict[str, float], model: BundledViT) -> None:
         for key, value in accuracies.items():
             sums[key] = sums.get(key, 0) + value
         if step % every and step != recipe.steps:

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from fedscale.graphs.partitions import Partitions, Subgraph
-from fedscale.graphs.scores import make_problem, stationarity_bound
+from fedscale.graphs.scores import make_score_inputs, stationarity_bound
 from fedscale.local.optimizers import MOMENTUM
 from fedscale.part import RunSettings, Step
 from fedscale.payload import Facts
@@ -32,7 +32,7 @@ COLUMNS = (
 """The columns that these diagnostics add to the `rounds` table."""
 
 
-def watch(
+def measure_step(
     clusters: Sequence[Sequence[int]],
     eta: float,
     step: Step,
@@ -83,8 +83,8 @@ class Bounds:
         local, self.eta, self.clusters = run.local, run.local.lr, clusters
         self.length = regime.tau_a + regime.tau_r
         self.partitions = Partitions(run.graph.network(run), regime.lazy)
-        inputs = formation.numbers(run, facts)
-        self.problem = make_problem(
+        inputs = formation.bound_constants(run, facts)
+        self.problem = make_score_inputs(
             self.partitions, **{k: v for k, v in inputs.items() if k not in ("tau_r", "gradients")}
         )
         self.parts = [self.partitions.part(tuple(sorted(cluster))) for cluster in clusters]
@@ -99,7 +99,7 @@ class Bounds:
     @property
     def watch(self) -> Any:
         """A small, serializable function of (step, before, after) for a worker to evaluate."""
-        return partial(watch, self.clusters, self.eta)
+        return partial(measure_step, self.clusters, self.eta)
 
     def surveys(self, step: Step) -> bool:
         """Return whether this step starts a cycle, so that client losses must be measured."""

@@ -101,7 +101,7 @@ class Cycles(Regime):
 
     def groups(self, run: RunSettings, facts: Facts) -> Groups:
         """Return the clusters and their rows for the `clusters` results table."""
-        return formation.groups(run, self.clusters(run))
+        return formation.build_groups(run, self.clusters(run))
 
     def observer(self, run: RunSettings, facts: Facts, groups: Groups | None) -> Any:
         """Return the tracker that compares the run with the paper's bounds (28), (31), (32)."""
@@ -173,7 +173,7 @@ class SSDFL(Cycles):
 
     def groups(self, run: RunSettings, facts: Facts) -> Groups:
         """Form the clusters with the paper's Algorithm 1."""
-        return formation.form(run, facts)
+        return formation.form_groups(run, facts)
 
 
 class SDFL(Cycles):
@@ -220,7 +220,7 @@ class CSTC(Cycles):
         return [members for members in clusters if members]
 
 
-def within(network: nx.Graph, cluster: Sequence[int] | np.ndarray) -> nx.Graph:
+def intra_cluster_graph(network: nx.Graph, cluster: Sequence[int] | np.ndarray) -> nx.Graph:
     """Return a NetworkX graph without inter-cluster edges, given each node's cluster index."""
     return _intra_cluster_edges(EdgeList.of(network), np.asarray(cluster)).to_networkx()
 

@@ -10,7 +10,7 @@ import numpy as np
 from fedscale import seeds
 from fedscale.graphs.rounds import round_edges
 from fedscale.lazy import torch
-from fedscale.local.optimizers import kinds
+from fedscale.local.optimizers import assign_optimizers
 from fedscale.part import Clients, RunSettings
 from fedscale.payload import Facts, Payload
 from fedscale.regimes.base import Groups
@@ -21,7 +21,7 @@ CLUSTERING = {
     "cycle": {"rule": "sound", "accept": "cycle"},
 }
 """The arguments of `form_clusters` for each value of `regime.clustering`."""
-SLOPE_SAMPLES = 256
+GRADIENT_SAMPLES = 256
 """Samples per client from which gradients at the initial point are estimated."""
 
 
@@ -38,7 +38,7 @@ def survey(me: Clients) -> Payload:
     """
     # Sample at random, because the rows may be sorted by label.
     rows = [
-        seeds.stream(me.run.seed, "slopes", 0, client).permutation(part)[:SLOPE_SAMPLES]
+        seeds.stream(me.run.seed, "slopes", 0, client).permutation(part)[:GRADIENT_SAMPLES]
         for client, part in zip(me.ids, me.data.rows, strict=True)
     ]
     nonempty = [c for c, part in enumerate(rows) if len(part)]
@@ -74,7 +74,7 @@ def survey(me: Clients) -> Payload:
 
 def _pixels(me: Clients) -> Payload:
     """Sample a fixed number of images per client and flatten each to a row of pixels."""
-    from fedscale.graphs.heterogeneity import SAMPLE
+    from fedscale.graphs.heterogeneity import IMAGES_PER_DEVICE
 
     train = me.dataset.train
     same_size = len({images.shape[1:] for images in train.images}) == 1 and train.pictures
@@ -84,13 +84,13 @@ def _pixels(me: Clients) -> Payload:
     drawn = []
     for client, rows in zip(me.ids, me.rows, strict=True):
         rng = seeds.stream(me.run.seed, "clusters", 0, client + 1)
-        picked = rng.choice(rows, SAMPLE, replace=len(rows) < SAMPLE)
+        picked = rng.choice(rows, IMAGES_PER_DEVICE, replace=len(rows) < IMAGES_PER_DEVICE)
         images = np.concatenate([images for _, images in train.groups(np.sort(picked))])
-        drawn.append(images[..., :channels].reshape(SAMPLE, -1))
+        drawn.append(images[..., :channels].reshape(IMAGES_PER_DEVICE, -1))
     return Payload(pixels=torch.from_numpy(np.stack(drawn)))
 
 
-def numbers(run: RunSettings, facts: Facts) -> dict[str, Any]:
+def bound_constants(run: RunSettings, facts: Facts) -> dict[str, Any]:
     """Return the constants of the convergence bounds as keyword arguments of `form_clusters`.
 
     regime.bound and regime.gamma replace the estimates where they are not 0.
@@ -103,7 +103,7 @@ def numbers(run: RunSettings, facts: Facts) -> dict[str, Any]:
     return {
         "labels": [np.repeat(classes, row) for row in facts["labels"]],
         "samples": [row / 255 for row in pixels] if pixels.size else None,
-        "optimizers": devices(run),
+        "optimizers": describe_optimizers(run),
         "eta": run.local.lr,
         "tau_a": regime.tau_a,
         "tau_r": regime.tau_r,
@@ -115,17 +115,17 @@ def numbers(run: RunSettings, facts: Facts) -> dict[str, Any]:
     }
 
 
-def devices(run: RunSettings) -> list[tuple[str, float, float]]:
+def describe_optimizers(run: RunSettings) -> list[tuple[str, float, float]]:
     """Return the name, proximal coefficient μ and momentum ρ of every client's optimizer."""
     if run.optimizer.key == "mixed":
-        return kinds(run.seed, range(run.data.clients))
+        return assign_optimizers(run.seed, range(run.data.clients))
     momentum = getattr(run.optimizer, "momentum", 0.0)
     return [
         (run.optimizer.display_name, getattr(run.local, "mu", 0.0), momentum)
     ] * run.data.clients
 
 
-def form(run: RunSettings, facts: Facts) -> Groups:
+def form_groups(run: RunSettings, facts: Facts) -> Groups:
     """Form the clusters by Algorithm 1.
 
     Raises:
@@ -138,17 +138,17 @@ def form(run: RunSettings, facts: Facts) -> Groups:
     overrides = {name: value for name, value in options.items() if value != "by_rule"}
     formed = form_clusters(
         run.graph.network(run),
-        **numbers(run, facts),
+        **bound_constants(run, facts),
         lazy=regime.lazy,
         threshold=regime.threshold,
         threshold_size=regime.threshold_size,
         **{**CLUSTERING[regime.clustering], **overrides},
     )
     rows = [{str(k): v for k, v in row.items()} for row in formed.candidates.to_dict("records")]
-    return groups(run, formed.members, rows, formed.warnings)
+    return build_groups(run, formed.members, rows, formed.warnings)
 
 
-def groups(
+def build_groups(
     run: RunSettings,
     members: Sequence[Sequence[int]],
     rows: Sequence[dict[str, Any]] = (),
@@ -172,7 +172,7 @@ def groups(
         warnings = (*warnings, f"{split}; graph.connect=bridge joins them")
     default_row = {**dict.fromkeys(COLUMNS), "S": len(members), "clusters": members, "chosen": True}
     links = edges.pairs.tolist()
-    optimizers = [each for each, _, _ in devices(run)]
+    optimizers = [each for each, _, _ in describe_optimizers(run)]
     plot_data: dict[bool, dict[str, Any]] = {
         True: {"links": links, "optimizers": optimizers},
         False: {"links": None, "optimizers": None},

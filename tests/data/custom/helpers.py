@@ -9,9 +9,9 @@ from fedscale.data.custom.metadata import ReadOptions
 def convert(source, **options):
     """Return the converted dataset for a path or a Python object."""
     if not isinstance(source, str):
-        return loading.held[loading.look(loading.give(source)).sha256]
-    facts = loading.look(source, ReadOptions(**options))
-    return cached.read(cached.folder_of(facts.sha256, ReadOptions(**options)))
+        return loading.held[loading.inspect_dataset(loading.register_dataset(source)).sha256]
+    facts = loading.inspect_dataset(source, ReadOptions(**options))
+    return cached.read(cached.entry_path(facts.sha256, ReadOptions(**options)))
 
 
 def label_names(data):
@@ -26,5 +26,5 @@ def warnings_of(data):
 
 def is_corrected(path):
     """Return whether the dataset hash marks files that an earlier release misread."""
-    file_hash = loading._open_files(loading.place_of(path), ReadOptions())[1]
-    return loading.look(path).sha256 != file_hash
+    file_hash = loading._open_files(loading.resolve_path(path), ReadOptions())[1]
+    return loading.inspect_dataset(path).sha256 != file_hash

@@ -8,7 +8,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.data.custom import loading
-from fedscale.data.custom.table import BadData
+from fedscale.data.custom.table import BadDataError
 from tests.data.custom.helpers import convert, label_names, warnings_of
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -44,8 +44,12 @@ def write(name, rows):
 def test_distinct_client_ids_stay_distinct(ids, corrected):
     table = TABLE.assign(client=np.repeat(ids, 30))
     data = convert(write("t.csv", table))
-    file_hash = loading._open_files(loading.place_of("t.csv"), loading.AS_IS)[1]
-    assert (data.facts.sha256 != file_hash) == (loading.known(file_hash) is None) == corrected
+    file_hash = loading._open_files(loading.resolve_path("t.csv"), loading.DEFAULT_OPTIONS)[1]
+    assert (
+        (data.facts.sha256 != file_hash)
+        == (loading.cached_metadata(file_hash) is None)
+        == corrected
+    )
     assert data.clients.tolist() == [0] * 30 + [1] * 30
     write("splits/train.csv", table)
     assert convert(write("splits/test.csv", table[50:])).clients[60:].tolist() == [1] * 10
@@ -97,7 +101,7 @@ def test_shard_columns_are_matched_by_name(extension):
 )
 def test_inconsistent_folders_are_rejected(first, message):
     write(f"t/{first}.csv", TABLE)
-    with pytest.raises(BadData, match=message):
+    with pytest.raises(BadDataError, match=message):
         convert(write("t/z.csv", TABLE.drop(columns="b")))
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedscale.data.custom.table import BadData
+from fedscale.data.custom.table import BadDataError
 from tests.data.custom.helpers import convert
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -48,7 +48,7 @@ def test_damaged_files_load_or_give_one_line(name):
         Path(f"{case}{name}").write_bytes(content)
         try:
             data = convert(f"{case}{name}")
-        except BadData as error:
+        except BadDataError as error:
             assert len(str(error).splitlines()) == 1
         else:
             assert len(data.items) == len(data.labels) == data.facts.train + data.facts.test

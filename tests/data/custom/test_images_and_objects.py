@@ -34,15 +34,15 @@ NAMES = ("ash", "beech", "cedar", "fir")
 
 def from_python(data):
     """Return the converted samples and the metadata of a Python object."""
-    name = loading.give(data)
-    facts = loading.look(name)
+    name = loading.register_dataset(data)
+    facts = loading.inspect_dataset(name)
     return loading.load(name, facts.sha256).train.images[0], facts
 
 
 def from_files(name, **options):
     loading._looked.clear()  # otherwise a recently checked path is not read again
-    facts = loading.look(name, ReadOptions(**options))
-    return cached.read(cached.folder_of(facts.sha256, ReadOptions(**options)))
+    facts = loading.inspect_dataset(name, ReadOptions(**options))
+    return cached.read(cached.entry_path(facts.sha256, ReadOptions(**options)))
 
 
 GREYS = {

@@ -28,8 +28,8 @@ from fedscale.cli import cli
 from fedscale.config import from_json
 from fedscale.data.catalogue import Split
 from fedscale.data.custom import hub, loading, readers
-from fedscale.data.custom.labels import held_out
-from fedscale.data.custom.table import BadData
+from fedscale.data.custom.labels import hold_out
+from fedscale.data.custom.table import BadDataError
 from fedscale.engine.problems import load_problem
 from fedscale.install import install_command
 from fedscale.local import ondemand
@@ -92,7 +92,7 @@ def test_image_folder_is_split_hashed_and_decoded_once(tmp_path, monkeypatch):
     [(_, first)] = dataset.train.groups(np.array([0]))
     assert (first[0, ..., 0] == images[labels == 0][0]).all()
     shutil.copytree("photos", "elsewhere/copy")
-    monkeypatch.setattr(readers, "of_files", lambda *_: pytest.fail("decoded twice"))
+    monkeypatch.setattr(readers, "read_path", lambda *_: pytest.fail("decoded twice"))
     again = small_config(**{"data.name": str(tmp_path / "elsewhere/copy")})
     assert again.run_id == run.run_id and from_json(run.json_text()) == run
 
@@ -433,8 +433,8 @@ def test_on_demand_inputs_give_identical_results(tmp_path, monkeypatch):
     write_images(tmp_path / "photos")
     run = small_config(**{"data.name": "photos"})
     kept = fs.run(run)
-    monkeypatch.setattr(ondemand, "KEPT_BYTES", 0)
-    monkeypatch.setattr(ondemand, "PART", 3)
+    monkeypatch.setattr(ondemand, "MAX_CACHE_BYTES", 0)
+    monkeypatch.setattr(ondemand, "ON_DEMAND_BATCH", 3)
     result = fs.run(run)
     for key, value in kept.payload.items():
         assert (result.payload[key] == value).all()
@@ -462,7 +462,7 @@ def test_chunked_evaluation_releases_every_chunk(monkeypatch):
             kept.extend([weakref.ref(scores), weakref.ref(loss)])
             return scores, loss * len(kept)
 
-    monkeypatch.setattr(ondemand, "PART", 4)
+    monkeypatch.setattr(ondemand, "ON_DEMAND_BATCH", 4)
     images = (np.arange(10, dtype=np.uint8),)
     split = Split(images, np.arange(10), np.zeros(10, np.int64))
     inputs = ondemand.OnDemand(split, np.arange(10), lambda part: torch.from_numpy(part.copy()))
@@ -653,7 +653,7 @@ def test_unknown_hub_dataset_gives_a_one_line_error(monkeypatch):
 
     monkeypatch.setattr(datasets, "load_dataset", refuse)
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
-    with pytest.raises(BadData, match=r"cannot be loaded \(ConnectionError: Couldn't reach"):
+    with pytest.raises(BadDataError, match=r"cannot be loaded \(ConnectionError: Couldn't reach"):
         hub.load("x")
 
 
@@ -662,7 +662,9 @@ def test_unreachable_hub_falls_back_to_the_cache(monkeypatch, capfd):
         closed.bind(("127.0.0.1", 0))
         endpoint = f"http://127.0.0.1:{closed.getsockname()[1]}"
         monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", endpoint)
-        with pytest.raises(BadData, match=r"be loaded \(ConnectionError: Couldn't reach 'no/x' on"):
+        with pytest.raises(
+            BadDataError, match=r"be loaded \(ConnectionError: Couldn't reach 'no/x' on"
+        ):
             hub.load("no/x")
     assert capfd.readouterr().err == "" and not datasets.config.HF_HUB_OFFLINE
 
@@ -683,9 +685,9 @@ def test_local_copy_of_a_hub_dataset(tmp_path):
 def test_held_out_samples_cover_all_clients():
     """Holding out every fifth row would select a single client of round-robin data."""
     labels, clients = np.repeat([0, 1], 100), np.arange(200) % 5
-    testing = held_out(labels)
+    testing = hold_out(labels)
     assert testing.sum() == 40 and len(np.unique(clients[testing])) == 5
-    assert (testing == held_out(labels)).all()
+    assert (testing == hold_out(labels)).all()
 
 
 def move_classes(path, into):
@@ -723,17 +725,17 @@ def test_splits_from_file_names_or_a_column():
     for name in ("train", "test"):
         Path("leaf").mkdir(exist_ok=True)
         write_leaf(Path(f"leaf/{name}.json"), 3 if name == "train" else 2)
-    facts = loading.look("leaf")
+    facts = loading.inspect_dataset("leaf")
     assert (facts.train, facts.test, facts.clients) == (60, 40, 3)
     split = ["train"] * 24 + ["Validation"] * 6 + ["test"] * 10
     rows(x=X.reshape(40, -1).tolist(), y=Y.tolist(), split=split)
-    facts = loading.look("data.parquet")
+    facts = loading.inspect_dataset("data.parquet")
     assert (facts.train, facts.test) == (24, 10)
     other = shutil.move(
         rows(x=X.reshape(40, -1).tolist(), y=Y.tolist(), split=["a"] * 40), "b.parquet"
     )
-    with pytest.raises(BadData, match=r"column split marks no training rows \(it has a\)"):
-        loading.look(other)
+    with pytest.raises(BadDataError, match=r"column split marks no training rows \(it has a\)"):
+        loading.inspect_dataset(other)
 
 
 def test_12_bit_image_files_keep_their_contrast():
@@ -774,8 +776,8 @@ class Scans:
 
 
 def test_both_splits_share_one_bit_depth():
-    name = loading.give((Scans(4000), Scans(1000)))
-    data = loading.load(name, loading.look(name).sha256)
+    name = loading.register_dataset((Scans(4000), Scans(1000)))
+    data = loading.load(name, loading.inspect_dataset(name).sha256)
     assert data.train.images[0].max() == 4019 >> 4
     assert data.test.images[0][data.test.rows].max() == 1019 >> 4
 
@@ -797,8 +799,8 @@ def test_both_splits_share_one_bit_depth():
     ids=["0 and 1", "0 and 1, int64", "four channels", "opaque", "bfloat16"],
 )
 def test_array_type_detection(given, dtype, shape, most):
-    [name] = [loading.give((given, Y))]
-    items = loading.load(name, loading.look(name).sha256).train.images[0]
+    [name] = [loading.register_dataset((given, Y))]
+    items = loading.load(name, loading.inspect_dataset(name).sha256).train.images[0]
     assert (str(items.dtype), items.shape[1:]) == (dtype, shape)
     assert items.max() == pytest.approx(most, abs=0.02 * most)
 
@@ -807,5 +809,5 @@ def test_unnamed_index_column_is_not_a_feature():
     table = pd.DataFrame({"x": RNG.random(40), "y": RNG.random(40), "class": Y})
     table.to_csv("t.csv")
     pd.read_csv("t.csv").to_parquet("data.parquet")
-    facts = loading.look("data.parquet")
+    facts = loading.inspect_dataset("data.parquet")
     assert facts.shape == (2,) and facts.classes == ("0", "1", "2", "3")

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import fedscale as fs
 from fedscale.data.custom.preprocessing import Preprocessor
-from fedscale.data.custom.table import BadData
+from fedscale.data.custom.table import BadDataError
 from tests.data.custom.helpers import convert
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -101,7 +101,7 @@ def test_unseen_categories_and_invalid_tables(caplog):
         (np.zeros((2, 9)), "trained on 6 features"),
         ("missing.csv", "no such file"),
     ):
-        with pytest.raises(BadData, match=message):
+        with pytest.raises(BadDataError, match=message):
             preprocess(samples)
 
 

@@ -11,9 +11,9 @@ import pytest
 
 import fedscale as fs
 from fedscale.data.custom import cached, loading
-from fedscale.data.custom.labels import held_out
+from fedscale.data.custom.labels import hold_out
 from fedscale.data.custom.metadata import ReadOptions
-from fedscale.data.custom.table import BadData
+from fedscale.data.custom.table import BadDataError
 
 pytestmark = pytest.mark.usefixtures("cache")
 
@@ -31,8 +31,8 @@ CLEAN = pd.DataFrame(
 
 def read(name, **options):
     """Return the features, each row's class name and the metadata."""
-    facts = loading.look(str(name), ReadOptions(**options))
-    result = cached.read(cached.folder_of(facts.sha256, ReadOptions(**options)))
+    facts = loading.inspect_dataset(str(name), ReadOptions(**options))
+    result = cached.read(cached.entry_path(facts.sha256, ReadOptions(**options)))
     return np.asarray(result.items), np.array(facts.classes)[result.labels], facts
 
 
@@ -118,8 +118,8 @@ def test_unrecognized_label_column_requires_data_label():
 
 def test_headerless_columns_are_numbered():
     CLEAN.to_csv("wine.csv", index=False, header=False)
-    with pytest.raises(BadData, match="the columns are 1, 2, 3, 4; set"):
-        loading.look("wine.csv")
+    with pytest.raises(BadDataError, match="the columns are 1, 2, 3, 4; set"):
+        loading.inspect_dataset("wine.csv")
     items, labels, _ = read("wine.csv", label="4")
     assert items.shape == (ROWS, 3) and (labels == CLEAN["label"]).all()
     CLEAN.iloc[:, ::-1].to_csv("wine.data", index=False, header=False, sep=" ")
@@ -131,8 +131,8 @@ def test_y_and_n_values_are_not_a_header():
     """The UCI voting and mushroom files have no header but contain the value y."""
     votes = pd.DataFrame({n: [*"yn?yn"] * 12 for n in "abc"}).assign(party=["left", "right"] * 30)
     votes.iloc[:, ::-1].to_csv("votes.data", index=False, header=False)
-    with pytest.raises(BadData, match="the columns are 1, 2, 3, 4; set"):
-        loading.look("votes.data")
+    with pytest.raises(BadDataError, match="the columns are 1, 2, 3, 4; set"):
+        loading.inspect_dataset("votes.data")
     _, labels, facts = read("votes.data", label="1")
     assert (labels == votes["party"]).all() and facts.train + facts.test == 60
 
@@ -197,8 +197,8 @@ def test_categories_dates_and_missing_values_are_encoded(caplog):
 )
 def test_ambiguous_or_malformed_files_are_rejected(rows, match):
     Path("odd.csv").write_text(rows)
-    with pytest.raises(BadData, match=match):
-        loading.look("odd.csv")
+    with pytest.raises(BadDataError, match=match):
+        loading.inspect_dataset("odd.csv")
 
 
 def test_guessed_thousands_separator_is_reported(caplog):
@@ -271,7 +271,7 @@ def test_well_scaled_features_keep_their_values_and_run_id(caplog):
 
 def test_outlier_is_reported_and_clipped(caplog):
     numbers, labels = wine()
-    numbers[np.flatnonzero(~held_out(labels))[0], 0] = 1e9
+    numbers[np.flatnonzero(~hold_out(labels))[0], 0] = 1e9
     run = fs.preset("fedavg", data=(numbers, labels), **{"backbone.name": "mlp", "data.clients": 2})
     assert "feature 1 has an extreme outlier (1e+09)" in caplog.text
     data = run.data.load()
@@ -301,5 +301,5 @@ def test_common_data_mistakes_give_warnings(caplog):
         ((numbers, np.where(np.arange(120) % 3, "Cat", "cat")), "'Cat', 'cat' are different"),
         (((numbers, labels), (numbers / 1e4 - 9, labels)), "on different scales"),
     ):
-        assert message in " ".join(loading.look(loading.give(data)).warnings)
+        assert message in " ".join(loading.inspect_dataset(loading.register_dataset(data)).warnings)
         assert message in caplog.text, message

@@ -10,7 +10,7 @@ import pytest
 import fedscale as fs
 from fedscale.config import ConfigError
 from fedscale.data.custom import loading
-from fedscale.data.custom.loading import BadData
+from fedscale.data.custom.loading import BadDataError
 from fedscale.data.custom.metadata import ReadOptions
 
 TEXTS = [f'Part {n}, it said "so",\nand went on; {"é" * n}' for n in range(1, 13)]
@@ -20,9 +20,9 @@ LABELS = ["good", "bad", "bad"] * 4
 pytestmark = pytest.mark.usefixtures("cache")
 
 
-def read(name, options=loading.AS_IS):
+def read(name, options=loading.DEFAULT_OPTIONS):
     """Return the texts and class names of both splits in file order, and the metadata."""
-    facts = loading.look(name, options)
+    facts = loading.inspect_dataset(name, options)
     result = loading.load(name, facts.sha256, options)
     rows = np.concatenate([result.train.rows, result.test.rows])
     labels = np.concatenate([result.train.labels, result.test.labels])
@@ -103,16 +103,18 @@ def test_prose_is_split_into_paragraphs():
 
 def test_texts_passed_in_python():
     for data in ((TEXTS, LABELS), pd.DataFrame({"text": TEXTS, "label": LABELS})):
-        name = loading.give(data)
-        result = loading.load(name, loading.look(name).sha256)
+        name = loading.register_dataset(data)
+        result = loading.load(name, loading.inspect_dataset(name).sha256)
         assert [*result.train.images[0]] == TEXTS
 
 
 def test_text_column_selection():
     frame = pd.DataFrame({"size": [*range(3, 9)] * 2, "body": TEXTS, "title": TEXTS, "y": LABELS})
     frame.to_csv("t.csv", index=False)
-    assert loading.look("t.csv").dtype == "float32"
-    assert "set data.text=body to train on its texts" in " ".join(loading.look("t.csv").warnings)
+    assert loading.inspect_dataset("t.csv").dtype == "float32"
+    assert "set data.text=body to train on its texts" in " ".join(
+        loading.inspect_dataset("t.csv").warnings
+    )
     assert read("t.csv", ReadOptions(text="body"))[0] == TEXTS
     frame.drop(columns="size").to_csv("u.csv", index=False)
     refused = {
@@ -120,8 +122,8 @@ def test_text_column_selection():
         "t.csv": ("words", "no column matches data.text=words"),
     }
     for name, (column, message) in refused.items():
-        with pytest.raises(BadData, match=message):
-            loading.look(name, ReadOptions(text=column))
+        with pytest.raises(BadDataError, match=message):
+            loading.inspect_dataset(name, ReadOptions(text=column))
 
 
 def test_empty_texts_are_reported():

@@ -10,7 +10,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils import data as td
 
 from fedscale.data.custom import conversion, hashing, torch_loaders
-from fedscale.data.custom.table import BadData
+from fedscale.data.custom.table import BadDataError
 from tests.data.custom.helpers import convert, is_corrected, label_names, warnings_of
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -101,13 +101,13 @@ def test_collate_fn_pads_with_its_own_token():
         return pad_sequence(tokens, batch_first, padding_value=1), torch.tensor(labels)
 
     assert (convert(td.DataLoader(RAGGED, 8, collate_fn=pad)).items == pad(RAGGED)[0].numpy()).all()
-    with pytest.raises(BadData, match="batch dimension first"):
+    with pytest.raises(BadDataError, match="batch dimension first"):
         convert(td.DataLoader(RAGGED, 8, collate_fn=lambda batch: pad(batch, False)))
 
 
 def test_endless_stream_is_rejected(monkeypatch):
     monkeypatch.setattr(torch_loaders, "MAX_STREAM_ITEMS", 30)
-    with pytest.raises(BadData, match="did not end after 31 items"):
+    with pytest.raises(BadDataError, match="did not end after 31 items"):
         convert(Stream())
 
 
@@ -139,14 +139,14 @@ def test_classes_are_matched_by_name():
         (full, Folder("ac", torch.tensor)),
     ):
         assert label_names(convert(data)) == full.names + partial.names
-    with pytest.raises(BadData, match="class b is in the test set but not"):
+    with pytest.raises(BadDataError, match="class b is in the test set but not"):
         convert((partial, full))
     assert "matched by index" in warnings_of(convert((full, Folder("xyz"))))
 
 
 def test_target_transform_invalidates_class_names():
     assert convert(Folder("ab", lambda label: 1 - label)).facts.classes == ("0", "1")
-    with pytest.raises(BadData, match="same class_to_idx"):
+    with pytest.raises(BadDataError, match="same class_to_idx"):
         convert((Folder("abc"), Folder("ac", lambda label: 2 * label)))
 
 

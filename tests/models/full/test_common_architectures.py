@@ -341,7 +341,9 @@ def test_exploding_loss_gives_a_warning():
 def test_unseeded_module_suggests_manual_seed():
     before, now = (fs.preset("fedavg", backbone=small(), **KEYS, **IMAGES) for _ in "12")
     runs = pd.DataFrame([{"run_id": before.run_id, "config": before.json_text()}])
-    assert "or its weights: see torch.manual_seed" in reuse.changed([(now, "")], runs)[0]
+    assert (
+        "or its weights: see torch.manual_seed" in reuse.describe_code_changes([(now, "")], runs)[0]
+    )
 
 
 def test_error_names_the_uncopyable_attribute():

@@ -19,8 +19,8 @@ from fedscale.local import ondemand
 from fedscale.models import registry, weights
 from fedscale.models.full import probing
 from fedscale.models.full.network import Network
-from fedscale.models.prompted.fast import scaled
-from fedscale.models.weights import WeightsUnavailable
+from fedscale.models.prompted.fast import preprocess_images
+from fedscale.models.weights import WeightsUnavailableError
 from fedscale.payload import DRAWS, Payload
 from fedscale.sweep.options import BAD_INPUT, run_command
 from tests.support.tiny_run import same
@@ -271,7 +271,7 @@ def test_frozen_features_are_computed_once(network, deep, monkeypatch):
 
 
 def test_features_of_large_images_are_cached(monkeypatch):
-    monkeypatch.setattr(ondemand, "KEPT_BYTES", 50_000)
+    monkeypatch.setattr(ondemand, "MAX_CACHE_BYTES", 50_000)
     read, images = Network.read, []
     monkeypatch.setattr(Network, "read", lambda self, x: images.append(len(x)) or read(self, x))
     network = nn.Sequential(nn.Flatten(), nn.Linear(784, 10), nn.ReLU(), nn.Linear(10, 10))
@@ -412,7 +412,7 @@ def test_timm_by_name():
 def test_pretrained_weights_beat_random_ones(tmp_path, monkeypatch):
     try:
         weights.load(registry.find("timm:resnet18"))
-    except WeightsUnavailable as error:
+    except WeightsUnavailableError as error:
         pytest.skip(str(error))
     keys = {
         "data.name": "fashion",
@@ -451,8 +451,8 @@ def test_prompt_tuning_with_a_timm_transformer():
         "head.bias": (4, 40),
     }
     test = load_problem(run).dataset.test
-    module = weights.drawn(registry.find("timm:test_vit"))
-    images = scaled(test.images[0], run.backbone.spec, torch.device("cpu"))
+    module = weights.build_random(registry.find("timm:test_vit"))
+    images = preprocess_images(test.images[0], run.backbone.spec, torch.device("cpu"))
     x = module._pos_embed(module.patch_embed(images))
     prompts = torch.tensor(result.payload["prompts"][1]).expand(len(x), -1, -1)
     x = module.norm(module.blocks(torch.cat([x[:, :1], prompts, x[:, 1:]], 1)))[:, 0]

@@ -9,7 +9,7 @@ from torch import nn
 import fedscale as fs
 from fedscale.engine.problems import load_problem
 from fedscale.local import cohort
-from fedscale.local.custom_loss import OwnLoss
+from fedscale.local.custom_loss import CustomLoss
 
 X = np.random.default_rng(0).normal(size=(700, 6)).astype(np.float32)
 Y = X[:, :3].argmax(1)
@@ -35,7 +35,7 @@ def cross_entropy(outputs, labels):
     return F.cross_entropy(outputs.logits, labels, reduction="none")
 
 
-@pytest.mark.parametrize("loss", [None, OwnLoss(cross_entropy, {})], ids=["task", "custom"])
+@pytest.mark.parametrize("loss", [None, CustomLoss(cross_entropy, {})], ids=["task", "custom"])
 @pytest.mark.parametrize("sizes", [[8], [8] * 70, [3, 9, 5, 1]], ids=["one", "many", "unequal"])
 @pytest.mark.parametrize("backbone", ["linear", "mlp"])
 def test_training_from_a_broadcast_model_matches_torch(backbone, sizes, loss):

@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 
 import fedscale as fs
-from fedscale.data.custom.table import BadData
+from fedscale.data.custom.table import BadDataError
 from fedscale.models.language import inference, library, prompted
 from fedscale.models.prompted.promptless import Promptless
 from fedscale.sweep import Request
@@ -31,9 +31,9 @@ def models(tmp_path_factory):
 def load_prompted(models, causal):
     folder, _ = models[causal]
     settings = json.loads((folder / "config.json").read_text())
-    source = library.source_of("x", str(folder), settings)
+    source = library.describe_model("x", str(folder), settings)
     assert source.causal == causal
-    model = library.build(source, library.arrays(source, "pretrained", ""))
+    model = library.build(source, library.load_weights(source, "pretrained", ""))
     return prompted.PromptedLanguageModel(model, precision="float32", device="cpu")
 
 
@@ -166,7 +166,7 @@ def test_a_saved_model_generates_the_same_text(models, texts, tmp_path):
         for source in (run, tmp_path / "m.safetensors")
     ]
     assert texts[0] == texts[1]
-    with pytest.raises(BadData, match=r"70 tokens, but with max_new_tokens=9 .* at most 52"):
+    with pytest.raises(BadDataError, match=r"70 tokens, but with max_new_tokens=9 .* at most 52"):
         fs.load_model(run).generate("ba " * 70, max_new_tokens=9)
 
 
@@ -226,8 +226,10 @@ def test_an_unsuitable_or_missing_tokenizer_is_rejected(models, texts, tmp_path)
 
 def test_truncation_keeps_the_final_special_token(models):
     folder = models[False][0]
-    source = library.source_of("x", str(folder), json.loads((folder / "config.json").read_text()))
-    actual = inference.tokens(source, ["ba be bi bo", "", "da"], 4)
+    source = library.describe_model(
+        "x", str(folder), json.loads((folder / "config.json").read_text())
+    )
+    actual = inference.encode_texts(source, ["ba be bi bo", "", "da"], 4)
     assert actual.tolist() == [[1, 4, 5, 2], [1, 2, -1, -1], [1, 8, 2, -1]]
 
 

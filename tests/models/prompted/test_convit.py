@@ -11,7 +11,7 @@ from torch import nn
 from fedscale.models.base import Nano
 from fedscale.models.prompted import timm as reader
 from fedscale.models.prompted.fast import FastPrompted
-from fedscale.models.prompted.layers import Unsupported
+from fedscale.models.prompted.layers import UnsupportedLayerError
 from tests.support.fake_gpu import simulated_gpu
 
 SPEC = Nano().spec
@@ -123,8 +123,8 @@ def test_the_gate_chooses_between_content_and_position(gate):
 def test_tokens_do_not_depend_on_the_batch():
     module = small()
     x = pixels(images(7))
-    together = reader.positional(module, x)
-    apart = [reader.positional(module, x[i : i + 2])[0] for i in range(6)]
+    together = reader.embed_convit(module, x)
+    apart = [reader.embed_convit(module, x[i : i + 2])[0] for i in range(6)]
     assert torch.equal(together[:6], torch.stack(apart))
     model = FastPrompted(module, SPEC)
     for batch in (1, 2, 3):
@@ -135,7 +135,7 @@ def test_tokens_do_not_depend_on_the_batch():
 def test_standard_sizes_are_supported():
     for name in ("convit_tiny", "convit_small"):
         with torch.device("meta"):
-            assert reader.check(timm.create_model(name, pretrained=False)) is None
+            assert reader.check_supported(timm.create_model(name, pretrained=False)) is None
 
 
 class Another(ConVit):
@@ -179,7 +179,7 @@ def unsupported_model(feature):
     ],
 )
 def test_unsupported_layers_give_one_line_errors(feature):
-    with pytest.raises(Unsupported, match=feature) as error:
+    with pytest.raises(UnsupportedLayerError, match=feature) as error:
         FastPrompted(unsupported_model(feature), SPEC)
     assert "\n" not in str(error.value)
 
@@ -187,15 +187,15 @@ def test_unsupported_layers_give_one_line_errors(feature):
 def test_a_pruned_model_has_no_cls_token():
     module = small()
     module.prune_intermediate_layers([0])
-    with pytest.raises(Unsupported, match="no CLS token"):
+    with pytest.raises(UnsupportedLayerError, match="no CLS token"):
         FastPrompted(module, SPEC)
 
 
 def test_positional_blocks_are_batched_on_a_gpu():
     module, x, batch_sizes = small(), pixels(images(40)), []
-    expected = reader.positional(module, x)
+    expected = reader.embed_convit(module, x)
     module.blocks[0].register_forward_pre_hook(lambda _, args: batch_sizes.append(len(args[0])))
     with simulated_gpu():
-        tokens = reader.positional(module.to("cuda"), x.to("cuda")).cpu()
+        tokens = reader.embed_convit(module.to("cuda"), x.to("cuda")).cpu()
     assert batch_sizes == [32, 8]
     assert_close(tokens, expected)

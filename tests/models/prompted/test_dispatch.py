@@ -10,10 +10,10 @@ from timm.models.vision_transformer_relpos import VisionTransformerRelPos
 
 from fedscale.models import sizes, weights
 from fedscale.models.prompted.dispatch import with_prompts
-from fedscale.models.prompted.fast import FastPrompted, scaled
+from fedscale.models.prompted.fast import FastPrompted, preprocess_images
 from fedscale.models.prompted.general import SlowPrompted
 from fedscale.models.prompted.learner import PromptLearner
-from fedscale.models.registry import Unknown, find
+from fedscale.models.registry import UnknownModelError, find
 from fedscale.models.sizes import BackboneSpec
 
 HALF = (0.5, 0.5, 0.5)
@@ -113,7 +113,9 @@ def test_rotary_embeddings_skip_prompts():
     images = np.random.default_rng(0).integers(0, 256, (1, 16, 16, 3)).astype(np.uint8)
     model = with_prompts(module, SPEC, "float32", "cpu")
     features = model.features(model.tokens(images), prompts, [1])
-    x, rope = module._pos_embed(module.patch_embed(scaled(images, SPEC, torch.device("cpu"))))
+    x, rope = module._pos_embed(
+        module.patch_embed(preprocess_images(images, SPEC, torch.device("cpu")))
+    )
     x = torch.cat([x[:, :1], prompts, x[:, 1:]], 1)
     for block in module.blocks:
         block.attn.num_prefix_tokens = 3
@@ -124,17 +126,17 @@ def test_rotary_embeddings_skip_prompts():
 
 def test_eva_weights_round_trip_through_arrays():
     network = find("timm:eva02_tiny_patch14_224")
-    module = weights.drawn(network)
-    again = weights.frozen(network, weights.arrays(module), 28)
-    sizes.resize(module, 28, None)
+    module = weights.build_random(network)
+    again = weights.build_frozen(network, weights.to_arrays(module), 28)
+    sizes.resize_position_embeddings(module, 28, None)
     x = torch.rand(1, 3, 28, 28)
     torch.testing.assert_close(again(x), module(x))
 
 
 def test_windowed_attention_rejects_prompts():
     network = find("timm:swin_tiny_patch4_window7_224")
-    with pytest.raises(Unknown, match="needs a transformer with global attention"):
-        sizes.spec(network)
+    with pytest.raises(UnknownModelError, match="needs a transformer with global attention"):
+        sizes.backbone_spec(network)
 
 
 @pytest.mark.parametrize("implementation", [FastPrompted, SlowPrompted])

@@ -18,7 +18,7 @@ from tests.support.tiny_run import config, orchestrator
 def test_initial_prompts_equal_patch_embeddings(implementation, options):
     module = make_vit(**options)
     model = implementation(module, SPEC, precision="float32", device="cpu")
-    prompts = patches.drawn(model, 200, np.random.default_rng(0))
+    prompts = patches.sample_prompts(model, 200, np.random.default_rng(0))
     images = np.random.default_rng(0).integers(256, size=(200, 2, 2, 3), dtype=np.uint8)
     patch_tokens = model.tokens(images)[:, -16:]  # 4 × 4 patches
     distance, where = (module.norm_pre(prompts)[:, None] - patch_tokens).norm(dim=2).min(1)
@@ -29,7 +29,7 @@ def test_initial_prompts_equal_patch_embeddings(implementation, options):
 @pytest.mark.parametrize("kind", OTHER_MODELS)
 def test_prompts_are_distinct_without_position_embeddings(kind):
     model = with_prompts(OTHER_MODELS[kind]().eval(), SPEC, "float32", "cpu")
-    prompts = patches.drawn(model, 20, np.random.default_rng(0))
+    prompts = patches.sample_prompts(model, 20, np.random.default_rng(0))
     assert float(torch.pdist(prompts).min()) > 1e-4
 
 

@@ -12,10 +12,10 @@ from timm.models.convit import ConVit
 from timm.models.vision_transformer import ParallelScalingBlock, ResPostBlock, VisionTransformer
 from torch import nn
 
-from fedscale.models.base import KNOWN, Nano
+from fedscale.models.base import FROZEN_BACKBONES, Nano
 from fedscale.models.prompted import fast, frozen
 from fedscale.models.prompted.fast import FastPrompted
-from fedscale.models.prompted.layers import Unsupported
+from fedscale.models.prompted.layers import UnsupportedLayerError
 
 SPEC = Nano().spec
 SMALL = {"img_size": 32, "patch_size": 8, "embed_dim": 24, "depth": 3, "num_heads": 3}
@@ -236,31 +236,31 @@ REFUSED = {
 @pytest.mark.parametrize("message", REFUSED)
 def test_unsupported_layers_give_one_line_errors(message):
     module = VisionTransformer(**{**SMALL, "num_classes": 0, **REFUSED[message]})
-    with pytest.raises(Unsupported, match=message) as error:
+    with pytest.raises(UnsupportedLayerError, match=message) as error:
         FastPrompted(module, SPEC)
     assert "\n" not in str(error.value)
 
 
 def test_custom_forward_passes_are_rejected():
     for name in ("deit_tiny_distilled_patch16_224", "cait_xxs24_224", "eva02_tiny_patch14_224"):
-        with pytest.raises(Unsupported, match="custom forward pass"):
+        with pytest.raises(UnsupportedLayerError, match="custom forward pass"):
             FastPrompted(timm.create_model(name, depth=1), SPEC)
 
 
 # The following tests cover a reduced version of every built-in backbone.
 
 
-@pytest.fixture(params=list(KNOWN))
+@pytest.fixture(params=list(FROZEN_BACKBONES))
 def family(request):
     """(name, small timm model with 2 heads, its specification on images of 32 pixels)."""
-    name, spec = request.param, KNOWN[request.param]().spec
+    name, spec = request.param, FROZEN_BACKBONES[request.param]().spec
     torch.manual_seed(1)
     if name in ("nano", "skills"):
-        module = KNOWN[name](weights="random").module().eval()
+        module = FROZEN_BACKBONES[name](weights="random").module().eval()
     else:
         size = {"img_size": 32, "patch_size": 8, "depth": 4, "num_heads": 2, "num_classes": 0}
         size |= {"embed_dim": 12, "local_up_to_layer": 2} if "convit" in name else {"embed_dim": 24}
-        module = timm.create_model(KNOWN[name].source[0].removeprefix("timm:"), **size)
+        module = timm.create_model(FROZEN_BACKBONES[name].source[0].removeprefix("timm:"), **size)
     for p in module.parameters():
         p.data += 0.1 * torch.randn_like(p)
     return name, module.eval().requires_grad_(False), replace(spec, image_size=32)
@@ -396,7 +396,7 @@ def test_features_are_invariant_to_patch_and_prompt_order(family):
     assert float((swapped - out).norm() / out.norm()) > 1e-2
 
 
-@pytest.mark.parametrize("family", sorted({*KNOWN} - {"nano", "skills"}), indirect=True)
+@pytest.mark.parametrize("family", sorted({*FROZEN_BACKBONES} - {"nano", "skills"}), indirect=True)
 def test_permuting_patches_with_their_positions_has_no_effect(family):
     """This holds only if patches interact through plain attention, so not for ConViT."""
     _, module, spec = family
@@ -433,13 +433,16 @@ def test_only_clip_normalizes_prompts_before_the_blocks(family):
     assert (float(change.norm()) < 1e-3) == (name == "clip_b16")
 
 
-FULL = [name if name == "nano" else pytest.param(name, marks=pytest.mark.slow) for name in KNOWN]
+FULL = [
+    name if name == "nano" else pytest.param(name, marks=pytest.mark.slow)
+    for name in FROZEN_BACKBONES
+]
 
 
 @pytest.mark.parametrize("name", FULL)
 def test_every_backbone_matches_timm_at_full_size(name):
-    spec = KNOWN[name]().spec
-    module = KNOWN[name](weights="random").module()
+    spec = FROZEN_BACKBONES[name]().spec
+    module = FROZEN_BACKBONES[name](weights="random").module()
     model = FastPrompted(module, spec)
     rng = np.random.default_rng(0)
     batch = rng.integers(0, 256, (2, spec.image_size, spec.image_size, 3), dtype=np.uint8)

@@ -27,7 +27,7 @@ HASH = (
 
 @pytest.fixture(scope="module")
 def geometry():
-    return formula.shapes(0)
+    return formula.make_shapes(0)
 
 
 def test_a_batch_depends_only_on_seed_and_step(geometry):
@@ -38,11 +38,11 @@ def test_a_batch_depends_only_on_seed_and_step(geometry):
     for seed, step in ((0, 6), (1, 5)):
         other, other_labels = formula.batch(geometry, seed, step, 32)
         assert not torch.equal(images, other) and not torch.equal(labels, other_labels)
-    assert not torch.equal(geometry.radius, formula.shapes(1).radius)
+    assert not torch.equal(geometry.radius, formula.make_shapes(1).radius)
 
 
 def test_a_fresh_process_makes_the_same_images():
-    x, y = formula.batch(formula.shapes(3), 3, 7, 24, 0.2)
+    x, y = formula.batch(formula.make_shapes(3), 3, 7, 24, 0.2)
     expected = hashlib.sha256((x * 255).round().byte().numpy().tobytes() + y.numpy().tobytes())
     output = subprocess.check_output([sys.executable, "-c", HASH], text=True)
     assert output.strip() == expected.hexdigest()
@@ -69,7 +69,7 @@ def test_easy_images_are_bright_objects_on_black(geometry):
 
 
 def test_labels_are_balanced_within_contours_and_symbols():
-    labels = formula.labels_of(stream(0, "pretrain", 1), 170_000)
+    labels = formula.sample_labels(stream(0, "pretrain", 1), 170_000)
     counts = np.bincount(labels, minlength=formula.CLASSES)
     contours, symbols = counts[: formula.CONTOURS], counts[formula.CONTOURS :]
     assert symbols.sum() / counts.sum() == pytest.approx(formula.SYMBOL_SHARE, abs=0.01)
@@ -168,7 +168,7 @@ def test_twenty_steps_lower_the_loss(monkeypatch, one_thread):
     recipe = Recipe(images=20 * 32, batch=32, seed=2)
     model = pretrain.train(recipe, on_step)
     assert len(losses) == 20
-    images, _ = drawn(formula.shapes(2), 2, 1, 32, recipe.easy_share(1))
+    images, _ = drawn(formula.make_shapes(2), 2, 1, 32, recipe.easy_share(1))
     drawing = float(pretrain.thumbnails(images).square().mean())
     first = (1 + recipe.patches) * np.log(340) + recipe.thumbnail * drawing
     assert losses[0] == pytest.approx(first, rel=1e-3)
@@ -192,7 +192,7 @@ def test_command_writes_loadable_weights_with_metadata(tmp_path):
     assert done.exit_code == 0, done.output
     assert [path.name for path in out.parent.iterdir()] == ["w.safetensors"]
     assert out.stat().st_size <= 5 * 2**20
-    notes = weights.metadata(out)
+    notes = weights.read_metadata(out)
     assert notes["seed"] == "5" and notes["images"] == "12" and notes["steps"] == "3 of 3"
     assert "--images 12" in notes["command"] and notes["torch"] == torch.__version__
     with safe_open(out, framework="pt") as stored:

@@ -20,7 +20,7 @@ TINY = Recipe(steps=2, part=3, objects=40, warmup=1)
 
 @pytest.fixture(scope="module")
 def objects():
-    return scenes.objects(formula.shapes(0), 0, 1000)
+    return scenes.objects(formula.make_shapes(0), 0, 1000)
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +30,7 @@ def batch(objects):
 
 def relevant(batch):
     """Return a mask (B, 10) of the attributes that select each scene's target."""
-    named = np.zeros((len(batch.count), scenes.MARKS), bool)
+    named = np.zeros((len(batch.count), scenes.ATTRIBUTES), bool)
     for row, (marks, count) in enumerate(zip(batch.relevant, batch.count, strict=True)):
         named[row, marks[:count]] = True
     return named
@@ -103,7 +103,7 @@ def test_tokens_cover_every_relevant_attribute(batch):
     learnt = student.marks.detach().flatten(0, 1)
     mark = (tokens.flatten(0, 1) @ learnt.T).argmax(1).view(4000, 8).numpy() // skills.VARIANTS
     assert set(map(bytes, tokens[:9].flatten(0, 1).numpy())) <= set(map(bytes, learnt.numpy()))
-    named = np.zeros((4000, scenes.MARKS), bool)
+    named = np.zeros((4000, scenes.ATTRIBUTES), bool)
     np.put_along_axis(named, mark, True, 1)
     assert np.array_equal(named, relevant(batch))
 
@@ -128,7 +128,7 @@ def test_command_writes_loadable_weights_with_metadata(tmp_path, monkeypatch, ob
     out = tmp_path / "new" / "w.safetensors"
     done = CliRunner().invoke(skills.main, ["--steps", "1", "--seed", "3", "--out", str(out)])
     assert done.exit_code == 0, done.output
-    notes = weights.metadata(out)
+    notes = weights.read_metadata(out)
     assert notes["steps"] == "1 of 1" and notes["seed"] == "3"
     assert "--steps 1 --seed 3" in notes["command"] and notes["torch"] == torch.__version__
     assert Skills(weights=str(out)).module().pos_embed.dtype == torch.float32
@@ -136,7 +136,7 @@ def test_command_writes_loadable_weights_with_metadata(tmp_path, monkeypatch, ob
 
 def test_bundled_weights_match_the_recipe():
     file = weights.ASSETS / "skills.safetensors"
-    notes = weights.metadata(file)
+    notes = weights.read_metadata(file)
     recipe = Recipe()
     assert notes["command"].endswith(f"skills --steps {recipe.steps} --seed {recipe.seed}")
     assert notes["steps"] == f"{recipe.steps} of {recipe.steps}"

@@ -56,7 +56,9 @@ def report(
     rounds, runs = load(folder), load(folder, "runs")
     requested = [key] if isinstance(key, str) else list(key)
     keys = [name for name in requested if name in runs.columns] or varying_keys(runs)
-    table = sweep_table(rounds, keys, runs=runs, order=order, until=sequential.remembered(folder))
+    table = sweep_table(
+        rounds, keys, runs=runs, order=order, until=sequential.load_precision(folder)
+    )
     title = f"{sweep}: {describe(runs)}"
     rows, note = best_rows(table, sweep)
     title += note
@@ -73,7 +75,9 @@ def report(
     if name := next(iter(requested), axis_of(runs, keys)):
         draw = partial(figure or sweep_curve, rounds, name, runs=runs, order=order)
         written += draw_figure(results, sweep, draw)
-    evaluations = rounds[scores.measured(rounds).notna()].groupby("run_id", observed=True).size()
+    evaluations = (
+        rounds[scores.round_scores(rounds).notna()].groupby("run_id", observed=True).size()
+    )
     if over_rounds and evaluations.max() > 1:
         drawn = rounds_curve(rounds, keys, runs=runs)
         written += save(drawn, files.join(results, "figures", f"{sweep}_rounds"))

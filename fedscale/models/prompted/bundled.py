@@ -11,13 +11,13 @@ import math
 import torch
 from torch import Tensor, nn
 
-from fedscale.models.prompted.layers import Layers, stack
+from fedscale.models.prompted.layers import Layers, convert_blocks
 
-SIDE, PATCH = 32, 8
+IMAGE_SIZE, PATCH_SIZE = 32, 8
 """The image size and patch size in pixels."""
 
 
-class Shipped(nn.Module):
+class BundledViT(nn.Module):
     """A small ViT that maps normalized images (B, 3, 32, 32) to CLS features (B, d).
 
     Args:
@@ -31,7 +31,7 @@ class Shipped(nn.Module):
         self.embed_dim = width
         self.patch_embed = ConvStem(width)
         self.cls_token = nn.Parameter(torch.empty(1, 1, width))
-        self.pos_embed = nn.Parameter(torch.empty(1, 1 + (SIDE // PATCH) ** 2, width))
+        self.pos_embed = nn.Parameter(torch.empty(1, 1 + (IMAGE_SIZE // PATCH_SIZE) ** 2, width))
         self.blocks = nn.Sequential(*(Block(width, heads) for _ in range(depth)))
         self.norm = nn.LayerNorm(width, eps=1e-6)
         if self.cls_token.is_meta:  # initializing meta tensors imports torch's compiler (1 s)
@@ -58,7 +58,7 @@ class Shipped(nn.Module):
 
     def read(self, *, dtype: torch.dtype, device: torch.device) -> Layers:
         """Convert the transformer blocks to optimized frozen layers of the given dtype."""
-        return Layers(self.embed, None, *stack(self.blocks, self.norm, dtype, device))
+        return Layers(self.embed, None, *convert_blocks(self.blocks, self.norm, dtype, device))
 
 
 @torch.no_grad()
@@ -74,7 +74,7 @@ class ConvStem(nn.Module):
     function.
     """
 
-    img_size, patch_size = (SIDE, SIDE), (PATCH, PATCH)
+    img_size, patch_size = (IMAGE_SIZE, IMAGE_SIZE), (PATCH_SIZE, PATCH_SIZE)
 
     def __init__(self, width: int) -> None:
         super().__init__()

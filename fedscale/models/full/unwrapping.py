@@ -12,11 +12,11 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import UninitializedBuffer, is_lazy
 
-from fedscale.models.full.errors import Unfit
+from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.part import ConfigError
 
 
-def copied(module: nn.Module) -> nn.Module:
+def copy_module(module: nn.Module) -> nn.Module:
     """Return a deep copy of a module, which may have uninitialized lazy layers.
 
     Raises:
@@ -46,7 +46,7 @@ def _uncopyable(module: nn.Module) -> Iterator[str]:
                 yield name
 
 
-def unwrapped(module: nn.Module) -> nn.Module:
+def unwrap_module(module: nn.Module) -> nn.Module:
     """Remove DataParallel and torch.compile wrappers from a module and its submodules."""
     while not isinstance(module, torch.jit.ScriptModule):
         inner: Any = module._modules.get("_orig_mod")  # Set by torch.compile
@@ -63,18 +63,20 @@ def unwrapped(module: nn.Module) -> nn.Module:
         module._compiled_call_impl = None
     for name, layer in module._modules.items():
         if layer is not None:
-            module._modules[name] = unwrapped(layer)
+            module._modules[name] = unwrap_module(layer)
     return module
 
 
-def sized(module: nn.Module, x: Tensor) -> nn.Module:
+def initialize_lazy_layers(module: nn.Module, x: Tensor) -> nn.Module:
     """Initialize lazy layers by running samples x (B, …), leaving running statistics unchanged.
 
     Raises:
         UnsupportedModelError: a lazy layer is never called, or the model uses TorchScript.
     """
     if any(isinstance(each, torch.jit.ScriptModule) for each in module.modules()):
-        raise Unfit("models compiled by torch.jit are not supported; pass the original module")
+        raise UnsupportedModelError(
+            "models compiled by torch.jit are not supported; pass the original module"
+        )
     if not _uninitialized(module):
         return module
     modes = {each: each.training for each in module.modules()}
@@ -84,11 +86,13 @@ def sized(module: nn.Module, x: Tensor) -> nn.Module:
     for each, training in modes.items():
         each.training = training
     if left := _uninitialized(module):
-        raise Unfit(f"{left[0]} belongs to a lazy layer that is never called; remove the layer")
+        raise UnsupportedModelError(
+            f"{left[0]} belongs to a lazy layer that is never called; remove the layer"
+        )
     return module
 
 
-def check_fit(own: Mapping[str, Any], other: Mapping[str, Any]) -> None:
+def check_shapes_match(own: Mapping[str, Any], other: Mapping[str, Any]) -> None:
     """Check that saved weights have the names and shapes that the model expects.
 
     Args:

@@ -7,13 +7,13 @@ from functools import partial
 
 from fedscale.records import store
 from fedscale.report import legends
+from fedscale.report.build import compare_report, report
 from fedscale.report.costs import cost_bars, head_error_curve, prompts_curve
 from fedscale.report.cycles import cycles_report
 from fedscale.report.figures import epsilon_curve, sweep_curve
 from fedscale.report.leads import lead_report
 from fedscale.report.networks import score_report
 from fedscale.report.progress import progress_report
-from fedscale.report.report import compare_report, report
 
 one_shot_curve = partial(sweep_curve, beside="bytes_sent")
 SKEWS = (*(f"alpha {alpha:g}" for alpha in (0.01, 0.05, 0.1, 0.5, 1, 10)), "IID")
@@ -80,13 +80,13 @@ def report_of(
 
     def run_report(results: str, name: str) -> Sequence[str]:
         folder = store.join(results, name)
-        with legends.used(folder, store.load(folder, "runs")):
+        with legends.use_legend(folder, store.load(folder, "runs")):
             return (own or REPORTS.get(sweep, report))(results, name)
 
     return run_report
 
 
-def recorded(results: str, sweep: str | None = None) -> list[str]:
+def find_sweeps(results: str, sweep: str | None = None) -> list[str]:
     """Return all sweep names under `results`, or only `sweep`. Raise StoreError if none matches."""
     available = store.sweeps(results)
     names = available if sweep is None else [sweep.rstrip("/")]
@@ -95,16 +95,16 @@ def recorded(results: str, sweep: str | None = None) -> list[str]:
         hint = f"; available sweeps: {', '.join(available)}" if available else ""
         if not available and store.is_sweep(results):
             hint = "; this is the folder of a single sweep, so pass its parent folder"
-        raise store.StoreError(f"{store.shown(results)}: {what} is recorded here{hint}")
+        raise store.StoreError(f"{store.display_path(results)}: {what} is recorded here{hint}")
     return names
 
 
 def report_all(results: str, sweep: str | None = None) -> list[str]:
     """Report every sweep under `results`, or only `sweep`, and return the written paths."""
     written = list[str]()
-    for name in recorded(results, sweep):
+    for name in find_sweeps(results, sweep):
         files = report_of(name)(results, name)
         for path in files:
-            print(store.shown(path))
+            print(store.display_path(path))
         written += files
     return written
