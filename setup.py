@@ -3,6 +3,9 @@
 from setuptools import find_namespace_packages, setup
 
 setup(
-    packages=[*find_namespace_packages(include=["fedscale*", "analysis"]), "fedscale.scripts"],
+    packages=[
+        *find_namespace_packages(include=["fedscale*", "analysis", "analysis.reexports"]),
+        "fedscale.scripts",
+    ],
     package_dir={"fedscale.scripts": "sweeps"},
 )

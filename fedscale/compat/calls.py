@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedscale.compat import clusters, settings
+from fedscale.compat.aliases import resolve_old_name
 from fedscale.compat.decorators import called_by_package, warn_once
 from fedscale.part import ConfigError
 from fedscale.records.keys import SPELLINGS
@@ -378,7 +379,7 @@ def __getattr__(name: str) -> Any:
         from fedscale.config import RunConfig
 
         return RunConfig().flat()
-    raise AttributeError(name)
+    return resolve_old_name("compat.calls", name)
 
 
 def load(original: Any, *args: Any, **kwargs: Any) -> Any:

@@ -93,6 +93,9 @@ RENAMED_MODULES = {
 # "old.module:name" → "current.module:name", by defining module. Entries may form chains. When a
 # module is merged into another one, list its names here, not the module above.
 RENAMED_NAMES: dict[str, str] = {
+    "engine.blocks:average": "compat.functional.blocks:average",
+    "engine.blocks:join": "compat.functional.blocks:join",
+    "engine.blocks:sent": "compat.functional.blocks:sent",
     "config.faults:fault": "config.user_errors:wrap_component_error",
     "config.faults:where": "config.user_errors:locate_user_error",
     "config.help_texts:of_class": "config.help_texts:field_help",

@@ -136,7 +136,8 @@ def unused_cluster_hint(address: str) -> str:
     """Return a reminder if a sweep runs locally although `ray up` was used here, otherwise ""."""
     if address != "local" or not list(Path(tempfile.gettempdir()).glob("ray-config-*")):
         return ""
-    return f"running on this machine; to use the cluster that `ray up` started, run: {head_node_command()}"
+    command = head_node_command()
+    return f"running on this machine; to use the cluster that `ray up` started, run: {command}"
 
 
 def import_ray() -> None:

@@ -109,3 +109,11 @@ def test_the_functional_heads_separate_two_clusters(method):
     assert all(key.startswith("stats.") for key in block)
     head = fs.heads.deploy(config, block, 1) | fs.heads.learn(config, None, block, [48])
     assert ((points @ head["head.weight"][0].T + head["head.bias"][0]).argmax(1) == labels).all()
+
+
+def test_dense_blocks_can_still_be_joined_and_averaged():
+    blocks = [{"x": np.ones((1, 1))}, None, {"x": np.full((1, 2), 3.0)}]
+    joined = fs.blocks.join([range(1), range(1, 2), range(2, 3)], blocks)
+    assert joined["x"].tolist() == [[1, 0], [0, 0], [3, 3]]
+    assert fs.blocks.average(joined)["x"].tolist() == [[4 / 3, 1]]
+    assert fs.blocks.sent({"x": 0, "head.w": 0, "kept.y": 0}, ["head."]) == ["x"]
