@@ -1,4 +1,4 @@
-"""Payloads, and blocks of them: arithmetic, joining ragged ones, what is sent."""
+"""Payload arithmetic, ragged entries, and the choice of entries to send."""
 
 import numpy as np
 import pytest
@@ -6,14 +6,15 @@ import torch
 
 from fedscale.config import preset
 from fedscale.engine import blocks
+from fedscale.engine.messages import sent_entries
 from fedscale.payload import Payload, find_distinct_models
+from fedscale.records.state import as_rows, assemble
 
 
 def test_ragged_blocks_are_padded_and_missing_ones_are_zero():
     one = {"prompts": np.ones((2, 3, 4), np.float32), "sent.rows.prompts": np.array([3, 2])}
     two = {"prompts": np.full((1, 5, 4), 2, np.float32), "sent.rows.prompts": np.array([5])}
-    layout = [range(0, 2), range(2, 3), range(3, 5)]
-    whole = blocks.join(layout, [one, two, None])
+    whole = assemble({}, np.arange(5), [as_rows(one, np.arange(2)), as_rows(two, np.array([2]))])
     assert whole["prompts"].shape == (5, 5, 4)
     assert whole["prompts"][0, :3].all() and not whole["prompts"][0, 3:].any()
     assert (whole["prompts"][2] == 2).all() and not whole["prompts"][3:].any()
@@ -31,7 +32,7 @@ def test_what_is_sent_depends_on_the_head():
 
     def sent(run):
         step = next(run.regime.steps(run, {"samples": np.ones(run.data.clients)}, 1))
-        return blocks.sent(block, [start for part in run.parts for start in part.not_sent(step)])
+        return sent_entries(run, None, step, block)
 
     assert sent(preset("dfrost")) == ["prompts", "head.weight", "sent.stats.gram"]
     assert sent(preset("fedopal")) == ["prompts", "sent.stats.gram"]
@@ -45,10 +46,10 @@ def test_equal_models_are_found():
     assert first.tolist() == [0, 1, 3] and where.tolist() == [0, 1, 0, 2]
 
 
-def test_payloads_are_reckoned_entry_by_entry_and_client_by_client():
+def test_arithmetic_is_entry_wise_and_broadcasts_per_client():
     a, b = (Payload(x=torch.full((2, 3), v), y=torch.full((2,), v)) for v in (6.0, 2.0))
     weights = torch.tensor([0.0, 0.5])
-    for found, right in (
+    for actual, expected in (
         (a + b, [8, 8]),
         (a - b, [4, 4]),
         (a * b, [12, 12]),
@@ -61,18 +62,18 @@ def test_payloads_are_reckoned_entry_by_entry_and_client_by_client():
         (b | {"x": a["x"]}, [6, 6]),
         (a.at(slice(1)), [6]),
     ):
-        assert type(found) is Payload
-        assert found["x"].tolist() == [[value] * 3 for value in right]
-    with pytest.raises(ValueError, match="payloads of different entries: x, y and x"):
+        assert type(actual) is Payload
+        assert actual["x"].tolist() == [[value] * 3 for value in expected]
+    with pytest.raises(ValueError, match="payloads have different entries: x, y and x"):
         a + {"x": a["x"]}
 
 
-def test_names_say_what_becomes_of_an_entry():
+def test_entries_are_selected_by_prefix():
     names = ["prompts", "head.weight", "headline", "sent.c", "kept.own.prompts"]
-    held = Payload({name: torch.zeros(1) for name in names})
-    assert list(held.trained) == ["prompts", "head.weight", "headline"]
-    assert list(held.only("head", "prompts")) == ["prompts", "head.weight"]
-    assert list(held.inside("kept.own")) == ["prompts"]
-    assert next(iter(held.trained.under("kept.own"))) == "kept.own.prompts"
-    with pytest.raises(KeyError, match=r"no entry kept\.other\.\*; there are prompts, head"):
-        held.inside("kept.other")
+    payload = Payload({name: torch.zeros(1) for name in names})
+    assert list(payload.trained) == ["prompts", "head.weight", "headline"]
+    assert list(payload.only("head", "prompts")) == ["prompts", "head.weight"]
+    assert list(payload.inside("kept.own")) == ["prompts"]
+    assert next(iter(payload.trained.under("kept.own"))) == "kept.own.prompts"
+    with pytest.raises(KeyError, match=r"no entry kept\.other\.\*; the payload has prompts, head"):
+        payload.inside("kept.other")

@@ -68,6 +68,47 @@ class SlicesLate(fs.Local):
         return me.fit().params
 
 
+class Noisy(fs.Local):
+    def train(self, me):
+        return {k: v + 0.01 * torch.randn_like(v) for k, v in me.fit().params.items()}
+
+
+class MarksFirst(fs.Local):
+    def initial(self, me):
+        return {"kept.marked": torch.arange(len(me.ids)) < 3}
+
+
+class MarksAtRandom(fs.Local):
+    def initial(self, me):
+        return {"kept.marked": torch.from_numpy(np.random.rand(len(me.ids)) < 0.1)}
+
+
+class AgesInTrain(fs.Local):
+    def initial(self, me):
+        return {"kept.age": torch.zeros(len(me.ids))}
+
+    def train(self, me):
+        me.payload["kept.age"] += 1
+        return me.fit().params
+
+
+class AgesInMerge(fs.Merge):
+    initial = AgesInTrain.initial
+
+    def merge(self, near):
+        near.payload["kept.age"] += 1
+        return {}
+
+
+class SlicingOptimizer(fs.Optimizer):
+    def init(self, params, me=None):
+        return fs.Payload(size=torch.tensor(me.facts["samples"][me.ids.start : me.ids.stop]))
+
+    def update(self, params, grads, moments, rates, step):
+        for name, value in params.items():
+            value.sub_(grads[name], alpha=rates[name])
+
+
 CASES = {
     **{name: (name, COHORT) for name in ("fedavg", "scaffold", "feddyn", "ditto", "fedadam")},
     **{name: (name, {}) for name in ("dpsgd", "tracking", "d2")},
@@ -82,7 +123,7 @@ CASES = {
         for kind in (Median, ByLoss, ById, Interpolated, CohortAware, CountsInPlace, SlicesLate)
     },
 }
-DENSE = {"dpsgd ByLoss", "fedavg Interpolated"}
+DENSE = {"dpsgd ByLoss", "fedavg Interpolated", "fedavg CountsInPlace"}
 DENSE |= {name for name in CASES if name.endswith(("ById", "SlicesLate"))}
 
 
@@ -117,6 +158,33 @@ def test_small_chunks_on_three_workers_equal_the_dense_layout(case, monkeypatch,
     uninterrupted = finish(start(run, tmp_path / "uninterrupted"))
     assert same(finish(resumed).payload(), uninterrupted.payload())
     assert same(checkpoint.read(tmp_path / "resumed/tiny", run.run_id).payload, resumed.payload())
+
+
+@pytest.mark.parametrize("kind", [Noisy, MarksFirst, MarksAtRandom, SlicingOptimizer])
+def test_hooks_that_depend_on_their_chunk_get_all_clients(kind, monkeypatch):
+    run = config(**COHORT, **{kind.slot: kind()})
+    monkeypatch.setattr(scheduling, "MAX_CLIENTS", 4)
+    detected = finish(start(run))
+    assert kind.__name__ in detected.past["dense"]
+    monkeypatch.setattr(orchestrator, "dense_reason", lambda run: "forced")
+    assert same(detected.payload(), finish(start(run)).payload())
+
+
+def test_random_layers_and_cohort_aware_noise_stay_chunked():
+    class AwareNoisy(Noisy):
+        cohort_aware = True
+
+    nn = torch.nn
+    model = nn.Sequential(nn.Linear(6, 8), nn.RReLU(), nn.Dropout(), nn.Linear(8, 3))
+    for keys in ({"backbone": model, "local": Prox()}, {"local": AwareNoisy()}):
+        assert not finish(start(config(**COHORT, **keys))).past["dense"]
+
+
+@pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
+@pytest.mark.parametrize("kind", [AgesInTrain, AgesInMerge])
+def test_in_place_updates_reach_every_client(method, kind):
+    run = finish(start(config(method, workers=2, **COHORT, **{kind.slot: kind()})))
+    assert run.payload()["kept.age"].tolist() == [4] * 12
 
 
 @pytest.mark.usefixtures("small_transformers")

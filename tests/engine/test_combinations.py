@@ -1,4 +1,4 @@
-"""Parts in places that no method of the package puts them in: they work, or are refused at once."""
+"""Combinations of components that no preset uses either work or are rejected before training."""
 
 from typing import Literal
 
@@ -17,26 +17,26 @@ pytestmark = pytest.mark.usefixtures("small_transformers")
 
 
 class Shifted(fs.Regime):
-    """Each client takes what the next one has, and nothing of its own."""
+    """Replace each client's model with its predecessor's."""
 
-    says: bool = True
+    describe: bool = True
 
     def steps(self, run, facts, start):
         weights = np.roll(np.eye(run.data.clients), 1, axis=0)
         for number in range(start, self.total(run) + 1):
-            yield fs.Step(round=number, weights=weights, describe=self.says)
+            yield fs.Step(round=number, weights=weights, describe=self.describe)
 
 
-class Paced(fs.Local):
-    """Client u pulls back u times as much."""
+class ClientProx(fs.Local):
+    """FedProx with a strength proportional to the client's ID."""
 
     def train(self, me):
-        mu, w = torch.arange(len(me.ids)) * 0.5, me.trained
+        mu, w = torch.tensor(me.ids) * 0.5, me.trained
         return me.fit(w, lambda g, p, w, mu: g + (p - w) * mu, w=w, mu=mu).params
 
 
-class Homely(fs.Local):
-    """Clients answer with the class that they hold most of."""
+class MajorityClass(fs.Local):
+    """Predict each client's most frequent class."""
 
     def deploy(self, me):
         most = torch.from_numpy(me.facts["labels"][list(me.ids)].argmax(1))
@@ -44,48 +44,44 @@ class Homely(fs.Local):
         return fs.Payload({"head.weight": 0 * me.payload["head.weight"], "head.bias": bias})
 
 
-def test_transport_merges_what_a_client_hears_even_if_that_is_not_itself():
+def test_ot_supports_clients_without_self_weight():
     half = finish(run(config("dfrost", **{"regime.name": "server", "regime.participation": 0.5})))
     prompts = half.payload()["prompts"]
     assert (prompts == prompts[:1]).all()
     assert finish(run(config("dfrost", regime=Shifted()))).done
 
 
-def test_a_head_that_is_computed_gets_its_statistics_or_says_what_is_missing():
+def test_closed_form_head_requires_a_step_that_computes_statistics():
     gram = finish(run(config("afl", regime=Shifted()))).payload()["sent.stats.gram"]
     assert len(np.unique(gram, axis=0)) == len(gram)
     with pytest.raises(
         ClientFailedError, match=r"head.name=ridge needs statistics .* describe=True"
     ):
-        run(config("afl", regime=Shifted(says=False))).advance()
+        run(config("afl", regime=Shifted(describe=False))).advance()
 
 
-def test_numbers_per_client_follow_their_clients_through_a_round():
+def test_per_client_values_stay_aligned_during_training():
     keys = {"regime.name": "server", "regime.average": "none", "data.alpha": 0.3, "rounds": 1}
     c = config("fedavg", **keys, **{"regime.participation": 1, "local.lr": 0.1})
-    paced, alone = c.replace({"local": Paced()}), []
-    together = finish(run(paced)).payload()
+    prox, distributed = c.replace({"local": ClientProx()}), []
+    together = finish(run(prox)).payload()
     for workers in (2, 4):
-        alone.append(finish(run(paced.replace({"workers": workers}))).payload())
-    sizes = together["head.weight"].shape[0] // 2
-    # Within a worker numbers begin at 0 again: the first clients of each layout are the same.
-    for other in alone:
-        np.testing.assert_allclose(
-            together["head.weight"][: sizes // 2], other["head.weight"][: sizes // 2], atol=1e-6
-        )
+        distributed.append(finish(run(prox.replace({"workers": workers}))).payload())
+    for other in distributed:
+        np.testing.assert_allclose(together["head.weight"], other["head.weight"], atol=1e-6)
     payload = fs.Payload(w=torch.ones(2, 3))
-    with pytest.raises(ValueError, match="give the numbers to `fit` by name"):
+    with pytest.raises(ValueError, match=r"pass them to fit\(\) by keyword"):
         payload * torch.ones(4)
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-def test_what_a_client_deploys_is_its_own_at_any_layout(workers):
+def test_deploy_sees_the_right_client_ids_on_any_number_of_workers(workers):
     keys = {"data.alpha": 0.1, "rounds": 1, "workers": workers}
-    done = finish(run(config("dpsgd", local=Homely(), **keys)))
+    done = finish(run(config("dpsgd", local=MajorityClass(), **keys)))
     labels = done.facts["labels"]
     share = labels.max(1) / labels.sum(1)
-    own = np.array([row["accuracy_own"] for row in done.tables["clients"]])
-    np.testing.assert_allclose(own, share, atol=1e-5)
+    accuracies = np.array([row["accuracy_own"] for row in done.tables["clients"]])
+    np.testing.assert_allclose(accuracies, share, atol=1e-5)
 
 
 def test_a_worker_may_have_no_data_at_all():
@@ -95,7 +91,7 @@ def test_a_worker_may_have_no_data_at_all():
         whole = finish(run(c))
         assert (whole.facts["samples"] == 0).any()
         parts = finish(run(c.replace({"clients_per_worker": 1})))
-        ends = [found.tables["rounds"][-1]["accuracy_mean"] for found in (whole, parts)]
+        ends = [result.tables["rounds"][-1]["accuracy_mean"] for result in (whole, parts)]
         assert ends[0] == pytest.approx(ends[1], abs=0.02)
 
 
@@ -107,7 +103,7 @@ class Blend(fs.Merge):
 
 
 class Greedy(fs.Data):
-    """The first client takes all."""
+    """Give all samples to the first client."""
 
     def share(self, labels, clients, rng):
         return [np.arange(len(labels))] + [np.arange(0)] * (clients - 1)
@@ -115,7 +111,7 @@ class Greedy(fs.Data):
 
 def scaled(factor):
     class Scaled(fs.Merge):
-        """The mean times a number of the function around it."""
+        """Scale the mean by a variable of the enclosing function."""
 
         sides: Literal[1, 2] = 1
 
@@ -125,33 +121,35 @@ def scaled(factor):
     return Scaled
 
 
-def test_what_a_class_takes_from_around_it_is_in_the_runs_name():
+def test_closure_variables_are_part_of_the_run_id():
     names = [config("dpsgd", merge=scaled(factor)()).run_id for factor in (1.0, 0.5, 1.0)]
     assert names[0] == names[2] != names[1]
 
 
-def test_a_number_among_others_can_be_typed():
+def test_integer_literal_fields_accept_command_line_strings():
     typed = config("dpsgd", merge=scaled(1.0)()).replace({"merge.sides": "2"})
     assert typed.merge.sides == 2
     with pytest.raises(ConfigError, match=r"merge\.sides=3"):
         typed.replace({"merge.sides": "3"})
 
 
-def test_the_weighted_mean_is_at_hand():
+def test_custom_rule_can_use_the_weighted_mean():
     mean = finish(run(config("dpsgd", rounds=1))).payload()
     half = finish(run(config("dpsgd", rounds=1, merge=Blend()))).payload()
     assert not np.array_equal(mean["head.weight"], half["head.weight"])
-    alone = finish(run(config("dpsgd", rounds=1, merge=Blend(), **{"graph.degree": 1}))).payload()
+    distributed = finish(
+        run(config("dpsgd", rounds=1, merge=Blend(), **{"graph.degree": 1}))
+    ).payload()
     pair = finish(run(config("dpsgd", rounds=1, **{"graph.degree": 1}))).payload()
-    np.testing.assert_allclose(alone["head.weight"], pair["head.weight"], atol=1e-6)
+    np.testing.assert_allclose(distributed["head.weight"], pair["head.weight"], atol=1e-6)
 
 
-def test_clients_without_images_are_told():
+def test_empty_clients_cause_a_warning():
     done = finish(run(config("dpsgd", rounds=1, data=Greedy())))
-    assert "7 of 8 clients have no images" in done.run_record["warnings"]
+    assert "7 of 8 clients have no samples" in done.run_record["warnings"]
 
 
-def test_feddyn_leaves_alone_what_stays_at_home_and_rounds_without_training():
+def test_feddyn_skips_personal_heads_and_rounds_without_training():
     done = run(config("fedopal_restat", **{"local.name": "feddyn"}))
     before = done.payload() if done.advance()["phase"] == "server" else None
     last = finish(done).payload()
@@ -160,27 +158,27 @@ def test_feddyn_leaves_alone_what_stays_at_home_and_rounds_without_training():
 
 
 @pytest.mark.parametrize(
-    ("method", "keys", "says"),
+    ("method", "keys", "message"),
     [
         ("sdfl", {"local.name": "d2", "regime.lazy": True}, "regime.name=gossip"),
         ("pfpt_dec", {"optimizer.carry": True}, "merge.name=pfpt changes how many"),
-        ("pfpt", {"local.name": "ditto"}, "local.name=ditto: keeps numbers for each prompt"),
+        ("pfpt", {"local.name": "ditto"}, "local.name=ditto: keeps state for each prompt"),
         ("pdfl", {"diagnostics": True, "local.decay": 0.9}, "local.decay=0.9: must be 1"),
     ],
 )
-def test_what_cannot_work_is_refused(method, keys, says):
-    with pytest.raises(ConfigError, match=says):
+def test_incompatible_components_are_rejected(method, keys, message):
+    with pytest.raises(ConfigError, match=message):
         config(method, **keys)
 
 
-def test_devices_that_differ_share_their_moments_at_any_layout():
+def test_mixed_optimizers_agree_on_any_number_of_workers():
     c = config("ssdfl", seed=4, diagnostics=True, rounds=1)
     a, b = (finish(run(each)).payload() for each in (c, c.replace({"workers": 3})))
     for name, value in a.items():
         np.testing.assert_allclose(value, b[name], rtol=1e-4, atol=1e-4)
 
 
-def test_statistics_are_sent_when_they_are_taken():
+def test_statistics_are_sent_only_when_computed():
     done = finish(run(config("fedopal", rounds=4, eval_every=2)))
     sent = [row["bytes_sent"] for row in done.tables["rounds"]]
     assert sent[0] == sent[2] < sent[1] == sent[3]

@@ -1,4 +1,4 @@
-"""Parts from outside of the package: the examples of docs/components.md, and what goes wrong there."""
+"""Custom components: the examples of docs/components.md, and the errors of invalid ones."""
 
 import re
 import subprocess
@@ -24,6 +24,7 @@ from fedscale.sweep.plan import Plan
 pytestmark = pytest.mark.usefixtures("small_transformers")
 
 PAGE = (Path(__file__).parents[2] / "docs" / "components.md").read_text()
+AGGREGATION = (Path(__file__).parents[2] / "docs" / "aggregation.md").read_text()
 SMALL = [
     "rounds=4",
     "eval_every=2",
@@ -36,26 +37,27 @@ SMALL = [
 
 @pytest.fixture(scope="module")
 def examples(tmp_path_factory):
-    """A folder with every file of the page."""
+    """Return a folder with the example files of the documentation."""
     folder = tmp_path_factory.mktemp("own parts")
-    for name, text in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE, re.S):
+    for name, text in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE + AGGREGATION, re.S):
         (folder / name).write_text(text)
     return folder
 
 
 @pytest.fixture
-def own(examples, monkeypatch):
+def workdir(examples, monkeypatch):
     monkeypatch.chdir(examples)
     return examples
 
 
-def typed(command, capsys, *more):
+def run_cli(command, capsys, *more):
     status = run_command(cli, [*command, *more])
     return status, capsys.readouterr()
 
 
 COMMANDS = [line.split()[1:] for line in re.findall(r"^    (fedscale run .*)$", PAGE, re.M)]
 PARTS = [
+    ("fedavg", "server.name=nesterov.py:Nesterov", ["merge.head=local"]),
     ("fedavg", "merge.name=krum.py:Krum", ["merge.nearest=1"]),
     ("dpsgd_pt", "merge.name=krum.py:Krum", ["merge.nearest=1"]),
     ("fedavg", "merge.name=fair.py:Fair", ["merge.q=2"]),
@@ -85,7 +87,7 @@ PARTS = [
         "@staticmethod\n    def merge(near): return near.mean()",
     ],
 )
-def test_classes_that_override_in_other_ways_are_taken(text, tmp_path):
+def test_decorated_and_unusual_overrides_are_accepted(text, tmp_path):
     helper = "    def helper(self, near): return near.mean()\n" if "merge" in text else ""
     (tmp_path / "own.py").write_text(
         "import functools, pydantic\nimport fedscale as fs\n"
@@ -102,20 +104,20 @@ def test_the_page_has_an_example_of_every_kind():
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda words: words[2].split(":")[-1])
-def test_commands_of_the_page(command, own, capsys):
+def test_commands_of_the_page(command, workdir, capsys):
     small = [word for word in SMALL if command[1] != "afl" or not word.startswith("local.")]
-    status, said = typed(command, capsys, *small)
-    assert status == 0 and "completed" in said.out, said.err
+    status, output = run_cli(command, capsys, *small)
+    assert status == 0 and "completed" in output.out, output.err
 
 
 @pytest.mark.parametrize("method, part, more", PARTS, ids=lambda value: str(value)[:40])
-def test_examples_run(method, part, more, own, capsys):
-    status, said = typed(["run", method, part], capsys, *more, *SMALL)
-    assert status == 0 and "completed" in said.out, said.err
+def test_examples_run(method, part, more, workdir, capsys):
+    status, output = run_cli(["run", method, part], capsys, *more, *SMALL)
+    assert status == 0 and "completed" in output.out, output.err
 
 
-def test_several_labels_for_each_sample(own, tmp_path):
-    """Arrays and a file; what is right is known, so F1 can be counted anew."""
+def test_multi_label_classification(workdir, tmp_path):
+    """Load multi-label data from arrays and from a file, and recompute F1 independently."""
     rng = np.random.default_rng(0)
     x = rng.normal(size=(400, 6)).astype(np.float32)
     y = (x[:, :4] > [-0.5, 0, 0.5, 1]).astype(int)
@@ -127,12 +129,12 @@ def test_several_labels_for_each_sample(own, tmp_path):
     f1 = run.rounds["f1_mean"].iloc[-1]
     assert f1 > 0.8
     test = run.config.data.load().test
-    said, there = fedscale.load_model(run)(x[test.rows]).numpy() > 0, y[test.rows] > 0
-    both = said.sum(1) + there.sum(1)
-    assert (test.targets == there).all() and len(test) > 50
-    found = np.where(both, 2 * (said & there).sum(1) / np.maximum(both, 1), 1)
-    assert found.mean() == pytest.approx(f1, abs=1e-6)
-    each = 2 * (said & there).sum(0) / (said.sum(0) + there.sum(0))
+    predicted, labels = fedscale.load_model(run)(x[test.rows]).numpy() > 0, y[test.rows] > 0
+    both = predicted.sum(1) + labels.sum(1)
+    assert (test.targets == labels).all() and len(test) > 50
+    per_sample = np.where(both, 2 * (predicted & labels).sum(1) / np.maximum(both, 1), 1)
+    assert per_sample.mean() == pytest.approx(f1, abs=1e-6)
+    each = 2 * (predicted & labels).sum(0) / (predicted.sum(0) + labels.sum(0))
     assert run.rounds["f1_score"].iloc[-1] == pytest.approx(each.mean(), abs=1e-6)
     file = fedscale.preset("fedavg", **{**keys, "data.name": str(tmp_path / "own.npz")})
     assert (file.data.load().test.targets == test.targets).all()
@@ -148,21 +150,20 @@ def small(method, **more):
     return fedscale.preset(method, **{**dict(word.split("=") for word in SMALL), **more})
 
 
-def test_the_pages_prox_and_control_are_the_packages(own):
+def test_documented_fedprox_and_scaffold_match_the_built_in_ones(workdir):
     for method, part in (("fedprox", "prox.py:Prox"), ("scaffold", "control.py:Control")):
-        mine = fedscale.run(small(method, **{"local.name": part}))
-        theirs = fedscale.run(small(method))
-        assert (mine.payload["head.weight"] == theirs.payload["head.weight"]).all()
+        custom = fedscale.run(small(method, **{"local.name": part}))
+        built_in = fedscale.run(small(method))
+        assert (custom.payload["head.weight"] == built_in.payload["head.weight"]).all()
 
 
-def test_a_server_leaves_one_model_whatever_ties(own):
-    """With its nearest one alone a model is as far away as the other is from it."""
+def test_server_breaks_ties_equally_for_all_clients(workdir):
+    """With nearest=1, the two closest models always have the same Krum score."""
     run = fedscale.run(small("fedavg", **{"merge.name": "krum.py:Krum", "merge.nearest": 1}))
     assert all((value == value[:1]).all() for value in run.payload.values())
 
 
-def test_who_takes_part_may_follow_from_losses(own, tmp_path):
-    """And does so again after a stop."""
+def test_loss_based_client_sampling_resumes_exactly(workdir, tmp_path):
     keys = {"regime.name": "choice.py:Choice", "regime.part": 2, "rounds": 5, "eval_every": 1}
     c = small("fedavg", **keys)
     loaded = load_problem(c)
@@ -173,7 +174,7 @@ def test_who_takes_part_may_follow_from_losses(own, tmp_path):
 
     whole, chosen = start(), []
     for number in range(5):
-        losses = whole._look()["loss"]
+        losses = whole.executor.survey()["loss"]
         drawn = c.rng(c.regime, number + 1).permutation(len(losses))[:10]
         right = {*drawn[np.argsort(-losses[drawn])][:2].tolist()}
         before = whole.payload()["head.weight"]
@@ -193,12 +194,12 @@ def test_who_takes_part_may_follow_from_losses(own, tmp_path):
         assert (again.payload()[name] == value).all()
 
 
-def test_what_is_sent_in_few_numbers_is_recorded_so(own):
+def test_compressed_message_sizes_are_recorded(workdir):
     sent = [
         fedscale.run(small("fedavg", **part)).rounds["bytes_sent"].iloc[0]
         for part in ({}, {"local.name": "topk.py:TopK", "local.share": 0.1})
     ]
-    assert sent[1] == pytest.approx(0.2 * sent[0], rel=0.01)  # a tenth, each with its place
+    assert sent[1] == pytest.approx(0.2 * sent[0], rel=0.01)  # 10% of values, plus indices
 
 
 STEPS = """
@@ -252,15 +253,15 @@ class Whole(fs.Local):
 """
 
 
-def test_parts_of_a_model_are_trained_in_turn(own):
-    (own / "steps.py").write_text(STEPS)
+def test_parts_of_a_model_are_trained_in_turn(workdir):
+    (workdir / "steps.py").write_text(STEPS)
     run = fedscale.run(small("fedavg", **{"local.name": "steps.py:Body"}))
     assert run.summary["status"] == "completed"
 
 
-def test_entries_keep_their_type(own):
-    """Steps are whole numbers and their mean is not; float64 would fail a round later."""
-    (own / "steps.py").write_text(STEPS)
+def test_entries_keep_their_type(workdir):
+    """Integer and float64 results are converted to the entry's dtype."""
+    (workdir / "steps.py").write_text(STEPS)
     more = {"data.train_size": 90, "regime.participation": 1, "local.batch_size": 1}
     run = fedscale.run(small("fedavg", **{"local.name": "steps.py:Steps", **more}))
     assert {str(value.dtype) for value in run.payload.values()} == {"float32"}
@@ -288,9 +289,9 @@ def make(shape, num_classes):
         ("promptfl", {}),
     ],
 )
-def test_a_loss_of_ones_own_can_be_the_usual_one(own, method, more):
-    (own / "steps.py").write_text(STEPS)
-    (own / "normed.py").write_text(NORMED)
+def test_custom_cross_entropy_matches_the_default_loss(workdir, method, more):
+    (workdir / "steps.py").write_text(STEPS)
+    (workdir / "normed.py").write_text(NORMED)
     runs = [
         fedscale.run(small(method, **more, **part))
         for part in ({"local.name": "train"}, {"local.name": "steps.py:Plain"})
@@ -299,7 +300,7 @@ def test_a_loss_of_ones_own_can_be_the_usual_one(own, method, more):
         np.testing.assert_allclose(runs[1].payload[name], value, rtol=1e-3, atol=1e-5)
 
 
-def test_moon_starts_as_fedavg_and_then_leaves_its_last_model(own):
+def test_moon_starts_as_fedavg_and_then_leaves_its_last_model(workdir):
     """In the first round the received model is the last one: the contrast is constant."""
     change = {"local.name": "moon.py:Moon", "local.mu": 5}
     for rounds, alike in ((1, True), (2, False)):
@@ -310,20 +311,20 @@ def test_moon_starts_as_fedavg_and_then_leaves_its_last_model(own):
         assert np.allclose(plain, moon, rtol=1e-3, atol=1e-5) == alike
 
 
-def test_private_updates_are_clipped_and_all_clients_hold_the_same_noise(own):
+def test_private_updates_are_clipped_and_all_clients_hold_the_same_noise(workdir):
     def run(**keys):
         keys = {f"local.{key}": value for key, value in keys.items()}
-        found = fedscale.run(small("fedavg", rounds=1, **{"regime.average": "uniform", **keys}))
-        whole = np.concatenate([v.reshape(len(v), -1) for v in found.payload.values()], 1)
+        result = fedscale.run(small("fedavg", rounds=1, **{"regime.average": "uniform", **keys}))
+        whole = np.concatenate([v.reshape(len(v), -1) for v in result.payload.values()], 1)
         assert (whole == whole[0]).all()
         return whole[0]
 
-    own_name = "private.py:Private"
-    plain, free = run(), run(name=own_name, clip=1e9, noise=0)
+    private = "private.py:Private"
+    plain, free = run(), run(name=private, clip=1e9, noise=0)
     np.testing.assert_allclose(free, plain, rtol=1e-5, atol=1e-6)
-    start, clipped = run(name=own_name, clip=1e-9, noise=0), run(name=own_name, clip=0.01, noise=0)
+    start, clipped = run(name=private, clip=1e-9, noise=0), run(name=private, clip=0.01, noise=0)
     assert 0 < np.linalg.norm(clipped - start) <= 0.0101 < np.linalg.norm(plain - start)
-    noisy = run(name=own_name, clip=0.01, noise=10)
+    noisy = run(name=private, clip=0.01, noise=10)
     senders = 5  # a quarter of the clients
     assert np.std(noisy - clipped) == pytest.approx(10 * 0.01 / senders, rel=0.1)
 
@@ -345,8 +346,8 @@ class Watched(fs.Merge):
 """
 
 
-def test_a_merge_can_ask_what_another_model_would_lose(own):
-    (own / "losses.py").write_text(LOSSES)
+def test_aggregation_can_evaluate_candidate_models(workdir):
+    (workdir / "losses.py").write_text(LOSSES)
     run = fedscale.run(small("dpsgd", **{"merge.name": "losses.py:Watched"}))
     last = run.rounds.iloc[-1]
     assert last["zero"] == pytest.approx(np.log(10), rel=1e-5)
@@ -356,19 +357,19 @@ def test_a_merge_can_ask_what_another_model_would_lose(own):
 @pytest.mark.parametrize(
     "part, text",
     [
-        ("Empty", "fit: nothing to train; the clients hold conv1.weight"),
-        ("Late", "fit: clients train in `train` alone"),
-        ("Again", "fit: clients train in `train` alone"),
-        ("Whole", "kept.trust began as torch.int64; begin with 1.0, not 1"),
-        ("Counts", "sent.steps is torch.int64 and averaged: begin with 1.0, not 1"),
+        ("Empty", "fit() has nothing to train; select some of conv1.weight"),
+        ("Late", "fit() can only be called in train()"),
+        ("Again", "fit() can only be called in train()"),
+        ("Whole", "kept.trust was initialized as torch.int64 but is now a float; initialize it"),
+        ("Counts", "sent.steps is torch.int64 and is averaged; initialize it with 1.0, not 1"),
         ("Mean", "loss returns () for "),
-        ("Spare", "fit: models (other) without a loss"),
+        ("Spare", "fit() got models (other) without a loss"),
     ],
 )
-def test_a_fit_that_cannot_train_says_so(own, capsys, part, text):
-    (own / "steps.py").write_text(STEPS)
-    status, said = typed(["run", "fedavg", f"local.name=steps.py:{part}"], capsys, *SMALL)
-    assert status == FAILED and text in said.err
+def test_invalid_local_updates_report_the_cause(workdir, capsys, part, text):
+    (workdir / "steps.py").write_text(STEPS)
+    status, output = run_cli(["run", "fedavg", f"local.name=steps.py:{part}"], capsys, *SMALL)
+    assert status == FAILED and text in output.err
 
 
 BAD = """
@@ -446,10 +447,10 @@ class Empty(fs.Regime): pass
 BEFORE = [
     ("merge.name=none.py:Trimmed", "none.py: No such file"),
     ("merge.name=bad.py:None_", "bad.py has no None_; it has "),
-    ("merge.name=bad.py:Plain", "Plain is no subclass of fs.Merge"),
-    ("merge.name=bad.py:Late", "Late is no subclass of fs.Merge"),
-    ("local.name=bad.py:Shape", "Shape is no subclass of fs.Local"),
-    ("merge.name=bad.py:", "allowed: FILE.py:Merge"),
+    ("merge.name=bad.py:Plain", "Plain is not a subclass of fs.Merge"),
+    ("merge.name=bad.py:Late", "Late is not a subclass of fs.Merge"),
+    ("local.name=bad.py:Shape", "Shape is not a subclass of fs.Local"),
+    ("merge.name=bad.py:", "expected FILE.py:Merge"),
     ("merge.name=syntax.py:A", "syntax.py:2: SyntaxError"),
     ("merge.name=raises.py:A", "raises.py:3: ZeroDivisionError: division by zero"),
     ("merge.name=imports.py:A", "imports.py:1: ModuleNotFoundError: No module named 'nowhere'"),
@@ -457,21 +458,24 @@ BEFORE = [
     ("merge.name=no.such.module:A", "No module named 'no'"),
     ("merge.name=trimed", "unknown; allowed: coboosting, dense, mean, ntk, ot, pfpt, products, or"),
     ("merge.name=trimmed.py:Trimmed merge.trim=x", "merge.trim=x: input should be a valid integer"),
-    (f"merge.name=trimmed.py:Trimmed merge.trim={10**20}", "allowed are integers of 64 bits"),
+    (f"merge.name=trimmed.py:Trimmed merge.trim={10**20}", "must fit in a 64-bit integer"),
     ("merge.name=trimmed.py:Trimmed merge.epsilon=1", "has no such setting; it has head, trim"),
     ("merge.name=bad.py:Checks", "merge.size=3: allowed are 1 and 2"),
     ("merge.name=bad.py:Breaks", "ZeroDivisionError"),
-    ("merge.name=bad.py:Listed", "must be a number, a word"),
+    ("merge.name=bad.py:Listed", "must be a number, a string"),
     ("merge.name=bad.py:Misspelt", "has first, merg, which is never called; did you mean"),
-    ("merge.name=program.py:A", "program.py: runs a program when it is read; put what starts it"),
+    ("merge.name=program.py:A", "program.py: exits when it is imported; move its script code"),
     ("merge.name=bad.py:Locked workers=2", "cannot be sent to workers: cannot pickle"),
-    ("data.partition=bad.py:Twice", "share gave an image to two clients"),
-    ("data.partition=bad.py:Far", "share returned positions outside 0 …"),
-    ("data.partition=bad.py:Few", "share returned 0 clients"),
+    ("data.partition=bad.py:Twice", "returned overlapping partitions"),
+    ("data.partition=bad.py:Far", "share() returned positions outside"),
+    ("data.partition=bad.py:Few", "share() returned 0 clients"),
     ("data.partition=bad.py:Falls", "bad.py:"),
 ]
 LATER = [
-    ("merge.name=bad.py:Shape", "round 1, mixing, clients 0–7, merge.name=bad.py:Shape, merge"),
+    (
+        "merge.name=bad.py:Shape",
+        "round 1, aggregation, clients 0–7, merge.name=bad.py:Shape, merge",
+    ),
     ("merge.name=bad.py:Unknown", "returned the unknown entry heads; there are prompts, head.w"),
     ("merge.name=bad.py:Nothing", "returned NoneType, not a payload"),
     ("merge.name=bad.py:Text", "head.bias is str, not a tensor"),
@@ -481,80 +485,84 @@ LATER = [
     ("local.name=bad.py:Late", r"round 3, client 5, local.*bad.py:\d+: RuntimeError: no more"),
     ("local.name=bad.py:Adds", "returned the unknown entry new"),
     ("local.name=bad.py:Trains", "new must be named kept.* or sent.*"),
-    ("regime.name=bad.py:Weights", r"steps yielded weights \(3, 3\), not \(8, 8\)"),
+    ("regime.name=bad.py:Weights", r"yielded weights of shape \(3, 3\), not \(8, 8\)"),
     ("regime.name=bad.py:Sums", "row 0 sums to 8, not to 1"),
     ("regime.name=bad.py:Short", "round 2, .* yielded nothing; it must yield as many steps"),
-    ("regime.name=bad.py:Jumps", "yielded round 2; rounds follow each other"),
-    ("regime.name=bad.py:Empty", "Empty has no steps"),
-    ("graph.name=bad.py:NoGraph", "returned int that is no graph on the nodes 0 to 7"),
+    ("regime.name=bad.py:Jumps", "yielded round 2; rounds must be consecutive"),
+    ("regime.name=bad.py:Empty", "Empty must implement steps"),
+    ("graph.name=bad.py:NoGraph", "returned int, but must return a graph on the nodes 0 to 7"),
 ]
 
 
 @pytest.fixture
-def bad(own):
-    (own / "bad.py").write_text(BAD)
-    (own / "syntax.py").write_text("import fedscale as fs\nclass A(fs.Merge:\n")
-    (own / "raises.py").write_text("import fedscale as fs\n\n1 / 0\n")
-    (own / "imports.py").write_text("import nowhere\n")
-    (own / "program.py").write_text("import sys\nsys.exit(0)\n")
-    (own / "untyped.py").write_text("import fedscale as fs\nclass A(fs.Merge):\n    trim = 0.1\n")
-    return own
+def bad(workdir):
+    (workdir / "bad.py").write_text(BAD)
+    (workdir / "syntax.py").write_text("import fedscale as fs\nclass A(fs.Merge:\n")
+    (workdir / "raises.py").write_text("import fedscale as fs\n\n1 / 0\n")
+    (workdir / "imports.py").write_text("import nowhere\n")
+    (workdir / "program.py").write_text("import sys\nsys.exit(0)\n")
+    (workdir / "untyped.py").write_text(
+        "import fedscale as fs\nclass A(fs.Merge):\n    trim = 0.1\n"
+    )
+    return workdir
 
 
-@pytest.mark.parametrize("words, told", BEFORE, ids=lambda value: value[:45])
-def test_bad_parts_are_refused_before_anything_starts(words, told, bad, capsys):
-    status, said = typed(["run", "dpsgd_pt", *words.split()], capsys, *SMALL)
-    assert status == BAD_INPUT and said.err.count("\n") == 1, said.err
-    assert told in said.err and said.out == ""
+@pytest.mark.parametrize("words, message", BEFORE, ids=lambda value: value[:45])
+def test_invalid_components_are_rejected_before_the_run(words, message, bad, capsys):
+    status, output = run_cli(["run", "dpsgd_pt", *words.split()], capsys, *SMALL)
+    assert status == BAD_INPUT and output.err.count("\n") == 1, output.err
+    assert message in output.err and output.out == ""
 
 
-@pytest.mark.parametrize("words, told", LATER, ids=lambda value: value[:45])
-def test_bad_parts_fail_their_run_with_a_reason(words, told, bad, tmp_path, capsys):
+@pytest.mark.parametrize("words, message", LATER, ids=lambda value: value[:45])
+def test_failing_components_record_the_cause(words, message, bad, tmp_path, capsys):
     records = ["--results", str(tmp_path)]
-    status, said = typed(["run", "dpsgd_pt", *words.split(), *records], capsys, *SMALL)
-    assert status == FAILED and said.err.count("\n") == 1, said.err
-    assert re.search(told, said.err), said.err
+    status, output = run_cli(["run", "dpsgd_pt", *words.split(), *records], capsys, *SMALL)
+    assert status == FAILED and output.err.count("\n") == 1, output.err
+    assert re.search(message, output.err), output.err
     runs = fedscale.load(tmp_path / "runs", "runs")
-    assert list(runs["status"]) == ["failed"] and re.search(told, runs["reason"][0])
+    assert list(runs["status"]) == ["failed"] and re.search(message, runs["reason"][0])
 
 
-def test_the_code_is_part_of_the_runs_name(own):
+def test_code_is_part_of_the_run_id(workdir):
     def name(text):
-        (own / "same.py").write_text(text)
+        (workdir / "same.py").write_text(text)
         return fedscale.preset("dpsgd_pt", **{"merge.name": "same.py:Trimmed"}).run_id
 
-    text = (own / "trimmed.py").read_text()
+    text = (workdir / "trimmed.py").read_text()
     first = name(text)
     assert name(text) == first
     assert name(text.replace("mean(0)", "sum(0)")) != first
     assert name(text) == first
 
 
-def test_runs_are_said_to_be_made_again_only_where_the_file_changed(own):
-    def told(recorded=()):
+def test_reruns_are_announced_only_after_code_changes(workdir):
+    def plan(recorded=()):
         sweep = fedscale.Sweep("dpsgd_pt", overrides={"merge.name": "trimmed.py:Trimmed"}, seeds=2)
         grid = Plan.make(sweep, Request(seeds=sweep.seeds)).grid
         runs = recorded or [config for config, _ in grid]
         rows = {"run_id": [c.run_id for c in runs], "config": [c.json_text() for c in runs]}
         return [config for config, _ in grid], reuse.describe_code_changes(grid, pd.DataFrame(rows))
 
-    first, said = told()
-    assert said == []  # unfinished ones, or repeated by --fresh
-    (own / "trimmed.py").write_text((own / "trimmed.py").read_text().replace("mean(0)", "sum(0)"))
-    now, said = told(first)
-    assert said[0].startswith("trimmed.py:Trimmed has changed since 2 of these runs")
-    assert told([*first, *(run.replace({"eval_every": 7}) for run in now)])[1] == []
+    first, output = plan()
+    assert output == []  # unfinished ones, or repeated by --fresh
+    (workdir / "trimmed.py").write_text(
+        (workdir / "trimmed.py").read_text().replace("mean(0)", "sum(0)")
+    )
+    now, output = plan(first)
+    assert output[0].startswith("trimmed.py:Trimmed has changed since 2 of these runs")
+    assert plan([*first, *(run.replace({"eval_every": 7}) for run in now)])[1] == []
 
 
-def test_names_that_covered_less_code_are_told_apart_from_changes(own):
+def test_old_hashes_are_distinguished_from_code_changes(workdir):
     run = small("dpsgd_pt", **{"merge.name": "trimmed.py:Trimmed"})
     code = run.code("merge")
     before = {"run_id": ["before"], "config": [run.json_text().replace(code, code[:12])]}
-    (said,) = reuse.describe_code_changes([(run, "")], pd.DataFrame(before))
-    assert said.startswith("1 of these runs were recorded by a fedscale that saw only a part of")
+    (output,) = reuse.describe_code_changes([(run, "")], pd.DataFrame(before))
+    assert output.startswith("1 of these runs were saved by a fedscale version that hashed only")
 
 
-def test_only_the_part_whose_file_changed_is_named(own):
+def test_only_the_changed_component_is_reported(workdir):
     def grid():
         parts = {"merge.name": "trimmed.py:Trimmed", "optimizer.name": "sign.py:Sign"}
         sweep = fedscale.Sweep("dpsgd_pt", overrides=parts, seeds=1)
@@ -562,28 +570,28 @@ def test_only_the_part_whose_file_changed_is_named(own):
 
     runs = [config for config, _ in grid()]
     rows = {"run_id": [c.run_id for c in runs], "config": [c.json_text() for c in runs]}
-    (own / "sign.py").write_text((own / "sign.py").read_text().replace(".sign()", ""))
-    (said,) = reuse.describe_code_changes(grid(), pd.DataFrame(rows))
-    assert said.startswith("sign.py:Sign has changed")
+    (workdir / "sign.py").write_text((workdir / "sign.py").read_text().replace(".sign()", ""))
+    (output,) = reuse.describe_code_changes(grid(), pd.DataFrame(rows))
+    assert output.startswith("sign.py:Sign has changed")
 
 
-def test_a_file_beside_it_is_part_of_the_name_and_travels(own):
-    (own / "helper.py").write_text("def middle(values): return values.median(0).values\n")
-    (own / "uses.py").write_text(
+def test_imported_sibling_modules_are_part_of_the_run_id(workdir):
+    (workdir / "helper.py").write_text("def middle(values): return values.median(0).values\n")
+    (workdir / "uses.py").write_text(
         "import fedscale as fs\nimport helper\n"
         "class Median(fs.Merge):\n"
         "    def merge(self, near): return near.each(helper.middle)\n"
     )
     run = fedscale.preset("dpsgd_pt", **{"merge.name": "uses.py:Median"})
-    (own / "helper.py").write_text("def middle(values): return values.mean(0)\n")
+    (workdir / "helper.py").write_text("def middle(values): return values.mean(0)\n")
     assert fedscale.preset("dpsgd_pt", **{"merge.name": "uses.py:Median"}).run_id != run.run_id
     assert "helper" not in sys.modules
 
 
-def test_a_file_beside_the_package_takes_none_of_its_modules(own):
-    """As in a clone's folder: Ray would send the package's classes by value, and fail."""
-    (own / "fedscale").symlink_to(Path(fedscale.__file__).parent)
-    (own / "uses.py").write_text(
+def test_package_modules_are_not_treated_as_siblings(workdir):
+    """In a checkout, fedscale must not count as user code, or Ray would fail to pickle it."""
+    (workdir / "fedscale").symlink_to(Path(fedscale.__file__).parent)
+    (workdir / "uses.py").write_text(
         "import fedscale as fs, fedscale.engine.orchestrator\nclass Own(fs.Merge): pass\n"
     )
     code = (
@@ -591,23 +599,23 @@ def test_a_file_beside_the_package_takes_none_of_its_modules(own):
         "module = 'fedscale.engine.orchestrator'; print(module in sys.modules);"
         "loading.load('uses.py:Own', part.Part); print(module in sys.modules)"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=own)
-    assert str(own) in done.stdout and done.stdout.endswith("False\nTrue\n"), done.stderr
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=workdir)
+    assert str(workdir) in done.stdout and done.stdout.endswith("False\nTrue\n"), done.stderr
 
 
-def test_records_are_read_without_the_file(own, tmp_path, capsys):
-    (own / "gone.py").write_text((own / "trimmed.py").read_text())
+def test_records_are_read_without_the_file(workdir, tmp_path, capsys):
+    (workdir / "gone.py").write_text((workdir / "trimmed.py").read_text())
     command = ["run", "dpsgd_pt", "merge.name=gone.py:Trimmed", "--results", str(tmp_path)]
-    assert typed(command, capsys, *SMALL)[0] == 0
-    (own / "gone.py").unlink()
+    assert run_cli(command, capsys, *SMALL)[0] == 0
+    (workdir / "gone.py").unlink()
     runs = fedscale.load(tmp_path / "runs", "runs")
     assert runs["merge.name"][0] == "gone.py:Trimmed" and runs["merge.trim"][0] == 1
-    status, said = typed(["report", str(tmp_path)], capsys)
-    assert status == 0 and "dpsgd_pt" in said.out
+    status, output = run_cli(["report", str(tmp_path)], capsys)
+    assert status == 0 and "dpsgd_pt" in output.out
 
 
-def test_a_class_of_a_script_is_named_by_its_code_alone(tmp_path):
-    """A change elsewhere in the script, or a comment, makes no new runs."""
+def test_run_id_ignores_the_rest_of_a_script(tmp_path):
+    """Changes elsewhere in the script do not change the run ID."""
     script = """
         import fedscale as fs
         RATE = {rate}
@@ -627,7 +635,7 @@ def test_a_class_of_a_script_is_named_by_its_code_alone(tmp_path):
     assert name(0.5, "") == name(0.5, "seeds = range(9)") != name(0.25, "")
 
 
-def test_columns_of_a_part_are_recorded(own, tmp_path):
+def test_custom_columns_are_recorded(workdir, tmp_path):
     class Counts(fedscale.Merge):
         columns = ("listened",)
 
@@ -637,8 +645,8 @@ def test_columns_of_a_part_are_recorded(own, tmp_path):
 
     keys = dict(word.split("=") for word in SMALL)
     run = fedscale.preset("dpsgd_pt", merge=Counts(), **keys)
-    found = fedscale.run(run, results=str(tmp_path))
-    assert (found.rounds["listened"] == 6).all()
+    result = fedscale.run(run, results=str(tmp_path))
+    assert (result.rounds["listened"] == 6).all()
     fedscale.run(fedscale.preset("dpsgd_pt", **keys), results=str(tmp_path))
     rounds = fedscale.load(tmp_path / "runs")
     assert rounds["listened"].notna().sum() == 4 and len(rounds) == 8
@@ -649,17 +657,18 @@ def test_weights_may_follow_the_clients_losses():
 
     near = object.__new__(Near)
     near.ids, near.weights = range(2), torch.tensor([[0.5, 0.5, 0], [0, 1, 0]]).double()
+    near.senders = torch.arange(3)
     near.reported, near.asked = torch.tensor([1.0, 3.0, torch.nan]), set()
     values = fedscale.Payload(x=torch.tensor([0.0, 1.0, 9.0]))
     assert near.mean(values, by=near.loss)["x"].tolist() == [0.75, 1]
-    assert near.mean(values, by=0 * near.loss)["x"].tolist() == [0.5, 1], "else nobody is heard"
-    assert near.mean(values, by=1 / near.loss)["x"].tolist() == [0.25, 1], "1/0 is not listened to"
+    assert near.mean(values, by=0 * near.loss)["x"].tolist() == [0.5, 1], "the original weights"
+    assert near.mean(values, by=1 / near.loss)["x"].tolist() == [0.25, 1], "1/0 has no weight"
     with pytest.raises(ValueError, match=r"the weight of client 0 is -0\.5"):
         near.mean(values, by=-near.loss)
-    assert near.asked == {"loss"}, "each client sends one number more"
+    assert near.asked == {"loss"}, "the loss counts as traffic"
 
 
-def test_what_a_part_needs_is_said_before_it_runs():
+def test_unmet_needs_are_reported_before_the_run():
     class Needs(fedscale.Merge):
         needs = {"server"}  # noqa: RUF012
 
@@ -668,7 +677,7 @@ def test_what_a_part_needs_is_said_before_it_runs():
         small("dpsgd", merge=Needs())
 
 
-def test_client_by_client_gives_the_same(own):
+def test_unbatched_hooks_match_batched_ones(workdir):
     from fedscale.config.loading import load
 
     class Alone(load("control.py:Control", fedscale.Local)):
@@ -681,8 +690,8 @@ def test_client_by_client_gives_the_same(own):
     assert abs(slow.payload["head.weight"] - fast.payload["head.weight"]).max() < 1e-6
 
 
-def test_the_packages_own_classes_are_sent_by_name():
-    """By value they would not fit those of the workers, and some cannot be sent."""
+def test_built_in_classes_are_pickled_by_reference():
+    """Pickled by value, they would differ from the workers' classes or fail to pickle."""
     from ray.cloudpickle import cloudpickle
 
     from fedscale.identity import serialization
@@ -696,10 +705,10 @@ def test_the_packages_own_classes_are_sent_by_name():
 
 
 def test_every_setting_is_explained():
-    """On docs/settings.md, which `fedscale.config.help_texts` writes, and by --dry-run."""
+    """The generated docs/settings.md is up to date, and --dry-run has the same help texts."""
     assert (
         Path(__file__).parents[2] / "docs/settings.md"
     ).read_text() == help_texts.render_reference()
     assert "|  |\n" not in help_texts.render_reference()
-    said = help_texts.settings_help(fedscale.preset("dfrost"))
-    assert said["regime.participation"].startswith("Share of the clients")
+    output = help_texts.settings_help(fedscale.preset("dfrost"))
+    assert output["regime.participation"].startswith("Fraction of the clients")

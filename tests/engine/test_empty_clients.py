@@ -1,4 +1,4 @@
-"""Clients without samples, and rounds in which nobody who takes part has any."""
+"""Clients without samples, and rounds whose whole cohort has none."""
 
 from itertools import pairwise
 
@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.regimes.server import sampled
+from fedscale.regimes.base import sample_clients
 from tests.engine.test_methods import config, run
 from tests.support.tiny_run import finish
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.usefixtures("small_transformers")
 
 
 class Greedy(fs.Data):
-    """The first client takes all."""
+    """Give all samples to the first client."""
 
     def share(self, labels, clients, rng):
         return [np.arange(len(labels))] + [np.arange(0)] * (clients - 1)
@@ -27,12 +27,12 @@ SAMPLED = ["pfpt", "fedprompt", "fedotp", "fedavg", "fedprox", "scaffold", "fedd
 @pytest.mark.parametrize("method", SAMPLED)
 def test_a_round_without_samples_is_idle(method):
     c = config(method, data=ONE_HOLDS_ALL, rounds=6, **{"regime.participation": 0.25})
-    going, states = run(c), []
-    while not going.done:
-        row = going.advance()
+    session, states = run(c), []
+    while not session.done:
+        row = session.advance()
         assert not any(value != value for value in row.values())
-        states.append({name: value.copy() for name, value in going.payload().items()})
-    idle = [not sampled(c, 0.25, number)[0] for number in range(2, 7)]
+        states.append({name: value.copy() for name, value in session.payload().items()})
+    idle = [not sample_clients(c, 0.25, number)[0] for number in range(2, 7)]
     same = [
         all(np.array_equal(old[name], new[name]) for name in old) for old, new in pairwise(states)
     ]
@@ -45,7 +45,7 @@ EVERY_KIND += ["scaffold", "feddyn", "ditto", "dfedavgm", "tracking", "d2", "ntk
 
 @pytest.mark.parametrize("method", EVERY_KIND)
 def test_clients_without_samples_spread_no_nan(method):
-    found = finish(run(config(method, data=ONE_HOLDS_ALL, rounds=1)))
-    assert (found.facts["samples"] == 0).sum() >= 3
-    assert all(np.isfinite(value).all() for value in found.payload().values())
-    assert not any(value != value for row in found.tables["rounds"] for value in row.values())
+    result = finish(run(config(method, data=ONE_HOLDS_ALL, rounds=1)))
+    assert (result.facts["samples"] == 0).sum() >= 3
+    assert all(np.isfinite(value).all() for value in result.payload().values())
+    assert not any(value != value for row in result.tables["rounds"] for value in row.values())

@@ -1,4 +1,4 @@
-"""Rounds that score a part of the test set: `data.eval_size`, and the interval beside it."""
+"""Evaluation on a sample of the test set (`data.eval_size`), and its confidence interval."""
 
 import numpy as np
 import pandas as pd
@@ -7,7 +7,7 @@ import pytest
 
 from fedscale import metrics
 from fedscale.config import ConfigError
-from fedscale.engine import evaluation
+from fedscale.engine import blocks
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
 from fedscale.engine.pools import InlinePool
 from fedscale.engine.worker import ClientWorker
@@ -60,21 +60,26 @@ def test_a_round_scores_the_images_that_the_seed_draws(sampled):
     run.advance()
     worker, payload = run.pool.workers[0], run.payload()
     rows = np.sort(sampled.config.stream("evaluation", 1).choice(40, 30, replace=False))
-    tests = evaluation.eval_sample(worker, 1)
+    tests = worker.evaluator(1).tests
     assert np.array_equal(tests.labels, problem().dataset.test.labels[rows])
     one = {k: v for k, v in payload.items() if k in ("prompts", "head.weight", "head.bias")}
-    logits = worker.learner.logits(evaluation.blocks.tensors(one, "cpu"), worker.test_inputs[rows])
-    right = np.array([[int(row.argmax()) for row in own] for own in logits]) == tests.labels.numpy()
+    logits = worker.learner.logits(blocks.tensors(one, "cpu"), worker.test_inputs[rows])
+    correct = (
+        np.array([[int(row.argmax()) for row in per_client] for per_client in logits])
+        == tests.labels.numpy()
+    )
     row = sampled.tables["rounds"][0]
-    assert row["accuracy_mean"] == pytest.approx(right.mean())
-    shares = [np.mean(image) for image in right.T]
+    assert row["accuracy_mean"] == pytest.approx(correct.mean())
+    shares = [np.mean(image) for image in correct.T]
     variance = sum((share - np.mean(shares)) ** 2 for share in shares) / 29
     error = (variance / 30 * (1 - 30 / 40)) ** 0.5
     assert row["accuracy_ci"] == pytest.approx(2.04523 * error, rel=1e-5)  # Student's t, 29
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-def test_resumed_and_spread_out_it_is_the_same_to_the_bit(tmp_path, sampled, workers):
+def test_sampled_evaluation_is_exact_after_resuming_on_any_number_of_workers(
+    tmp_path, sampled, workers
+):
     c = sampled.config.replace({"workers": workers})
 
     def begin(resume):
@@ -86,39 +91,41 @@ def test_resumed_and_spread_out_it_is_the_same_to_the_bit(tmp_path, sampled, wor
     begin(False).advance()
     finish(begin(True))
     for name, plain in tables(sampled).items():
-        found = reading.load(tmp_path / "tiny", name)[plain.columns]
+        stored = reading.load(tmp_path / "tiny", name)[plain.columns]
         plain = plain.where(plain.notna(), np.nan)
-        pd.testing.assert_frame_equal(found, plain, check_dtype=False, check_exact=True)
+        pd.testing.assert_frame_equal(stored, plain, check_dtype=False, check_exact=True)
 
 
 @pytest.mark.parametrize("alike", [0.0, 0.5, 1.0])
-def test_the_interval_holds_the_full_accuracy_95_times_in_100(alike):
-    """Clients that are right on the same images, on others, and between."""
+def test_interval_has_95_percent_coverage(alike):
+    """Cover independent, partly correlated and identical clients."""
     rng, images, clients = np.random.default_rng(0), 2000, 10
     easy = rng.random(images) < 0.7
-    own = rng.random((clients, images)) < 0.7
-    right = np.where(rng.random(images) < alike, easy, own).mean(0)
-    held = 0
+    per_client = rng.random((clients, images)) < 0.7
+    correct = np.where(rng.random(images) < alike, easy, per_client).mean(0)
+    covered = 0
     for _ in range(2000):
-        values = right[rng.choice(images, 400, replace=False)]
-        held += abs(values.mean() - right.mean()) <= metrics.confidence_half_width(values, images)
-    assert 0.935 < held / 2000 < 0.965
+        values = correct[rng.choice(images, 400, replace=False)]
+        covered += abs(values.mean() - correct.mean()) <= metrics.confidence_half_width(
+            values, images
+        )
+    assert 0.935 < covered / 2000 < 0.965
 
 
-def test_an_interval_of_images_that_all_are_wrong_is_not_empty():
+def test_interval_is_not_empty_when_all_predictions_are_wrong():
     assert metrics.confidence_half_width(np.zeros(10), 160) == pytest.approx(0.3085, abs=1e-4)
     assert metrics.confidence_half_width(np.zeros(160), 160) == 0
 
 
 @pytest.mark.parametrize(
-    ("keys", "said"),
+    ("keys", "message"),
     [
-        ({"data.eval_size": 1}, r"^data\.eval_size=1: one image has no confidence interval"),
+        ({"data.eval_size": 1}, r"^data\.eval_size=1: one sample gives no confidence interval"),
         ({"data.eval_size": -1}, r"^data\.eval_size=-1: .*greater than or equal to 0"),
     ],
 )
-def test_what_makes_no_sense_is_refused(keys, said):
-    with pytest.raises(ConfigError, match=said):
+def test_invalid_sizes_are_rejected(keys, message):
+    with pytest.raises(ConfigError, match=message):
         config(**{**EVERY, **keys})
 
 
@@ -126,5 +133,5 @@ def test_older_records_have_no_interval(tmp_path):
     name = records.write(tmp_path, "old", records.config())
     for path in (tmp_path / "old" / "_live" / name).glob("rounds*.parquet"):
         pq.write_table(pq.ParquetFile(path).read().drop_columns(["accuracy_ci"]), path)
-    found = reading.load(tmp_path / "old")
-    assert len(found) and found["accuracy_ci"].isna().all()
+    stored = reading.load(tmp_path / "old")
+    assert len(stored) and stored["accuracy_ci"].isna().all()

@@ -1,4 +1,4 @@
-"""Accuracy on each client's own distribution of labels, from the one pass over the test set."""
+"""Local test accuracy, which weights the test set by each client's label distribution."""
 
 import numpy as np
 import pyarrow.parquet as pq
@@ -13,60 +13,65 @@ from tests.support import records
 from tests.support.tiny_run import config, finish, orchestrator, problem
 
 
-def naive(predicted, labels, own):
+def naive(predicted, labels, local):
     """Mean over a client's training images of the accuracy on test images of the same class."""
     by_class = {k: np.mean(predicted[labels == k] == k) for k in set(labels.tolist())}
-    known = [by_class[k] for k in own.tolist() if k in by_class]
+    known = [by_class[k] for k in local.tolist() if k in by_class]
     return np.mean(known) if known else np.nan
 
 
-def test_it_is_the_mean_over_the_clients_own_images():
+def test_local_accuracy_matches_a_naive_computation():
     rng = np.random.default_rng(0)
     labels = rng.choice([0, 1, 2, 4], 200)  # no test image of class 3
     predicted = np.where(rng.random((5, 200)) < 0.5, labels, rng.integers(0, 5, (5, 200)))
-    own = [rng.integers(0, 5, 30), np.array([2]), np.array([3, 3, 0]), np.array([3]), labels]
+    local = [rng.integers(0, 5, 30), np.array([2]), np.array([3, 3, 0]), np.array([3]), labels]
     correct = [np.bincount(labels[each == labels], minlength=5) for each in predicted]
-    held = [np.bincount(each, minlength=5) for each in own]
-    found = score_on_local_labels(
-        np.array(correct), np.bincount(labels, minlength=5), np.array(held)
+    counts = [np.bincount(each, minlength=5) for each in local]
+    actual = score_on_local_labels(
+        np.array(correct), np.bincount(labels, minlength=5), np.array(counts)
     )
-    right = [naive(each, labels, mine) for each, mine in zip(predicted, own, strict=True)]
-    np.testing.assert_allclose(found, right, rtol=1e-12)
-    assert np.isnan(found[3])
-    assert found[4] == pytest.approx(np.mean(predicted[4] == labels))  # the test set's own labels
+    expected = [
+        naive(each, labels, selected) for each, selected in zip(predicted, local, strict=True)
+    ]
+    np.testing.assert_allclose(actual, expected, rtol=1e-12)
+    assert np.isnan(actual[3])
+    assert actual[4] == pytest.approx(np.mean(predicted[4] == labels))  # the test set's own labels
 
 
-def test_a_run_records_it():
+def test_run_records_local_accuracy():
     run = finish(orchestrator(config(**{"merge.head": "local"})))
     worker, data = run.pool.workers[0], problem().dataset
     payload = tensors(run.payload(), "cpu")
     of_class = [worker.test_labels == k for k in range(data.num_classes)]
-    right = []
-    for client, mine in enumerate(partition_data(run.config, data)[0]):
-        own = payload.at(slice(client, client + 1))
+    expected = []
+    for client, selected in enumerate(partition_data(run.config, data)[0]):
+        local = payload.at(slice(client, client + 1))
         scores = [
-            worker.learner.evaluate(own, worker.test_inputs[k], worker.test_labels[k])[0].sum() / n
+            worker.learner.evaluate(local, worker.test_inputs[k], worker.test_labels[k])[0].sum()
+            / n
             for k in of_class
             if (n := int(k.sum()))
         ]
-        right.append(np.mean([scores[k] for k in data.train.labels[mine]]))
-    found = [row["accuracy_own"] for row in run.tables["clients"][-8:]]
-    np.testing.assert_allclose(found, right, rtol=1e-6)
-    assert run.tables["rounds"][-1]["accuracy_own_mean"] == pytest.approx(np.mean(right))
+        expected.append(np.mean([scores[k] for k in data.train.labels[selected]]))
+    actual = [row["accuracy_own"] for row in run.tables["clients"][-8:]]
+    np.testing.assert_allclose(actual, expected, rtol=1e-6)
+    assert run.tables["rounds"][-1]["accuracy_own_mean"] == pytest.approx(np.mean(expected))
 
 
 def test_data_with_clients_are_scored_on_each_clients_own_samples():
-    """Writers swap the classes; what one learns is wrong for the others."""
+    """One writer has swapped labels, so that client's model is wrong for all others."""
     rng = np.random.default_rng(0)
     x = rng.normal(size=(400, 2)).astype(np.float32)
     writer = np.array(["ann", "bob", "cy", "dee"])[np.arange(400) % 4]
     y = (x[:, 0] > 0) ^ (writer == "cy")
     train, test = slice(300), slice(300, 400)
-    lost = np.where(writer[test] == "dee", "zoe", writer[test])  # who has no training samples
+    test_writer = np.where(
+        writer[test] == "dee", "zoe", writer[test]
+    )  # zoe has no training samples
     run = fedscale.run(
         fedscale.preset(
             "fedavg",
-            data=((x[train], y[train], writer[train]), (x[test], y[test], lost)),
+            data=((x[train], y[train], writer[train]), (x[test], y[test], test_writer)),
             backbone="mlp",
             **{"data.partition": "natural", "local.steps": 0, "local.lr": 0.1, "rounds": 1},
             **{"merge.head": "local", "regime.participation": 1, "local.epochs": 20},
@@ -75,24 +80,24 @@ def test_data_with_clients_are_scored_on_each_clients_own_samples():
     last = run.clients.set_index("client")
     for client, name in enumerate(["ann", "bob", "cy"]):
         model = fedscale.load_model(run, client=client)
-        mine = lost == name
-        right = model(x[test][mine]).argmax(1).numpy() == y[test][mine]
-        assert last["accuracy_own"][client] == pytest.approx(right.mean())
+        selected = test_writer == name
+        expected = model(x[test][selected]).argmax(1).numpy() == y[test][selected]
+        assert last["accuracy_own"][client] == pytest.approx(expected.mean())
     assert last["accuracy_own"][2] > 0.9 > 0.5 > last["accuracy"][2]
     assert np.isnan(last["accuracy_own"][3])
 
 
-def test_personal_models_are_better_at_home():
+def test_personal_models_have_higher_local_than_global_accuracy():
     keys = {"rounds": 6, "eval_every": 6, "data.clients": 6, "data.train_size": 300}
     keys |= {"data.test_size": 100, "data.alpha": 0.1, "regime.participation": 1.0}
     last = fedscale.run(fedscale.preset("ditto", "offline", keys)).rounds.iloc[-1]
     assert last["accuracy_own_mean"] > last["accuracy_mean"] + 0.1
 
 
-def test_older_records_have_none(tmp_path):
+def test_older_results_load_without_local_accuracy(tmp_path):
     name = records.write(tmp_path, "old", records.config())
     for table, column in (("rounds", "accuracy_own_mean"), ("clients", "accuracy_own")):
         for path in (tmp_path / "old" / "_live" / name).glob(f"{table}*.parquet"):
             pq.write_table(pq.ParquetFile(path).read().drop_columns([column]), path)
-        found = reading.load(tmp_path / "old", table)
-        assert found[column].isna().all() and len(found)
+        actual = reading.load(tmp_path / "old", table)
+        assert actual[column].isna().all() and len(actual)

@@ -1,4 +1,4 @@
-"""The contract of every method: it runs, is measured, resumes and gives the same at any layout."""
+"""Every method trains, evaluates, resumes and agrees across numbers of workers."""
 
 import numpy as np
 import pytest
@@ -11,7 +11,7 @@ from fedscale.engine.worker import ClientWorker
 from fedscale.methods import METHODS
 from fedscale.records import reading
 from tests.support import tiny_run
-from tests.support.tiny_run import finish, same
+from tests.support.tiny_run import execute, finish, same
 
 pytestmark = pytest.mark.usefixtures("small_transformers")
 
@@ -89,6 +89,11 @@ METHOD = {
     "dense": {},
     "coboosting": {},
     "fedavg": {},
+    "fedavgm": {},
+    "fedadam": {},
+    "fedyogi": {},
+    "fedadagrad": {},
+    "fedbn": {"backbone.width": 5},
     "fedprox": {},
     "scaffold": {},
     "feddyn": {},
@@ -99,7 +104,7 @@ METHOD = {
     "dfedavgm": {},
     "ntkdfl": {"backbone.width": 5},
 }
-"""One line per method: what makes its run small."""
+"""Further settings that keep each method's run small."""
 
 _PROBLEMS = {}
 
@@ -125,22 +130,22 @@ def test_every_method_is_listed():
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_a_method_runs_to_its_end_and_is_measured(method):
+def test_method_completes_and_is_reproducible(method):
     c = config(method)
-    found = finish(run(c))
-    rounds = found.tables["rounds"]
+    session = finish(run(c))
+    rounds = session.tables["rounds"]
     assert [row["round"] for row in rounds] == list(range(1, c.total_steps + 1))
     last = rounds[-1]
     assert 0 <= last["accuracy_min"] <= last["accuracy_mean"] <= last["accuracy_max"] <= 1
     assert last["bytes_sent"] >= 0 and (last["bytes_sent"] > 0 or method == "local")
-    payload = found.payload()
+    payload = session.payload()
     assert all(np.isfinite(value).all() for value in payload.values())
     assert {len(value) for value in payload.values()} == {c.data.clients}
     again = finish(run(c))
     assert same(again.payload(), payload)
 
 
-LASTING = [
+STATEFUL = [
     "pfpt_dec",
     "dfrost_pp",
     "ssdfl",
@@ -153,8 +158,8 @@ LASTING = [
 ]
 
 
-@pytest.mark.parametrize("method", LASTING)
-def test_a_resumed_run_is_the_undisturbed_one(method, tmp_path):
+@pytest.mark.parametrize("method", STATEFUL)
+def test_resumed_run_matches_an_uninterrupted_one(method, tmp_path):
     c = config(method)
     whole = finish(run(c))
     first = run(c, str(tmp_path))
@@ -168,8 +173,7 @@ def test_a_resumed_run_is_the_undisturbed_one(method, tmp_path):
 @pytest.mark.parametrize(
     "method", ["ssdfl", "fedopal", "fedpft", "dense", "dfrost_pp", "pfpt_dec", "ntkdfl"]
 )
-def test_blocks_of_clients_give_the_same_as_one(method):
-    """Two blocks in one process, by hand: what two workers do."""
+def test_two_workers_match_one(method):
     whole, c = finish(run(config(method))), config(method, workers=2)
     parts = run(config(method, workers=2))
     assert len(parts.layout) == 2 and c.run_id == whole.config.run_id
@@ -179,17 +183,17 @@ def test_blocks_of_clients_give_the_same_as_one(method):
         np.testing.assert_allclose(a[key], b[key], rtol=1e-4, atol=1e-4)
 
 
-def test_heads_from_sums_do_not_depend_on_who_holds_the_data():
+def test_analytic_head_is_independent_of_the_partition():
     """FedOPAL without prompts is AFL: the same head for every partition and number of clients."""
     heads = []
     for keys in ({}, {"data.partition": "iid"}, {"data.clients": 9}):
-        found = run(config("afl", **keys))
-        found.advance()
-        heads.append(found.tables["rounds"][-1]["accuracy_mean"])
+        session = run(config("afl", **keys))
+        session.advance()
+        heads.append(session.tables["rounds"][-1]["accuracy_mean"])
     assert len({round(head, 6) for head in heads}) == 1
 
 
-def test_gossip_of_statistics_comes_to_the_servers_head():
+def test_gossiped_statistics_converge_to_the_server_head():
     server = finish(run(config("fedopal")))
     long = finish(run(config("fedopal_gossip", rounds=40, eval_every=40)))
     assert long.tables["rounds"][-1]["accuracy_mean"] == pytest.approx(
@@ -197,14 +201,14 @@ def test_gossip_of_statistics_comes_to_the_servers_head():
     )
 
 
-def test_idle_clients_keep_their_state_and_their_memory():
+def test_inactive_clients_keep_their_model_and_optimizer_state():
     c = config("dfedavgm_pt", rounds=2, **{"regime.participation": 0.5, "optimizer.carry": True})
-    found = run(c)
-    found.advance()
-    before, step = found.payload(), next(found.steps)
+    session = run(c)
+    session.advance()
+    before, step = session.payload(), next(session.steps)
     assert any(key.startswith("kept.moments.") for key in before)
-    found._submit(step)
-    after = found.payload()
+    execute(session, step)
+    after = session.payload()
     for key, value in before.items():
         assert np.array_equal(value[~step.active], after[key][~step.active])
     steps = "kept.moments.0.steps"
@@ -213,35 +217,35 @@ def test_idle_clients_keep_their_state_and_their_memory():
 
 
 def test_idle_clients_keep_their_prompts_under_pfpt():
-    found = run(config("pfpt_dec", **{"regime.participation": 0.5}))
-    found.advance()
-    before, step = found.payload(), next(found.steps)
-    found._submit(step)
-    after = found.payload()
+    session = run(config("pfpt_dec", **{"regime.participation": 0.5}))
+    session.advance()
+    before, step = session.payload(), next(session.steps)
+    execute(session, step)
+    after = session.payload()
     for client in np.flatnonzero(~step.active):
-        held = int(before["sent.rows.prompts"][client])
-        assert after["sent.rows.prompts"][client] == held
-        assert np.array_equal(after["prompts"][client, :held], before["prompts"][client, :held])
+        count = int(before["sent.rows.prompts"][client])
+        assert after["sent.rows.prompts"][client] == count
+        assert np.array_equal(after["prompts"][client, :count], before["prompts"][client, :count])
 
 
 @pytest.mark.parametrize("participation", [0.5, 1.0])
 def test_pfpts_server_keeps_one_pool_of_prompts_for_all(participation):
     keys = {"regime.participation": participation, "local.prompt_lr": 0.002, "rounds": 2}
-    found = finish(run(config("pfpt", **keys)))
-    payload = found.payload()
+    session = finish(run(config("pfpt", **keys)))
+    payload = session.payload()
     for name in ("prompts", "sent.rows.prompts"):
         assert (payload[name] == payload[name][:1]).all()
-    held = [row["prompts_mean"] for row in found.tables["rounds"]]
-    assert found.config.prompts.count < held[-1] <= found.config.data.clients * held[0]
+    count = [row["prompts_mean"] for row in session.tables["rounds"]]
+    assert session.config.prompts.count < count[-1] <= session.config.data.clients * count[0]
 
 
 def test_diagnostics_are_recorded_and_the_bounds_hold():
-    found = finish(run(config("dfrost", diagnostics=True)))
-    for row in found.tables["rounds"]:
+    session = finish(run(config("dfrost", diagnostics=True)))
+    for row in session.tables["rounds"]:
         assert np.isfinite(row["merge_objective"])
         assert 0 <= row["merge_delta"] <= row["merge_bound"]
     plain = finish(run(config("dfrost")))
-    assert same(plain.payload(), found.payload())
+    assert same(plain.payload(), session.payload())
     assert plain.tables["rounds"][0]["merge_objective"] is None
 
 
@@ -253,11 +257,13 @@ def test_runs_whose_steps_are_not_rounds_are_complete(method, more, tmp_path):
     assert reading.completed_run_ids(tmp_path, "tiny") == {c.run_id}
 
 
-def test_no_rounds_form_clusters_and_end(tmp_path):
+def test_zero_rounds_only_form_clusters(tmp_path):
     c = config("ssdfl", rounds=0)
-    found = run(c, str(tmp_path))
-    chosen = found.last()["clusters"]
-    assert found.done and sorted(d for each in chosen for d in each) == list(range(c.data.clients))
+    session = run(c, str(tmp_path))
+    chosen = session.last()["clusters"]
+    assert session.done and sorted(d for each in chosen for d in each) == list(
+        range(c.data.clients)
+    )
     assert reading.completed_run_ids(tmp_path, "tiny") == {c.run_id}
     table = reading.load(tmp_path / "tiny", "clusters")
     assert table["chosen"].sum() == 1 and (table["thresholds"].map(len) == table["S"]).all()

@@ -24,16 +24,16 @@ def test_consensus_is_zero_only_for_equal_prompt_sets():
 def test_consensus_bounds_the_global_minimum_from_above(m, n, seed):
     prompts = np.random.default_rng(seed).normal(size=(m, n, 2))
     best = reference.consensus_error(prompts)
-    found = [metrics.consensus_error(np.roll(prompts, -u, axis=0)) for u in range(m)]
-    assert min(found) >= best - 1e-12
+    actual = [metrics.consensus_error(np.roll(prompts, -u, axis=0)) for u in range(m)]
+    assert min(actual) >= best - 1e-12
     if m <= 2 or n == 1:
-        assert found == pytest.approx([best] * m, rel=1e-9, abs=1e-12)
+        assert actual == pytest.approx([best] * m, rel=1e-9, abs=1e-12)
 
 
 @given(st.integers(0, 10**6))
 @settings(deadline=None, max_examples=25)
 def test_consensus_of_drifted_copies_is_the_global_minimum(seed):
-    # Where a run lives: every client's set is a shuffled, slightly moved copy of one set.
+    # As in real runs, every client's set is a shuffled, slightly moved copy of one set.
     rng = np.random.default_rng(seed)
     base = 10 * np.eye(3)
     prompts = np.stack([rng.permutation(base) + rng.normal(size=(3, 3)) for _ in range(3)])
@@ -73,9 +73,9 @@ def test_spread_of_each_clients_own_prompts():
     prompts[0, :2] = [[0, 3], [0, -3]]  # a client with two prompts, 3 from their mean
     prompts[1] = [5, 7]  # a client whose prompts have become one
     prompts[2] = [[1, 0], [-1, 0], [0, 1], [0, -1]]
-    held = np.array([2, 4, 4])
-    assert metrics.prompt_spread(prompts, held) == pytest.approx((3 + 0 + 1) / 3)
-    found = metrics.consensus_metrics({"prompts": prompts, PROMPT_COUNTS: held})
-    assert found["prompt_spread"] == pytest.approx(4 / 3)
-    assert found["prompt_norm"] == pytest.approx((6 + 4 * 74**0.5 + 4) / 10)
-    assert found["consensus_error"] is found["disagreement"] is None
+    counts = np.array([2, 4, 4])
+    assert metrics.prompt_spread(prompts, counts) == pytest.approx((3 + 0 + 1) / 3)
+    actual = metrics.consensus_metrics({"prompts": prompts, PROMPT_COUNTS: counts})
+    assert actual["prompt_spread"] == pytest.approx(4 / 3)
+    assert actual["prompt_norm"] == pytest.approx((6 + 4 * 74**0.5 + 4) / 10)
+    assert actual["consensus_error"] is actual["disagreement"] is None

@@ -1,4 +1,4 @@
-"""One run: what a round does to the state, what is recorded, and that it repeats bit for bit."""
+"""The orchestrator: state updates, stored results, errors and exact resuming."""
 
 import gc
 import random
@@ -11,13 +11,29 @@ import pytest
 import torch
 
 import fedscale as fs
-from fedscale.engine import api, worker
+from fedscale.engine import aggregation, api
 from fedscale.engine.errors import ClientFailedError, DivergedError
+from fedscale.engine.training import LocalTrainer
 from fedscale.local import cohort
 from fedscale.records import checkpoint, reading
-from tests.support.tiny_run import config, finish, orchestrator, problem, same, untimed, words
+from tests.support.tiny_run import (
+    config,
+    execute,
+    finish,
+    orchestrator,
+    problem,
+    same,
+    untimed,
+    words,
+)
 
 pytestmark = pytest.mark.usefixtures("small_transformers")
+
+
+def train_locally(run, step, payload):
+    """Return the payload after local training, without aggregation."""
+    context = run.pool.workers[0].context
+    return payload | LocalTrainer(context, step).run(context.ids, payload).changed
 
 
 def frames(run):
@@ -54,13 +70,13 @@ def test_training_improves_on_the_untrained_state():
 
 
 @pytest.mark.parametrize("method", ["dfrost", "davg_adam_pt", "dfedavgm_pt", "dpsgd_pt"])
-def test_mixing_is_what_the_method_says(method):
+def test_aggregation_matches_the_method(method):
     run = orchestrator(config(method, rounds=1, eval_every=1))
     before = run.payload()
     step = next(run.steps)
-    run._submit(step)
+    execute(run, step)
     after = run.payload()
-    trained = run.pool.workers[0].train(step, before)[0]
+    trained = train_locally(run, step, before)
     heads = np.einsum("uv,vkd->ukd", step.weights, trained["head.weight"].astype(float))
     np.testing.assert_allclose(after["head.weight"], heads, atol=1e-6)
     mean = np.einsum("uv,vnd->und", step.weights, trained["prompts"].astype(float))
@@ -72,7 +88,7 @@ def test_idle_and_isolated_clients_keep_their_state():
     c = config(rounds=1, eval_every=1, **{"regime.participation": 0.5})
     run = orchestrator(c)
     before, step = run.payload(), next(run.steps)
-    run._submit(step)
+    execute(run, step)
     after = run.payload()
     assert step.active.sum() == 4
     for key, value in before.items():
@@ -82,8 +98,8 @@ def test_idle_and_isolated_clients_keep_their_state():
         config(rounds=1, eval_every=1, **{"graph.name": "erdos_renyi", "graph.probability": 1e-12})
     )
     before, step = alone.payload(), next(alone.steps)
-    trained = alone.pool.workers[0].train(step, before)[0]
-    alone._submit(step)
+    trained = train_locally(alone, step, before)
+    execute(alone, step)
     after = alone.payload()
     assert same(after, {key: trained[key] for key in after})
 
@@ -91,16 +107,10 @@ def test_idle_and_isolated_clients_keep_their_state():
 def test_local_head_is_not_mixed():
     run = orchestrator(config(rounds=1, eval_every=1, **{"merge.head": "local"}))
     before, step = run.payload(), next(run.steps)
-    run._submit(step)
-    trained = run.pool.workers[0].train(step, before)[0]
+    row = execute(run, step)
+    trained = train_locally(run, step, before)
     assert np.array_equal(run.payload()["head.weight"], trained["head.weight"])
-    sizes = np.full(8, 40.0)
-    row = run._collect(
-        step,
-        [],
-        [{"bytes": sizes, "bytes_prompts": sizes, "seconds": 0.0, "notes": {}}],
-    )
-    assert row["bytes_sent"] == row["bytes_prompts"] == 8 * 3 * 40
+    assert row["bytes_sent"] == row["bytes_prompts"] == 3 * before["prompts"].nbytes
 
 
 @pytest.mark.parametrize(
@@ -133,7 +143,7 @@ def test_resume_continues_bit_for_bit(tmp_path, keys):
 
 
 class Jittered(fs.Merge):
-    """Draws from everything but `near.rng`."""
+    """Add noise from the global generators of torch, NumPy and Python."""
 
     batched = False
 
@@ -143,13 +153,13 @@ class Jittered(fs.Merge):
 
 
 class JitteredTogether(Jittered):
-    """The same for all clients of a worker at once."""
+    """The batched version of Jittered."""
 
     batched = True
 
 
 @pytest.mark.parametrize("merge", [Jittered(), JitteredTogether()])
-def test_what_a_part_draws_from_torch_numpy_and_python_is_repeated(merge, tmp_path):
+def test_global_random_draws_are_reproducible_and_isolated(merge, tmp_path):
     c = config(rounds=3, eval_every=1, merge=merge)
     whole = finish(orchestrator(c)).payload()
     orchestrator(c, str(tmp_path)).advance()
@@ -162,16 +172,16 @@ def test_what_a_part_draws_from_torch_numpy_and_python_is_repeated(merge, tmp_pa
     assert len({row.tobytes() for row in whole["prompts"]}) == len(whole["prompts"])
 
 
-def test_a_state_keeps_the_order_of_its_arrays(tmp_path):
-    """Sums over a payload's arrays go in its order; another one after a resume is another bit."""
+def test_checkpoint_preserves_the_order_of_entries(tmp_path):
+    """A different order would change the rounding of sums over entries after resuming."""
     state = {name: np.arange(3.0) for name in ("prompts", "head.weight", "kept.m", "head.bias")}
     checkpoint.write(str(tmp_path), "s", "run-1", checkpoint.Checkpoint(7, state, {"seconds": 1.5}))
-    found = checkpoint.read(tmp_path / "s", "run-1")
-    assert found is not None and found.round == 7 and found.past == {"seconds": 1.5}
-    assert list(found.payload) == list(state)
+    result = checkpoint.read(tmp_path / "s", "run-1")
+    assert result is not None and result.round == 7 and result.past == {"seconds": 1.5}
+    assert list(result.payload) == list(state)
 
 
-def test_the_record_of_a_resumed_run_tells_of_all_its_processes(tmp_path):
+def test_resumed_run_keeps_its_start_time_and_duration(tmp_path):
     c = config(rounds=2, eval_every=1)
     orchestrator(c, str(tmp_path)).advance()
     saved = checkpoint.read(tmp_path / "tiny", c.run_id)
@@ -184,8 +194,8 @@ def test_the_record_of_a_resumed_run_tells_of_all_its_processes(tmp_path):
     assert row["start"] == "2026-01-01T00:00:00+00:00" and 1000 < row["seconds"] < 1100
 
 
-def test_a_run_is_of_one_precision(tmp_path, monkeypatch):
-    """precision=auto may mean another one on the machine that resumes."""
+def test_changed_precision_restarts_the_run(tmp_path, monkeypatch):
+    """On the machine that resumes, precision=auto may resolve to another dtype."""
     c = config(rounds=2, eval_every=1, precision="auto")
     monkeypatch.setattr("fedscale.engine.worker.precision_of", lambda *_: "bfloat16")
     orchestrator(c, str(tmp_path)).advance()
@@ -194,11 +204,11 @@ def test_a_run_is_of_one_precision(tmp_path, monkeypatch):
     assert again.committed == 0
     finish(again)
     row = reading.load(tmp_path / "tiny", "runs").iloc[0]
-    assert row["precision"] == "float32" and "begun in bfloat16" in row["warnings"]
+    assert row["precision"] == "float32" and "checkpoint used bfloat16" in row["warnings"]
     assert same(again.payload(), finish(orchestrator(c)).payload())
 
 
-def test_a_damaged_state_starts_the_run_over(tmp_path):
+def test_damaged_checkpoint_restarts_the_run(tmp_path):
     c = config(rounds=2, eval_every=1)
     orchestrator(c, str(tmp_path)).advance()
     path = tmp_path / "tiny" / "_state" / f"{c.run_id}.safetensors"
@@ -215,7 +225,7 @@ def test_the_record_of_a_run_is_written_at_its_start_and_its_end(tmp_path):
     record = tmp_path / "tiny" / "_live" / run.config.run_id / "run.parquet"
     begun = record.stat().st_mtime_ns
     prepared = reading.load(tmp_path / "tiny", "runs")["seconds"].iloc[0]
-    assert prepared > 0, "what comes before the first round counts"
+    assert prepared > 0, "setup time counts"
     run.advance()
     assert reading.load(tmp_path / "tiny", "runs")["status"].tolist() == ["running"]
     assert record.stat().st_mtime_ns == begun
@@ -225,7 +235,7 @@ def test_the_record_of_a_run_is_written_at_its_start_and_its_end(tmp_path):
 
 
 @pytest.mark.parametrize("table", ["rounds", "clients"])
-def test_a_state_whose_records_are_gone_starts_the_run_over(tmp_path, table):
+def test_checkpoint_without_results_restarts_the_run(tmp_path, table):
     c, root = config(rounds=3, eval_every=1), str(tmp_path)
     whole = finish(orchestrator(c, root))
     gone = {"rounds": 1, "clients": 3}[table]
@@ -250,7 +260,7 @@ def test_divergence_names_round_and_client_and_is_recorded(tmp_path):
 
 def test_a_failing_client_names_round_client_and_cause(tmp_path):
     run = orchestrator(config(), str(tmp_path))
-    data = run.pool.workers[0].data
+    data = run.pool.workers[0].context.cached_data
     data.labels[data.rows[5][3]] = 10_000
     with pytest.raises(ClientFailedError, match=r"^round 1, client 5: IndexError: Target 10000"):
         finish(run)
@@ -278,19 +288,19 @@ def test_out_of_memory_names_round_and_clients(tmp_path, monkeypatch, error, lim
     assert reading.load(tmp_path / "tiny")["round"].tolist() == [1, 2]
 
 
-@pytest.mark.parametrize("doing", ["mixing", "measuring"])
-def test_errors_outside_of_training_name_round_and_clients(doing, monkeypatch, tmp_path):
+@pytest.mark.parametrize("stage", ["aggregation", "evaluation"])
+def test_errors_outside_of_training_name_round_and_clients(stage, monkeypatch, tmp_path):
     run = orchestrator(config(), str(tmp_path))
 
     def broken(*args):
         raise MemoryError
 
     learner = type(run.pool.workers[0].learner)
-    what = (worker, "mean_merge") if doing == "mixing" else (learner, "evaluate")
-    monkeypatch.setattr(*what, broken)
-    number = 1 if doing == "mixing" else 2
+    target = (aggregation, "mean_merge") if stage == "aggregation" else (learner, "evaluate")
+    monkeypatch.setattr(*target, broken)
+    number = 1 if stage == "aggregation" else 2
     with pytest.raises(
-        ClientFailedError, match=rf"^round {number}, {doing}, clients 0–7: MemoryError"
+        ClientFailedError, match=rf"^round {number}, {stage}, clients 0–7: MemoryError"
     ):
         finish(run)
     assert reading.load(tmp_path / "tiny", "runs")["status"].tolist() == ["failed"]
@@ -299,7 +309,7 @@ def test_errors_outside_of_training_name_round_and_clients(doing, monkeypatch, t
 @pytest.mark.parametrize("value", [np.nan, np.inf])
 def test_images_that_are_not_finite_make_the_run_diverge_and_name_the_client(value, tmp_path):
     run = orchestrator(config(), str(tmp_path))
-    data = run.pool.workers[0].data
+    data = run.pool.workers[0].context.cached_data
     data.inputs[data.rows[5][0]] = value
     with pytest.raises(DivergedError, match=r"^round 1, client 5: loss nan"):
         finish(run)
@@ -323,16 +333,16 @@ def test_fresh_processes_give_the_same_tables(tmp_path):
 def test_run_returns_tables_payload_and_summary(monkeypatch):
     monkeypatch.setattr(api, "load_problem", lambda c: problem())
     seen = []
-    found = api.run(config(), on_measure=seen.append)
-    assert found.rounds["round"].tolist() == [1, 2, 3]
+    result = api.run(config(), on_measure=seen.append)
+    assert result.rounds["round"].tolist() == [1, 2, 3]
     assert [record["round"] for record in seen] == [2, 3]
-    assert found.payload["prompts"].shape == (8, 3, 32)
-    assert found.summary["status"] == "completed"
-    assert found.summary["accuracy_mean"] == found.rounds["accuracy_mean"].iloc[-1]
+    assert result.payload["prompts"].shape == (8, 3, 32)
+    assert result.summary["status"] == "completed"
+    assert result.summary["accuracy_mean"] == result.rounds["accuracy_mean"].iloc[-1]
 
 
 def test_later_runs_leave_the_garbage_collector_as_it_is():
-    """What the first one imported is not searched again; what they left behind is."""
+    """Only the first run's imports are frozen, so the garbage of later runs is collected."""
     finish(orchestrator(config(rounds=1)))
     before = gc.get_freeze_count()
     finish(orchestrator(config(rounds=1)))

@@ -1,4 +1,4 @@
-"""Orders that the papers draw, at a small size; docs/dfrost.md has the measured ones."""
+"""Qualitative results of the papers, at a small scale."""
 
 import numpy as np
 import pytest
@@ -18,8 +18,8 @@ KEYS = {
 
 
 def consensus(method, seed, **keys):
-    found = finish(start(preset(method, "offline", {**KEYS, "seed": seed, **keys})))
-    return found.tables["rounds"][-1]["consensus_error"]
+    result = finish(start(preset(method, "offline", {**KEYS, "seed": seed, **keys})))
+    return result.tables["rounds"][-1]["consensus_error"]
 
 
 @pytest.mark.slow

@@ -1,98 +1,112 @@
-"""A worker that dies at any moment costs time only."""
-
-import threading
-import time
+"""Losing a Ray worker at any stage of a round does not change the results."""
 
 import pandas as pd
 import pytest
 
+import fedscale as fs
 from fedscale.engine import worker_group
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
 from fedscale.engine.pools import RayPool, WorkerLostError
+from fedscale.engine.problems import load_problem
 from fedscale.placement import sessions
 from fedscale.records import reading
-from tests.support.tiny_run import config, orchestrator, problem, same, untimed
+from tests.support import tabular
+from tests.support.tiny_run import config, finish, orchestrator, same, untimed
 
-KEYS = {"rounds": 4, "eval_every": 2, "workers": 2}
-
-
-@pytest.fixture(scope="module", autouse=True)
-def session():
-    with sessions.session("local"):
-        yield
-
-
-def run(root="", **more):
-    c = config(**{**KEYS, **more})
-    import ray
-
-    pool = RayPool(2, 1, 0.0)
-    sink = Sink(root, "tiny" if root else "")
-    shared = ray.put(problem())
-    return RoundOrchestrator(c, shared, problem().dataset, pool, sink)
-
-
-def finish(found):
-    while not found.done:
-        found.advance()
-    found.pool.close()
-    return found
+SAMPLED = {"workers": 2, "regime.clients_per_round": 5}
+RUNS = {
+    "dfrost": lambda: config(rounds=4, eval_every=2, workers=2),
+    "scaffold": lambda: tabular.config("scaffold", **SAMPLED),
+}
 
 
 @pytest.fixture(scope="module")
-def undisturbed():
-    return finish(run())
+def pool():
+    with sessions.session("local"):
+        workers = RayPool(2, 1, 0.0)
+        yield workers
+        workers.close()
 
 
-def tables(found):
-    return {name: untimed(pd.DataFrame(rows)) for name, rows in found.tables.items()}
-
-
-@pytest.mark.parametrize("delay", [0.0, 0.3, 0.8])
-def test_killed_workers_change_nothing(undisturbed, delay, tmp_path):
+def start(pool, run, root=""):
     import ray
 
-    found = run(str(tmp_path))
-
-    def kill():
-        time.sleep(delay)
-        ray.kill(found.pool.workers[int(delay * 100) % 2])
-
-    killer = threading.Thread(target=kill)
-    killer.start()
-    while not found.done:
-        found.advance()
-    killer.join()
-    found.pool.close()
-    assert same(found.saved, undisturbed.saved)
-    for name, frame in tables(found).items():
-        pd.testing.assert_frame_equal(frame, tables(undisturbed)[name], check_exact=True)
-    stored = reading.load(tmp_path / "tiny")
-    assert stored["round"].tolist() == [1, 2, 3, 4]
+    problem = load_problem(run)
+    return RoundOrchestrator(run, ray.put(problem), problem.dataset, pool, Sink(str(root), "tiny"))
 
 
-def test_a_worker_killed_between_rounds_is_replaced(undisturbed):
+def kill_before(monkeypatch, pool, stage):
+    """Kill the next worker that is asked to execute `stage`; return a list that records it."""
     import ray
 
-    found = run()
-    found.advance()
-    for worker in found.pool.workers:
+    killed, call = [], pool.call
+
+    def fatal_call(index, method, *args, **options):
+        if method == stage and not killed:
+            killed.append(pool.workers[index])
+            ray.kill(killed[0])
+        return call(index, method, *args, **options)
+
+    monkeypatch.setattr(pool, "call", fatal_call)
+    return killed
+
+
+@pytest.mark.parametrize(
+    "method, commits, stage",
+    [
+        ("dfrost", 0, "send"),
+        ("dfrost", 1, "evaluate"),
+        ("scaffold", 1, "train_cohort"),
+        ("scaffold", 1, "inventory"),
+    ],
+)
+def test_killed_worker_changes_nothing(pool, method, commits, stage, tmp_path, monkeypatch):
+    expected = finish(start(pool, RUNS[method]()))
+    payload = expected.payload()
+    run = start(pool, expected.config, tmp_path)
+    for _ in range(commits):
+        run.advance()
+    killed = kill_before(monkeypatch, pool, stage)
+    assert same(finish(run).payload(), payload)
+    assert killed and killed[0] not in pool.workers
+    for table in ("rounds", "clients"):
+        frames = (untimed(pd.DataFrame(each.tables[table])) for each in (run, expected))
+        pd.testing.assert_frame_equal(*frames, check_exact=True)
+    assert reading.load(tmp_path / "tiny")["round"].tolist() == [1, 2, 3, 4]
+
+
+def test_rounds_are_replayed_if_all_workers_die_without_a_checkpoint(pool):
+    import ray
+
+    run = start(pool, RUNS["scaffold"]())
+    run.advance()
+    for worker in pool.workers:
         ray.kill(worker)
-    assert same(finish(found).saved, undisturbed.saved)
+    assert same(finish(run).payload(), finish(tabular.start(run.config)).payload())
 
 
-@pytest.mark.parametrize("replaced", [[], [0]], ids=["at work", "while they are replaced"])
-def test_losses_without_end_fail_the_run_with_the_reason(monkeypatch, tmp_path, replaced):
-    found = orchestrator(config(), str(tmp_path))
+def test_switch_to_the_dense_layout_with_rounds_in_flight(pool, tmp_path):
+    class Late(fs.Merge):
+        def merge(self, near):
+            return near.mean(near.received.trained if near.step.round > 2 else None)
+
+    run = finish(start(pool, tabular.config("scaffold", merge=Late(), **SAMPLED), tmp_path))
+    assert "reads near.received" in run.past["dense"]
+    tabular.assert_close(run.payload(), finish(tabular.start(RUNS["scaffold"]())).payload(), 2e-5)
+
+
+@pytest.mark.parametrize("replaced", [[], [0]], ids=["during a round", "during replacement"])
+def test_repeated_losses_fail_the_run_with_the_cause(monkeypatch, tmp_path, replaced):
+    run = orchestrator(config(), str(tmp_path))
 
     def lost(answer):
         raise WorkerLostError("ActorDiedError: it died")
 
-    monkeypatch.setattr(found.pool, "get", lost)
-    monkeypatch.setattr(found.pool, "replace", lambda: replaced)
+    monkeypatch.setattr(run.pool, "get", lost)
+    monkeypatch.setattr(run.pool, "replace", lambda: replaced)
     with pytest.raises(
-        WorkerLostError, match=f"{worker_group.MAX_WORKER_LOSSES + 1} losses in a row"
+        WorkerLostError, match=f"{worker_group.MAX_WORKER_LOSSES + 1} worker losses in a row"
     ):
-        found.advance()
+        run.advance()
     row = reading.load(tmp_path / "tiny", "runs").iloc[0]
     assert row["status"] == "failed" and "it died" in row["reason"]

@@ -1,4 +1,4 @@
-"""Long runs, many runs, many trials: memory stays, and everything that was asked for is there."""
+"""Long runs and large sweeps keep their memory use flat and lose no results."""
 
 import gc
 import subprocess
@@ -25,17 +25,17 @@ def resident():
 
 
 def growth(samples):
-    """Growth over the second half, in MiB."""
+    """Return the memory growth over the second half of the samples, in MiB."""
     half = len(samples) // 2
     return float(np.median(samples[-3:]) - np.median(samples[half : half + 3]))
 
 
 @pytest.mark.parametrize("method", ["dfrost", "ssdfl"])
 def test_memory_is_flat_over_200_rounds(method, tmp_path):
-    found = start(config(method, rounds=200, eval_every=5), str(tmp_path))
+    run = start(config(method, rounds=200, eval_every=5), str(tmp_path))
     samples = []
-    while not found.done:
-        found.advance()
+    while not run.done:
+        run.advance()
         samples.append(resident())
     assert len(samples) == 40
     assert growth(samples) < 10, samples
@@ -61,7 +61,7 @@ def test_64_trials_wait_for_two_cores(tmp_path):
 
 
 def test_a_thousand_runs_survive_five_kills(tmp_path):
-    """Each run is there once, whenever the sweep and all below it are killed."""
+    """Every run is stored exactly once, whenever the sweep and its child processes are killed."""
     command = [sys.executable, "-m", "fedscale.cli", "sweep", "davg_adam_pt", "--address", "local"]
     command += ["--workers", "0", "--seeds", ",".join(map(str, range(1000))), "--name", "many"]
     command += ["--results", str(tmp_path), "rounds=1", "eval_every=1"]
@@ -72,8 +72,8 @@ def test_a_thousand_runs_survive_five_kills(tmp_path):
         driver = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         for _ in range(until):
             assert driver.stdout.readline()
-        below = psutil.Process(driver.pid).children(recursive=True)
-        for process in [psutil.Process(driver.pid), *below]:
+        children = psutil.Process(driver.pid).children(recursive=True)
+        for process in [psutil.Process(driver.pid), *children]:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         driver.communicate()

@@ -1,4 +1,4 @@
-"""A machine of the cluster is lost in the middle: the records are those of an undisturbed run."""
+"""Losing a cluster node during a run does not change the results."""
 
 import shutil
 import tempfile
@@ -18,7 +18,8 @@ from tests.support.tiny_run import KEYS, config, untimed
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 SMALL = {"object_store_memory": 100_000_000, "include_dashboard": False}
-SOON = {
+NODE = {"num_cpus": 1, "resources": {"removable": 10}, **SMALL}
+FAST_HEALTH_CHECKS = {
     "health_check_initial_delay_ms": 0,
     "health_check_period_ms": 500,
     "health_check_timeout_ms": 1000,
@@ -29,23 +30,23 @@ RUN = config(workers=2, rounds=6, eval_every=1)
 
 @pytest.fixture(scope="module", autouse=True)
 def loopback():
-    """Machines that find each other on the loopback, and ask nobody outside."""
+    """Restrict all nodes to the loopback interface."""
     with local.loopback_only():
         yield
 
 
 @pytest.fixture
 def nodes():
-    """A head without CPUs and three machines with one each: two workers and a spare place."""
+    """Start a head without CPUs and three one-CPU nodes: two for workers and a spare."""
     from ray.cluster_utils import Cluster
 
     folder = tempfile.mkdtemp(prefix="nl-", dir="/tmp")
-    head = {"num_cpus": 0, "temp_dir": folder, "_system_config": SOON, **SMALL}
-    # Without handlers of signals: another thread may add a machine.
+    head = {"num_cpus": 0, "temp_dir": folder, "_system_config": FAST_HEALTH_CHECKS, **SMALL}
+    # Install no signal handlers, because another thread may add a node.
     started = Cluster(initialize_head=True, head_node_args=head, shutdown_at_exit=False)
     try:
         for _ in range(3):
-            started.add_node(num_cpus=1, **SMALL)
+            started.add_node(**NODE)
         with sessions.session(sessions.resolve(started.address)):
             yield started
     finally:
@@ -53,8 +54,8 @@ def nodes():
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def homes(name):
-    """The machines where living actors of a class are."""
+def nodes_hosting(name):
+    """Return the IDs of the nodes that host live actors of a class."""
     from ray._private import state
 
     return {
@@ -64,32 +65,44 @@ def homes(name):
     }
 
 
-def lose(nodes, home):
-    node = next(n for n in nodes.worker_nodes if n.node_id == home)
+def lose(nodes, node_id):
+    node = next(n for n in nodes.worker_nodes if n.node_id == node_id)
     nodes.remove_node(node, allow_graceful=False)
 
 
-def test_a_run_goes_on_without_a_machine_that_held_a_worker(nodes):
+def test_run_survives_the_loss_of_a_worker_node(nodes):
     whole = fedscale.run(RUN, address=nodes.address)
     lost = []
 
     def measured(record):
         if record["round"] == 3:
-            lost.append(sorted(homes("ClientWorkerActor") - homes("_Session"))[0])
+            lost.append(sorted(nodes_hosting("ClientWorkerActor") - nodes_hosting("_Session"))[0])
             lose(nodes, lost[0])
 
-    found = fedscale.run(RUN, address=nodes.address, on_measure=measured)
-    assert lost and found.summary["status"] == "completed"
+    result = fedscale.run(RUN, address=nodes.address, on_measure=measured)
+    assert lost and result.summary["status"] == "completed"
     for name in ("rounds", "clients"):
-        a, b = (untimed(getattr(run, name)) for run in (whole, found))
+        a, b = (untimed(getattr(run, name)) for run in (whole, result))
         pd.testing.assert_frame_equal(a, b, check_exact=True)
 
 
+def off_the_head(config, *_):
+    """Return a placement group that keeps the trial on a node that the test can remove."""
+    from ray import tune
+
+    return tune.PlacementGroupFactory([{"removable": 1}] + [{"CPU": 1}] * config.workers)
+
+
 @pytest.mark.parametrize(
-    "later", [0, pools.START_TIMEOUT_S + 20], ids=["a spare one", "a new one, later"]
+    "victim, later",
+    [
+        ("ClientWorker", 0),
+        ("ClientWorker", pools.START_TIMEOUT_S + 20),
+        ("Trial", 0),
+        ("Trial", 15),
+    ],
 )
-@pytest.mark.parametrize("whose", ["ClientWorker", "Trial"])
-def test_a_sweep_goes_on_without_a_machine(nodes, tmp_path, monkeypatch, whose, later):
+def test_sweep_survives_the_loss_of_a_node(nodes, tmp_path, monkeypatch, victim, later):
     sweep = Sweep("dfrost", name="small", report=lambda results, name: [])
     keys = {**KEYS, "rounds": 6, "eval_every": 1}
     lost, whole = [], Display.measured
@@ -97,17 +110,17 @@ def test_a_sweep_goes_on_without_a_machine(nodes, tmp_path, monkeypatch, whose, 
     def measured(display, result):
         whole(display, result)
         if not lost and fedscale.load(tmp_path / "small")["round"].max() >= 3:
-            trial = homes("ResourceTrainable")
-            mine = trial if whose == "Trial" else homes("ClientWorkerActor") - trial
-            here = sorted(mine & {node.node_id for node in nodes.worker_nodes})
-            lost.append(here[0] if here else "")
-            if here:
-                lose(nodes, here[0])
-                if later:
-                    threading.Timer(later, nodes.add_node, kwargs={"num_cpus": 1, **SMALL}).start()
+            trial = nodes_hosting("ResourceTrainable")
+            hosts = trial if victim == "Trial" else nodes_hosting("ClientWorkerActor") - trial
+            lost.append(min(hosts))
+            lose(nodes, lost[0])
+            if later:  # There is no spare node until a new one joins.
+                threading.Timer(later, nodes.add_node, kwargs=NODE).start()
 
     if later:
         lose(nodes, next(iter(nodes.worker_nodes)).node_id)
+    if victim == "Trial":
+        monkeypatch.setattr("fedscale.sweep.trial.resources", off_the_head)
     monkeypatch.setattr(Display, "measured", measured)
     request = Request(
         address=nodes.address,
@@ -118,8 +131,6 @@ def test_a_sweep_goes_on_without_a_machine(nodes, tmp_path, monkeypatch, whose, 
         shared_path=True,
     )
     assert running.run(Plan.make(sweep, request)) == 0
-    if lost == [""]:
-        pytest.skip("the trial lives on the head, which is not lost")
     assert lost
     for seed in (0, 1):
         again = fedscale.run(RUN.replace({"seed": seed}), address=nodes.address)

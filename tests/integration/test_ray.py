@@ -1,4 +1,4 @@
-"""The same run with 0, 1 and 2 workers, one client per worker, and what a worker's error says."""
+"""Runs on Ray workers agree with in-process runs and report errors in one line."""
 
 import re
 import subprocess
@@ -13,6 +13,7 @@ from fedscale.config import ConfigError
 from fedscale.placement import capacity, sessions
 from fedscale.placement.capacity import Machine
 from fedscale.records import reading
+from tests.support import tabular
 from tests.support.tiny_run import config, untimed, words
 
 
@@ -21,30 +22,32 @@ def inline():
     return fedscale.run(config())
 
 
-def test_layouts_agree_in_a_session_of_the_callers_which_is_left_alone(inline):
+def test_workers_match_an_in_process_run_and_leave_the_callers_session_open(inline):
     import ray
 
     with sessions.session("local"):
         before = ray.get_runtime_context().get_job_id()
         for workers in (1, 2):
             agree(fedscale.run(config(workers=workers)), inline)
+        scaffold = tabular.config("scaffold", **{"regime.clients_per_round": 5})
+        agree(fedscale.run(scaffold, workers=2), fedscale.run(scaffold, workers=0))
         assert ray.is_initialized() and ray.get_runtime_context().get_job_id() == before
     assert not ray.is_initialized()
 
 
-def agree(found, inline):
-    assert found.payload.keys() == inline.payload.keys()
+def agree(result, inline):
+    assert result.payload.keys() == inline.payload.keys()
     for key, value in inline.payload.items():
-        np.testing.assert_allclose(found.payload[key], value, atol=1e-4)
+        np.testing.assert_allclose(result.payload[key], value, atol=1e-4)
     pd.testing.assert_frame_equal(
-        untimed(found.rounds), untimed(inline.rounds), rtol=1e-3, atol=1e-4
+        untimed(result.rounds), untimed(inline.rounds), rtol=1e-3, atol=1e-4
     )
-    assert found.rounds["accuracy_mean"].tolist() == pytest.approx(
+    assert result.rounds["accuracy_mean"].tolist() == pytest.approx(
         inline.rounds["accuracy_mean"].tolist(), nan_ok=True
     )
 
 
-def test_a_share_that_cannot_fit_is_refused():
+def test_gpu_shares_that_do_not_fit_are_rejected():
     for share, gpus in (("0.5", 0), ("1", 0), ("0.25", 0)):
         with pytest.raises(ConfigError, match=f"gpus_per_worker={share}"):
             capacity.check_fit(config(workers=1, gpus_per_worker=share), [Machine(9, gpus)])
@@ -70,11 +73,11 @@ def test_long_temporary_folders_are_avoided(monkeypatch, tmp_path):
     deep.mkdir()
     monkeypatch.delenv("RAY_TMPDIR", raising=False)
     monkeypatch.setenv("TMPDIR", str(deep))
-    found = fedscale.run(config(workers=1, rounds=1), address="local")
-    assert found.summary["status"] == "completed"
+    result = fedscale.run(config(workers=1, rounds=1), address="local")
+    assert result.summary["status"] == "completed"
 
 
-@pytest.mark.parametrize("method, where", [("dpsgd_pt", "round 2"), ("ssdfl", "first gradients")])
+@pytest.mark.parametrize("method, where", [("dpsgd_pt", "round 2"), ("ssdfl", "initial gradients")])
 def test_a_divergence_in_a_worker_is_one_line(method, where, tmp_path):
     huge = {"local.lr": 1e30, "local.prompt_lr": 1e30, "local.steps": 0, "local.batch_size": 99}
     small = {"dpsgd_pt": [word for word in words(**huge) if "merge." not in word]}
@@ -89,9 +92,11 @@ def test_a_divergence_in_a_worker_is_one_line(method, where, tmp_path):
     assert row["status"] == "diverged" and row["reason"].startswith(where)
 
 
-@pytest.mark.parametrize("load", ["placement.sessions import load", "sweep.tuning import _load"])
+@pytest.mark.parametrize(
+    "load", ["placement.sessions import import_ray", "sweep.tune_runner import _import_tune"]
+)
 def test_ray_is_told_to_be_quiet_before_it_is_imported(load):
-    """Some of this it reads only then."""
+    """Ray reads some environment variables only on import."""
     code = f"from fedscale.{load} as load; load()\nfrom ray._private import ray_constants as ray\n"
     code += "assert not ray.RAY_DEDUP_LOGS and not ray.AUTOSCALER_EVENTS"
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0

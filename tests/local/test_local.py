@@ -1,7 +1,7 @@
-"""Every local update beside its paper's text, written as a loop over clients in plain torch.
+"""Compare every local update with its paper's algorithm, written as a loop over clients.
 
-The reference has its own network, gradients and averages; from the package it takes only where
-clients start, who holds which images, and each round's W and sampled clients.
+The reference has its own model, gradients and averaging. It takes only the initial parameters, the
+partition, the mixing weights and the cohorts from fedscale.
 """
 
 import numpy as np
@@ -30,7 +30,7 @@ LR, STEPS = SMALL["local.lr"], SMALL["local.epochs"]
 
 
 class Reference:
-    """Clients' losses and the rounds of a run."""
+    """An independent implementation of the clients' gradients and local SGD."""
 
     def __init__(self, run):
         train = catalogue.load("fashion", SMALL["data.train_size"], 20).train
@@ -38,7 +38,7 @@ class Reference:
         self.x = images.mean(1, keepdim=True) / 127.5 - 1
         self.y = torch.tensor(train.labels)
         self.rows = run.data.rows(train.labels, train.domains, run.seed)
-        samples = np.array([len(own) for own in self.rows])
+        samples = np.array([len(local) for local in self.rows])
         self.steps = list(run.regime.steps(run, {"samples": samples}, 1))
         cnn = Cnn(num_classes=10, image_size=28, channels=1, widths=(3,))
         start = {k: v[0].double() for k, v in cnn.initial([0], seed=run.seed).items()}
@@ -68,14 +68,14 @@ class Reference:
 def assert_follows(method, expected, **keys):
     run = fedscale.preset(method, **{**SMALL, **keys})
     payload = fedscale.run(run).payload
-    found = np.concatenate(
+    actual = np.concatenate(
         [payload[k].reshape(len(payload[k]), -1) for k in payload if "." in k and k[:4] not in
          ("kept", "sent")], axis=1)  # fmt: skip
     reference = Reference(run)
     want = expected(reference)
-    np.testing.assert_allclose(found, torch.stack(want).numpy(), atol=2e-5)
+    np.testing.assert_allclose(actual, torch.stack(want).numpy(), atol=2e-5)
     moved = (torch.stack(want) - reference.start).abs().max()
-    assert moved > 1e-2, "the reference must have gone somewhere"
+    assert moved > 1e-2, "training must change the parameters"
 
 
 def average(models, row):
@@ -106,14 +106,14 @@ def test_fedprox():
 
 def scaffold(r):
     clients = len(r.rows)
-    x, c, own = r.start, torch.zeros_like(r.start), [torch.zeros_like(r.start)] * clients
+    x, c, local = r.start, torch.zeros_like(r.start), [torch.zeros_like(r.start)] * clients
     for step in r.steps:
         sampled = np.flatnonzero(step.active)
         new, moved = [], torch.zeros_like(x)
         for u in sampled:
-            y = r.descend(u, x, lambda g, p, u=u, c=c: g - own[u] + c)
-            after = own[u] - c + (x - y) / (STEPS * LR)
-            moved, own[u] = moved + after - own[u], after
+            y = r.descend(u, x, lambda g, p, u=u, c=c: g - local[u] + c)
+            after = local[u] - c + (x - y) / (STEPS * LR)
+            moved, local[u] = moved + after - local[u], after
             new.append(y)
         x, c = sum(new) / len(sampled), c + moved / clients
     return [x] * clients
@@ -127,14 +127,14 @@ def test_scaffold(share):
 def tracking(r):
     """x ← W (x − η Σ d), d ← W (d + new mean gradient − old one)."""
     x, d = [r.start] * len(r.rows), [torch.zeros_like(r.start)] * len(r.rows)
-    own = list(d)
+    local = list(d)
     for step in r.steps:
         new, tracked = [], []
         for u in range(len(x)):
-            y = r.descend(u, x[u], lambda g, p, u=u, d=d: g - own[u] + d[u])
-            mean = own[u] - d[u] + (x[u] - y) / (STEPS * LR)
-            tracked.append(d[u] + mean - own[u])
-            own[u] = mean
+            y = r.descend(u, x[u], lambda g, p, u=u, d=d: g - local[u] + d[u])
+            mean = local[u] - d[u] + (x[u] - y) / (STEPS * LR)
+            tracked.append(d[u] + mean - local[u])
+            local[u] = mean
             new.append(y)
         x = [average(new, row) for row in step.weights]
         d = [average(tracked, row) for row in step.weights]
@@ -180,24 +180,24 @@ def test_d2():
 
 def test_ditto_evaluates_personal_models():
     run = fedscale.preset("ditto", **{**SMALL, "regime.participation": 0.6, "local.lam": 0.5})
-    found = fedscale.run(run)
+    actual = fedscale.run(run)
     r = Reference(run)
-    own, w = [r.start] * len(r.rows), r.start
+    local, w = [r.start] * len(r.rows), r.start
     for step in r.steps:
         sampled = np.flatnonzero(step.active)
         for u in sampled:
-            own[u] = r.descend(u, own[u], lambda g, v, w=w: g + 0.5 * (v - w))
+            local[u] = r.descend(u, local[u], lambda g, v, w=w: g + 0.5 * (v - w))
         w = sum(r.descend(u, w) for u in sampled) / len(sampled)
-    kept = [found.payload[f"kept.own.{name}"] for name in r.shapes]
-    mine = np.concatenate([value.reshape(len(value), -1) for value in kept], axis=1)
-    np.testing.assert_allclose(mine, torch.stack(own).numpy(), atol=2e-5)
-    shared = np.concatenate([found.payload[n].reshape(5, -1) for n in r.shapes], axis=1)
+    kept = [actual.payload[f"kept.own.{name}"] for name in r.shapes]
+    personal = np.concatenate([value.reshape(len(value), -1) for value in kept], axis=1)
+    np.testing.assert_allclose(personal, torch.stack(local).numpy(), atol=2e-5)
+    shared = np.concatenate([actual.payload[n].reshape(5, -1) for n in r.shapes], axis=1)
     np.testing.assert_allclose(shared, torch.stack([w] * 5).numpy(), atol=2e-5)
-    assert found.clients["accuracy"].nunique() > 1, "clients are scored by their own models"
+    assert actual.clients["accuracy"].nunique() > 1, "clients are scored by their own models"
 
 
 @pytest.mark.parametrize(
-    "method, keys, told",
+    "method, keys, message",
     [
         ("scaffold", {"optimizer.name": "adam"}, "needs optimizer.name=sgd"),
         (
@@ -211,6 +211,6 @@ def test_ditto_evaluates_personal_models():
         ("ssdfl", {"local.name": "fedprox"}, "optimizer.name=mixed"),
     ],
 )
-def test_what_does_not_fit_is_refused(method, keys, told):
-    with pytest.raises(fedscale.ConfigError, match=told):
+def test_incompatible_settings_are_rejected(method, keys, message):
+    with pytest.raises(fedscale.ConfigError, match=message):
         fedscale.preset(method, **keys)

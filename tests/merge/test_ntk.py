@@ -8,6 +8,7 @@ from fedscale.config import ConfigError
 from fedscale.engine.problems import load_problem
 from tests.engine.test_methods import config, run
 from tests.support import reference
+from tests.support.tiny_run import execute
 
 SMALL = {
     "data.clients": 4,
@@ -122,7 +123,7 @@ def test_bytes_are_those_of_the_protocol():
 def test_idle_clients_do_not_learn():
     session = run(config("ntkdfl", **SMALL, **{"regime.participation": 0.5}))
     before, step = session.payload(), next(session.steps)
-    session._submit(step)
+    execute(session, step)
     after = session.payload()
     for client in range(4):
         same = np.array_equal(before["head.weight"][client], after["head.weight"][client])

@@ -37,5 +37,5 @@ def test_server_aggregation_starts_from_the_first_clients_prompts(restat):
 
 
 def test_server_rejects_client_specific_initialization():
-    with pytest.raises(ConfigError, match=r"merge\.start=previous: .*allowed in server: updated"):
+    with pytest.raises(ConfigError, match=r"merge\.start=previous: .*use merge\.start=updated"):
         config("fedopal", KEYS, **{**OT, "merge.start": "previous"})

@@ -251,7 +251,7 @@ def test_an_isolated_client_keeps_its_prompts_bit_for_bit():
     sets = random_prompts([3, 2, 4, 1])
     sets[0][1, 2], sets[0][2, 3] = torch.nan, -0.0
     prompts, counts = padded(sets)
-    counts[3] = 0  # nobody's neighbour: what a worker pads with
+    counts[3] = 0  # Padding for a client outside every neighbourhood.
     support = torch.tensor([[True, False, False, False], [False, True, True, False]])
     merged, sizes = pfpt.merge_neighbourhoods(support, prompts, counts, clients=[0, 1], **KEYS)
     assert sizes.tolist() == [3, 6]
@@ -297,16 +297,16 @@ BAD = {
     "support: client 0 is not in its own": {"support": ~torch.eye(2, dtype=torch.bool)},
     "support: client 2 is not": {"clients": [0, 2]},
     "support: client -1 is not": {"clients": [0, -1]},
-    "allowed are .C, M. bool": {"clients": [0]},
-    "int64, prompts .*: allowed are .C, M. bool": {"support": torch.ones(2, 2, dtype=torch.int64)},
+    "expected .C, M. bool": {"clients": [0]},
+    "int64, prompts .*: expected .C, M. bool": {"support": torch.ones(2, 2, dtype=torch.int64)},
     r"prompts \(2, 4\)": {"prompts": torch.zeros(2, 4)},
     r"prompts \(2, 4, 0\)": {"prompts": torch.zeros(2, 4, 0)},
     r"counts \(3,\)": {"counts": torch.ones(3, dtype=torch.int64)},
     r"counts \(2,\) torch.float32": {"counts": torch.ones(2)},
-    "counts: client 1 has 0; allowed are 1 to 4": {"counts": torch.tensor([3, 0])},
-    "counts: client 0 has 5; allowed are 1 to 4": {"counts": torch.tensor([5, 4])},
+    "counts: client 1 has 0 prompts; expected 1 to 4": {"counts": torch.tensor([3, 0])},
+    "counts: client 0 has 5 prompts; expected 1 to 4": {"counts": torch.tensor([5, 4])},
     "loops=-1": {"loops": -1},
-    "merge.limit=0: allowed are whole": {"limit": 0},
+    "merge.limit=0: must be at least 1": {"limit": 0},
     "seed, round and client": {"seed": -1},
 }
 

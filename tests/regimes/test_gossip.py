@@ -32,7 +32,7 @@ def same(one, other):
     )
 
 
-def test_rounds_count_from_one_and_the_last_is_measured():
+def test_rounds_start_at_one_and_the_last_is_evaluated():
     steps = stream()
     assert [step.round for step in steps] == [1, 2, 3, 4, 5, 6, 7]
     assert [step.round for step in steps if step.measure] == [3, 6, 7]
@@ -49,15 +49,15 @@ def test_every_round_is_doubly_stochastic(graph):
 
 @pytest.mark.parametrize("graph", ["ring", "grid", "regular", "erdos_renyi"])
 def test_resample_redraws_and_otherwise_the_graph_stays(graph):
-    fresh, still = (stream({"graph.name": graph, "graph.resample": on}) for on in (True, False))
+    fresh, static = (stream({"graph.name": graph, "graph.resample": on}) for on in (True, False))
     assert len({frozenset(edges(step)) for step in fresh}) > 4
-    assert len({frozenset(edges(step)) for step in still}) == 1
+    assert len({frozenset(edges(step)) for step in static}) == 1
     shapes = {tuple(sorted(np.diagonal(step.weights).round(9))) for step in fresh}
     assert (len(shapes) == 1) == (graph != "erdos_renyi")
 
 
 @pytest.mark.parametrize("start", [1, 4, 7, 8])
-def test_a_stream_that_starts_late_is_the_tail_of_the_whole(start):
+def test_resumed_steps_match_the_uninterrupted_ones(start):
     whole, late = stream(LOSSY), stream(LOSSY, start)
     assert len(late) == 8 - start
     assert all(same(*pair) for pair in zip(whole[start - 1 :], late, strict=True))
@@ -82,19 +82,19 @@ def test_participation_samples_a_fraction_of_the_clients(participation, sampled)
         assert step.active.sum() == sampled
 
 
-def test_the_papers_ten_of_fifty():
+def test_ten_of_fifty_clients_are_sampled_uniformly():
     sampled = {"regime.participation": 0.2, "rounds": 100, "eval_every": 100}
-    found = stream({"data.clients": 50, "graph.degree": 5, **sampled})
-    counts = sum(step.active.astype(int) for step in found)
-    assert {int(step.active.sum()) for step in found} == {10}
+    rounds = stream({"data.clients": 50, "graph.degree": 5, **sampled})
+    counts = sum(step.active.astype(int) for step in rounds)
+    assert {int(step.active.sum()) for step in rounds} == {10}
     # Each client is drawn 20 times of 100 on average, standard deviation 4.
     assert np.abs(counts - 20).max() < 20
 
 
-def test_idle_clients_keep_everything_and_of_a_graph_that_stays_active_ones_keep_their_links():
-    still = {"graph.resample": False}
-    some = stream({**still, "regime.participation": 0.5})
-    for whole, part in zip(stream(still), some, strict=True):
+def test_static_graph_loses_only_the_links_of_inactive_clients():
+    static = {"graph.resample": False}
+    some = stream({**static, "regime.participation": 0.5})
+    for whole, part in zip(stream(static), some, strict=True):
         idle = ~part.active
         assert np.array_equal(part.weights[idle], np.eye(12)[idle])
         assert np.array_equal(part.weights[:, idle], np.eye(12)[:, idle])
@@ -112,11 +112,11 @@ def test_link_drop_removes_edges_independently_per_round():
     # 18 edges per round, 150 rounds: standard deviation of the mean 0.01.
     assert abs(np.mean(kept) - 0.6) < 0.04
     fixed = {"graph.name": "complete", "graph.link_drop": 0.4, "graph.resample": False}
-    still = [edges(step) for step in stream(fixed)]
-    assert all(a != b for a, b in itertools.pairwise(still))
+    static = [edges(step) for step in stream(fixed)]
+    assert all(a != b for a, b in itertools.pairwise(static))
 
 
-def test_resample_asks_for_connected_draws():
+def test_connect_resample_gives_connected_graphs():
     thin = {"graph.degree": 2, "rounds": 40}
     loose, tight = stream(thin), stream({**thin, "graph.connect": "resample"})
     assert max(mixing.mixing_factor(step.weights) for step in loose) > 1 - 1e-9
@@ -132,7 +132,7 @@ def test_a_single_client_is_a_legal_run():
 @pytest.mark.parametrize(
     ("key", "value", "message"),
     [
-        ("data.clients", 11, r"graph\.degree=3: regular on 11 clients takes an even number"),
+        ("data.clients", 11, r"graph\.degree=3: regular on 11 clients needs an even degree"),
         ("rounds", 0, "rounds=0"),
         ("eval_every", 0, "eval_every=0"),
         ("graph.link_drop", 1.5, r"graph\.link_drop=1\.5"),

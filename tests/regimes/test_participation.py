@@ -1,4 +1,4 @@
-"""Rounds in which only some of the clients take part, without a server."""
+"""Client sampling in gossip."""
 
 import json
 from functools import partial
@@ -13,8 +13,8 @@ from fedscale.graphs import topology
 from tests.support import records
 
 
-def found(participation, **keys):
-    """Return a run and, of each round, who takes part and how many neighbours they have."""
+def sampled_degrees(participation, **keys):
+    """Return a configuration and the degrees of the active clients in every round."""
     keys = {"data.clients": 50, "graph.degree": 5, "rounds": 40, **keys}
     run = preset("dfrost", "offline", {**keys, "regime.participation": participation}, spare=[])
     rounds = list(steps.steps(run, {}, 1))
@@ -27,16 +27,18 @@ def found(participation, **keys):
 
 @pytest.mark.parametrize(
     ("participation", "neighbours"),
-    # Where participants and degree are both odd there is no such graph: one neighbour more.
+    # No regular graph has both an odd size and an odd degree, so the degree grows by one.
     [(0.2, [5] * 10), (0.6, [5] * 30), (0.22, [6] * 11), (0.08, [3] * 4), (0.01, [0])],
 )
-def test_participants_have_as_many_neighbours_as_the_graph_says(participation, neighbours):
-    assert found(participation)[1] == [neighbours] * 40
+def test_active_clients_have_the_configured_degree(participation, neighbours):
+    assert sampled_degrees(participation)[1] == [neighbours] * 40
 
 
 def test_a_ring_stays_one_ring_and_a_random_graph_keeps_its_expected_degree():
-    assert found(0.2, **{"graph.name": "ring"})[1] == [[2] * 10] * 40
-    means = np.mean([np.mean(each) for each in found(0.4, **{"graph.name": "erdos_renyi"})[1]])
+    assert sampled_degrees(0.2, **{"graph.name": "ring"})[1] == [[2] * 10] * 40
+    means = np.mean(
+        [np.mean(each) for each in sampled_degrees(0.4, **{"graph.name": "erdos_renyi"})[1]]
+    )
     assert abs(means - 5) < 0.4  # standard deviation 0.1
 
 
@@ -49,20 +51,20 @@ def test_a_ring_stays_one_ring_and_a_random_graph_keeps_its_expected_degree():
         {"graph.name": "barabasi_albert"},
     ],
 )
-def test_of_a_graph_that_stays_and_of_independent_links_only_those_to_idle_clients_fail(keys):
-    run, degrees = found(0.4, **keys)
+def test_static_and_independent_links_give_the_induced_subgraph(keys):
+    run, degrees = sampled_degrees(0.4, **keys)
     whole = run.replace({"regime.participation": 1.0})
     for step, each in zip(steps.steps(run, {}, 1), degrees, strict=True):
         left = topology.induced(whole.graph.network(whole, step.round), step.active)
         assert [left.degree(u) for u in np.flatnonzero(step.active)] == each
 
 
-def test_runs_of_before_are_not_taken_for_those_of_now(tmp_path, monkeypatch):
+def test_results_from_before_the_correction_are_superseded(tmp_path, monkeypatch):
     run = preset("dfrost", "offline", {"regime.participation": 0.5, "rounds": 2})
     assert from_json(run.json_text()) == run and from_json(run.json_text()).run_id == run.run_id
     now = json.loads(run.json_text())
     before = {**now, "regime": {key: v for key, v in now["regime"].items() if key != "code"}}
-    assert from_json(json.dumps(before)).run_id == run.run_id  # made again, it is one of now
+    assert from_json(json.dumps(before)).run_id == run.run_id  # Reruns get the current ID.
     old = records.write(tmp_path, "s", before, accuracy=0.3)
     later = partial(records.run_record, start="2026-02-01T00:00:00+00:00")
     monkeypatch.setattr(records, "run_record", later)

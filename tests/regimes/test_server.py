@@ -28,7 +28,7 @@ def test_clients_that_are_not_sampled_weigh_nothing():
         np.testing.assert_allclose(step.weights, np.tile(share / share.sum(), (4, 1)))
 
 
-def test_clients_without_any_data_weigh_alike():
+def test_cohort_without_data_gets_uniform_weights():
     np.testing.assert_allclose(stream(samples=[0, 0, 0, 0])[0].weights, 1 / 4)
 
 
@@ -39,7 +39,7 @@ def test_one_shot_with_a_second_pass():
     assert second.phase == "restat" and second.measure
 
 
-def test_a_late_stream_is_the_tail():
+def test_resumed_steps_start_at_the_given_round():
     assert [s.round for s in stream(rounds=5, start=4)] == [4, 5]
     assert stream(rounds=5, start=6) == []
 
@@ -50,10 +50,10 @@ def test_a_late_stream_is_the_tail():
         ({"rounds": 0}, "rounds=0"),
         ({"eval_every": 0}, "eval_every=0"),
         ({"regime_average": "median"}, r"regime\.average=median"),
-        ({"regime_restat": True}, r"regime\.restat=True: needs a head from statistics"),
+        ({"regime_restat": True}, r"regime\.restat=True: needs a closed-form head"),
     ],
 )
-def test_bad_input_is_named(changes, text):
+def test_invalid_settings_are_rejected(changes, text):
     with pytest.raises(ConfigError, match=f"^{text}"):
         stream(**changes)
 
@@ -63,6 +63,6 @@ def test_statistics_are_not_weighted_by_samples_again():
         preset("fedcgs", overrides={"regime.average": "samples"})
 
 
-def test_a_network_is_distilled_from_clients_that_all_learnt():
+def test_distillation_requires_full_participation():
     with pytest.raises(ConfigError, match=r"^merge\.name=dense: needs regime\.participation=1"):
         preset("dense", overrides={"regime.participation": 0.5})

@@ -1,4 +1,4 @@
-"""TT-HF: what its steps mix, and one cycle against plain loops."""
+"""TT-HF's mixing weights, and one cycle compared with a reference implementation."""
 
 import numpy as np
 import pytest
@@ -6,6 +6,7 @@ import pytest
 from fedscale.config import ConfigError
 from tests.engine.test_methods import config, run
 from tests.support import reference
+from tests.support.tiny_run import execute
 
 
 def test_steps_mix_in_clusters_and_then_through_the_server():
@@ -35,17 +36,17 @@ def test_steps_mix_in_clusters_and_then_through_the_server():
 
 
 def test_a_cycle_is_training_then_the_clusters_mean_then_the_servers():
-    """The same steps as plain loops, from what training alone gives."""
+    """Aggregate the models of purely local training with explicit loops."""
     keys = {"regime.tau_a": 1, "rounds": 1, "optimizer.name": "sgd"}
-    found = run(config("tthf", **keys))
-    cluster = found.facts["cluster"]
-    inside, server = found.config.regime.steps(found.config, found.facts, 1)
+    session = run(config("tthf", **keys))
+    cluster = session.facts["cluster"]
+    inside, server = session.config.regime.steps(session.config, session.facts, 1)
     alone = run(config("pdfl", **keys))
     next_step = next(alone.steps)
-    alone._submit(next_step)
+    execute(alone, next_step)
     trained = alone.payload()
-    found.advance()
-    after = found.payload()
+    session.advance()
+    after = session.payload()
     for name, value in after.items():
         expected = 0
         for device in np.flatnonzero(server.messages):
@@ -62,6 +63,6 @@ def test_a_cycle_is_training_then_the_clusters_mean_then_the_servers():
         ({"diagnostics": True}, "diagnostics=True: SSD-FL's bounds"),
     ],
 )
-def test_what_means_nothing_is_refused(keys, message):
+def test_unsupported_settings_are_rejected(keys, message):
     with pytest.raises(ConfigError, match=message):
         config("tthf", **keys)

@@ -28,17 +28,17 @@ TIMES = ["train_seconds", "merge_seconds", "measure_seconds", "start", "seconds"
 
 
 def config(method: str = "dfrost", keys=KEYS, **overrides) -> RunConfig:
-    """Return a method's run with `overrides`, and with those of `keys` that it has.
+    """Return a method's configuration with `overrides` and the applicable `keys`.
 
-    As for a command line, overrides that it lacks are refused; to programs they are only told.
+    Inapplicable overrides raise an error, as on the command line.
     """
-    found = preset(method, "offline", {**keys, **overrides}, spare := [])
+    run = preset(method, "offline", {**keys, **overrides}, spare := [])
     strict = preset.__wrapped__
-    return found if not overrides.keys() & spare else strict(method, "offline", overrides)
+    return run if not overrides.keys() & spare else strict(method, "offline", overrides)
 
 
 def words(**overrides) -> list[str]:
-    """The same run as key=value words of a command line."""
+    """Return the same settings as key=value command-line arguments."""
     return [f"{key}={value}" for key, value in {**KEYS, **overrides}.items()]
 
 
@@ -54,14 +54,19 @@ def problem() -> Problem:
 def orchestrator(c: RunConfig, root: str = "", resume: bool = False) -> RoundOrchestrator:
     pool = InlinePool(1, "cpu")
     sink = Sink(root, "tiny" if root else "")
-    found = problem() if c.prompts else replace(problem(), weights={})  # they are the prompts'
-    return RoundOrchestrator(c, found, found.dataset, pool, sink, resume)
+    loaded = problem() if c.prompts else replace(problem(), weights={})  # No frozen backbone.
+    return RoundOrchestrator(c, loaded, loaded.dataset, pool, sink, resume)
 
 
 def finish(run: RoundOrchestrator) -> RoundOrchestrator:
     while not run.done:
         run.advance()
     return run
+
+
+def execute(run: RoundOrchestrator, step) -> dict:
+    """Execute one step without evaluation or checkpoint, and return its row of `rounds`."""
+    return run.executor.collect(run.executor.submit(step))
 
 
 def untimed(frame: pd.DataFrame) -> pd.DataFrame:
