@@ -157,11 +157,13 @@ def environment(envs: Path, requirement: str) -> Path:
     return python
 
 
-def measure(system: System, python: Path, work: Path) -> Result:
-    """Run a system in a new process; if it fails, exit with the end of its output."""
-    variables = {
+def process_variables(folder: str) -> dict[str, str]:
+    """Return the environment variables of all systems; Flower writes its files to `folder`."""
+    return {
+        **os.environ,
+        "FLWR_HOME": folder,
         "OMP_NUM_THREADS": "1",
-        "PYTHONPATH": str(SCRIPTS if system.requirement else ROOT),
+        "PYTHONPATH": f"{SCRIPTS}{os.pathsep}{ROOT}",
         # Keep freed memory in the process, as fedscale does.
         "GLIBC_TUNABLES": "glibc.malloc.mmap_threshold=1073741824:"
         "glibc.malloc.trim_threshold=4294967296",
@@ -169,11 +171,15 @@ def measure(system: System, python: Path, work: Path) -> Result:
         "FLWR_TELEMETRY_ENABLED": "0",
         "FLWR_DISABLE_UPDATE_CHECK": "1",
     }
+
+
+def measure(system: System, python: Path, work: Path) -> Result:
+    """Run a system in a new process; if it fails, exit with the end of its output."""
     with tempfile.TemporaryDirectory() as folder:
-        result, variables["FLWR_HOME"] = Path(folder, "result.npz"), folder
+        result = Path(folder, "result.npz")
         script = [*system.launcher, SCRIPTS / system.script, work, result, *system.arguments]
         process = subprocess.run(
-            [python, *script], env={**os.environ, **variables}, capture_output=True, text=True
+            [python, *script], env=process_variables(folder), capture_output=True, text=True
         )
         if process.returncode or not result.exists():
             raise SystemExit(f"{system.script}: {process.stdout[-2000:]}\n{process.stderr[-4000:]}")

@@ -3,14 +3,26 @@
 Usage: flower.py WORKLOAD RESULT messages|numpy
 """
 
+import os
 import sys
 import time
+import warnings
 
 import numpy as np
 import workload
 from flwr.simulation import run_simulation
 
-CPUS = {"init_args": {"num_cpus": 2}, "client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
+from fedscale.placement.ray_internals import isolated_nodes
+
+
+def simulate(server, client, clients, cpus):
+    """Run Flower with Ray on the loopback interface and without its cloud metadata queries."""
+    config = {"init_args": {"num_cpus": cpus}, "client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
+    os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
+    os.environ["RAY_ADDRESS"] = "local"
+    warnings.filterwarnings("error", "this Ray version is not supported")
+    with isolated_nodes():
+        run_simulation(server, client, clients, backend_name="ray", backend_config=config)
 
 
 def messages(path, on_round):
@@ -101,7 +113,7 @@ def main(path, result, interface):
 
     server, client = {"messages": messages, "numpy": numpy}[interface](path, on_round)
     clients = workload.load(path).clients
-    run_simulation(server, client, clients, backend_name="ray", backend_config=CPUS)
+    simulate(server, client, clients, cpus=2)
     workload.save(result, ends[1:], {name: np.array(value) for name, value in states[0].items()})
 
 

@@ -1,0 +1,95 @@
+"""Measure the peak memory of each process when gossip runs on one or four Ray nodes.
+
+Command: python benchmarks/gossip_nodes.py [--clients N]...
+
+D-PSGD trains an MLP of 0.7 MB for two rounds on a 4-regular graph and writes a checkpoint. All
+nodes run on this machine, which needs Linux and about 8 GB of memory. Peaks include the pages of
+Ray's object store that a process has touched. The difference between two populations is the memory
+that client state takes.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+import click
+import pandas as pd
+import psutil
+from systems.lockstep import peak_gb
+
+import fedscale as fs
+from fedscale.engine import memory
+from fedscale.engine.problems import load_problem
+from fedscale.placement import local, sessions
+
+NODES = 4
+NODE = {"num_cpus": 1, "num_gpus": 0, "object_store_memory": 3 * 10**8, "include_dashboard": False}
+TITLES = {"worker": "ray::ClientWorker", "orchestrator": "ray::_Session"}
+SETTINGS = {
+    "rounds": 2,
+    "eval_every": 2,
+    "cpus_per_worker": 1,
+    "backbone.name": "mlp",
+    "backbone.width": 2500,
+    "data.name": "synthetic",
+    "data.synthetic_samples": 20,
+    "data.partition": "iid",
+    "data.test_size": 20,
+    "local.epochs": 1,
+    "graph.degree": 4,
+}
+
+
+@contextmanager
+def cluster() -> Iterator[str]:
+    """Start Ray nodes with one CPU each on the loopback interface and yield the address."""
+    sessions.load()
+    from ray.cluster_utils import Cluster
+
+    with local.alone(), tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        nodes = Cluster(initialize_head=True, head_node_args={"temp_dir": folder, **NODE})
+        try:
+            for _ in range(NODES - 1):
+                nodes.add_node(**NODE)
+            with sessions.session(sessions.resolve(nodes.address)):
+                yield nodes.address
+        finally:
+            nodes.shutdown()
+
+
+def measure(address: str, clients: int, workers: int) -> dict[str, float]:
+    """Run D-PSGD and return the largest peak of each kind of process, in GB."""
+    config = fs.preset("dpsgd", workers=workers, **SETTINGS, **{"data.clients": clients})
+    peaks: dict[str, list[float]] = {role: [] for role in TITLES}
+
+    def read_peaks(_: object) -> None:
+        for process in psutil.Process().children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                for role, title in TITLES.items():
+                    if " ".join(process.cmdline()).startswith(title):
+                        peaks[role].append(peak_gb(process.pid))
+
+    fs.run(config, address=address, on_measure=read_peaks)
+    return {role: max(values) for role, values in peaks.items()} | {
+        "driver so far": peak_gb(),
+        "worker estimate": memory.estimate(config, load_problem(config)).worker_bytes / 1e9,
+    }
+
+
+@click.command(help=__doc__)
+@click.option("--clients", multiple=True, default=(400, 2000), show_default=True)
+def main(clients: tuple[int, ...]) -> None:
+    """Print one row per population and worker count."""
+    rows = []
+    with cluster() as address:
+        for size in clients:
+            for workers in (1, NODES):
+                click.echo(f"{size} clients, {workers} worker(s) ...", err=True)
+                rows.append({"clients": size, "workers": workers} | measure(address, size, workers))
+    print(pd.DataFrame(rows).to_string(index=False, float_format="{:.2f} GB".format))
+
+
+if __name__ == "__main__":
+    main()
