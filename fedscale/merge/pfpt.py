@@ -153,6 +153,13 @@ def merge_neighbourhoods(
                 f"aggregation of round {round}; raise the limit or lower local.prompt_lr"
             )
         aggregated.append(merged)
+    return _pad(aggregated, prompts)
+
+
+def _pad(
+    aggregated: list[torch.Tensor], prompts: torch.Tensor
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Stack prompt sets of different sizes with zero padding, and return their counts."""
     result = torch.tensor(
         [len(part) for part in aggregated], dtype=torch.int64, device=prompts.device
     )

@@ -1,0 +1,246 @@
+"""Byzantine-robust aggregation rules, with optional bucketing."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Set
+from typing import Annotated, ClassVar
+
+import numpy as np
+from pydantic import Field
+
+from fedscale.lazy import torch
+from fedscale.merge.base import Merge
+from fedscale.part import Clients, Count, Near, Positive, RunSettings
+from fedscale.payload import BUFFERS, Payload, mean_merge
+from fedscale.updates.checks import refuse, require_communication
+from fedscale.updates.vectors import checked_vector, flatten, unflatten
+
+LAST_UPDATE = "kept.last_update"
+SORTED_COLUMNS = 4096
+"""The number of coordinates that are sorted at once, so that they stay in the CPU cache."""
+
+
+class RobustMerge(Merge):
+    """Base class of rules that combine flat, equally weighted updates. Implement `aggregate`.
+
+    Non-finite messages are discarded first. BatchNorm statistics get the coordinate-wise median,
+    and other `sent.*` entries the weighted mean.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> class Shortest(fs.RobustMerge):
+        ...     def aggregate(self, updates, senders):
+        ...         return updates[updates.norm(dim=1).argmin()]
+        >>> fs.preset("fedavg", merge=Shortest(bucket_size=2)).merge.bucket_size
+        2
+    """
+
+    cohort_aware: ClassVar[bool] = True
+
+    bucket_size: Count = 1
+    """Average random groups of this many updates first (Karimireddy et al. 2022); 1 does not."""
+
+    @property
+    def offers(self) -> Set[str]:
+        """The rule tolerates non-finite messages and ignores sample counts."""
+        return {"robust aggregation"}
+
+    def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
+        """Combine (n, P) updates or bucket means, which came from `senders` clients, into (P,)."""
+        raise NotImplementedError
+
+    def check(self, run: RunSettings) -> None:
+        """Reject runs in which the rule would not decide the result."""
+        require_communication(self, run)
+        conflicts = {
+            "the class is incomplete; implement aggregate()": (
+                type(self).aggregate is RobustMerge.aggregate
+            ),
+            f"{run.head.as_setting} needs the sum of all clients' statistics; use "
+            "head.name=trained or merge.name=mean": run.head.from_statistics,
+            "weights all neighbours equally, which regime.lazy=True does not allow; use "
+            "merge.name=mean": getattr(run.regime, "lazy", False),
+        }
+        refuse(self, conflicts)
+
+    def server_origin(self, near: Near) -> Payload:
+        """Return the model from which a server measures updates."""
+        return near.before
+
+    def merge(self, near: Near) -> Payload:
+        """Apply the rule to the finite messages of each receiver."""
+        names, server = list(near.received.trained), near.run.regime.server
+        if not names or (server and not near.step.train):
+            return Payload()
+        models = flatten(near.received, names)
+        others = Payload({k: v for k, v in near.received.items() if k not in names})
+        finite = models.norm(dim=1).isfinite()
+        if others:
+            finite &= flatten(others, others).isfinite().all(dim=1)
+        origins = flatten(self.server_origin(near) if server else near.before, names)
+        results = []
+        for place, client in enumerate(near.ids):
+            heard = near.heard(place)
+            heard = heard[finite[heard]]
+            if not len(heard):
+                results.append(near.before.at([place]))
+                continue
+            own = heard[near.senders[heard] == client]
+            origin = models[own[0]] if len(own) and not server else origins[place]
+            rng = near.rng(0 if near.step.alike else client)
+            updates = bucket_means(models[heard].sub_(origin), self.bucket_size, rng)
+            model = origin + checked_vector(self.aggregate(updates, len(heard)), origin)
+            untrained = _merge_untrained(others.at(heard), near.weights[place, heard])
+            results.append(unflatten(model[None], near.received, names) | untrained)
+        return Payload({name: torch.cat([row[name] for row in results]) for name in near.received})
+
+
+def _merge_untrained(entries: Payload, weights: torch.Tensor) -> Payload:
+    merged = Payload()
+    for name, values in entries.items():
+        if name.startswith(BUFFERS):
+            merged |= unflatten(median(flatten(entries, [name]))[None], entries, [name])
+        else:
+            merged[name] = mean_merge(weights[None] / weights.sum(), values)
+    return merged
+
+
+def bucket_means(updates: torch.Tensor, size: int, rng: np.random.Generator) -> torch.Tensor:
+    """Shuffle (n, P) updates and average groups of `size`; the last group may be smaller."""
+    if size == 1:
+        return updates
+    buckets = torch.from_numpy(rng.permutation(len(updates)).argsort() // size)
+    counts = buckets.bincount()
+    sums = updates.new_zeros(len(counts), updates.shape[1]).index_add_(0, buckets, updates)
+    return sums.div_(counts[:, None])
+
+
+def trimmed_mean(updates: torch.Tensor, trim: int) -> torch.Tensor:
+    """Average each coordinate without its `trim` smallest and `trim` largest values."""
+    blocks = (np.sort(block.numpy(), axis=0) for block in updates.split(SORTED_COLUMNS, dim=1))
+    means = [block[trim : len(updates) - trim].mean(axis=0) for block in blocks]
+    return torch.from_numpy(np.concatenate(means))
+
+
+def median(updates: torch.Tensor) -> torch.Tensor:
+    """Return each coordinate's median; for an even count, the mean of the two middle values."""
+    return trimmed_mean(updates, (len(updates) - 1) // 2)
+
+
+class Median(RobustMerge):
+    """The coordinate-wise median (Yin et al. 2018, arXiv:1803.01498)."""
+
+    key: ClassVar[str] = "median"
+
+    def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
+        """Return the median of each coordinate."""
+        return median(updates)
+
+
+class BoundedFaults(RobustMerge):
+    """Base class of rules that need an upper bound f on the number of faulty senders."""
+
+    fraction: Annotated[float, Field(ge=0, lt=0.5)] = 0.2
+    """Share of a receiver's senders that the rule assumes to be faulty, rounded up."""
+
+    def tolerated(self, updates: torch.Tensor, senders: int) -> int:
+        """Return f, limited to a minority of the updates."""
+        return min(math.ceil(round(self.fraction * senders, 9)), (len(updates) - 1) // 2)
+
+
+class TrimmedMean(BoundedFaults):
+    """The coordinate-wise trimmed mean (Yin et al. 2018, arXiv:1803.01498)."""
+
+    key: ClassVar[str] = "trimmed_mean"
+
+    def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
+        """Drop the f smallest and f largest values of each coordinate and average the rest."""
+        return trimmed_mean(updates, self.tolerated(updates, senders))
+
+
+def _krum_ranking(updates: torch.Tensor, faulty: int) -> torch.Tensor:
+    """Order updates by their squared distances to the n − f − 1 nearest others, as ByzFL does."""
+    distances = torch.cdist(updates, updates, compute_mode="donot_use_mm_for_euclid_dist")
+    nearest = distances.double().sort(dim=1).values[:, 1 : len(updates) - faulty]
+    return nearest.square().sum(1).argsort(stable=True)
+
+
+class Krum(BoundedFaults):
+    """The update closest to its nearest neighbours (Blanchard et al. 2017, arXiv:1703.02757)."""
+
+    key: ClassVar[str] = "krum"
+
+    def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
+        """Return the update with the best Krum score."""
+        return updates[_krum_ranking(updates, self.tolerated(updates, senders))[0]]
+
+
+class MultiKrum(BoundedFaults):
+    """The mean of the updates with the best Krum scores (Blanchard et al. 2017)."""
+
+    key: ClassVar[str] = "multi_krum"
+
+    def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
+        """Average the best n − f updates."""
+        faulty = self.tolerated(updates, senders)
+        return updates[_krum_ranking(updates, faulty)[: len(updates) - faulty]].mean(0)
+
+
+class GeometricMedian(RobustMerge):
+    """The geometric median by smoothed Weiszfeld steps (Pillutla et al. 2022, arXiv:1912.13445)."""
+
+    key: ClassVar[str] = "geometric_median"
+
+    iterations: Annotated[int, Field(ge=1, le=10_000)] = 8
+    """Number of Weiszfeld iterations."""
+    smoothing: Positive = 1e-6
+    """Lower bound ν on the distances that the weights are divided by."""
+
+    def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
+        """Repeat z ← Σ β x / Σ β with β = 1 / max(ν, ‖x − z‖), starting from zero."""
+        # The iteration stalls at an input, and a gossip client's own model is at zero.
+        stalls = updates.norm(dim=1).min() <= self.smoothing
+        center = median(updates) if stalls else torch.zeros_like(updates[0])
+        for _ in range(self.iterations):
+            weights = 1 / (updates - center).norm(dim=1).double().clamp(min=self.smoothing)
+            center = (weights / weights.sum()).to(updates) @ updates
+        return center
+
+
+class CenteredClip(RobustMerge):
+    """Centered clipping (Karimireddy et al. 2021, arXiv:2012.10333).
+
+    A server clips around its previous aggregated update, and a gossip client around its own model.
+    """
+
+    key: ClassVar[str] = "centered_clip"
+
+    tau: Positive = 0.1
+    """Clipping radius τ for model updates. Multiply a radius for gradients by the learning rate."""
+    iterations: Annotated[int, Field(ge=1, le=10_000)] = 3
+    """Number of clipping iterations."""
+
+    def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
+        """Repeat v ← v + mean((x − v) · min(1, τ / ‖x − v‖))."""
+        center = torch.zeros_like(updates[0])
+        for _ in range(self.iterations):
+            offsets = updates - center
+            center = center + (self.tau / offsets.norm(dim=1)).clamp(max=1) @ offsets / len(updates)
+        return center
+
+    def initial(self, me: Clients) -> Payload:
+        """Start a server's previous update at zero."""
+        return (0 * me.trained).under(LAST_UPDATE) if me.run.regime.server else Payload()
+
+    def server_origin(self, near: Near) -> Payload:
+        """Return the global model plus the previous aggregated update."""
+        return near.before.trained + near.before.inside(LAST_UPDATE)
+
+    def merge(self, near: Near) -> Payload:
+        """Aggregate and, on a server, store the update as the next round's center."""
+        merged = super().merge(near)
+        if not near.run.regime.server:
+            return merged
+        update = Payload({name: merged[name] - near.before[name] for name in merged.trained})
+        return merged | update.under(LAST_UPDATE)

@@ -1,0 +1,1 @@
+"""Transformations of client updates: privacy, simulated Byzantine clients and compression."""

@@ -1,0 +1,61 @@
+"""Rényi accounting of the Poisson-subsampled Gaussian mechanism, computed by Opacus."""
+
+from __future__ import annotations
+
+import logging
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import lru_cache
+
+import numpy as np
+
+ORDERS = [*(1 + x / 10 for x in range(1, 100)), *range(12, 64), 80, 128, 256, 512, 1024]
+"""Opacus's default Rényi orders, and larger ones for small budgets."""
+MIN_EPSILON, MIN_DELTA = 0.05, 1e-15
+"""The smallest budget that `ORDERS` can certify."""
+
+
+@contextmanager
+def _quiet_opacus() -> Iterator[None]:
+    """Keep Opacus from configuring the root logger on import and from suggesting more orders."""
+    logging.root.addHandler(placeholder := logging.NullHandler())
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Optimal order")
+            yield
+    finally:
+        logging.root.removeHandler(placeholder)
+
+
+@lru_cache
+def _divergences(noise: float, rate: float) -> np.ndarray:
+    from opacus.accountants.analysis.rdp import compute_rdp
+
+    return np.asarray(compute_rdp(q=rate, noise_multiplier=noise, steps=1, orders=ORDERS))
+
+
+@_quiet_opacus()
+def spent_epsilon(noise: float, rate: float, releases: int, delta: float) -> float:
+    """Return ε after `releases` uses of the mechanism with a noise multiplier and sampling rate."""
+    from opacus.accountants.analysis.rdp import get_privacy_spent
+
+    total = releases * _divergences(noise, rate)
+    return max(0.0, float(get_privacy_spent(orders=ORDERS, rdp=total, delta=delta)[0]))
+
+
+@lru_cache
+@_quiet_opacus()
+def calibrate_noise(epsilon: float, rate: float, releases: int, delta: float) -> float:
+    """Return a noise multiplier that spends between 99.9 % and 100 % of `epsilon`."""
+    from opacus.accountants.utils import get_noise_multiplier
+
+    noise = get_noise_multiplier(
+        target_epsilon=epsilon,
+        target_delta=delta,
+        sample_rate=rate,
+        steps=releases,
+        epsilon_tolerance=epsilon / 1000,
+        alphas=ORDERS,
+    )
+    return float(noise)

@@ -1,0 +1,210 @@
+"""Simulated Byzantine clients: the standard benchmarks for robust aggregation."""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from functools import lru_cache
+from typing import Annotated, ClassVar, Literal
+
+import numpy as np
+from pydantic import Field
+
+from fedscale import seeds
+from fedscale.lazy import torch
+from fedscale.part import Clients, Part, Positive, Probability, RunSettings, overrides_hook
+from fedscale.payload import Payload
+from fedscale.updates.checks import refuse, require_communication, require_updates
+
+ATTACK_STATE = "kept.attack"
+"""Prefix of the payload entries that `Attack.craft` can read and replace."""
+
+
+class Attack(Part):
+    """Base class of simulated faulty clients. Implement `relabel`, `corrupt` or `craft`.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> class FreeRider(fs.Attack):
+        ...     def corrupt(self, update, rng):
+        ...         return 0 * update
+        >>> config = fs.preset("fedavg", "offline", attack=FreeRider(fraction=0.25))
+        >>> int(config.attack.faulty(config).sum())
+        5
+    """
+
+    slot: ClassVar[str] = "attack"
+
+    fraction: Probability = 0.2
+    """Share of the clients that are faulty throughout the run."""
+    placement: Literal["random", "last"] = "random"
+    """Which clients are faulty: a sample that depends on the seed, or those with the last IDs."""
+
+    def relabel(self, labels: torch.Tensor, classes: int) -> torch.Tensor:
+        """Return the labels that faulty clients train on. The mapping must be deterministic."""
+        return labels
+
+    def corrupt(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
+        """Return what a faulty client sends in place of its own (P,) update."""
+        return update
+
+    def craft(
+        self, honest: torch.Tensor, senders: list[int], state: Payload, rng: np.random.Generator
+    ) -> torch.Tensor:
+        """Return the (P,) update that all faulty clients send to one receiver.
+
+        Args:
+            honest: (H, P), the honest models that the receiver gets, minus its previous model.
+            senders: the sorted IDs of those H clients.
+            state: the receiver's `kept.attack.*` entries from `initial`. Changes are stored.
+            rng: a generator for this receiver and round.
+        """
+        raise NotImplementedError
+
+    @property
+    def omniscient(self) -> bool:
+        """Whether the faulty clients see the honest updates."""
+        return overrides_hook(self, "craft")
+
+    def faulty(self, run: RunSettings) -> np.ndarray:
+        """Return the read-only (M,) mask of the faulty clients."""
+        return _faulty_mask(run.seed, run.data.clients, self._count(run), self.placement)
+
+    def _count(self, run: RunSettings) -> int:
+        return int(self.fraction * run.data.clients + 0.5)
+
+    def check(self, run: RunSettings) -> None:
+        """Reject runs in which the attack would have no effect or leave no honest client."""
+        count, clients = self._count(run), run.data.clients
+        if self.fraction and count in (0, clients):
+            raise ValueError(
+                f"attack.fraction={self.fraction:g}: {count} of {clients} clients would be faulty; "
+                "choose a fraction that leaves at least one faulty and one honest client"
+            )
+        changes_updates = self.omniscient or overrides_hook(self, "corrupt")
+        if changes_updates:
+            require_updates(self, run)
+        require_communication(self, run)
+        conflicts = {
+            "the class does nothing; implement relabel(), corrupt() or craft()": not (
+                changes_updates or overrides_hook(self, "relabel")
+            ),
+            f"targets an aggregation, but {run.merge.as_setting} distils the models; use "
+            "attack.name=sign_flip or label_flip": self.omniscient
+            and overrides_hook(run.merge, "serve"),
+        }
+        refuse(self, conflicts)
+
+
+@lru_cache(maxsize=4)
+def _faulty_mask(seed: int, clients: int, count: int, placement: str) -> np.ndarray:
+    mask = np.arange(clients) >= clients - count
+    if placement == "random":
+        seeds.component_stream(seed, "faulty clients").shuffle(mask)
+    mask.flags.writeable = False
+    return mask
+
+
+def is_faulty(run: RunSettings, ids: np.ndarray) -> np.ndarray:
+    """Return which of the given clients are faulty; none are in a run without an attack."""
+    return np.zeros(len(ids), bool) if run.attack is None else run.attack.faulty(run)[ids]
+
+
+def count_honest(run: RunSettings, clients: range) -> int:
+    """Return the number of honest clients in a range."""
+    if run.attack is None:
+        return len(clients)
+    return len(clients) - np.count_nonzero(run.attack.faulty(run)[clients.start : clients.stop])
+
+
+class SignFlip(Attack):
+    """Each faulty client sends the negative of its own update."""
+
+    key: ClassVar[str] = "sign_flip"
+
+    scale: Positive = 1.0
+    """Factor on the negated update."""
+
+    def corrupt(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
+        """Return −scale · update."""
+        return -self.scale * update
+
+
+class LabelFlip(Attack):
+    """Each faulty client trains with label K − 1 − y in place of y."""
+
+    key: ClassVar[str] = "label_flip"
+    needs: ClassVar[Set[str]] = {"classes"}
+
+    def relabel(self, labels: torch.Tensor, classes: int) -> torch.Tensor:
+        """Reverse the order of the classes."""
+        return classes - 1 - labels
+
+
+class GaussianAttack(Attack):
+    """Each faulty client sends Gaussian noise as its update (Blanchard et al. 2017)."""
+
+    key: ClassVar[str] = "gaussian"
+
+    scale: Positive = 1.0
+    """Standard deviation of each value."""
+
+    def corrupt(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
+        """Return a sample of N(0, scale² I)."""
+        return self.scale * torch.from_numpy(rng.standard_normal(len(update), np.float32))
+
+
+class ALIE(Attack):
+    """A little is enough: shift within the honest spread (Baruch et al. 2019, arXiv:1902.06156)."""
+
+    key: ClassVar[str] = "alie"
+
+    scale: Annotated[float, Field(ge=-1e30, le=1e30)] = 1.5
+    """The shift z, in standard deviations of the honest updates."""
+
+    def craft(
+        self, honest: torch.Tensor, senders: list[int], state: Payload, rng: np.random.Generator
+    ) -> torch.Tensor:
+        """Return μ + z σ, coordinate by coordinate."""
+        return honest.mean(0) + self.scale * honest.std(0, correction=int(len(honest) > 1))
+
+
+class IPM(Attack):
+    """Inner product manipulation: oppose the honest mean (Xie et al. 2019, arXiv:1903.03936)."""
+
+    key: ClassVar[str] = "ipm"
+
+    scale: Positive = 2.0
+    """Factor on the negated mean of the honest updates."""
+
+    def craft(
+        self, honest: torch.Tensor, senders: list[int], state: Payload, rng: np.random.Generator
+    ) -> torch.Tensor:
+        """Return −scale · μ."""
+        return -self.scale * honest.mean(0)
+
+
+class Mimic(Attack):
+    """All faulty clients copy one honest client (Karimireddy et al. 2022, arXiv:2006.09365)."""
+
+    key: ClassVar[str] = "mimic"
+
+    target: Annotated[int, Field(ge=-1)] = -1
+    """Position of the copied client among the honest senders, modulo their number. -1 chooses the
+    most extreme client along a direction of high variance and keeps it while it keeps sending."""
+
+    def initial(self, me: Clients) -> Payload:
+        """Start without a chosen client."""
+        return Payload(target=torch.full((len(me.ids),), -1)).under(ATTACK_STATE)
+
+    def craft(
+        self, honest: torch.Tensor, senders: list[int], state: Payload, rng: np.random.Generator
+    ) -> torch.Tensor:
+        """Return the target's update, choosing a target by one power iteration if necessary."""
+        if self.target >= 0:
+            return honest[self.target % len(honest)]
+        chosen = state[f"{ATTACK_STATE}.target"]
+        if int(chosen) not in senders:
+            centered = honest - honest.mean(0)
+            start = torch.from_numpy(rng.standard_normal(honest.shape[1])).to(honest)
+            chosen[0] = senders[int((centered @ (centered @ start @ centered)).argmax())]
+        return honest[senders.index(int(chosen))]

@@ -1,0 +1,42 @@
+"""Compatibility checks shared by privacy, attacks, compression and robust aggregation."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from fedscale.part import Part, RunSettings
+
+
+def refuse(part: Part, conflicts: Mapping[str, object]) -> None:
+    """Raise a ValueError with the first message whose condition is true."""
+    for message, applies in conflicts.items():
+        if applies:
+            raise ValueError(f"{part.as_setting}: {message}")
+
+
+def require_communication(part: Part, run: RunSettings) -> None:
+    """Reject runs in which clients do not learn from each other through their messages."""
+    isolated = getattr(run.regime, "average", "") == "none"
+    conflicts = {
+        "clients send nothing with regime.average=none; choose another method": isolated,
+        "merge.name=ntk exchanges Jacobians and labels, which this component does not cover; "
+        "use merge.name=mean": run.merge.key == "ntk",
+    }
+    refuse(part, conflicts)
+
+
+def require_updates(part: Part, run: RunSettings, trained: bool = True) -> None:
+    """Reject runs whose messages are not fixed-size updates of a model that receivers know."""
+    require_communication(part, run)
+    initializer = run.prompts or run.backbone
+    individual = getattr(initializer, "init", "") == "per_client"
+    conflicts = {
+        f"acts on trained parameters, but {run.head.as_setting} trains none here; choose a "
+        "method that trains": trained and not run.trains,
+        "needs updates of a fixed size, but merge.name=pfpt changes the number of prompts; "
+        "use merge.name=ot or mean": run.merge.key == "pfpt",
+        f"a server needs updates of one global model; set {initializer.slot}.init=shared": (
+            run.regime.server and run.trains and individual
+        ),
+    }
+    refuse(part, conflicts)

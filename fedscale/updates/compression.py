@@ -1,0 +1,177 @@
+"""Lossy compression of the parameters that clients send."""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated, ClassVar
+
+import numpy as np
+from pydantic import Field
+
+from fedscale.lazy import torch
+from fedscale.part import Clients, Fraction, Part, RunSettings, overrides_hook
+from fedscale.payload import Payload
+from fedscale.updates.checks import refuse, require_updates
+
+RESIDUAL = "kept.compression.residual"
+"""With a server: what a client's earlier messages left out."""
+ESTIMATE = "kept.compression.estimate"
+"""Without a server: the estimate x̂ of a client's model that its neighbours have."""
+QUANTIZATION_BLOCK = 512
+"""The number of consecutive values that share a scale."""
+
+
+class Compression(Part):
+    """Base class of compressors. Subclasses implement `compress` and `size`.
+
+    The engine adds error feedback with a server (Karimireddy et al. 2019, arXiv:1901.09847) and
+    runs CHOCO-SGD without one (Koloskova et al. 2019, arXiv:1902.00340).
+
+    Examples:
+        >>> import fedscale as fs
+        >>> class ScaledSign(fs.Compression):
+        ...     def compress(self, update, rng):
+        ...         return update.abs().mean().copysign(update)
+        ...     def size(self, count):
+        ...         return (count + 7) // 8 + 4
+        >>> fs.preset("fedavg", compression=ScaledSign()).compression.size(800)
+        104
+    """
+
+    slot: ClassVar[str] = "compression"
+
+    error_feedback: bool = True
+    """Add what a message leaves out to the client's next update."""
+    gamma: Annotated[float, Field(ge=0, le=1)] = 0.0
+    """CHOCO's consensus step size γ, for runs without a server; 0 uses the compressor's default."""
+
+    def compress(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
+        """Return what the receiver decodes from one client's (P,) update."""
+        raise NotImplementedError
+
+    def size(self, count: int) -> int:
+        """Return the bytes of a message for `count` values, including indices and scales."""
+        raise NotImplementedError
+
+    @property
+    def default_gamma(self) -> float:
+        """The consensus step size if `gamma` is 0. Stronger compression needs a smaller one."""
+        return 1.0
+
+    def initial(self, me: Clients) -> Payload:
+        """Start with no residual, or with the initial model, which follows from the seed."""
+        if not me.run.regime.server:
+            return me.trained.under(ESTIMATE)
+        return (0 * me.trained).under(RESIDUAL) if self.error_feedback else Payload()
+
+    def ignored_settings(self, run: RunSettings) -> dict[str, str]:
+        """A server has no consensus step."""
+        return {"gamma": "the run has a server"} if run.regime.server else {}
+
+    def check(self, run: RunSettings) -> None:
+        """Reject incomplete subclasses and runs that CHOCO cannot serve."""
+        require_updates(self, run)
+        complete, peers = (
+            overrides_hook(self, "compress") and overrides_hook(self, "size"),
+            not run.regime.server,
+        )
+        conflicts = {
+            "the class is incomplete; implement compress() and size()": not complete,
+            "error feedback is part of compressed gossip; remove compression.error_feedback": (
+                peers and not self.error_feedback
+            ),
+            "merge.name=products needs the neighbours' exact LoRA factors; use merge.name=mean": (
+                peers and run.merge.key == "products"
+            ),
+        }
+        refuse(self, conflicts)
+
+
+class Sparsifier(Compression):
+    """Base class of compressors that send a fixed share of the values."""
+
+    ratio: Fraction = 0.1
+    """Share of the values that are sent."""
+
+    def kept(self, count: int) -> int:
+        """Return k, the number of values that are sent."""
+        return max(1, round(self.ratio * count))
+
+    def size(self, count: int) -> int:
+        """Count float32 values with ⌈log₂ P⌉-bit indices, or the dense vector if it is smaller."""
+        return min(4 * count, math.ceil(self.kept(count) * (32 + (count - 1).bit_length()) / 8))
+
+
+def _keep(update: torch.Tensor, indices: np.ndarray) -> torch.Tensor:
+    sparse = torch.zeros_like(update)
+    sparse.numpy()[indices] = update.numpy()[indices]
+    return sparse
+
+
+class TopK(Sparsifier):
+    """Send the values of largest magnitude (Stich et al. 2018, arXiv:1809.07599)."""
+
+    key: ClassVar[str] = "topk"
+
+    @property
+    def default_gamma(self) -> float:
+        """About twice the ratio, and 1 if everything is sent."""
+        return 2 * self.ratio / (1 + self.ratio)
+
+    def compress(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
+        """Keep the k largest values; among equal ones, the first."""
+        k, sizes = self.kept(len(update)), update.abs().numpy()
+        threshold = np.partition(sizes, -k)[-k]
+        larger = np.flatnonzero(sizes > threshold)
+        return _keep(update, np.append(larger, np.flatnonzero(sizes == threshold))[:k])
+
+
+class RandK(Sparsifier):
+    """Send uniformly sampled values (Stich et al. 2018, arXiv:1809.07599)."""
+
+    key: ClassVar[str] = "randk"
+
+    @property
+    def default_gamma(self) -> float:
+        """About half the ratio, and 1 if everything is sent."""
+        return self.ratio / (2 - self.ratio)
+
+    def compress(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
+        """Keep k values. Without error feedback, scale them by P / k to remove the bias."""
+        count, k = len(update), self.kept(len(update))
+        sparse = _keep(update, rng.choice(count, k, replace=False, shuffle=False))
+        return sparse if self.error_feedback else sparse * (count / k)
+
+
+class Quantize(Compression):
+    """Round stochastically to evenly spaced levels (after QSGD, Alistarh et al. 2017)."""
+
+    key: ClassVar[str] = "quantize"
+
+    bits: Annotated[int, Field(ge=1, le=32)] = 8
+    """Bits per value, including the sign; 32 sends the values unchanged."""
+
+    @property
+    def default_gamma(self) -> float:
+        """1 from four bits upwards."""
+        return {1: 0.05, 2: 0.25, 3: 0.5}.get(self.bits, 1.0)
+
+    def compress(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
+        """Round each block without bias to 2^bits levels within ± its largest magnitude."""
+        if self.bits == 32:
+            return update
+        padding, half = -len(update) % QUANTIZATION_BLOCK, (2**self.bits - 1) / 2
+        values = torch.nn.functional.pad(update, (0, padding)).view(-1, QUANTIZATION_BLOCK)
+        scale = values.abs().amax(1, keepdim=True) / half
+        levels = torch.from_numpy(rng.random(values.shape, np.float32)).to(values)
+        levels.addcdiv_(values, scale.where(scale > 0, 1)).add_(half).floor_()
+        levels.sub_(half).clamp_(-half, half).view(-1)[len(update) :] = 0
+        if self.error_feedback:
+            # The least-squares scale keeps the error below the input, so residuals stay bounded.
+            scale = ((values * levels).sum(1) / levels.square().sum(1).clamp(min=0.25))[:, None]
+        return levels.mul_(scale).view(-1)[: len(update)]
+
+    def size(self, count: int) -> int:
+        """Count the packed levels and one float32 scale per block."""
+        scales = math.ceil(count / QUANTIZATION_BLOCK) if self.bits < 32 else 0
+        return math.ceil(count * self.bits / 8) + 4 * scales

@@ -1,0 +1,179 @@
+"""Client-level differential privacy with the Gaussian mechanism."""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated, ClassVar, Literal
+
+import numpy as np
+from pydantic import Field
+
+from fedscale.heads.sums import Ridge
+from fedscale.lazy import torch
+from fedscale.part import NotNegative, Part, Positive, RunSettings, has_custom_hook, overrides_hook
+from fedscale.steps.mixing import SparseVector
+from fedscale.updates import accounting
+from fedscale.updates.checks import refuse, require_updates
+
+
+class Privacy(Part):
+    """Clip each client's update and add Gaussian noise (McMahan et al. 2018, arXiv:1710.06963).
+
+    Subclasses can override `clip_update`, or `sample_noise` together with `spent`.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> config = fs.preset("fedavg", **{"privacy.epsilon": 8})
+        >>> isinstance(config.privacy, fs.Privacy), config.privacy.sampling_rate(config) < 1
+        (True, True)
+    """
+
+    slot: ClassVar[str] = "privacy"
+    columns: ClassVar[tuple[str, ...]] = ("privacy_epsilon",)
+
+    clip: Positive = 1.0
+    """Largest L2 norm of a client's update."""
+    statistics_clip: NotNegative = 0.0
+    """Largest L2 norm of a client's feature statistics (AFL, FedOPAL); 0 uses `clip`."""
+    noise: Annotated[NotNegative, Field(le=1e6)] = 0.0
+    """Noise multiplier: the standard deviation divided by the clip norm. Set this or `epsilon`."""
+    epsilon: Annotated[NotNegative, Field(le=1e6)] = 0.0
+    """Privacy budget ε of the whole run, from which the noise is calibrated; 0 uses `noise`."""
+    delta: Annotated[float, Field(ge=accounting.MIN_DELTA, lt=1)] = 1e-5
+    """The δ of the (ε, δ) guarantee. Choose it well below 1 / clients."""
+    mode: Literal["auto", "local"] = "auto"
+    """Who adds the noise. `auto`: the server if there is one. `local`: every client."""
+
+    def clip_update(self, update: torch.Tensor, bound: float) -> torch.Tensor:
+        """Return one client's (P,) update with an L2 norm of at most `bound`."""
+        norm = float(torch.linalg.vector_norm(update, dtype=torch.float64))
+        return update * (bound / norm) if norm > bound else update
+
+    def sample_noise(self, like: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
+        """Return (P,) noise of unit scale; the engine multiplies it by `noise` × `clip`."""
+        return torch.from_numpy(rng.standard_normal(len(like), np.float32))
+
+    def spent(self, run: RunSettings, round: int) -> float:
+        """Return the ε spent up to and including a round, or NaN if there is no guarantee."""
+        if not (noise := self.multiplier(run)):
+            return math.nan
+        rate, releases = self.sampling_rate(run), count_releases(run, round)
+        return accounting.spent_epsilon(noise, rate, releases, self.delta)
+
+    def multiplier(self, run: RunSettings) -> float:
+        """Return the noise multiplier, calibrating it if `epsilon` is set."""
+        if not self.epsilon:
+            return self.noise
+        rate, releases = self.sampling_rate(run), count_releases(run, run.regime.total(run))
+        return accounting.calibrate_noise(self.epsilon, rate, releases, self.delta)
+
+    def is_central(self, run: RunSettings) -> bool:
+        """Return whether a trusted server adds the noise."""
+        return bool(run.regime.server) and self.mode == "auto"
+
+    def sampling_rate(self, run: RunSettings) -> float:
+        """Return the Poisson sampling rate; local noise gets no amplification, so its rate is 1."""
+        if not self.is_central(run):
+            return 1.0
+        return float(run.regime.clients_per_round / run.data.clients or run.regime.participation)
+
+    def sample_cohort(self, run: RunSettings, round: int) -> SparseVector:
+        """Sample each client independently, at a cost that follows the cohort. It may be empty."""
+        rng, clients = run.stream("participation", round), run.data.clients
+        count = rng.binomial(clients, self.sampling_rate(run))
+        ids = np.sort(rng.choice(clients, count, replace=False))
+        return SparseVector(clients, ids, np.ones(count, bool))
+
+    def ignored_settings(self, run: RunSettings) -> dict[str, str]:
+        """Each clip norm needs something to clip."""
+        if not run.head.from_statistics:
+            return {"statistics_clip": "clients send no feature statistics"}
+        only_statistics = self.statistics_clip and not run.trains
+        return {"clip": "clients send only feature statistics"} if only_statistics else {}
+
+    def check(self, run: RunSettings) -> None:
+        """Reject runs for which the recorded ε would not hold."""
+        if self.noise and self.epsilon:
+            raise ValueError(
+                f"privacy.epsilon={self.epsilon:g}: privacy.noise={self.noise:g} already "
+                "determines the budget; set only one of the two"
+            )
+        if 0 < self.epsilon < accounting.MIN_EPSILON:
+            raise ValueError(
+                f"privacy.epsilon={self.epsilon:g}: the accountant cannot certify such a small "
+                f"budget; use at least {accounting.MIN_EPSILON}"
+            )
+        require_updates(self, run, trained=False)
+        refuse(self, self._leaks(run))
+        if self.is_central(run):
+            causes = _central_conflicts(run).items()
+            refuse(self, {f"{cause}; set privacy.mode=local": holds for cause, holds in causes})
+
+    def _leaks(self, run: RunSettings) -> dict[str, object]:
+        accounted = has_custom_hook(self, "spent") and (
+            not self.epsilon or has_custom_hook(self, "multiplier")
+        )
+        leaks: dict[str, object] = {
+            "custom noise needs its own accounting; implement spent() and set privacy.noise": (
+                has_custom_hook(self, "sample_noise") and not accounted
+            ),
+            f"{run.regime.as_setting} collects unprotected gradients or samples in its survey; "
+            "use regime.name=sdfl or pdfl without diagnostics": run.regime.needs_survey(run),
+            f"the statistics of {run.head.as_setting} are not covered; use head.name=ridge": (
+                run.head.from_statistics and not isinstance(run.head, Ridge)
+            ),
+            f"the distillation of {run.merge.as_setting} is not covered; use merge.name=mean": (
+                overrides_hook(run.merge, "serve")
+            ),
+        }
+        if run.trains:
+            causes = {
+                "sends unprotected control variates": run.local.key == "scaffold",
+                "would add each round's noise again in every later round": run.local.key == "d2",
+                "changes the model after the noise is added": overrides_hook(run.local, "receive"),
+            }
+            for cause, holds in causes.items():
+                leaks[f"{run.local.as_setting} {cause}; use local.name=train or fedprox"] = holds
+        return leaks
+
+
+class GaussianPrivacy(Privacy):
+    """The Gaussian mechanism on clipped client updates, with Rényi accounting."""
+
+    key: ClassVar[str] = "gaussian"
+
+
+def _central_conflicts(run: RunSettings) -> dict[str, object]:
+    """Return what would invalidate the sampling or the sensitivity that the server assumes."""
+    conflicts: dict[str, object] = {
+        f"{run.regime.as_setting} does not use Poisson sampling": (
+            run.regime.key != "server" or has_custom_hook(run.regime, "steps")
+        ),
+        f"the server's noise covers a sum, not {run.merge.as_setting}": overrides_hook(
+            run.merge, "merge"
+        ),
+    }
+    if run.attack is not None:
+        cause = f"{run.attack.as_setting} reads honest updates before the server adds noise"
+        conflicts[cause] = run.attack.omniscient
+    return conflicts
+
+
+def count_releases(run: RunSettings, round: int) -> int:
+    """Return how often a client's data may have been used up to and including a round.
+
+    Training and computing feature statistics each count once. Mixing is post-processing. An unknown
+    protocol is assumed to use the data in every step.
+    """
+    regime, training, statistics = run.regime, round, round
+    if not has_custom_hook(regime, "steps"):
+        if regime.key == "server":
+            training = min(round, run.rounds)
+            statistics = min(round, run.rounds - 1) // run.eval_every
+            statistics += max(0, round - run.rounds + 1)
+        elif regime.key == "gossip":
+            training, statistics = min(round, regime.train_rounds or round), 1
+        elif regime.cycles:
+            cycles, rest = divmod(round, regime.tau_a + regime.tau_r)
+            training = cycles * regime.tau_a + min(rest, regime.tau_a)
+    return int(training * run.trains + statistics * run.head.from_statistics)

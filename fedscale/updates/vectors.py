@@ -1,0 +1,37 @@
+"""Convert between payloads and one flat vector per client."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from fedscale.lazy import torch
+from fedscale.payload import Payload
+
+
+def flatten(payload: Mapping[str, torch.Tensor], names: Iterable[str]) -> torch.Tensor:
+    """Copy the named (C, …) entries into a (C, P) matrix of at least single precision."""
+    matrix = torch.cat([payload[name].reshape(len(payload[name]), -1) for name in names], dim=1)
+    return matrix.to(torch.promote_types(matrix.dtype, torch.float32))
+
+
+def unflatten(
+    matrix: torch.Tensor, like: Mapping[str, torch.Tensor], names: Iterable[str]
+) -> Payload:
+    """Split a (C, P) matrix into the named entries, with the shapes and dtypes of `like`."""
+    shapes = {name: like[name].shape[1:] for name in names}
+    pieces = matrix.split([shape.numel() for shape in shapes.values()], dim=1)
+    return Payload(
+        {
+            name: piece.reshape(len(matrix), *shape).to(like[name].dtype)
+            for (name, shape), piece in zip(shapes.items(), pieces, strict=True)
+        }
+    )
+
+
+def checked_vector(result: object, like: torch.Tensor) -> torch.Tensor:
+    """Return a hook's result in the dtype of `like`, or raise TypeError if its shape differs."""
+    if not isinstance(result, torch.Tensor):
+        raise TypeError(f"returned {type(result).__name__}; return a tensor")
+    if result.shape != like.shape:
+        raise TypeError(f"returned the shape {tuple(result.shape)}; return {tuple(like.shape)}")
+    return result.to(like)
