@@ -211,29 +211,12 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
     if not saved or not saved.samples or saved.round not in {*tables["rounds"]["round"]}:
         raise ConfigError(
             f"{files.display_path(folder)}: there is no checkpoint of the run {run_id!r}; "
-            f"use the ID of a "
-            "run that has reached an evaluation"
+            "use the ID of a run that has reached an evaluation"
         )
     record = tables["runs"].to_dict("records")[0]
     config = from_json(record["config"], **own)
     if config.run_id != run_id and (slots := changed_components(config, record["config"])):
-        changed_parts = {
-            part.slot: f"{part.slot}={part.display_name}"
-            for part in config.own_parts
-            if part.slot in slots
-        }
-        names = " and ".join(changed_parts.values()) or "fedscale"
-        text = f"{run_id}: {names} changed since the run, so predictions may differ"
-        # The same code has a different hash in another Python version.
-        if (
-            "backbone" in changed_parts
-            and not changed
-            and not provenance.changed_versions(record["versions"])
-        ):
-            raise ConfigError(
-                f"{text}; pass the original code, or changed=True if it computes the same"
-            )
-        warnings.warn(text, stacklevel=2)
+        _report_changed_code(config, record, slots, changed)
     frames = {
         name: table[[c for c in table if c not in record or c == "run_id"]]
         for name, table in tables.items()
@@ -252,6 +235,29 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
         facts=saved.facts,
         samples=dict(saved.samples),
     )
+
+
+def _report_changed_code(
+    config: RunConfig, record: dict[Any, Any], slots: list[str], changed: bool
+) -> None:
+    """Warn about code that changed since a run; refuse a changed model unless `changed`."""
+    changed_parts = {
+        part.slot: f"{part.slot}={part.display_name}"
+        for part in config.own_parts
+        if part.slot in slots
+    }
+    names = " and ".join(changed_parts.values()) or "fedscale"
+    text = f"{record['run_id']}: {names} changed since the run, so predictions may differ"
+    # The same code has a different hash in another Python version.
+    if (
+        "backbone" in changed_parts
+        and not changed
+        and not provenance.changed_versions(record["versions"])
+    ):
+        raise ConfigError(
+            f"{text}; pass the original code, or changed=True if it computes the same"
+        )
+    warnings.warn(text, stacklevel=3)
 
 
 def _run_on_ray(config: RunConfig, problem: Any, place: str, sink: Sink, on_measure: Any) -> Run:

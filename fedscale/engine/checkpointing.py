@@ -89,7 +89,12 @@ class Checkpointer:
         return PopulationPayload(self.layout[-1].stop, shared, shards)
 
     def save(
-        self, round: int, past: Mapping[str, Any], samples: Mapping[str, Any], facts: Block
+        self,
+        round: int,
+        past: Mapping[str, Any],
+        samples: Mapping[str, Any],
+        facts: Block,
+        simulation: Block | None = None,
     ) -> None:
         """Append the changed clients to the checkpoint, or rewrite it if half would be outdated."""
         inventories = self._call_all("inventory", True)
@@ -98,6 +103,7 @@ class Checkpointer:
         stored = sum(self.shards.rows.values())
         append = 0 < stored < 2 * live - changed and not any(each.dropped for each in inventories)
         saved = Checkpoint(round, self._payload(inventories, append), past, samples, facts)
+        saved = replace(saved, simulation=simulation or {})
         base = self.shards if append else replace(self.shards, rows={})
         self.shards = checkpoint.write(*self.location, saved, base)
 

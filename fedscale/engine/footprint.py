@@ -12,6 +12,7 @@ from fedscale.engine import blocks, scheduling
 from fedscale.part import has_custom_hook, overrides_hook
 from fedscale.records import state
 from fedscale.records.state import Block
+from fedscale.regimes.asynchronous import AsyncServer
 from fedscale.regimes.base import cohort_size
 from fedscale.server_optimizers.base import SERVER_STATE
 
@@ -123,6 +124,11 @@ def footprint(
         clients = min(private // workers, state.MEMORY_BUDGET)
         gathered = 3 * cohort * sizes.sent * overrides_hook(run.merge, "merge")
         fewer_clients = "lower regime.clients_per_round"
+        if isinstance(run.regime, AsyncServer):
+            # About 3 · concurrency / buffer versions are in use, and a checkpoint copies them.
+            running, buffer = run.regime.concurrent_clients(run), run.regime.round_shape(run)[1]
+            gathered = 3 * (cohort + min(running, 3 * running // buffer)) * sizes.sent
+            fewer_clients = "lower regime.concurrency"
     else:
         neighbours = min(population, chunk * (1 + getattr(run.graph, "degree", 4)))
         clients = 2 * owned * sizes.total + neighbours * sizes.sent

@@ -34,10 +34,13 @@ class StageReport:
         losses: the clients' mean training losses, one array per chunk.
         notes: the values that components recorded, one dict per chunk.
         extra_scalars: the number of scalars, such as the loss, that the aggregation rule read.
+        work: in runs with devices, one (4, C) array per chunk with the active clients' IDs,
+            training loops, bytes per message, and bytes of the model that a server sends them.
     """
 
     losses: list[np.ndarray] = field(default_factory=list)
     notes: list[dict[str, np.ndarray]] = field(default_factory=list)
+    work: list[np.ndarray] = field(default_factory=list)
     bytes_sent: float = 0.0
     bytes_prompts: float = 0.0
     extra_scalars: int = 0
@@ -57,7 +60,7 @@ def step_row(
 ) -> dict[str, Any]:
     """Return a step's row of the `rounds` table, without evaluation results."""
     loss = np.concatenate([losses for report in reports for losses in report.losses])
-    scalars = max(report.extra_scalars for report in reports) * step.message_counts.values.sum()
+    scalars = extra_scalars(step, reports) * step.message_counts.values.sum()
     rho = None
     if step.mixing.row is not None:
         rho = 0.0
@@ -78,6 +81,11 @@ def step_row(
         **step.notes,
         "active_clients": len(step.cohort.ids),
     }
+
+
+def extra_scalars(step: Step, reports: Sequence[StageReport]) -> int:
+    """Return the number of scalars beside the payload in a message, such as a push-sum weight."""
+    return max(report.extra_scalars for report in reports) + (step.update_scales is not None)
 
 
 def _mean_notes(notes: Sequence[dict[str, np.ndarray]]) -> dict[str, float | None]:

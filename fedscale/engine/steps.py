@@ -12,6 +12,8 @@ from fedscale.engine.errors import ClientFailedError, describe_exception
 from fedscale.graphs.topology import NotConnectedError
 from fedscale.part import Step
 from fedscale.payload import Facts
+from fedscale.timing.clock import Clock
+from fedscale.timing.fleet import SimulationError
 
 
 @contextmanager
@@ -19,11 +21,12 @@ def protocol_error_context(run: RunConfig, when: str) -> Iterator[None]:
     """Add the round and source location to an exception that the protocol raises in the block.
 
     Raises:
-        ClientFailedError: the block raised anything other than NotConnectedError.
+        ClientFailedError: the block raised anything other than NotConnectedError or
+            SimulationError.
     """
     try:
         yield
-    except NotConnectedError:
+    except (NotConnectedError, SimulationError):
         raise
     except Exception as error:
         text = describe_exception(error)
@@ -31,13 +34,18 @@ def protocol_error_context(run: RunConfig, when: str) -> Iterator[None]:
 
 
 def steps(
-    run: RunConfig, facts: Facts, start: int, look: Callable[[], Facts] | None = None
+    run: RunConfig,
+    facts: Facts,
+    start: int,
+    look: Callable[[], Facts] | None = None,
+    clock: Clock | None = None,
 ) -> Iterator[Step]:
     """Yield the validated steps from round `start` to the end of the run.
 
     Args:
         run, facts, start: see `Regime.steps`.
         look: returns up-to-date client statistics; it is called before every step.
+        clock: in runs with devices, the clock that adapts or generates the steps.
 
     Raises:
         ClientFailedError: the protocol raised an exception or yielded an invalid step.
@@ -51,7 +59,8 @@ def steps(
         if look is not None:
             known |= look()
         with protocol_error_context(run, f"round {round}"):
-            stream = run.regime.steps(run, known, start) if round == start else stream
+            if round == start:
+                stream = clock.steps(known, start) if clock else run.regime.steps(run, known, start)
             step = next(stream, None)
         step = step.replace() if isinstance(step, Step) else step  # Drop cached sparse views.
         if fault := _find_step_error(step, round, run.data.clients, run.regime.columns):

@@ -52,9 +52,24 @@ class Graph(Part):
 
         Return an undirected NetworkX graph or an (M, M) adjacency matrix, dense or sparse, to get
         Metropolis weights. For directed or weighted gossip, return a mixing matrix instead: row u
-        holds the fractional weights with which client u averages, and sums to 1.
+        holds the fractional weights with which client u averages, and sums to 1. Push-sum also
+        accepts a `DiGraph`.
         """
         return self._draw_edges(clients, rng).to_networkx()
+
+    @classmethod
+    def settings_for(cls, value: Any) -> Mapping[str, Any]:
+        """Accept a NetworkX `Graph` or `DiGraph` on the client IDs as a fixed topology."""
+        if not isinstance(value, nx.Graph):
+            return super().settings_for(value)
+        weighted = any(weight != 1 for *_, weight in value.edges(data="weight", default=1))
+        if weighted or set(value) != set(range(len(value))) or not value.number_of_edges():
+            raise ValueError(
+                f"graph={value}: use the nodes 0 to {len(value) - 1} and unweighted edges"
+            )
+        order = tuple if value.is_directed() else sorted
+        edges = " ".join(f"{u}-{v}" for u, v in sorted(map(order, value.edges())))
+        return {"name": "edge_list", "file": "", "edges": edges, "directed": value.is_directed()}
 
     def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
         """Sample the edges of a built-in topology without building a NetworkX graph."""

@@ -61,7 +61,7 @@ def gossip_matrix(
     return (weights + sparse.eye_array(clients, format="csr")) / 2 if lazy else weights
 
 
-def _first_custom_draw(run: RunSettings) -> Any:
+def first_custom_draw(run: RunSettings) -> Any:
     """Return what a custom topology draws in round 1, or None if there is no such draw."""
     graph = run.graph
     if graph is None or type(graph).draw is Graph.draw:
@@ -78,12 +78,12 @@ def _accepts_matrix(run: RunSettings) -> bool:
 
 def uses_custom_weights(run: RunSettings) -> bool:
     """Return whether the run mixes with a matrix returned by a custom topology."""
-    return is_mixing_matrix(_first_custom_draw(run)) and _accepts_matrix(run)
+    return is_mixing_matrix(first_custom_draw(run)) and _accepts_matrix(run)
 
 
 def topology_warnings(run: RunSettings) -> list[str]:
     """Return a warning if the run ignores the directions or weights of a custom topology."""
-    drawn = _first_custom_draw(run)
+    drawn = first_custom_draw(run)
     if drawn is None or isinstance(drawn, EdgeList):
         return []
     if is_mixing_matrix(drawn) and _accepts_matrix(run):

@@ -26,6 +26,7 @@ from fedscale.records.state import PopulationPayload, Rows
 State = dict[str, np.ndarray]
 EXTENSION = ".safetensors"
 FACTS = "facts."
+SIMULATION = "simulation."
 FORMAT = 4
 
 
@@ -48,6 +49,7 @@ class Checkpoint:
         samples: the description of the data that is needed to rebuild the model.
         facts: the number of samples and labels of every client.
         shards: the files that the checkpoint was read from, besides the main file.
+        simulation: in runs with devices, the clock and the past models that are still in use.
     """
 
     round: int
@@ -56,6 +58,7 @@ class Checkpoint:
     samples: Mapping[str, Any] = field(default_factory=dict)
     facts: State = field(default_factory=dict)
     shards: Shards = field(default_factory=Shards)
+    simulation: State = field(default_factory=dict)
 
 
 def _name(run_id: str) -> str:
@@ -98,6 +101,7 @@ def write(
         shards.facts.update(_write_shard(shard_folder, facts))
     arrays = {f"shared.{name}": value for name, value in payload.shared.items()} | pending
     arrays |= {"round": np.array(saved.round)} | ({} if shards.facts else facts)
+    arrays |= {f"{SIMULATION}{name}": value for name, value in saved.simulation.items()}
     metadata = {
         "format": FORMAT,
         "clients": payload.clients,
@@ -187,9 +191,12 @@ def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
         payload = PopulationPayload(metadata["clients"], shared, private_rows)
     else:
         payload = {name: arrays[name] for name in metadata["order"]}
-    facts = {k.removeprefix(FACTS): v for k, v in arrays.items() if k.startswith(FACTS)}
-    samples = metadata.get("samples", {})
-    return Checkpoint(int(arrays["round"]), payload, metadata["past"], samples, facts, shards)
+    facts, simulation = (
+        {k.removeprefix(prefix): v for k, v in arrays.items() if k.startswith(prefix)}
+        for prefix in (FACTS, SIMULATION)
+    )
+    past, samples = metadata["past"], metadata.get("samples", {})
+    return Checkpoint(int(arrays["round"]), payload, past, samples, facts, shards, simulation)
 
 
 def _rows_in(arrays: State) -> list[Rows]:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedscale.part import Clients, Part, RunSettings, Step
+from fedscale.part import Clients, Part, RunSettings, Step, overrides_hook
 from fedscale.payload import Facts, Payload
 from fedscale.steps.mixing import SparseVector
 
@@ -98,6 +98,9 @@ class Regime(Part):
         """
         raise NotImplementedError(f"{type(self).__name__} must implement steps()")
 
+    def _updates_per_round(self, run: RunSettings) -> int:
+        return int(run.data.clients)
+
     def needs_survey(self, run: RunSettings) -> bool:
         """Return whether the `survey` hook must be called before round 1."""
         return type(self).survey is not Regime.survey
@@ -143,6 +146,9 @@ class SamplingRegime(Regime):
                 f"{run.data.clients} clients; lower it or raise data.clients"
             )
 
+    def _updates_per_round(self, run: RunSettings) -> int:
+        return self.clients_per_round or _rounded(run, self.participation)
+
     def sample_cohort(self, run: RunSettings, round: int) -> SparseVector:
         """Return the mask of the clients that train in a round."""
         return _sample(run, self.clients_per_round or _rounded(run, self.participation), round)
@@ -150,9 +156,23 @@ class SamplingRegime(Regime):
 
 def cohort_size(run: RunSettings) -> int:
     """Return the number of clients that train per round; all, if the protocol does not say."""
-    if not isinstance(run.regime, SamplingRegime):
-        return run.data.clients
-    return run.regime.clients_per_round or _rounded(run, run.regime.participation)
+    return int(run.regime._updates_per_round(run))
+
+
+def require_plain_updates(run: RunSettings) -> None:
+    """Raise a ValueError that names a component which needs synchronous, symmetric rounds."""
+    if run.head.from_statistics:
+        part = run.head
+    elif not run.trains or overrides_hook(run.merge, "serve"):
+        part = run.merge
+    elif run.local.key in ("scaffold", "feddyn", "d2") or overrides_hook(run.local, "receive"):
+        part = run.local
+    else:
+        return
+    raise ValueError(
+        f"{part.as_setting}: does not work with {run.regime.as_setting}; use regime.name=server or "
+        "gossip"
+    )
 
 
 def sample_clients(run: RunSettings, participation: float, round: int) -> np.ndarray:

@@ -9,6 +9,7 @@ import numpy as np
 from pydantic import Field
 
 from fedscale.graphs import topology
+from fedscale.graphs.directed import require_undirected
 from fedscale.graphs.rounds import gossip_matrix
 from fedscale.lazy import nx
 from fedscale.part import Fraction, RunSettings, Step
@@ -48,6 +49,7 @@ class Gossip(SamplingRegime):
     def check(self, run: RunSettings) -> None:
         """Reject training that continues after a closed-form head has computed its statistics."""
         super().check(run)
+        require_undirected(run)
         if run.head.from_statistics and run.trains and self.train_rounds != 1:
             raise ValueError(
                 f"regime.train_rounds={self.train_rounds}: must be 1 when "

@@ -71,25 +71,28 @@ class Server(SamplingRegime):
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
         """Yield one step per round, with the sampled cohort and its aggregation weights."""
-        clients, total = run.data.clients, self.total(run)
-        for round in range(start, total + 1):
-            restat = round > run.rounds
-            evaluated = round >= run.rounds or round % run.eval_every == 0
-            active = self.sample_cohort(run, round)
-            samples = facts["samples"][active.ids]
-            idle = not samples.any()  # No sampled client has data.
-            if self.average == "none":
-                weights, senders = Mixing.identity(clients), active.ids[:0]
-            else:
-                share = samples if self.average == "samples" and not idle else np.ones(len(samples))
-                row = SparseVector(clients, active.ids[share > 0], share[share > 0] / share.sum())
-                weights, senders = Mixing(row=row), active.ids
-            yield Step(
-                round=round,
-                phase="restat" if restat else "server",
-                active=active,
-                train=not restat and not idle,
-                weights=weights,
-                describe=run.head.from_statistics and evaluated,
-                messages=SparseVector(clients, senders, np.ones(len(senders), np.int64)),
-            )
+        for round in range(start, self.total(run) + 1):
+            yield self._step(run, facts, round, self.sample_cohort(run, round))
+
+    def _step(self, run: RunSettings, facts: Facts, round: int, active: SparseVector) -> Step:
+        """Return the step of a given cohort; a clock calls this after removing stragglers."""
+        clients = run.data.clients
+        restat = round > run.rounds
+        evaluated = round >= run.rounds or round % run.eval_every == 0
+        samples = facts["samples"][active.ids]
+        idle = not samples.any()  # No sampled client has data.
+        if self.average == "none":
+            weights, senders = Mixing.identity(clients), active.ids[:0]
+        else:
+            share = samples if self.average == "samples" and not idle else np.ones(len(samples))
+            row = SparseVector(clients, active.ids[share > 0], share[share > 0] / share.sum())
+            weights, senders = Mixing(row=row), active.ids
+        return Step(
+            round=round,
+            phase="restat" if restat else "server",
+            active=active,
+            train=not restat and not idle,
+            weights=weights,
+            describe=run.head.from_statistics and evaluated,
+            messages=SparseVector(clients, senders, np.ones(len(senders), np.int64)),
+        )

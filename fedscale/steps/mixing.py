@@ -131,20 +131,24 @@ class Mixing:
         """Return the sum of each row; a broadcast has a single row."""
         return self.matrix.sum(axis=1) if self.row is None else self.row.values.sum(keepdims=True)
 
-    def neighbourhood(self, receivers: range) -> np.ndarray:
+    def neighbourhood(self, receivers: range | np.ndarray) -> np.ndarray:
         """Return the sorted IDs of the receivers and of all clients that send to them."""
         if self.row is not None:
             return np.union1d(self.row.ids, receivers)
-        start, stop = self.matrix.indptr[[receivers.start, receivers.stop]]
-        return np.union1d(self.matrix.indices[start:stop], receivers)
+        return np.union1d(self.matrix.indices[self._links(receivers)[1]], receivers)
 
-    def submatrix(self, receivers: range, senders: np.ndarray) -> np.ndarray:
+    def _links(self, receivers: range | np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return, for each weight of the receivers, its row among them and its CSR position."""
+        ids = np.asarray(receivers)
+        starts, stops = self.matrix.indptr[ids], self.matrix.indptr[ids + 1]
+        rows = np.repeat(np.arange(len(ids)), stops - starts)
+        return rows, np.arange(len(rows)) + (stops - np.cumsum(stops - starts))[rows]
+
+    def submatrix(self, receivers: range | np.ndarray, senders: np.ndarray) -> np.ndarray:
         """Return W[receivers, senders]; the sorted `senders` must cover all non-zero weights."""
         if self.row is not None:
             return np.tile(self.row.at(senders), (len(receivers), 1))
-        bounds = self.matrix.indptr[receivers.start : receivers.stop + 1]
-        links = slice(bounds[0], bounds[-1])
-        rows = np.repeat(np.arange(len(receivers)), np.diff(bounds))
+        rows, links = self._links(receivers)
         dense = np.zeros((len(receivers), len(senders)))
         dense[rows, np.searchsorted(senders, self.matrix.indices[links])] = self.matrix.data[links]
         return dense

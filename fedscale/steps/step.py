@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields
 from functools import cached_property
 from typing import Any, Literal
@@ -58,6 +58,10 @@ class Step:
         phase: a label for the kind of step, stored in the results.
         cycle: the number of the step's cycle, from 1, or 0 in a protocol without cycles.
         notes: values for the result columns that the protocol declares in `columns`.
+        step_limits: the most mini-batches that each active client may take; None sets no limit.
+        update_scales: a factor on each client's local update, which push-sum needs.
+        waves: the batches of events that are executed in place of an asynchronous step.
+        wave: the position of this step among the waves of its round.
 
     Examples:
         >>> import fedscale as fs
@@ -78,6 +82,10 @@ class Step:
     phase: str = ""
     cycle: int = 0
     notes: Mapping[str, float] = field(default_factory=dict)
+    step_limits: SparseVector | None = None
+    update_scales: SparseVector | None = None
+    waves: Sequence[Any] = ()
+    wave: int = 0
 
     def __post_init__(self) -> None:
         values = vars(self)
@@ -90,6 +98,11 @@ class Step:
     def replace(self, **changes: Any) -> Step:
         """Return a modified copy without converting sparse fields to dense arrays."""
         return type(self)(**{each.name: vars(self)[each.name] for each in fields(self)} | changes)
+
+    @property
+    def seed_round(self) -> int:
+        """The key of the step's random draws: the round, made distinct for each further wave."""
+        return self.round + (self.wave << 17) % 2**32
 
     @cached_property
     def mixing(self) -> Mixing:

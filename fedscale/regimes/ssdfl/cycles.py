@@ -14,6 +14,7 @@ import numpy as np
 from pydantic import Field
 
 from fedscale.graphs import mixing
+from fedscale.graphs.directed import require_undirected
 from fedscale.graphs.rounds import round_edges
 from fedscale.graphs.topology import EdgeList
 from fedscale.lazy import nx
@@ -56,6 +57,7 @@ class Cycles(Regime):
                 f"support at most {MAX_CLUSTERED_CLIENTS:,} clients; lower data.clients, or use "
                 "sdfl, pdfl, stc or cstc without diagnostics"
             )
+        require_undirected(run)
         if run.graph.resample:
             raise ValueError(
                 f"graph.resample=True: must be False when {self.as_setting} (clusters are "

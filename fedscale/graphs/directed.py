@@ -1,0 +1,219 @@
+"""Directed topologies and their push-sum weights. An arc (u, v) means that u sends to v."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Set
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import numpy as np
+from pydantic import model_validator
+
+from fedscale.data.settings_files import Line, file_hash, read_unchanged, with_file_hash
+from fedscale.graphs.base import Graph, draw_graph
+from fedscale.graphs.rounds import first_custom_draw, round_edges
+from fedscale.graphs.topology import EdgeList
+from fedscale.lazy import nx
+from fedscale.part import RunSettings
+
+if TYPE_CHECKING:
+    from scipy.sparse import csr_array
+
+CONNECTING_ROUNDS = 64
+"""A time-varying digraph must be strongly connected by the arcs of this many rounds together."""
+
+
+class Directed(Graph):
+    """The base of built-in topologies whose arcs are given rather than sampled."""
+
+    def arcs(self, clients: int, round: int) -> np.ndarray:
+        """Return the (E, 2) arcs of a round, the first of which is 1."""
+        raise NotImplementedError
+
+    def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
+        return EdgeList.from_pairs(clients, self.arcs(clients, 1))
+
+    @property
+    def readable(self) -> bool:
+        """Whether the arcs are available, which the file of a stored run need not be."""
+        return True
+
+    def ignored_settings(self, run: RunSettings) -> dict[str, str]:
+        """Nothing is sampled."""
+        return dict.fromkeys(("resample", "connect"), f"{self.as_setting} is not random")
+
+    def check(self, run: RunSettings) -> None:
+        """Reject protocols that would treat one-way links as symmetric."""
+        if run.regime.key != "push_sum" and self.readable:
+            links = _adjacency(run.data.clients, self.arcs(run.data.clients, 1))
+            if (links != links.T).nnz:
+                raise _needs_symmetry(run)
+
+
+class DirectedRing(Directed):
+    """A directed ring: client u sends to client u + 1."""
+
+    key: ClassVar[str] = "directed_ring"
+
+    def arcs(self, clients: int, round: int) -> np.ndarray:
+        """Return one arc per client."""
+        return _hops(clients, [1])
+
+
+class Exponential(Directed):
+    """The directed exponential graph: client u sends to u + 1, u + 2, u + 4 and so on."""
+
+    key: ClassVar[str] = "exponential"
+
+    one_peer: bool = True
+    """Use one of these distances per round, in turn, instead of all of them."""
+
+    @property
+    def offers(self) -> Set[str]:
+        """With one peer per round, the graph varies over time."""
+        return frozenset() if self.one_peer else super().offers
+
+    def arcs(self, clients: int, round: int) -> np.ndarray:
+        """Return the arcs at the round's distances."""
+        hops = [2**power for power in range(max(1, (clients - 1).bit_length()))]
+        return _hops(clients, [hops[(round - 1) % len(hops)]] if self.one_peer else hops)
+
+
+def _hops(clients: int, distances: list[int]) -> np.ndarray:
+    nodes = np.arange(clients)
+    return np.concatenate([np.stack([nodes, (nodes + d) % clients], 1) for d in distances])
+
+
+class GivenEdges(Directed):
+    """A fixed topology from an edge-list file or a NetworkX graph."""
+
+    key: ClassVar[str] = "edge_list"
+    derived: ClassVar[tuple[str, ...]] = ("sha256",)
+
+    file: str = ""
+    """Path of a text or CSV file with one `sender receiver` pair of client IDs per line."""
+    sha256: str = ""
+    """Hash of the file, which is set automatically and replaces its path in the run ID."""
+    edges: str = ""
+    """The edges as text instead of a file, such as `0-1 1-2 2-0`."""
+    directed: bool = True
+    """Whether an edge carries messages only from its first client to its second."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _identify_file(cls, values: Any) -> Any:
+        return with_file_hash(values, "graph")
+
+    @property
+    def readable(self) -> bool:
+        """Whether the file, if any, is unchanged."""
+        return file_hash(self.file) == self.sha256
+
+    def arcs(self, clients: int, round: int) -> np.ndarray:
+        """Return the listed edges, and their reverses unless the list is directed."""
+        if bool(self.file) == bool(self.edges):
+            raise ValueError(f"{self.as_setting}: set either graph.file or graph.edges")
+        try:
+            pairs = _read_edges(self.file, self.sha256, self.edges, clients)
+        except ValueError as error:
+            source = f"file={self.file}" if self.file else f"edges={self.edges:.40}"
+            raise ValueError(f"graph.{source}: {error}") from None
+        return pairs if self.directed else np.concatenate([pairs, pairs[:, ::-1]])
+
+
+@lru_cache(maxsize=4)
+def _read_edges(path: str, digest: str, text: str, clients: int) -> np.ndarray:
+    lines: list[Line] = [(n, edge.split("-")) for n, edge in enumerate(text.split(), 1)]
+    if path:
+        lines = read_unchanged(path, digest)
+        lines = lines if re.match(r"-?\d", lines[0][1][0]) else lines[1:]  # Skip a header.
+    for number, cells in lines:
+        where = f"{'line' if path else 'edge'} {number}"
+        if len(cells) < 2 or not all(c.isdecimal() and int(c) < clients for c in cells[:2]):
+            raise ValueError(
+                f"{where} must have two client IDs from 0 to {clients - 1}; renumber the clients "
+                "or change data.clients"
+            )
+        if "".join(cells[2:]) not in ("", "{}", "1", "1.0"):
+            raise ValueError(f"{where} has more than two values; remove weights and attributes")
+    return np.array([[int(cell) for cell in row[:2]] for _, row in lines], np.int64).reshape(-1, 2)
+
+
+def _adjacency(clients: int, arcs: np.ndarray) -> csr_array:
+    """Return the 0/1 matrix with an entry at [receiver, sender] and on the diagonal."""
+    from scipy.sparse import csr_array
+
+    senders, receivers = np.concatenate([arcs, _hops(clients, [0])]).T
+    links = csr_array((np.ones(len(senders)), (receivers, senders)), shape=(clients, clients))
+    links.sum_duplicates()
+    links.data[:] = 1
+    return links
+
+
+def _directed_arcs(run: RunSettings, round: int) -> np.ndarray | None:
+    """Return a round's arcs before link failures, or None for an undirected topology."""
+    graph, clients = run.graph, run.data.clients
+    if type(graph).draw is Graph.draw:
+        return graph.arcs(clients, round) if isinstance(graph, Directed) else None
+    drawn = draw_graph(graph, clients, run.stream("graph", round if graph.resample else 0))
+    if not isinstance(drawn, nx.Graph):
+        raise ValueError(
+            f"{graph.as_setting}: {run.regime.as_setting} chooses its own weights; return a "
+            "networkx.DiGraph from draw() instead of a matrix"
+        )
+    return np.array([*drawn.edges()], np.int64).reshape(-1, 2) if drawn.is_directed() else None
+
+
+def push_matrix(run: RunSettings, round: int) -> csr_array:
+    """Return a round's column-stochastic matrix; senders know which of their links failed."""
+    arcs = _directed_arcs(run, round)
+    if arcs is None:
+        pairs = round_edges(run, round).pairs
+        arcs = np.concatenate([pairs, pairs[:, ::-1]])
+    elif run.graph.link_drop:
+        arcs = np.unique(arcs, axis=0)
+        arcs = arcs[run.stream("link_drop", round).random(len(arcs)) >= run.graph.link_drop]
+    links = _adjacency(run.data.clients, arcs)
+    links.data /= np.bincount(links.indices)[links.indices]
+    return links
+
+
+def require_strongly_connected(run: RunSettings) -> None:
+    """Raise a ValueError that names two clients of a digraph without a path between them."""
+    from scipy.sparse.csgraph import breadth_first_order
+
+    graph, clients = run.graph, run.data.clients
+    if not (graph.readable if isinstance(graph, Directed) else first_custom_draw(run) is not None):
+        return
+    links = _adjacency(clients, np.empty((0, 2), np.int64))
+    for round in range(1, CONNECTING_ROUNDS + 1):
+        if (arcs := _directed_arcs(run, round)) is None:
+            return
+        links = links + _adjacency(clients, arcs)
+        unheard, unreached = (
+            np.delete(np.arange(clients), breadth_first_order(matrix, 0)[0])
+            for matrix in (links, links.T)
+        )
+        if not len(unheard) and not len(unreached):
+            return
+    sender, receiver = (0, unreached[0]) if len(unreached) else (unheard[0], 0)
+    raise ValueError(
+        f"{graph.as_setting}: the graph is not strongly connected, because no path leads from "
+        f"client {sender} to client {receiver}; add the missing edges"
+    )
+
+
+def require_undirected(run: RunSettings) -> None:
+    """Raise a ValueError if a built-in protocol gets a `DiGraph` from a custom topology."""
+    if not run.regime.origin and type(run.graph).network is Graph.network:
+        drawn = first_custom_draw(run)
+        if hasattr(drawn, "is_directed") and drawn.is_directed():
+            raise _needs_symmetry(run)
+
+
+def _needs_symmetry(run: RunSettings) -> ValueError:
+    return ValueError(
+        f"{run.graph.as_setting}: the graph is directed, but {getattr(run, 'method', 'this run')} "
+        f"({run.regime.as_setting}) needs symmetric weights; use sgp or an undirected graph"
+    )

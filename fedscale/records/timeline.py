@@ -1,0 +1,43 @@
+"""The sample of client activity that the checkpoint of a run with simulated time keeps."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+ACTIVITIES = ("receiving", "computing", "sending")
+RECEIVING, COMPUTING, SENDING = range(3)
+RECORDED_CLIENTS, RECORDED_ROUNDS, MAX_INTERVALS = 20, 8, 3000
+
+
+@dataclass
+class Timeline:
+    """What the first clients to take part did in the first rounds.
+
+    Attributes:
+        intervals: rows of (client, index in `ACTIVITIES`, start, end), in simulated seconds.
+        round_ends: the clock after each recorded round.
+        horizon: the time up to which the record is complete.
+    """
+
+    clients: list[int] = field(default_factory=list)
+    intervals: list[tuple[int, int, float, float]] = field(default_factory=list)
+    round_ends: list[float] = field(default_factory=list)
+    horizon: float = 0.0
+    recording: bool = True
+
+    def add(self, client: int, activity: int, start: float, end: float) -> None:
+        """Record an interval, unless it lies outside the sample."""
+        if not self.recording or end <= start:
+            return
+        if client not in self.clients and len(self.clients) < RECORDED_CLIENTS:
+            self.clients.append(int(client))
+        if client in self.clients:
+            self.intervals.append((int(client), activity, float(start), float(end)))
+
+    def end_round(self, now: float, horizon: float) -> None:
+        """Record the end of a round, and stop recording once the sample is full."""
+        if self.recording:
+            self.round_ends.append(now)
+            self.horizon = horizon
+            rounds, intervals = len(self.round_ends), len(self.intervals)
+            self.recording = rounds < RECORDED_ROUNDS and intervals < MAX_INTERVALS

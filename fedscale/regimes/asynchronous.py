@@ -1,0 +1,183 @@
+"""Asynchronous protocols. Their steps come from the event queues in `fedscale.timing`."""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from typing import Annotated, Any, ClassVar, Literal
+
+from pydantic import Field
+
+from fedscale.graphs.directed import require_undirected
+from fedscale.part import Clients, Fraction, NotNegative, RunSettings, overrides_hook
+from fedscale.payload import KEPT, Payload
+from fedscale.regimes.base import ClientsPerRound, Regime, require_plain_updates
+
+START = f"{KEPT}async_start"
+"""Prefix of the entries that hold the model from which a client's running update started."""
+
+
+class Asynchronous(Regime):
+    """The base of protocols in which the simulated clock decides the order of updates."""
+
+    def check(self, run: RunSettings) -> None:
+        """Require devices, and reject components that rely on synchronous rounds."""
+        if run.devices is None:
+            raise ValueError(
+                f"{self.as_setting}: an asynchronous protocol needs a clock; set "
+                "devices.name=lognormal, uniform or csv"
+            )
+        require_plain_updates(run)
+
+
+class AsyncServer(Asynchronous):
+    """A server that keeps several clients training and applies their updates as they arrive."""
+
+    server: ClassVar[bool] = True
+
+    concurrency: ClientsPerRound = 0
+    """Number of clients that train at the same time; 0 uses half of all, but at most 100."""
+    staleness: Literal["polynomial", "hinge", "constant"] = "polynomial"
+    """Weight of an update that is τ server updates old: (1 + τ)^−a, 1 / (1 + a · max(0, τ − b)),
+    or 1."""
+    staleness_a: NotNegative = 0.5
+    """The parameter a of the staleness weight."""
+    staleness_b: Annotated[int, Field(ge=0, le=10**9)] = 4
+    """The staleness b up to which `hinge` gives full weight."""
+
+    @property
+    def offers(self) -> Set[str]:
+        """There is a server, but there are no rounds in which all clients take part."""
+        return {"server", "training in every round"}
+
+    def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
+        """Clients communicate only with the server."""
+        return ("graph",)
+
+    def ignored_settings(self, run: RunSettings) -> dict[str, str]:
+        """Report the parameters that the staleness function does not have."""
+        unused = {"polynomial": "b", "hinge": "", "constant": "ab"}[self.staleness]
+        return {f"staleness_{name}": f"regime.staleness={self.staleness}" for name in unused}
+
+    def weight(self, staleness: int) -> float:
+        """Return the factor on an update whose starting model is `staleness` versions old."""
+        if self.staleness == "hinge":
+            return 1 / (1 + self.staleness_a * max(0, staleness - self.staleness_b))
+        return float((1 + staleness) ** -self.staleness_a) if self.staleness != "constant" else 1.0
+
+    def concurrent_clients(self, run: RunSettings) -> int:
+        """Return the number of clients that train at the same time."""
+        return self.concurrency or min(100, -(-int(run.data.clients) // 2))
+
+    def round_shape(self, run: RunSettings) -> tuple[int, int]:
+        """Return the server updates per round and the client updates per server update."""
+        raise NotImplementedError
+
+    def _updates_per_round(self, run: RunSettings) -> int:
+        updates, buffer = self.round_shape(run)
+        return updates * buffer
+
+    def _default_updates(self, run: RunSettings) -> int:
+        return min(10, -(-self.concurrent_clients(run) // 2))
+
+    def check(self, run: RunSettings) -> None:
+        """Also require enough clients and one global model of fixed shape."""
+        super().check(run)
+        for name, count in (
+            ("concurrency", self.concurrency),
+            ("buffer", self.round_shape(run)[1]),
+        ):
+            if count > run.data.clients:
+                raise ValueError(
+                    f"regime.{name}={count}: there are only {run.data.clients} clients; lower it "
+                    "or raise data.clients"
+                )
+        initializer = run.prompts or run.backbone
+        if getattr(initializer, "init", "") == "per_client":
+            raise ValueError(
+                f"{initializer.slot}.init=per_client: {self.as_setting} needs one initial model; "
+                "use shared"
+            )
+        if _reorders(run) or run.merge.key == "products":
+            raise ValueError(
+                f"{run.merge.as_setting}: {self.as_setting} cannot add stale updates to this "
+                "rule's result; use merge.name=mean or regime.name=server"
+            )
+
+
+class FedBuff(AsyncServer):
+    """FedBuff (Nguyen et al. 2022): add the mean of a buffer of staleness-weighted updates."""
+
+    key: ClassVar[str] = "fedbuff"
+
+    buffer: ClientsPerRound = 0
+    """Client updates per server update and round; 0 uses half the concurrency, but at most 10."""
+
+    def round_shape(self, run: RunSettings) -> tuple[int, int]:
+        """A round is one server update."""
+        return 1, self.buffer or self._default_updates(run)
+
+
+class FedAsync(AsyncServer):
+    """FedAsync (Xie et al. 2019): move the global model towards each arriving client model."""
+
+    key: ClassVar[str] = "fedasync"
+
+    alpha: Fraction = 0.6
+    """Mixing weight α of a client model without staleness."""
+    updates: Annotated[int, Field(ge=0, le=10_000)] = 0
+    """Arrivals that count as one round; 0 uses half the concurrency, but at most 10."""
+
+    def weight(self, staleness: int) -> float:
+        """Return α times the staleness weight."""
+        return self.alpha * super().weight(staleness)
+
+    def round_shape(self, run: RunSettings) -> tuple[int, int]:
+        """Every arrival is a server update."""
+        return self.updates or self._default_updates(run), 1
+
+    def check(self, run: RunSettings) -> None:
+        """Also reject components that need several updates at once."""
+        super().check(run)
+        if part := run.merge if overrides_hook(run.merge, "merge") else run.server:
+            raise ValueError(
+                f"{part.as_setting}: {self.as_setting} mixes in one model at a time by its own "
+                "rule; use fedbuff"
+            )
+
+
+class AsyncGossip(Asynchronous):
+    """AD-PSGD (Lian et al. 2018): each client trains and exchanges models at its own pace.
+
+    A round is as many local updates as there are clients; fast clients contribute more of them.
+    """
+
+    key: ClassVar[str] = "async_gossip"
+
+    exchange: Literal["auto", "pair", "pull"] = "auto"
+    """`pair`: a client and one random neighbour both aggregate their two models. `pull`: a client
+    aggregates the current models of all its neighbours. `auto` is `pair` for the mean, else `pull`.
+    """
+
+    def in_pairs(self, run: RunSettings) -> bool:
+        """Return whether exchanges are symmetric and involve two clients."""
+        plain = not overrides_hook(run.merge, "merge")
+        return plain if self.exchange == "auto" else self.exchange == "pair"
+
+    def initial(self, me: Clients) -> Payload:
+        """Keep each update's starting point, because partners change the model in the meantime."""
+        return me.trained.under(START) if self.in_pairs(me.run) else Payload()
+
+    def check(self, run: RunSettings) -> None:
+        """Also require an undirected graph, and parameters that keep their positions in pairs."""
+        super().check(run)
+        require_undirected(run)
+        if self.in_pairs(run) and _reorders(run):
+            raise ValueError(
+                f"regime.exchange=pair: {run.merge.as_setting} would reorder the prompts of a "
+                "client that is training; use regime.exchange=pull"
+            )
+
+
+def _reorders(run: RunSettings) -> bool:
+    """Return whether aggregation changes the number or the order of the prompts."""
+    return bool(run.merge.key == "pfpt" or (run.merge.key == "ot" and run.merge.start == "sample"))

@@ -1,0 +1,60 @@
+"""Stochastic gradient push (Assran et al. 2019, arXiv:1811.10792) on directed graphs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Set
+from typing import Annotated, ClassVar
+
+import numpy as np
+from pydantic import Field
+
+from fedscale.graphs.directed import push_matrix, require_strongly_connected
+from fedscale.part import RunSettings, Step, overrides_hook
+from fedscale.payload import Facts
+from fedscale.regimes.base import Regime, require_plain_updates
+from fedscale.steps.mixing import SparseVector
+
+
+class PushSum(Regime):
+    """Clients split their model x and a weight w equally among themselves and their out-neighbours.
+
+    The stored model is the de-biased z = x / w. With the column-stochastic matrix P and w' = P w,
+    the paper's update x' = P (x + Δ) becomes z' = diag(w')⁻¹ P diag(w) (z + Δ / w), which is an
+    ordinary step with rows that sum to 1.
+    """
+
+    key: ClassVar[str] = "push_sum"
+
+    train_rounds: Annotated[int, Field(ge=0, le=99_999)] = 0
+    """Number of rounds with training, after which clients only mix; 0 trains in all."""
+
+    @property
+    def offers(self) -> Set[str]:
+        """All clients take part, but the weights are not symmetric as in gossip."""
+        return {"all clients"} | (set() if self.train_rounds else {"training in every round"})
+
+    def check(self, run: RunSettings) -> None:
+        """Require linear aggregation and a path from every client to every other."""
+        require_plain_updates(run)
+        if overrides_hook(run.merge, "merge"):
+            raise ValueError(
+                f"{run.merge.as_setting}: push-sum weights correct only a weighted sum; use "
+                f"merge.name=mean with {self.as_setting}"
+            )
+        require_strongly_connected(run)
+
+    def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
+        """Yield the rounds. A resumed run recomputes w, which depends only on the graphs."""
+        mass = np.ones(run.data.clients)
+        for round in range(1, self.total(run) + 1):
+            push = push_matrix(run, round)
+            previous, mass = mass, push @ mass
+            if round >= start:
+                push.data *= previous[push.indices] / mass.repeat(np.diff(push.indptr))
+                yield Step(
+                    round=round,
+                    phase="push",
+                    weights=push,
+                    train=not self.train_rounds or round <= self.train_rounds,
+                    update_scales=SparseVector.of(1 / previous),
+                )

@@ -1,0 +1,62 @@
+"""Waves: the events of an asynchronous round that are independent and can train as one batch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedscale.steps.mixing import Mixing, SparseVector
+from fedscale.steps.step import Step
+
+
+@dataclass(frozen=True)
+class ServerWave:
+    """Client updates whose starting models all exist, and the server updates that use them.
+
+    Attributes:
+        step: the training step; its cohort has C clients.
+        version: the number of server updates before this wave.
+        bases: (C,), the model version from which each client starts.
+        scales: (C,), the staleness weight of each client's update.
+        buffers: the sorted client IDs of each server update, in order.
+        in_use: the versions that clients still need after this wave.
+    """
+
+    step: Step
+    version: int
+    bases: np.ndarray
+    scales: np.ndarray
+    buffers: list[np.ndarray]
+    in_use: frozenset[int]
+
+
+@dataclass(frozen=True)
+class GossipWave:
+    """Exchanges in which no client's new model is an input of another exchange.
+
+    Attributes:
+        step: its cohort trains, and its mixing matrix has the rows of the receivers.
+        receivers: the sorted IDs of the clients that aggregate.
+    """
+
+    step: Step
+    receivers: np.ndarray
+
+
+def count_clients(clients: int, ids: object) -> SparseVector:
+    """Count how often each client occurs in a sequence of IDs."""
+    return SparseVector(clients, *np.unique(np.asarray(ids, np.int64), return_counts=True))
+
+
+def uniform_step(round: int, clients: int, ids: object, wave: int = 0) -> Step:
+    """Return a step in which the given clients train and a server weights them equally."""
+    counts = count_clients(clients, ids)
+    return Step(
+        round=round,
+        wave=wave,
+        phase="async",
+        weights=Mixing(row=SparseVector(clients, counts.ids, counts.values / counts.values.sum())),
+        active=SparseVector(clients, counts.ids, counts.values > 0),
+        messages=counts,
+    )

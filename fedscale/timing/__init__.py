@@ -1,0 +1,1 @@
+"""Simulated time: device models and the virtual clocks of the protocols."""

@@ -1,0 +1,115 @@
+"""The event loop of asynchronous gossip."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from fedscale.graphs.rounds import gossip_matrix
+from fedscale.records.timeline import COMPUTING, RECEIVING, SENDING
+from fedscale.steps.mixing import Mixing
+from fedscale.steps.step import Step
+from fedscale.steps.waves import GossipWave, count_clients, uniform_step
+from fedscale.timing.events import ARRIVED, COMPUTED, EventClock
+
+
+class Meeting(NamedTuple):
+    """A client that has trained, the neighbours that it contacts, and their mixing weights."""
+
+    client: int
+    partners: list[int]
+    weights: list[float]
+
+
+class AsyncGossipClock(EventClock):
+    """Every client alternates between training and an exchange, which takes effect as it ends.
+
+    Neighbours answer in the background without interrupting their own training.
+    """
+
+    def _initialize(self) -> None:
+        super()._initialize()
+        self.in_pairs, self.clients = self.run.regime.in_pairs(self.run), self.run.data.clients
+        self.processed = self.fleet.processed(np.arange(self.clients))
+        # A client without data pauses like the largest one, or it would exchange incessantly.
+        self.processed[self.processed == 0] = self.processed.max()
+        for client in range(self.clients):
+            self._train(client)
+
+    def _train(self, client: int) -> None:
+        if (start := self.fleet.next_online(client, self.now)) < math.inf:
+            computed = start + self._start_update(client, self.processed[client])
+            if self.fleet.samples[client]:
+                self.timeline.add(client, COMPUTING, start, computed)
+            self._push(computed, COMPUTED, client)
+
+    def _plan(self, round: int) -> Step:
+        matrix = gossip_matrix(self.run, np.ones(self.clients, bool), round)
+        meetings: list[Meeting] = []
+        while len(meetings) < self.clients:
+            kind, client, details = self._pop()
+            if kind == COMPUTED:
+                self._contact(client, matrix)
+            else:
+                meetings.append(Meeting(client, *details))
+                self._train(client)
+        self.columns = {"rho": None, "active_clients": len(meetings)}
+        waves = [self._wave(round, *each) for each in enumerate(self._independent(meetings))]
+        return self._step(round, 0, meetings).replace(waves=waves)
+
+    def _contact(self, client: int, matrix: Any) -> None:
+        """Choose among the online neighbours and schedule the end of the exchange."""
+        fleet, row = self.fleet, slice(*matrix.indptr[client : client + 2])
+        links = zip(matrix.indices[row].tolist(), matrix.data[row].tolist(), strict=True)
+        online = {
+            u: w for u, w in links if u != client and fleet.next_online(u, self.now) <= self.now
+        }
+        if self.in_pairs and online:
+            online = {[*online][self.rng.integers(len(online))]: 0.5}
+        device, end = fleet.device(client), self.now
+        for other in map(fleet.device, online):
+            rate = min(other.upload, device.download / len(online))
+            if self.in_pairs:
+                rate = min(rate, device.upload, other.download)
+            seconds = self.workload.message_bytes / rate + device.latency + other.latency
+            end = max(end, self.now + seconds)
+        self.timeline.add(client, SENDING if self.in_pairs else RECEIVING, self.now, end)
+        self._push(end, ARRIVED, client, [[*online], [*online.values()]])
+
+    def _independent(self, meetings: list[Meeting]) -> list[list[Meeting]]:
+        """Put each meeting into the first wave after all earlier ones that it conflicts with."""
+        waves: list[list[Meeting]] = []
+        written, read = [0] * self.clients, [0] * self.clients
+        for meeting in meetings:
+            inputs = [meeting.client, *meeting.partners]
+            outputs = inputs if self.in_pairs else inputs[:1]
+            index = max(*(written[u] for u in inputs), *(read[u] for u in outputs))
+            if index == len(waves):
+                waves.append([])
+            waves[index].append(meeting)
+            for client in inputs:
+                read[client] = max(read[client], index + 1)
+            for client in outputs:
+                written[client] = index + 1
+        return waves
+
+    def _step(self, round: int, index: int, meetings: list[Meeting]) -> Step:
+        senders = [partner for each in meetings for partner in each.partners]
+        senders += [each.client for each in meetings if self.in_pairs and each.partners]
+        step = uniform_step(round, self.clients, [each.client for each in meetings], index)
+        return step.replace(messages=count_clients(self.clients, senders))
+
+    def _wave(self, round: int, index: int, meetings: list[Meeting]) -> GossipWave:
+        from scipy.sparse import csr_array, diags_array
+
+        links = [(m.client, *link) for m in meetings for link in zip(*m[1:], strict=True)]
+        if self.in_pairs:
+            links += [(partner, client, weight) for client, partner, weight in links]
+        table = np.array(links).reshape(-1, 3)
+        receivers, senders = table[:, :2].T.astype(np.int64)
+        others = csr_array((table[:, 2], (receivers, senders)), shape=(self.clients,) * 2)
+        weights = Mixing.of(others + diags_array(1 - others.sum(axis=1)))
+        step = self._step(round, index, meetings).replace(weights=weights)
+        return GossipWave(step, np.union1d(step.cohort.ids, receivers))

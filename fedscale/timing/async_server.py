@@ -1,0 +1,119 @@
+"""The event loop of FedBuff and FedAsync."""
+
+from __future__ import annotations
+
+import math
+from typing import ClassVar, NamedTuple
+
+import numpy as np
+
+from fedscale.records.timeline import COMPUTING, RECEIVING, SENDING
+from fedscale.steps.step import Step
+from fedscale.steps.waves import ServerWave, uniform_step
+from fedscale.timing.events import ARRIVED, COMPUTED, STARTED, EventClock
+
+
+class Arrival(NamedTuple):
+    """A client update, the model version from which it started, and the one that it changes."""
+
+    client: int
+    base: int
+    version: int
+
+
+class AsyncServerClock(EventClock):
+    """Replaces every client that reports with a random client that is online and idle.
+
+    A client whose update waits in the buffer is not idle, so a buffer has each client at most once.
+
+    Attributes:
+        version: the number of server updates so far.
+        vacancies: the number of clients that the server still has to start.
+        link_free: when the server's outgoing and incoming links become free.
+    """
+
+    saved_attributes: ClassVar[tuple[str, ...]] = (
+        *EventClock.saved_attributes,
+        *("version", "vacancies", "link_free"),
+    )
+
+    def _initialize(self) -> None:
+        super()._initialize()
+        self.version, self.link_free = 0, [0.0, 0.0]
+        self.vacancies = self.run.regime.concurrent_clients(self.run)
+        self._push(0.0, STARTED)
+
+    def _plan(self, round: int) -> Step:
+        updates, size = self.run.regime.round_shape(self.run)
+        busy = {event[3] for event in self.queue}
+        buffers = []
+        for _ in range(updates):
+            buffers.append(sorted(self._next_arrival(busy) for _ in range(size)))
+            busy -= {arrival.client for arrival in buffers[-1]}
+            self.version += 1
+        arrivals = [arrival for buffer in buffers for arrival in buffer]
+        staleness = sum(each.version - each.base for each in arrivals) / len(arrivals)
+        self.columns = {"staleness": staleness, "active_clients": len(arrivals)}
+        step = uniform_step(round, self.run.data.clients, [each.client for each in arrivals])
+        return step.replace(waves=self._waves(round, buffers))
+
+    def _next_arrival(self, busy: set[int]) -> Arrival:
+        while self.queue:
+            kind, client, base = self._pop()
+            if kind == STARTED:
+                self._fill_vacancies(busy)
+            elif kind == COMPUTED:
+                self._push(self._transfer(client, upload=True), ARRIVED, client, base)
+            else:
+                self.vacancies += 1
+                self._push(self.now, STARTED)
+                return Arrival(client, base, self.version)
+        raise self.fleet.error("too few clients are ever available to fill regime.buffer; lower it")
+
+    def _fill_vacancies(self, busy: set[int]) -> None:
+        """Start idle clients; if too few are online, try again when the next one is."""
+        fleet, retry = self.fleet, math.inf
+        for client in fleet.shuffled(self.rng) if self.vacancies else ():
+            online = math.inf if client in busy else fleet.next_online(client, self.now)
+            if online > self.now:
+                retry = min(retry, online)
+                continue
+            received = self._transfer(client, upload=False)
+            computed = received + self._start_update(client, fleet.processed(client))
+            self.timeline.add(client, COMPUTING, received, computed)
+            self._push(computed, COMPUTED, client, self.version)
+            busy.add(client)
+            self.vacancies -= 1
+            if not self.vacancies:
+                return
+        if retry < math.inf and not any(event[:2] == [retry, STARTED] for event in self.queue):
+            self._push(retry, STARTED)
+
+    def _transfer(self, client: int, upload: bool) -> float:
+        """Queue a message on the server's link now, and return when it arrives."""
+        device, work = self.fleet.device(client), self.workload
+        size = work.message_bytes if upload else work.model_bytes
+        free = max(self.now, self.link_free[upload]) + size / self.fleet.server_rate
+        self.link_free[upload] = free
+        sent = self.now + size / (device.upload if upload else device.download)
+        arrival = float(max(free, sent) + device.latency)
+        self.timeline.add(client, SENDING if upload else RECEIVING, self.now, arrival)
+        return arrival
+
+    def _waves(self, round: int, buffers: list[list[Arrival]]) -> list[ServerWave]:
+        """Start a new wave whenever a client needs a version that the current wave produces."""
+        groups: list[list[list[Arrival]]] = []
+        for buffer in buffers:
+            if not groups or max(each.base for each in buffer) > groups[-1][0][0].version:
+                groups.append([])
+            groups[-1].append(buffer)
+        in_use = frozenset(event[4] for event in self.queue if event[1] != STARTED)
+        waves = []
+        for index, group in reversed([*enumerate(groups)]):
+            ids, bases, versions = np.array(sorted(each for buffer in group for each in buffer)).T
+            scales = np.array([*map(self.run.regime.weight, (versions - bases).tolist())])
+            members = [np.array([each.client for each in buffer]) for buffer in group]
+            step = uniform_step(round, self.run.data.clients, ids, index)
+            waves.append(ServerWave(step, group[0][0].version, bases, scales, members, in_use))
+            in_use |= {*bases.tolist()}
+        return waves[::-1]

@@ -1,0 +1,76 @@
+"""The base class of virtual clocks, which turn a protocol's steps into simulated time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, ClassVar
+
+import numpy as np
+
+from fedscale.payload import Facts
+from fedscale.records.timeline import Timeline
+from fedscale.steps.step import Step
+from fedscale.timing.fleet import Fleet, Workload
+
+
+class Clock:
+    """The simulated time of one run. The engine alternates between `steps` and `finish`.
+
+    Attributes:
+        now: the simulated seconds at the end of the last step.
+        workload: the cost of a local update, with the mean sizes of the last step's messages.
+        columns: the current step's other values for the `rounds` table.
+    """
+
+    saved_attributes: ClassVar[tuple[str, ...]] = ("now",)
+    """The attributes that a checkpoint stores as JSON."""
+
+    def __init__(self, fleet: Fleet, workload: Workload, facts: Facts) -> None:
+        self.fleet, self.workload, self.facts, self.run = fleet, workload, facts, fleet.run
+        self.now, self.timeline = 0.0, Timeline()
+        self.columns: dict[str, Any] = {}
+        fleet.require_available()
+        self._initialize()
+
+    def _initialize(self) -> None:
+        """Set the subclass's state before round 1."""
+
+    def steps(self, facts: Facts, start: int) -> Iterator[Step]:
+        """Yield the steps from round `start` on; each may depend on the clock at that point."""
+        yield from self.run.regime.steps(self.run, facts, start)
+
+    def finish(self, step: Step, ids: np.ndarray, measured: Workload) -> dict[str, Any]:
+        """Account for an executed step and return its columns of the `rounds` table.
+
+        Args:
+            step: the step.
+            ids: the sorted IDs of its active clients.
+            measured: their actual workload, one value per client.
+        """
+        horizon = self._advance(step, ids, measured)
+        self.timeline.end_round(self.now, horizon)
+        if step.train and len(ids):
+            names = "passes", "message_bytes", "model_bytes"
+            means = {name: float(np.mean(getattr(measured, name))) for name in names}
+            self.workload = replace(self.workload, **means)
+        return {"sim_seconds": self.now, **self.columns}
+
+    def _advance(self, step: Step, ids: np.ndarray, measured: Workload) -> float:
+        """Move `now` past an executed step; return the time that all active clients reached."""
+        return self.now
+
+    @property
+    def out_of_time(self) -> bool:
+        """Whether the time budget is used up."""
+        return 0 < self.fleet.settings.budget <= self.now * (1 + 1e-12)
+
+    def state(self) -> dict[str, Any]:
+        """Return everything that `restore` needs, as JSON values."""
+        state = {name: getattr(self, name) for name in self.saved_attributes}
+        return state | {"workload": vars(self.workload), "timeline": vars(self.timeline)}
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Continue from the result of `state`."""
+        vars(self).update({name: state[name] for name in self.saved_attributes})
+        self.workload, self.timeline = Workload(**state["workload"]), Timeline(**state["timeline"])

@@ -1,0 +1,179 @@
+"""The `Devices` component: the hardware and network of the clients and the server."""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated, ClassVar, Literal, NamedTuple
+
+import numpy as np
+from pydantic import Field
+
+from fedscale.part import NotNegative, Part, Positive, RunSettings
+from fedscale.regimes.server import Server
+
+MIN_AVAILABILITY = 1e-4
+"""The smallest availability above zero, which bounds the search for a device's next period."""
+
+Sigma = Annotated[float, Field(ge=0, le=10)]
+
+
+class Device(NamedTuple):
+    """The hardware and network connection of one client.
+
+    Attributes:
+        speed: sustained GFLOP/s.
+        upload, download: bandwidth in Mbit/s.
+        latency: one-way delay between the client and the core of the network, in seconds.
+        availability: the probability of being online in each period.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> fs.Device(speed=5, upload=2, download=20).availability
+        1.0
+    """
+
+    speed: float
+    upload: float
+    download: float
+    latency: float = 0.0
+    availability: float = 1.0
+
+    def validate(self) -> None:
+        """Raise a ValueError that names the first value that is out of range."""
+        for name, value in zip(self._fields, self[:3], strict=False):
+            if not 0 < value < math.inf:
+                raise ValueError(f"{name} is {value:g} but must be positive and finite")
+        if not 0 <= self.latency < math.inf:
+            raise ValueError(f"latency is {self.latency:g} but must be 0 or more seconds")
+        if self.availability and not MIN_AVAILABILITY <= self.availability <= 1:
+            raise ValueError(
+                f"availability is {self.availability:g} but must be 0 or a fraction from "
+                f"{MIN_AVAILABILITY:g} to 1"
+            )
+
+
+class Devices(Part):
+    """Simulated devices, which give a run a virtual clock. Subclasses implement `device`.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> class TwoTiers(fs.Devices):
+        ...     def device(self, client, rng):
+        ...         return fs.Device(speed=50 if client % 2 else 5, upload=2, download=20)
+        >>> fs.preset("fedavg", devices=TwoTiers(deadline=30)).devices.deadline
+        30.0
+    """
+
+    slot: ClassVar[str] = "devices"
+    columns: ClassVar[tuple[str, ...]] = ("sim_seconds", "late_clients", "staleness")
+
+    server_bandwidth: NotNegative = 0.0
+    """Bandwidth of the server in each direction, in Mbit/s; 0 means unlimited."""
+    period: Positive = 60.0
+    """Seconds for which a device stays online or offline before its state is drawn again."""
+    jitter: Sigma = 0.0
+    """σ of a log-normal factor on the compute time, drawn anew for every local update."""
+    sample_flops: NotNegative = 0.0
+    """Floating-point operations of one sample's gradient; 0 counts them on the model."""
+    budget: NotNegative = 0.0
+    """End the run after the first round that reaches this many simulated seconds; 0 never does."""
+    deadline: NotNegative = 0.0
+    """Simulated seconds after which the server closes a round; 0 means no deadline."""
+    over_selection: Annotated[float, Field(ge=1, le=100)] = 1.0
+    """Invite this multiple of the cohort size, and aggregate the clients that answer first."""
+    late: Literal["drop", "partial"] = "drop"
+    """Whether clients that would miss the deadline are dropped or send partial work in time."""
+
+    def device(self, client: int, rng: np.random.Generator) -> Device:
+        """Return a client's device. `rng` depends only on the seed and the client."""
+        raise NotImplementedError(f"{type(self).__name__} must implement device()")
+
+    def slowdown(self, client: int, rng: np.random.Generator) -> float:
+        """Return the factor on the compute time of one local update; `rng` is new for each."""
+        return float(rng.lognormal(0, self.jitter))
+
+    @property
+    def drops_clients(self) -> bool:
+        """Whether the server may close a round before all invited clients have finished."""
+        return self.deadline > 0 or self.over_selection > 1
+
+    def ignored_settings(self, run: RunSettings) -> dict[str, str]:
+        """Report the settings that this protocol cannot use."""
+        ignored, regime = {}, run.regime
+        if not self.deadline:
+            ignored["late"] = "there is no devices.deadline"
+        if run.head.from_statistics or getattr(run, "serves", False):
+            reason = "the final model needs every round and every client"
+            ignored |= dict.fromkeys(("budget", "deadline", "over_selection", "late"), reason)
+        elif not selects_cohort(run):
+            reason = f"{regime.as_setting} has no server that waits for a cohort"
+            ignored |= dict.fromkeys(("deadline", "over_selection", "late"), reason)
+        elif not regime.samples_clients:
+            ignored["over_selection"] = "all clients already train in every round"
+        if not (regime.server or regime.origin or regime.key == "tthf"):
+            ignored["server_bandwidth"] = f"{regime.as_setting} has no server"
+        return ignored
+
+
+def selects_cohort(run: RunSettings) -> bool:
+    """Return whether the run has a synchronous server whose cohort the clock may change."""
+    return type(run.regime).steps is Server.steps and run.regime.average != "none"
+
+
+def effective_devices(run: RunSettings) -> Devices:
+    """Return the run's devices, with the settings that it cannot use at their defaults."""
+    devices: Devices = run.devices
+    fields = type(devices).model_fields
+    return devices.model_copy(update={k: fields[k].default for k in devices.ignored_settings(run)})
+
+
+class Uniform(Devices):
+    """Every client has the same device."""
+
+    key: ClassVar[str] = "uniform"
+
+    speed: Positive = 10.0
+    """Compute speed in GFLOP/s."""
+    bandwidth: Positive = 10.0
+    """Upload bandwidth in Mbit/s."""
+    download: NotNegative = 0.0
+    """Download bandwidth in Mbit/s; 0 uses `bandwidth`."""
+    latency: NotNegative = 0.02
+    """One-way delay between a client and the core of the network, in seconds."""
+    availability: Annotated[float, Field(ge=0, le=1)] = 1.0
+    """Probability that a client is online in each period."""
+
+    def device(self, client: int, rng: np.random.Generator) -> Device:
+        """Return the device that the settings describe."""
+        download = self.download or self.bandwidth
+        return Device(self.speed, self.bandwidth, download, self.latency, self.availability)
+
+    def check(self, run: RunSettings) -> None:
+        """Reject clients that are never online, and a deadline that latency alone exceeds."""
+        if self.availability < MIN_AVAILABILITY:
+            raise ValueError(
+                f"devices.availability={self.availability:g}: no client would ever be available; "
+                f"use a fraction from {MIN_AVAILABILITY:g} to 1"
+            )
+        if not self.origin and 0 < effective_devices(run).deadline <= 2 * self.latency:
+            raise ValueError(
+                f"devices.deadline={self.deadline:g}: no client can meet it, because latency alone "
+                f"takes {2 * self.latency:g} s; raise the deadline"
+            )
+
+
+class LogNormalDevices(Uniform):
+    """Speed and bandwidth vary independently and log-normally; the settings are their medians."""
+
+    key: ClassVar[str] = "lognormal"
+
+    speed_sigma: Sigma = 0.5
+    """Standard deviation of the logarithm of the compute speed."""
+    bandwidth_sigma: Sigma = 0.5
+    """Standard deviation of the logarithm of the bandwidth, one factor for both directions."""
+
+    def device(self, client: int, rng: np.random.Generator) -> Device:
+        """Scale the median device by one factor for compute and one for the network."""
+        speed, upload, download, *others = super().device(client, rng)
+        compute, link = rng.lognormal(0, self.speed_sigma), rng.lognormal(0, self.bandwidth_sigma)
+        return Device(speed * compute, upload * link, download * link, *others)

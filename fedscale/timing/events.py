@@ -1,0 +1,53 @@
+"""The seeded event queue of asynchronous protocols."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from typing import Any, ClassVar
+
+from fedscale.payload import Facts
+from fedscale.steps.step import Step
+from fedscale.timing.clock import Clock
+
+ARRIVED, COMPUTED, STARTED = range(3)
+"""The kinds of events, in the order in which simultaneous events are handled."""
+
+
+class EventClock(Clock):
+    """Builds each round from the next events, before any of its training is executed.
+
+    Attributes:
+        queue: a heap of [time, kind, random tie-breaker, client, details].
+        started: the number of local updates that have started.
+        rng: the random generator of the current round.
+    """
+
+    saved_attributes: ClassVar[tuple[str, ...]] = ("now", "queue", "started")
+
+    def _initialize(self) -> None:
+        self.queue: list[list[Any]] = []
+        self.started, self.rng = 0, self.fleet.stream("events")
+
+    def steps(self, facts: Facts, start: int) -> Iterator[Step]:
+        """Yield steps whose `waves` hold the events of one round each."""
+        for round in range(start, self.run.rounds + 1):
+            self.rng = self.fleet.stream("events", round)
+            yield self._plan(round)
+
+    def _plan(self, round: int) -> Step:
+        raise NotImplementedError
+
+    def _push(self, time: float, kind: int, client: int = -1, details: Any = None) -> None:
+        heapq.heappush(self.queue, [time, kind, self.rng.random(), client, details])
+
+    def _pop(self) -> tuple[int, int, Any]:
+        """Advance to the next event and return its kind, client and details."""
+        self.now, kind, _, client, details = heapq.heappop(self.queue)
+        return kind, client, details
+
+    def _start_update(self, client: int, samples: float) -> float:
+        """Count a new local update and return its compute time."""
+        self.started += 1
+        flops = max(1, self.workload.passes) * self.workload.gradient_flops * samples
+        return float(flops / self.fleet.speed(client, self.started))

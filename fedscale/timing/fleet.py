@@ -1,0 +1,152 @@
+"""The devices of one run, drawn when they are first needed, and the cost of their work."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from fedscale import seeds
+from fedscale.part import ConfigError, RunSettings, overrides_hook
+from fedscale.timing.devices import Device, effective_devices
+
+BYTES_PER_MBIT = 125_000
+PERIODS_PER_DRAW = 256
+CACHED_DEVICES = 2**17
+
+
+class SimulationError(ConfigError):
+    """The simulated devices cannot carry out the run."""
+
+
+@dataclass(frozen=True)
+class Workload:
+    """What a local update costs. Sizes and passes are scalars or one value per client.
+
+    Attributes:
+        gradient_flops, forward_flops: the operations per sample in training and in inference.
+        passes: the number of training loops per update, such as 2 for Ditto.
+        message_bytes: the size of a client's message, after any compression.
+        model_bytes: the size of the server's broadcast.
+    """
+
+    gradient_flops: float
+    forward_flops: float
+    passes: Any = 1.0
+    message_bytes: Any = 0.0
+    model_bytes: Any = 0.0
+
+
+class Rates(NamedTuple):
+    """A `Device` in FLOP/s, bytes per second and seconds; fields are scalars or arrays."""
+
+    speed: Any
+    upload: Any
+    download: Any
+    latency: Any
+    availability: Any
+
+
+class Fleet:
+    """Answers how fast clients are and when they are online, without visiting all of them."""
+
+    def __init__(self, run: RunSettings, samples: np.ndarray) -> None:
+        """Take the run and the number of training samples of every client."""
+        self.run, self.samples, self.settings = run, samples, effective_devices(run)
+        if "pooled data" in run.regime.offers:  # The one active client trains on everything.
+            self.samples = np.broadcast_to(samples.sum(), samples.shape)
+        self.server_rate = self.settings.server_bandwidth * BYTES_PER_MBIT or math.inf
+        self.device = lru_cache(CACHED_DEVICES)(self._draw)
+        self._varies = bool(self.settings.jitter) or overrides_hook(self.settings, "slowdown")
+
+    def _draw(self, client: int) -> Rates:
+        try:
+            device = self.settings.device(client, self.stream("hardware", 0, client))
+            if not isinstance(device, Device):
+                raise TypeError(f"device() returned {type(device).__name__}, not an fs.Device")
+            device.validate()
+        except Exception as error:
+            raise self.error(f"client {client}: {error}") from error
+        speed, upload, download, *others = map(float, device)
+        return Rates(speed * 1e9, upload * BYTES_PER_MBIT, download * BYTES_PER_MBIT, *others)
+
+    def stream(self, purpose: str, index: int = 0, client: int = 0) -> np.random.Generator:
+        """Return a random generator that is independent of all draws in training."""
+        return seeds.own_stream(self.run.seed, f"timing.{purpose}", index, client)
+
+    def error(self, text: str) -> SimulationError:
+        """Return an error that names the devices component."""
+        return SimulationError(f"{self.settings.as_setting}: {text}")
+
+    def devices(self, ids: np.ndarray) -> Rates:
+        """Return the devices of several clients, with one array per field."""
+        return Rates(*np.array([*map(self.device, ids.tolist())]).reshape(-1, 5).T)
+
+    def speed(self, client: int, update: int) -> float:
+        """Return a client's FLOP/s during the local update with the given number."""
+        factor = 1.0
+        if self._varies:
+            try:
+                factor = float(self.settings.slowdown(client, self.stream("load", update, client)))
+                if not 0 < factor < math.inf:
+                    raise ValueError(f"slowdown() returned {factor:g}, not a positive number")
+            except Exception as error:
+                raise self.error(f"client {client}: {error}") from error
+        return float(self.device(client).speed / factor)
+
+    def next_online(self, client: int, time: float) -> float:
+        """Return the first moment from `time` on at which a client is online; inf if never."""
+        availability, period = self.device(client).availability, self.settings.period
+        if availability in (0, 1):
+            return time if availability else math.inf
+        current = int(time // period)
+        current += (current + 1) * period <= time  # Division may round a boundary down.
+        draw, skipped = divmod(current, PERIODS_PER_DRAW)
+        while True:
+            online = self.stream("online", draw, client).random(PERIODS_PER_DRAW) < availability
+            if online[skipped:].any():
+                first = draw * PERIODS_PER_DRAW + skipped + int(online[skipped:].argmax())
+                return max(time, first * period)
+            draw, skipped = draw + 1, 0
+
+    def require_available(self) -> None:
+        """Raise a SimulationError if no client is ever online."""
+        if not any(self.device(client).availability for client in range(len(self.samples))):
+            raise self.error("no client is ever available; give one an availability above 0")
+
+    def shuffled(self, rng: np.random.Generator) -> Iterator[int]:
+        """Yield all clients in random order at constant cost each (a lazy Fisher–Yates shuffle)."""
+        moved: dict[int, int] = {}
+        for last in reversed(range(len(self.samples))):
+            position = int(rng.integers(last + 1))
+            yield moved.get(position, position)
+            moved[position] = moved.get(last, last)
+
+    def processed(self, ids: Any, limits: Any = None) -> Any:
+        """Return the samples in the clients' training loops, or in their first `limits` steps."""
+        local, sizes = self.run.local, self.samples[ids]
+        if limits is None and not local.steps:
+            return sizes * local.epochs
+        per_epoch = np.maximum(1, -(-sizes // local.batch_size))
+        epochs, batches = np.divmod(local.steps if limits is None else limits, per_epoch)
+        return np.minimum(epochs * sizes + batches * local.batch_size, sizes * local.epochs)
+
+    def steps_within(self, ids: np.ndarray, samples: np.ndarray) -> np.ndarray:
+        """Return how many of their mini-batches the clients complete within `samples` samples."""
+        sizes, batch = np.maximum(1, self.samples[ids]), self.run.local.batch_size
+        allowed = np.clip(samples + 1e-6, 0, self.processed(ids)).astype(np.int64)
+        epochs, rest = np.divmod(allowed, sizes)
+        return np.asarray(epochs * -(-sizes // batch) + rest // batch)
+
+
+def queue_ends(starts: np.ndarray, durations: Any) -> np.ndarray:
+    """Return when each message has passed a link that serves them first come, first served."""
+    order = np.argsort(starts, kind="stable")
+    durations = np.broadcast_to(durations, starts.shape)[order]
+    busy, ends = durations.cumsum(), np.empty(len(starts))
+    ends[order] = busy + np.maximum.accumulate(starts[order] - (busy - durations))
+    return ends

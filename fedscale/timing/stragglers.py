@@ -1,0 +1,115 @@
+"""Clocks of a synchronous server that replaces offline clients or stops waiting for slow ones."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from itertools import chain
+
+import numpy as np
+
+from fedscale.payload import Facts
+from fedscale.steps.mixing import SparseVector
+from fedscale.steps.step import Step
+from fedscale.timing.fleet import SimulationError, Workload
+from fedscale.timing.synchronous import RoundTrip, SynchronousClock
+
+TOLERANCE = 1 + 1e-12
+"""An arrival exactly at the deadline must not be late because of rounding."""
+
+
+class SamplingClock(SynchronousClock):
+    """A server that samples its cohort among the clients that are online."""
+
+    def steps(self, facts: Facts, start: int) -> Iterator[Step]:
+        """Yield the protocol's steps with the cohorts that the devices allow."""
+        return (self._plan(s) if len(s.cohort.ids) else s for s in super().steps(facts, start))
+
+    def _plan(self, step: Step) -> Step:
+        return self._with_cohort(step, self._invite(step, len(step.cohort.ids)))
+
+    def _with_cohort(self, step: Step, ids: np.ndarray) -> Step:
+        cohort = SparseVector(step.cohort.size, ids, np.ones(len(ids), bool))
+        planned: Step = self.run.regime._step(self.run, self.facts, step.round, cohort)
+        return planned
+
+    def _invite(self, step: Step, count: int) -> np.ndarray:
+        """Return up to `count` online clients, preferring the sampled ones; wait if none is."""
+        fleet, invited = self.fleet, []
+        online: dict[int, float] = {}
+        others = fleet.shuffled(fleet.stream("invitations", step.round))
+        for client in chain(step.cohort.ids.tolist(), others):
+            if client not in online:
+                online[client] = fleet.next_online(client, self.now)
+                invited += [client] * (online[client] <= self.now)
+                if len(invited) == count:
+                    break
+        if not invited:
+            self.now = min(online.values())
+            invited = [client for client, time in online.items() if time == self.now][:count]
+        return np.sort(invited)
+
+
+class DeadlineClock(SamplingClock):
+    """A server that closes a round at its deadline, or when enough clients have answered.
+
+    A round is timed before it is executed, so that dropped clients are never trained.
+    """
+
+    def _initialize(self) -> None:
+        super()._initialize()
+        fleet, deadline, fastest = self.fleet, self.fleet.settings.deadline, math.inf
+        for client in range(len(fleet.samples) if deadline else 0):
+            if fleet.samples[client] and fleet.device(client).availability:
+                fastest = min(fastest, self._shortest_trip(client))
+                if fastest <= deadline * TOLERANCE:
+                    return
+        if deadline:
+            raise SimulationError(
+                f"devices.deadline={deadline:g}: no client can meet it, because the fastest needs "
+                f"{fastest:.4g} s; raise the deadline or reduce the local work"
+            )
+
+    def _shortest_trip(self, client: int) -> float:
+        """Return the seconds that a client needs for the least work that the server accepts."""
+        fleet, work, device = self.fleet, self.workload, self.fleet.device(client)
+        samples = fleet.processed(client, 1 if fleet.settings.late == "partial" else None)
+        speed = max(device.speed, fleet.speed(client, 1))
+        seconds = 2 * device.latency + work.passes * work.gradient_flops * samples / speed
+        seconds += work.model_bytes / min(device.download, fleet.server_rate)
+        return float(seconds + work.message_bytes / min(device.upload, fleet.server_rate))
+
+    def _plan(self, step: Step) -> Step:
+        settings, work, wanted = self.fleet.settings, self.workload, len(step.cohort.ids)
+        ids = self._invite(step, math.ceil(wanted * settings.over_selection / TOLERANCE))
+        step, closing = self._with_cohort(step, ids), self.now + (settings.deadline or math.inf)
+        start = np.full(len(ids), self.now)
+        received = self._download(ids, start, work.model_bytes)
+        complete = computed = received + self._compute_seconds(step, ids, work)
+        arrived = self._upload(step, ids, computed, work)
+        if settings.late == "partial" and arrived.max() > closing * TOLERANCE:
+            step = step.replace(step_limits=self._affordable_steps(step, ids, closing - received))
+            computed = received + self._compute_seconds(step, ids, work)
+            arrived = self._upload(step, ids, computed, work)
+        ties = self.fleet.stream("ties", step.round).random(len(ids))
+        first = np.sort(np.lexsort((ties, arrived))[:wanted])
+        self.now = float(min(closing, arrived[first].max()))
+        accepted = first[arrived[first] <= closing * TOLERANCE]
+        self._record_trip(ids, RoundTrip(start, received, computed, arrived), self.now)
+        late = len(ids) - int((computed == complete)[accepted].sum())
+        self.columns = {"late_clients": late, "active_clients": len(accepted)}
+        if not len(accepted):  # The server "averages" one unchanged copy of its model.
+            silent = SparseVector(step.cohort.size, ids[:0], ids[:0])
+            return self._with_cohort(step, ids[:1]).replace(train=False, messages=silent)
+        return self._with_cohort(step, ids[accepted]).replace(step_limits=step.step_limits)
+
+    def _affordable_steps(self, step: Step, ids: np.ndarray, seconds: np.ndarray) -> SparseVector:
+        """Return the local steps, at least 1, that leave time to upload even if all do at once."""
+        fleet, work, devices = self.fleet, self.workload, self.fleet.devices(ids)
+        upload = work.message_bytes / np.minimum(devices.upload, fleet.server_rate / len(ids))
+        flops = (seconds - upload - devices.latency) * self._speeds(step, ids)
+        steps = fleet.steps_within(ids, flops / (max(1, work.passes) * work.gradient_flops))
+        return SparseVector(step.cohort.size, ids, np.maximum(1, steps))
+
+    def _advance(self, step: Step, ids: np.ndarray, measured: Workload) -> float:
+        return self.now

@@ -1,0 +1,145 @@
+"""The clock of synchronous protocols, derived from who sends to whom in each step."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar, NamedTuple
+
+import numpy as np
+
+from fedscale.records.timeline import COMPUTING, RECEIVING, SENDING
+from fedscale.steps.step import Step
+from fedscale.timing.clock import Clock
+from fedscale.timing.fleet import Workload, queue_ends
+
+
+class RoundTrip(NamedTuple):
+    """When each client starts, has the model, has trained, and has reached the server."""
+
+    start: np.ndarray
+    received: np.ndarray
+    computed: np.ndarray
+    arrived: np.ndarray
+
+
+class SynchronousClock(Clock):
+    """A server waits for its cohort, a peer for its neighbours, and a cluster for its members.
+
+    Attributes:
+        ready: when each client can start its next step; empty if all can start at `now`.
+    """
+
+    saved_attributes: ClassVar[tuple[str, ...]] = ("now", "ready")
+
+    def _initialize(self) -> None:
+        self.ready: list[float] = []
+
+    def _advance(self, step: Step, ids: np.ndarray, measured: Workload) -> float:
+        if not len(ids):
+            return self.now
+        if step.mixing.row is not None and self.run.regime.server:
+            start = self._wait_for(ids, np.full(len(ids), self.now))
+            received = self._download(ids, start, measured.model_bytes)
+            computed = received + self._compute_seconds(step, ids, measured)
+            arrived = self._upload(step, ids, computed, measured)
+            self._record_trip(ids, RoundTrip(start, received, computed, arrived))
+            self.now, self.ready = float(arrived.max()), []
+            return self.now
+        ready = np.array(self.ready) if self.ready else np.full(step.cohort.size, self.now)
+        start = self._wait_for(ids, ready[ids])
+        ready[ids] = start + self._compute_seconds(step, ids, measured)
+        self._record(ids, COMPUTING, start, ready[ids])
+        exchange = self._exchange if step.mixing.row is None else self._relay
+        # With "combine", a client sends its previous model while it trains.
+        exchange(step, ids, start if step.order == "combine" else ready[ids], measured, ready)
+        if "cluster" in self.facts and step.train and len(step.message_counts.ids):
+            cluster = self.facts["cluster"]
+            slowest = np.zeros(cluster.max() + 1)
+            np.maximum.at(slowest, cluster, ready)
+            ready = slowest[cluster]
+        self.now, self.ready = float(ready.max()), ready.tolist()
+        return (
+            self.now if step.round == self.run.regime.total(self.run) else float(ready[ids].min())
+        )
+
+    def _online(self, ids: np.ndarray, times: np.ndarray) -> np.ndarray:
+        return np.array([*map(self.fleet.next_online, ids.tolist(), times.tolist())])
+
+    def _wait_for(self, ids: np.ndarray, times: np.ndarray) -> np.ndarray:
+        online = self._online(ids, times)
+        if np.isinf(online).any():
+            raise self.fleet.error(
+                f"client {ids[online.argmax()]} is never available, so the others "
+                "would wait forever; give it an availability above 0"
+            )
+        return online
+
+    def _speeds(self, step: Step, ids: np.ndarray) -> np.ndarray:
+        return np.array([self.fleet.speed(client, step.round) for client in ids.tolist()])
+
+    def _compute_seconds(self, step: Step, ids: np.ndarray, work: Workload) -> np.ndarray:
+        flops = step.describe * work.forward_flops * self.fleet.samples[ids]
+        if step.train:
+            limits = None if step.step_limits is None else step.step_limits.at(ids)
+            flops = flops + work.passes * work.gradient_flops * self.fleet.processed(ids, limits)
+        return np.asarray(flops / self._speeds(step, ids))
+
+    def _server_transfer(self, starts: np.ndarray, sizes: Any, rates: np.ndarray) -> np.ndarray:
+        """Return when messages have passed both the client's link and the server's queue."""
+        queued = queue_ends(starts, sizes / self.fleet.server_rate)
+        return np.asarray(np.maximum(starts + sizes / rates, queued))
+
+    def _download(self, ids: np.ndarray, starts: np.ndarray, sizes: Any) -> np.ndarray:
+        devices = self.fleet.devices(ids)
+        return np.asarray(self._server_transfer(starts, sizes, devices.download) + devices.latency)
+
+    def _upload(
+        self, step: Step, ids: np.ndarray, starts: np.ndarray, work: Workload
+    ) -> np.ndarray:
+        """Return when the messages reach the server, and `starts` for clients that send none."""
+        devices, sends = self.fleet.devices(ids), step.message_counts.at(ids) > 0
+        sent = self._server_transfer(starts, work.message_bytes * sends, devices.upload)
+        return np.where(sends, sent + devices.latency, starts)
+
+    def _relay(
+        self, step: Step, ids: np.ndarray, starts: np.ndarray, work: Workload, ready: np.ndarray
+    ) -> None:
+        """Delay `ready` until an occasional server has collected and broadcast the models."""
+        arrived = self._upload(step, ids, starts, work)
+        collected = np.full(len(ready), arrived[step.message_counts.at(ids) > 0].max(initial=0))
+        everyone = np.arange(len(ready))
+        received = self._download(everyone, collected, work.model_bytes.max())
+        self._record(ids, SENDING, starts, arrived)
+        self._record(everyone, RECEIVING, collected, received)
+        np.maximum(ready, received, out=ready)
+
+    def _exchange(
+        self, step: Step, ids: np.ndarray, starts: np.ndarray, work: Workload, ready: np.ndarray
+    ) -> None:
+        """Delay `ready` until every client has sent its messages and has its neighbours'."""
+        devices = self.fleet.devices(ids)
+        sent = starts + step.message_counts.at(ids) * work.message_bytes / devices.upload
+        self._record(ids, SENDING, starts, sent)
+        ready[ids] = np.maximum(ready[ids], sent)
+        links = step.mixing.matrix.tocoo()
+        remote = links.row != links.col
+        receivers, senders = links.row[remote], np.searchsorted(ids, links.col[remote])
+        order = np.lexsort((starts[senders], receivers))
+        receivers, senders = receivers[order], senders[order]
+        listeners, position, counts = np.unique(receivers, return_inverse=True, return_counts=True)
+        listening, sizes = self.fleet.devices(listeners), work.message_bytes[senders]
+        # A download link is busy at least until a message's start plus all bytes from then on.
+        total = sizes.cumsum()
+        remaining = total[counts.cumsum() - 1][position] - total + sizes
+        downloaded = starts[senders] + remaining / listening.download[position]
+        latency = devices.latency[senders] + listening.latency[position]
+        np.maximum.at(ready, receivers, np.maximum(sent[senders], downloaded) + latency)
+
+    def _record(self, ids: np.ndarray, activity: int, starts: np.ndarray, ends: np.ndarray) -> None:
+        if self.timeline.recording:
+            for client, start, end in zip(ids.tolist(), starts, ends, strict=True):
+                self.timeline.add(client, activity, start, end)
+
+    def _record_trip(self, ids: np.ndarray, trip: RoundTrip, until: float = np.inf) -> None:
+        times = np.minimum(trip, until)
+        for index, activity in enumerate((RECEIVING, COMPUTING, SENDING)):
+            self._record(ids, activity, times[index], times[index + 1])
