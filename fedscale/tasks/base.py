@@ -113,6 +113,10 @@ class Task(Part):
         """Return per-sample scores, where higher is better. Their mean is the primary metric."""
         raise NotImplementedError(f"{type(self).__name__} must implement scores()")
 
+    def targets_per_sample(self, labels: Tensor) -> Tensor | None:
+        """Return each sample's weight in the mean test score and loss, or None if all are equal."""
+        return None
+
     def final_scores(self, scores: np.ndarray, labels: np.ndarray) -> np.ndarray:
         """Rescale (models, samples) scores using statistics of all test labels, as R² requires."""
         return scores

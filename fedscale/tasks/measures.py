@@ -58,6 +58,8 @@ KNOWN = {
         Measure("rmse", "RMSE", best="min"),
         Measure("right_tokens", "token accuracy", percent=True),
         Measure("perplexity", "perplexity", best="min"),
+        Measure("rouge_l", "ROUGE-L"),
+        Measure("exact_match", "exact match"),
     )
 }
 """The metrics of the built-in tasks, by name."""
@@ -70,6 +72,7 @@ _NAME_RULES: tuple[tuple[str, Direction], ...] = (
         "fpr|fnr|seconds|bytes|disagreement|gap|stationarity|^rho$|^merge_(objective|delta|bound)$",
         "min",
     ),
+    ("rouge|exact_match", "max"),
     ("accuracy|acc|r2|f1|auc|auroc|precision|recall|corrcoef|right_tokens|.+_score$", "max"),
 )
 """Words in a metric's name that imply its direction. The first matching rule applies."""

@@ -1,0 +1,73 @@
+"""LoRA with a different rank per client, by truncation and zero padding."""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from typing import Annotated, ClassVar
+
+import numpy as np
+from pydantic import BeforeValidator, Field
+
+from fedscale.lazy import torch
+from fedscale.local.base import Local
+from fedscale.part import Clients, RunSettings
+from fedscale.payload import Payload
+
+
+class HetLoRA(Local):
+    """Each client trains and sends only the first components of the LoRA adapters.
+
+    This is the zero-padding scheme of Cho et al. 2024 (arXiv:2401.06432), without rank pruning and
+    sparsity weighting.
+    """
+
+    key: ClassVar[str] = "hetlora"
+    needs: ClassVar[Set[str]] = frozenset({"lora"})
+
+    ranks: Annotated[str, Field(pattern=r"^[1-9]\d*(-[1-9]\d*)*$"), BeforeValidator(str)] = "2-4"
+    """The ranks of clients 0, 1, …, separated by hyphens and repeated over the population."""
+
+    @property
+    def _ranks(self) -> list[int]:
+        return [int(rank) for rank in self.ranks.split("-")]
+
+    def check(self, run: RunSettings) -> None:
+        """Require the largest rank to be that of the aggregated adapter."""
+        super().check(run)
+        if max(self._ranks) != run.backbone.rank:
+            raise ValueError(
+                f"local.ranks={self.ranks}: the largest rank must equal backbone.rank="
+                f"{run.backbone.rank}; set backbone.rank={max(self._ranks)}"
+            )
+
+    def train(self, me: Clients) -> Payload:
+        """Train the adapters with all components beyond each client's rank held at zero."""
+        ranks = torch.tensor(self._ranks)[np.asarray(me.ids) % len(self._ranks)]
+        return me.fit(
+            _truncate(me.trained, ranks),
+            lambda grads, _, ranks: _truncate(grads, ranks),
+            ranks=ranks,
+        ).params
+
+    def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
+        """Count a factor up to its last non-zero component, because padding is not sent."""
+        if not name.startswith("lora."):
+            return None
+        components = values.movedim(_rank_axis(name), 1).flatten(2)
+        ranks = ((components != 0).any(2) * torch.arange(1, components.shape[1] + 1)).amax(1)
+        return ranks.numpy() * float(components[0, 0].nbytes)
+
+
+def _rank_axis(name: str) -> int:
+    return 1 if name.endswith(".a") else 2
+
+
+def _truncate(entries: Payload, ranks: torch.Tensor) -> Payload:
+    result = Payload(entries)
+    for name, value in entries.items():
+        if name.startswith("lora."):
+            axis, ranks = _rank_axis(name), ranks.to(value.device)
+            components = torch.arange(value.shape[axis], device=value.device)
+            components = components.view(-1, *[1] * (value.ndim - axis - 1))
+            result[name] = value * (components < ranks.view(-1, *[1] * (value.ndim - 1)))
+    return result

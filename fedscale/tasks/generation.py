@@ -1,0 +1,79 @@
+"""Instruction tuning that also scores generated answers: `task.name=generation`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from importlib.util import find_spec
+from types import SimpleNamespace
+from typing import Any, ClassVar, Literal
+
+import numpy as np
+
+from fedscale.install import install_command
+from fedscale.part import Count, RunSettings
+from fedscale.payload import Payload
+from fedscale.tasks.causal_lm import Tokens
+
+SAVED_ANSWERS = 3
+"""The number of generated answers that are saved for the report."""
+
+
+class Generation(Tokens):
+    """Next-token prediction, also evaluated by ROUGE-L and exact match of greedy answers."""
+
+    key: ClassVar[str] = "generation"
+
+    measures: Literal["right_tokens perplexity rouge_l exact_match"] = (
+        "right_tokens perplexity rouge_l exact_match"  # type: ignore[assignment]
+    )
+    answers: Count = 32
+    """Number of test prompts that each distinct model answers at every evaluation."""
+    max_new_tokens: Count = 64
+    """Maximum length of a generated answer, in tokens."""
+
+    def check(self, run: RunSettings) -> None:
+        """Require the library that computes ROUGE."""
+        super().check(run)
+        if find_spec("rouge_score") is None:
+            raise ValueError(
+                f"{self.as_setting}: needs rouge-score; install it with: "
+                f"{install_command('language')}"
+            )
+
+    def check_data(self, data: Any) -> None:
+        """Require prompts with reference answers."""
+        if not getattr(data.test, "questions", ()):
+            raise ValueError(
+                f"{self.as_setting} needs prompts with responses; set data.text=PROMPT+RESPONSE, "
+                "or use task.name=causal_lm"
+            )
+
+    def score_answers(
+        self, learner: Any, payload: Payload
+    ) -> tuple[dict[str, np.ndarray], list[list[dict[str, str]]]]:
+        """Generate with each of U models; return the metrics (U,) and each model's first answers."""
+        questions, scores, examples = learner.questions, [], []
+        for model in range(len(next(iter(payload.values())))):
+            answers = learner.answer(payload, model, self.max_new_tokens)
+            scores.append(compare_answers(answers, [each.reference for each in questions]))
+            pairs = zip(questions[:SAVED_ANSWERS], answers, strict=False)
+            examples.append(
+                [{"prompt": q.prompt, "reference": q.reference, "answer": a} for q, a in pairs]
+            )
+        return dict(zip(("rouge_l", "exact_match"), np.array(scores).T, strict=True)), examples
+
+
+def compare_answers(answers: Sequence[str], references: Sequence[str]) -> tuple[float, float]:
+    """Return the mean ROUGE-L F1 and the fraction of matches, ignoring case and spacing."""
+    from rouge_score.rouge_scorer import RougeScorer
+
+    # The library's default tokenizer is the same for ASCII, but discards all other letters.
+    words = SimpleNamespace(tokenize=lambda text: re.findall(r"[^\W_]+", text.lower()))
+    scorer, pairs = (
+        RougeScorer(["rougeL"], tokenizer=words),
+        [*zip(references, answers, strict=True)],
+    )
+    rouge = [scorer.score(reference, answer)["rougeL"].fmeasure for reference, answer in pairs]
+    matches = [a.casefold().split() == b.casefold().split() for a, b in pairs]
+    return float(np.mean(rouge)), float(np.mean(matches))
