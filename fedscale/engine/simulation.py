@@ -12,7 +12,7 @@ from fedscale.config import RunConfig
 from fedscale.engine import rows, scheduling
 from fedscale.engine.execution import PendingStep, StepExecutor
 from fedscale.payload import Facts
-from fedscale.records.checkpoint import Saved
+from fedscale.records.checkpoint import Checkpoint
 from fedscale.records.state import Block
 from fedscale.regimes.asynchronous import AsyncGossip, AsyncServer
 from fedscale.steps.step import Step
@@ -58,7 +58,7 @@ class TimedExecutor(StepExecutor):
     clock: Clock = field(init=False)
     versions: dict[int, Any] = field(default_factory=dict)
 
-    def restore(self, facts: Facts, saved: Saved | None) -> None:
+    def restore(self, facts: Facts, saved: Checkpoint | None) -> None:
         """Start the clock, or continue that of a checkpoint. The workers must be restored."""
         if self.dense and isinstance(self.run.regime, AsyncServer):
             raise SimulationError(
