@@ -138,7 +138,7 @@ def test_multi_label_classification(workdir, tmp_path):
     assert run.rounds["f1_score"].iloc[-1] == pytest.approx(each.mean(), abs=1e-6)
     file = fedscale.preset("fedavg", **{**keys, "data.name": str(tmp_path / "own.npz")})
     assert (file.data.load().test.targets == test.targets).all()
-    with pytest.raises(ConfigError, match=r"task.name=classes: .* several .* takes='several'"):
+    with pytest.raises(ConfigError, match=r"task.name=classes: .* multi-label.* takes='several'"):
         fedscale.preset("fedavg", data=(x, y), **{"backbone.name": "mlp"})
     with pytest.raises(ConfigError, match="same labels: there is nothing to predict"):
         fedscale.preset("fedavg", data=(x, 0 * y), **keys)
@@ -456,7 +456,7 @@ BEFORE = [
     ("merge.name=imports.py:A", "imports.py:1: ModuleNotFoundError: No module named 'nowhere'"),
     ("merge.name=untyped.py:A", "trim needs a type"),
     ("merge.name=no.such.module:A", "No module named 'no'"),
-    ("merge.name=trimed", "unknown; allowed: coboosting, dense, mean, ntk, ot, pfpt, products, or"),
+    ("merge.name=trimed", "merge.name=trimed: unknown; allowed:"),
     ("merge.name=trimmed.py:Trimmed merge.trim=x", "merge.trim=x: input should be a valid integer"),
     (f"merge.name=trimmed.py:Trimmed merge.trim={10**20}", "must fit in a 64-bit integer"),
     ("merge.name=trimmed.py:Trimmed merge.epsilon=1", "has no such setting; it has head, trim"),

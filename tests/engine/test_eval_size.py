@@ -93,6 +93,8 @@ def test_sampled_evaluation_is_exact_after_resuming_on_any_number_of_workers(
     for name, plain in tables(sampled).items():
         stored = reading.load(tmp_path / "tiny", name)[plain.columns]
         plain = plain.where(plain.notna(), np.nan)
+        if workers > 1 and name == "rounds":  # Each worker sums its own share of this column.
+            np.testing.assert_allclose(stored.pop("disagreement"), plain.pop("disagreement"), 1e-12)
         pd.testing.assert_frame_equal(stored, plain, check_dtype=False, check_exact=True)
 
 
