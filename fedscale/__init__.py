@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from fedscale.local.base import Local
     from fedscale.local.optimizers import Optimizer
     from fedscale.merge.base import Merge
+    from fedscale.merge.robust import RobustMerge
     from fedscale.models.base import Backbone, Prompts
     from fedscale.models.full.augment import crops_and_flips
     from fedscale.part import Step
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
     from fedscale.tasks.base import Task
     from fedscale.tasks.classification import Classes
     from fedscale.tasks.regression import Numbers
+    from fedscale.updates.attacks import Attack
+    from fedscale.updates.compression import Compression
+    from fedscale.updates.privacy import Privacy
 
 __version__ = "0.4.0"
 
@@ -64,6 +68,10 @@ _MODULE_OF = {
     "Optimizer": "local.optimizers",
     "Merge": "merge.base",
     "ServerOptimizer": "server_optimizers.base",
+    "RobustMerge": "merge.robust",
+    "Privacy": "updates.privacy",
+    "Attack": "updates.attacks",
+    "Compression": "updates.compression",
     "Graph": "graphs.base",
     "Regime": "regimes.base",
     "Head": "heads.base",
@@ -74,9 +82,11 @@ _MODULE_OF = {
     "sparse_metropolis": "graphs.mixing",
 }
 __all__ = [
+    "Attack",
     "Axis",
     "Backbone",
     "Classes",
+    "Compression",
     "ConfigError",
     "Data",
     "Graph",
@@ -87,8 +97,10 @@ __all__ = [
     "Numbers",
     "Optimizer",
     "Payload",
+    "Privacy",
     "Prompts",
     "Regime",
+    "RobustMerge",
     "Run",
     "RunConfig",
     "ServerOptimizer",

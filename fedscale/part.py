@@ -81,6 +81,9 @@ class RunSettings(Protocol):
     server: Any
     head: Any
     metric: Any
+    privacy: Any
+    attack: Any
+    compression: Any
 
     @property
     def trains(self) -> bool:

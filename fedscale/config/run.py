@@ -66,6 +66,9 @@ from fedscale.regimes.base import Regime
 from fedscale.server_optimizers.base import ServerOptimizer
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
+from fedscale.updates.attacks import Attack
+from fedscale.updates.compression import Compression
+from fedscale.updates.privacy import Privacy
 
 MAX_STEPS = 99_999
 """Maximum steps per run, limited by the five digits in result file names."""
@@ -118,6 +121,9 @@ class RunConfig(PortableModel):
     regime: SkipValidation[Regime]
     head: SkipValidation[Head]
     metric: SkipValidation[Metric]
+    privacy: SkipValidation[Privacy | None] = None
+    attack: SkipValidation[Attack | None] = None
+    compression: SkipValidation[Compression | None] = None
     workers: Annotated[int, Field(ge=0, le=100_000)] = 0
     """Number of Ray worker processes per run. 0 runs in the current process, without Ray."""
     clients_per_worker: Annotated[str, Field(pattern=r"^(auto|[1-9][0-9]{0,8})$")] = "auto"

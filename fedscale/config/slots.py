@@ -25,6 +25,7 @@ from fedscale.heads.base import Head, Trained
 from fedscale.heads.metric import Metric
 from fedscale.local.base import Local, Train
 from fedscale.local.optimizers import Adam, Optimizer
+from fedscale.merge import robust  # noqa: F401  (importing registers the components)
 from fedscale.merge.base import Merge
 from fedscale.merge.ot import OT
 from fedscale.models import resolve  # noqa: F401  (registers timm:, hf: and custom models)
@@ -40,6 +41,9 @@ from fedscale.tasks import causal_lm  # noqa: F401  (importing registers the com
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
 from fedscale.tasks.regression import Numbers
+from fedscale.updates.attacks import Attack, SignFlip
+from fedscale.updates.compression import Compression, TopK
+from fedscale.updates.privacy import GaussianPrivacy, Privacy
 
 DEFAULTS: dict[str, Part] = {
     "task": CLASSES,
@@ -54,6 +58,9 @@ DEFAULTS: dict[str, Part] = {
     "regime": Gossip(),
     "head": Trained(),
     "metric": Metric(),
+    "privacy": GaussianPrivacy(),
+    "attack": SignFlip(),
+    "compression": TopK(),
 }
 """The default component of each slot. Together they form D-FROST at paper scale.
 
@@ -75,6 +82,9 @@ BASES: dict[str, type[Part]] = {
         Regime,
         Head,
         Metric,
+        Privacy,
+        Attack,
+        Compression,
     )
 }
 """The base class of each slot's components."""

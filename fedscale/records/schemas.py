@@ -47,7 +47,7 @@ SCHEMAS: dict[str, pa.Schema] = {
         (_FLOAT, "accuracy_own_mean accuracy_averaged accuracy_ci"),
         (_FLOAT, "loss consensus_error disagreement head_error rho"),
         (_FLOAT, "prompt_norm prompt_spread prompts_mean"),
-        (_LONG, "bytes_sent bytes_prompts"),
+        (_LONG, "bytes_sent bytes_prompts bytes_downloaded"),
         (_FLOAT, "merge_objective merge_delta merge_bound gap gap_bound"),
         (_FLOAT, "cluster_gap cluster_gap_bound stationarity stationarity_bound"),
         (_FLOAT, "train_seconds merge_seconds measure_seconds"),
@@ -100,7 +100,7 @@ def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
     """
     schema = SCHEMAS[table]
     if table == "rounds":
-        rows = [{"evaluated_clients": None, **row} for row in rows]
+        rows = [{"evaluated_clients": None, "bytes_downloaded": None, **row} for row in rows]
     if "round" in ROW_KEYS[table]:
         for name in dict.fromkeys(name for row in rows for name in row if name not in schema.names):
             schema = schema.append(pa.field(name, _FLOAT))

@@ -27,7 +27,7 @@ LAYERS = [
     {"identity"},
     {"graphs", "data", "models"},
     {"local"},
-    {"merge", "heads", "regimes", "server_optimizers"},
+    {"merge", "heads", "regimes", "server_optimizers", "updates"},
     {"methods"},
     {"config"},
     {"placement", "engine", "report"},
