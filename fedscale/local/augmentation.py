@@ -1,0 +1,73 @@
+"""Random crops and flips of training images, applied before a model's own preprocessing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+from torch import Tensor
+
+from fedscale import seeds
+from fedscale.part import Clients
+
+
+def crop_and_flip(images: np.ndarray, shifts: np.ndarray, flips: np.ndarray) -> np.ndarray:
+    """Shift images with reflection padding, then mirror some of them horizontally.
+
+    Args:
+        images: (N, H, W, channels).
+        shifts: (N, 2), the row and column of each crop's top left corner; may be negative.
+        flips: (N,) bool, the images to mirror.
+    """
+    count, height, width = images.shape[:3]
+    rows = _reflect(shifts[:, :1] + np.arange(height), height)
+    columns = _reflect(shifts[:, 1:] + np.arange(width), width)
+    columns = np.where(flips[:, None], columns[:, ::-1], columns)
+    return images[np.arange(count)[:, None, None], rows[:, :, None], columns[:, None]]
+
+
+def _reflect(positions: np.ndarray, size: int) -> np.ndarray:
+    return size - 1 - np.abs(positions % max(1, 2 * size - 2) - (size - 1))
+
+
+class Augmenter:
+    """Loads augmented mini-batches. Each client has its own random stream in every round."""
+
+    def __init__(
+        self,
+        me: Clients,
+        positions: Sequence[np.ndarray],
+        samples: Sequence[np.ndarray],
+        order: np.ndarray,
+    ) -> None:
+        """Prepare one round of training.
+
+        Args:
+            me: the clients that train.
+            positions: each client's indices into the cohort's inputs.
+            samples: the corresponding indices into the training split.
+            order: the order of the clients within a batch.
+        """
+        self.me = me
+        flat = np.concatenate([*positions])
+        self.samples = np.empty(flat.max(initial=0) + 1, np.int64)
+        self.samples[flat] = np.concatenate([*samples])
+        self.generators = [
+            seeds.component_stream(me.run.seed, "<augmentation>", me.step.round, me.ids[index])
+            for index in order.tolist()
+        ]
+
+    def __call__(self, positions: np.ndarray, counts: Sequence[int]) -> Tensor:
+        """Return the model inputs of one step, in which the first clients have `counts` samples."""
+        local, pairs = self.me.run.local, zip(self.generators, counts, strict=False)
+        draws = np.concatenate([rng.random((count, 3)) for rng, count in pairs])
+        shifts = (draws[:, :2] * (2 * local.random_crop + 1)).astype(np.int64) - local.random_crop
+        flips = (draws[:, 2] < 0.5) & local.random_flip
+        inputs: Tensor | None = None
+        for rows, images in self.me.dataset.train.groups(self.samples[positions]):
+            part = self.me.model.inputs(crop_and_flip(images, shifts[rows], flips[rows]))
+            if inputs is None:
+                inputs = part.new_empty((len(positions), *part.shape[1:]))
+            inputs[rows.tolist()] = part
+        assert inputs is not None
+        return inputs

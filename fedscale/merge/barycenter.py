@@ -1,0 +1,72 @@
+"""Aggregation of prompts by a balanced Wasserstein barycenter, computed with POT."""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar
+
+import numpy as np
+from pydantic import Field
+
+from fedscale.lazy import torch
+from fedscale.merge.base import Merge, require_prompts
+from fedscale.part import Near, NotNegative, RunSettings
+from fedscale.payload import Payload
+
+SINKHORN_STEPS = 100
+"""The most Sinkhorn iterations per transport plan."""
+
+
+class Barycenter(Merge):
+    """Aggregate prompts by their balanced Wasserstein barycenter, and heads by the weighted mean.
+
+    This rule is not part of the D-FROST paper. Unlike `ot`, it fixes both marginals, so that every
+    aggregated prompt receives the same mass from a sender, and it uses the aggregation weights.
+    """
+
+    key: ClassVar[str] = "barycenter"
+
+    epsilon: NotNegative = 0.0
+    """Entropic regularization ε for the cost ‖z − φ‖²/2; 0 computes exact transport plans."""
+    steps: Annotated[int, Field(ge=1, le=100_000)] = 20
+    """Maximum number of iterations, each of which updates the transport plans and the prompts."""
+
+    def check(self, run: RunSettings) -> None:
+        """Reject runs without prompts."""
+        require_prompts(self, run, server=True)
+
+    def merge(self, near: Near) -> Payload:
+        """Compute each barycenter from the client's own prompts, or a server's first sender's."""
+        if near.run.regime.server and not near.step.train:
+            return Payload(prompts=near.before["prompts"])  # They are already aggregated.
+        prompts, merged = near.received["prompts"], []
+        for place in range(len(near.ids)):
+            senders = near.heard(place)
+            sets, weights = prompts[senders].double().cpu(), near.weights[place, senders].cpu()
+            merged.append(barycenter(sets.numpy(), weights.numpy(), self.epsilon, self.steps))
+        return Payload(prompts=torch.from_numpy(np.stack(merged)).to(prompts))
+
+
+def barycenter(sets: np.ndarray, weights: np.ndarray, epsilon: float, steps: int) -> np.ndarray:
+    """Return a free-support barycenter (n, d) of uniform point sets, starting from the first.
+
+    Args:
+        sets: (S, n, d). A single set is returned unchanged.
+        weights: (S,), summing to 1.
+        epsilon, steps: see `Barycenter`.
+    """
+    import ot
+
+    if len(sets) == 1 or not np.isfinite(sets).all():  # The engine reports the divergence.
+        return sets.mean(0)
+    problem = [*sets], [ot.unif(sets.shape[1])] * len(sets), sets[0]
+    if not epsilon:
+        return ot.lp.free_support_barycenter(*problem, weights=weights, numItermax=steps)
+    return ot.bregman.free_support_sinkhorn_barycenter(
+        *problem,
+        reg=2 * epsilon,  # POT's cost is the squared distance, without the factor ½.
+        weights=weights,
+        numItermax=steps,
+        numInnerItermax=SINKHORN_STEPS,
+        method="sinkhorn_log",  # The default method underflows at a small ε.
+        warn=False,
+    )

@@ -1,0 +1,64 @@
+"""The non-federated baseline: one model trained on the pooled data of all clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Set
+from typing import Any, ClassVar
+
+import numpy as np
+
+from fedscale.part import RunSettings, Step, overrides_hook
+from fedscale.payload import Facts
+from fedscale.records.keys import OPTIONAL_SLOTS
+from fedscale.regimes.base import Regime
+from fedscale.steps.mixing import Mixing, SparseVector
+
+
+class Centralized(Regime):
+    """Train one model on the pooled data of all clients, for `local.epochs` epochs per round.
+
+    Nothing is communicated. The partition still defines each client's local test score.
+    """
+
+    key: ClassVar[str] = "centralized"
+    server: ClassVar[bool] = True
+
+    @property
+    def offers(self) -> Set[str]:
+        """The capability "pooled data" makes the training client use every client's samples."""
+        return {"pooled data", "training in every round"}
+
+    def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
+        """Without communication, there is no topology and nothing that acts on messages."""
+        return ("graph", *OPTIONAL_SLOTS)
+
+    def check(self, run: RunSettings) -> None:
+        """Reject components that need the models or statistics of separate clients."""
+        conflicts = {
+            run.head.as_setting: (run.head.from_statistics, "head.name=trained"),
+            run.merge.as_setting: (run.merge.key != "mean" or run.merge.origin, "merge.name=mean"),
+            "merge.head=local": (run.merge.head == "local", "merge.head=mixed"),
+        }
+        if run.local is not None:
+            stateful = overrides_hook(run.local, "initial")
+            conflicts[run.local.as_setting] = stateful, "local.name=train"
+        if run.prompts is not None:
+            conflicts[run.prompts.as_setting] = run.prompts.key == "aligned", "prompts.name=text"
+        for setting, (applies, remedy) in conflicts.items():
+            if applies:
+                raise ValueError(
+                    f"{setting}: needs separate clients, but {self.as_setting} trains a single "
+                    f"model; use {remedy}"
+                )
+
+    def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
+        """Yield steps in which the first client with data trains and all others adopt its model."""
+        clients, trainer = run.data.clients, np.flatnonzero(facts["samples"])[:1]
+        for round in range(start, run.rounds + 1):
+            yield Step(
+                round=round,
+                phase="server",
+                active=SparseVector(clients, trainer, np.ones(1, bool)),
+                weights=Mixing(row=SparseVector(clients, trainer, np.ones(1))),
+                messages=SparseVector(clients, trainer[:0], np.ones(0, np.int64)),
+            )
