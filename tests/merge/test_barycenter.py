@@ -1,0 +1,51 @@
+"""The balanced barycenter, against SciPy's assignment solver and a plain Sinkhorn loop."""
+
+import numpy as np
+import pytest
+from scipy.optimize import linear_sum_assignment
+from scipy.spatial.distance import cdist
+
+import fedscale as fs
+from fedscale.merge.barycenter import barycenter
+from tests.support import tabular
+
+SETS, WEIGHTS = np.random.default_rng(0).normal(size=(3, 5, 4)), np.array([0.2, 0.5, 0.3])
+
+
+def project(center, points, epsilon):
+    cost = cdist(center, points, "sqeuclidean") / 2
+    if not epsilon:
+        return points[linear_sum_assignment(cost)[1]]
+    plan = np.exp(-cost / epsilon)
+    for _ in range(500):
+        plan /= plan.sum(0)
+        plan /= plan.sum(1, keepdims=True)
+    return plan @ points
+
+
+@pytest.mark.parametrize("epsilon", [0, 1.0])
+def test_iterations_match_an_independent_solver(epsilon):
+    center = SETS[0]
+    for _ in range(4):
+        center = np.tensordot(WEIGHTS, [project(center, each, epsilon) for each in SETS], 1)
+    np.testing.assert_allclose(barycenter(SETS, WEIGHTS, epsilon, 4), center, atol=1e-5)
+
+
+@pytest.mark.parametrize("epsilon", [0, 1e-6])
+def test_the_order_of_a_senders_prompts_does_not_matter(epsilon):
+    sets = np.stack([SETS[0], SETS[0][::-1] + 0.1, np.roll(SETS[0], 2, 0)])
+    np.testing.assert_allclose(barycenter(sets, WEIGHTS, epsilon, 20), SETS[0] + 0.05, atol=1e-6)
+
+
+@pytest.mark.parametrize("method", ["dfrost", "fedopal_restat"])
+def test_prompts_that_stay_aligned_are_averaged(method):
+    images = np.random.default_rng(0).integers(256, size=(30, 8, 8, 3), dtype=np.uint8)
+    keys = {"data": (images, np.arange(30) % 2), "data.partition": "iid", "rounds": 1, "workers": 2}
+    spreads = []
+    for rule in ("mean", "barycenter"):
+        run = fs.preset(method, "offline", keys | {"merge.name": rule, "local.prompt_lr": 0.003})
+        orchestrator = tabular.start(run)
+        while not orchestrator.done:
+            row = orchestrator.advance()
+        spreads.append([row["prompt_spread"], row["consensus_error"]])
+    assert spreads[1] == pytest.approx(spreads[0], rel=1e-4)
