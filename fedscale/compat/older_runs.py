@@ -96,7 +96,7 @@ def _older_ids(run: RunConfig, by_source: bool) -> Iterator[tuple[str, dict[str,
     corrections = {
         key for key, value in content.items() if str(value).startswith(CORRECTION_PREFIX)
     }
-    variants = [content, content | _source_hashes(run)] if by_source else [content]
+    variants = [content, {**content, **_source_hashes(run)}] if by_source else [content]
     for count in range(len(changes) + 1):
         for defaults in map(dict, combinations(changes, count)):
             omitted = {key for key, value in defaults.items() if LATER.get(key) == value}

@@ -593,7 +593,7 @@ REFUSED = [
         "net.py:wide head.name=ridge regime.participation=1 regime.average=uniform",
         "needs a frozen backbone, not net.py:wide; use head.name=trained",
     ),
-    ("net.py:wide merge.name=ot", "merges prompts; allowed with net.py:wide: mean"),
+    ("net.py:wide merge.name=ot", "aggregates prompts, but net.py:wide has none"),
     ("net.py:wide merge.name=dense", "needs .*backbone.name=cnn"),
     ("net.py:wide prompts.count=3", "has no use for prompts"),
     ("net.py:wide backbone.image_size=64", "backbone.image_size=64: unknown key"),
@@ -665,12 +665,12 @@ def test_load_run_restores_a_run(tmp_path):
         fs.load_run(*arguments)
     with pytest.raises(fs.ConfigError, match=r"merge=mean: the run used the built-in"):
         fs.load_run(*arguments, backbone=network, merge="mean")
-    with pytest.raises(fs.ConfigError, match="has no model of a run 'other'"):
+    with pytest.raises(fs.ConfigError, match="no checkpoint of the run 'other'"):
         fs.load_run(arguments[0], "other")
     (tmp_path / "net.py").write_text(NET.replace("nn.Flatten()", "nn.Flatten(1)"))
-    with pytest.raises(fs.ConfigError, match=r"backbone=\S*net.py:make changed since: other code"):
+    with pytest.raises(fs.ConfigError, match=r"backbone=\S*net.py:make changed since .*; pass the"):
         fs.load_run(*arguments, backbone=network)
-    with pytest.warns(UserWarning, match=r"net.py:make changed since; its models may answer"):
+    with pytest.warns(UserWarning, match=r"net.py:make changed since the run, so predictions"):
         fs.load_run(*arguments, backbone=network, changed=True)
 
 
