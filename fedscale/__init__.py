@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from fedscale.tasks.base import Task
     from fedscale.tasks.classification import Classes
     from fedscale.tasks.regression import Numbers
+    from fedscale.timing.devices import Device, Devices
     from fedscale.updates.attacks import Attack
     from fedscale.updates.compression import Compression
     from fedscale.updates.privacy import Privacy
@@ -61,6 +62,8 @@ _MODULE_OF = {
     "Classes": "tasks.classification",
     "Numbers": "tasks.regression",
     "Data": "data.base",
+    "Device": "timing.devices",
+    "Devices": "timing.devices",
     "Backbone": "models.base",
     "Prompts": "models.base",
     "crops_and_flips": "models.full.augment",
@@ -89,6 +92,8 @@ __all__ = [
     "Compression",
     "ConfigError",
     "Data",
+    "Device",
+    "Devices",
     "Graph",
     "Head",
     "Local",

@@ -13,6 +13,7 @@ from typing import Any
 
 from fedscale.data.base import Dirichlet, Extreme, LabelsPerClient
 from fedscale.graphs.base import ErdosRenyi, Regular
+from fedscale.graphs.directed import Exponential
 from fedscale.heads.base import Trained
 from fedscale.heads.fedpft import FedPFT
 from fedscale.heads.sums import FedCGS, Ridge
@@ -32,11 +33,14 @@ from fedscale.merge.pfpt import PFPT
 from fedscale.models.base import CNN, ClipB16, Pool, Prompts, Skills, VitB32
 from fedscale.models.full.mlp import MLP
 from fedscale.models.prompted.text import Aligned, Text
+from fedscale.regimes.asynchronous import AsyncGossip, FedAsync, FedBuff
 from fedscale.regimes.gossip import Gossip
+from fedscale.regimes.push_sum import PushSum
 from fedscale.regimes.server import Server
 from fedscale.regimes.ssdfl.cycles import CSTC, PDFL, SDFL, SSDFL, STC
 from fedscale.regimes.tthf import TTHF
 from fedscale.server_optimizers.fedopt import ServerAdagrad, ServerAdam, ServerSGD, ServerYogi
+from fedscale.timing.devices import LogNormalDevices
 
 
 @dataclass(frozen=True)
@@ -206,6 +210,11 @@ _DEFINITIONS = {
         local=D2(), regime=Gossip(lazy=True, participation=1), graph=Regular(resample=False)
     ),
     "ntkdfl": mixing(backbone=MLP(), merge=NTK()),
+    # Asynchronous and directed protocols
+    "fedasync": full_model(regime=FedAsync(), devices=LogNormalDevices()),
+    "fedbuff": full_model(regime=FedBuff(), devices=LogNormalDevices()),
+    "adpsgd": full_model(regime=AsyncGossip(), devices=LogNormalDevices()),
+    "sgp": full_model(regime=PushSum(), graph=Exponential()),
 }
 
 _SUMMARIES_BY_PAPER = {
@@ -278,6 +287,10 @@ _SUMMARIES_BY_PAPER = {
     "Sun et al. 2021, arXiv:2104.11375": {"dfedavgm": "Decentralized FedAvg with momentum"},
     "Nedić et al. 2017, arXiv:1607.03218": {"tracking": "Decentralized gradient tracking"},
     "Tang et al. 2018, arXiv:1803.07068": {"d2": "Decentralized SGD corrected for non-IID data"},
+    "Xie et al. 2019, arXiv:1903.03934": {"fedasync": "Asynchronous mixing of each client model"},
+    "Nguyen et al. 2022, arXiv:2106.06639": {"fedbuff": "Buffered asynchronous aggregation"},
+    "Lian et al. 2018, arXiv:1710.06952": {"adpsgd": "Asynchronous gossip between pairs"},
+    "Assran et al. 2019, arXiv:1811.10792": {"sgp": "Push-sum gossip on directed graphs"},
     "Thompson et al. 2025, arXiv:2410.01922": {
         "ntkdfl": "Decentralized neural tangent kernel updates"
     },

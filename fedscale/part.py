@@ -81,6 +81,7 @@ class RunSettings(Protocol):
     server: Any
     head: Any
     metric: Any
+    devices: Any
     privacy: Any
     attack: Any
     compression: Any

@@ -66,6 +66,7 @@ from fedscale.regimes.base import Regime
 from fedscale.server_optimizers.base import ServerOptimizer
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
+from fedscale.timing.devices import Devices
 from fedscale.updates.attacks import Attack
 from fedscale.updates.compression import Compression
 from fedscale.updates.privacy import Privacy
@@ -121,6 +122,7 @@ class RunConfig(PortableModel):
     regime: SkipValidation[Regime]
     head: SkipValidation[Head]
     metric: SkipValidation[Metric]
+    devices: SkipValidation[Devices | None] = None
     privacy: SkipValidation[Privacy | None] = None
     attack: SkipValidation[Attack | None] = None
     compression: SkipValidation[Compression | None] = None
@@ -305,7 +307,8 @@ class RunConfig(PortableModel):
             for key, value in LATER.items()
             if settings.get(key) == value and self._may_omit(key)
         ]
-        omitted = (*LAYOUT_KEYS, *weights, *later, data)
+        hashed = [part for part in (self.devices, self.graph) if part and "sha256" in part.derived]
+        omitted = (*LAYOUT_KEYS, *(f"{part.slot}.file" for part in hashed), *weights, *later, data)
         return {key: value for key, value in settings.items() if key not in omitted}
 
     def _may_omit(self, key: str) -> bool:

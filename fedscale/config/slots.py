@@ -41,6 +41,8 @@ from fedscale.tasks import causal_lm  # noqa: F401  (importing registers the com
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
 from fedscale.tasks.regression import Numbers
+from fedscale.timing import device_table  # noqa: F401  (importing registers the component)
+from fedscale.timing.devices import Devices, Uniform
 from fedscale.updates.attacks import Attack, SignFlip
 from fedscale.updates.compression import Compression, TopK
 from fedscale.updates.privacy import GaussianPrivacy, Privacy
@@ -58,6 +60,7 @@ DEFAULTS: dict[str, Part] = {
     "regime": Gossip(),
     "head": Trained(),
     "metric": Metric(),
+    "devices": Uniform(),
     "privacy": GaussianPrivacy(),
     "attack": SignFlip(),
     "compression": TopK(),
@@ -82,6 +85,7 @@ BASES: dict[str, type[Part]] = {
         Regime,
         Head,
         Metric,
+        Devices,
         Privacy,
         Attack,
         Compression,

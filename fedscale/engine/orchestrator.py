@@ -25,6 +25,7 @@ from fedscale.engine.errors import ClientFailedError, DenseLayoutError, Diverged
 from fedscale.engine.execution import PendingStep, StepExecutor
 from fedscale.engine.footprint import dense_reason, footprint
 from fedscale.engine.pools import Pool, WorkerLostError, WorkerStartError
+from fedscale.engine.simulation import TimedExecutor, timing_warnings
 from fedscale.engine.steps import protocol_error_context, steps
 from fedscale.engine.worker_group import WorkerGroup
 from fedscale.graphs.rounds import topology_warnings
@@ -34,6 +35,7 @@ from fedscale.records.files import StoreError
 from fedscale.records.keys import RUNS
 from fedscale.records.state import PopulationPayload
 from fedscale.steps.step import Step
+from fedscale.timing.fleet import SimulationError
 
 WINDOW = 4
 """The number of submitted rounds after which the orchestrator waits for the oldest."""
@@ -47,6 +49,7 @@ RUN_ERRORS = (
     WorkerStartError,
     StoreError,
     NotConnectedError,
+    SimulationError,
 )
 """The errors that end a run with a message that the user can act on."""
 
@@ -138,7 +141,7 @@ class RoundOrchestrator:
             if not part.batched
         ]
         self.warnings += show.partition_warnings(run.data, dataset, self.facts["samples"])
-        self.warnings += topology_warnings(run)
+        self.warnings += topology_warnings(run) + timing_warnings(run)
 
     def _set_up_workers(self, problem: Any) -> None:
         setups = [(self.config, problem, owned, self.parts, self.shares) for owned in self.layout]
@@ -182,7 +185,8 @@ class RoundOrchestrator:
                 self._warn(f"{text}; see cohort_aware in docs/scaling.md")
         needs.check_machines(self.machines)
         chunk = scheduling.chunk_size(self.sizes.total)
-        self.executor = StepExecutor(run, self.pool, self.shares["samples"], chunk, bool(reason))
+        kind = StepExecutor if run.devices is None else TimedExecutor
+        self.executor = kind(run, self.pool, self.shares["samples"], chunk, bool(reason))
 
     def _accept(self, saved: checkpoint.Checkpoint) -> checkpoint.Checkpoint | None:
         """Adopt the history of a checkpoint, or discard it if it does not fit this process.
@@ -193,7 +197,7 @@ class RoundOrchestrator:
         saved = replace(saved, payload=(payload := PopulationPayload.of(saved.payload)))
         shapes = {name: value.shape[1:] for name, value in payload.shared.items()}
         conflict = ""
-        if saved.round >= self.config.total_steps:
+        if saved.round >= saved.past.get("last_round", self.config.total_steps):
             self.machine["precision"] = before
         elif before != now:
             conflict = (
@@ -237,14 +241,23 @@ class RoundOrchestrator:
         self.executor.observer = self.observer
         restored = saved.round if saved else 0
         survey = self.executor.survey if self.config.regime.survey_each_step else None
-        self.steps = steps(self.config, self.facts, restored + 1, survey)
+        self.clock = None
+        if isinstance(self.executor, TimedExecutor):
+            self.executor.restore(self.facts, saved)
+            self.clock = self.executor.clock
+        self.steps = steps(self.config, self.facts, restored + 1, survey, self.clock)
         for step in islice(self.steps, self.committed - restored):
             self.executor.collect(self.executor.submit(step))
 
     @property
+    def last_round(self) -> int:
+        """The run's final round: the planned one, or the one that used up the time budget."""
+        return int(self.past.get("last_round", self.config.total_steps))
+
+    @property
     def done(self) -> bool:
         """Whether the last round has been committed."""
-        return self.committed >= self.config.total_steps
+        return self.committed >= self.last_round
 
     def advance(self) -> dict[str, Any]:
         """Run up to the next evaluation, commit it and return its row of the `rounds` table.
@@ -269,18 +282,20 @@ class RoundOrchestrator:
     def _advance(self) -> dict[str, Any]:
         in_flight: deque[PendingStep] = deque()
         records: list[dict[str, Any]] = []
-        window = 0 if self.config.regime.survey_each_step else WINDOW
+        window = 0 if self.config.regime.survey_each_step or self.clock else WINDOW
         for step in self.steps:
             in_flight.append(self.executor.submit(step))
             while len(in_flight) > (0 if step.measure else window):
                 records.append(self.executor.collect(in_flight.popleft()))
-            if step.measure:
+            if step.measure or (self.clock and self.clock.out_of_time):
                 return self._commit(step, records)
         raise RuntimeError(f"the run has already ended at round {self.committed}")
 
     def _commit(self, step: Step, records: list[dict[str, Any]]) -> dict[str, Any]:
         """Evaluate, write the results since the last commit, and then write the checkpoint."""
-        reports, population = self.executor.evaluate(step.round, self.evaluated)
+        ending = {"last_round": step.round} if self.clock and self.clock.out_of_time else {}
+        round = self.config.total_steps if ending else step.round  # The last uses all test data.
+        reports, population = self.executor.evaluate(round, self.evaluated)
         self.warnings += rows.new_warnings(reports, self.warnings, records)
         records[-1] |= rows.evaluation_columns(reports, population)
         clients = rows.client_rows(step.round, reports, population["measure"], self.client_columns)
@@ -291,11 +306,13 @@ class RoundOrchestrator:
         if self.sink.root or self.sink.scratch:
             self._tick()
             here = {"precision": self.machine["precision"], "versions": provenance.versions()}
+            timed = self.executor.state() if isinstance(self.executor, TimedExecutor) else {}
             self.checkpoints.save(
-                step.round, self.past | here, self.machine["samples"], self.shares
+                step.round, self.past | here | ending, self.machine["samples"], self.shares, timed
             )
         for table, new in tables.items():
             self.tables[table] += new
+        self.past |= ending
         self.committed, self.workers.losses = step.round, 0
         return records[-1]
 
@@ -343,7 +360,7 @@ class RoundOrchestrator:
             "status": status,
             "reason": reason,
             "warnings": "; ".join(self.warnings),
-            "steps": self.config.total_steps,
+            "steps": self.last_round,
             "versions": provenance.versions(),
             "revision": provenance.revision(),
             "device": self.machine["device"],

@@ -51,7 +51,7 @@ ONLY_FOR: dict[str, tuple[str, ...]] = {
 }
 """For keys of `LATER` that only some components of a slot have: the names of those components."""
 
-OPTIONAL_SLOTS = ("server", "privacy", "attack", "compression")
+OPTIONAL_SLOTS = ("server", "privacy", "attack", "compression", "devices")
 """Slots that stay empty unless a method or the user fills them."""
 
 SPELLINGS = {

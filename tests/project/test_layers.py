@@ -28,6 +28,7 @@ LAYERS = [
     {"graphs", "data", "models"},
     {"local"},
     {"merge", "heads", "regimes", "server_optimizers", "updates"},
+    {"timing"},
     {"methods"},
     {"config"},
     {"placement", "engine", "report"},
