@@ -34,6 +34,7 @@ from fedscale.models.base import CNN, ClipB16, Pool, Prompts, Skills, VitB32
 from fedscale.models.full.mlp import MLP
 from fedscale.models.prompted.text import Aligned, Text
 from fedscale.regimes.asynchronous import AsyncGossip, FedAsync, FedBuff
+from fedscale.regimes.centralized import Centralized
 from fedscale.regimes.gossip import Gossip
 from fedscale.regimes.push_sum import PushSum
 from fedscale.regimes.server import Server
@@ -201,6 +202,7 @@ _DEFINITIONS = {
     "scaffold": sampling(local=Scaffold()),
     "feddyn": sampling(local=FedDyn(alpha=0.1)),
     "ditto": sampling(local=Ditto(lam=0.1)),
+    "centralized": full_model(regime=Centralized(), optimizer=SGD(carry=True)),
     "dpsgd": mixing(),
     "dfedavgm": mixing(
         optimizer=SGD(momentum=0.9), local=Train(lr=0.01), offline={"local": Train(lr=0.03)}
@@ -256,7 +258,10 @@ _SUMMARIES_BY_PAPER = {
     "Beitollahi et al. 2024, arXiv:2402.01862": {
         "fedpft": "One-shot classifier trained on samples from clients' Gaussian mixtures"
     },
-    "": {"local": "Local training only, without communication"},
+    "": {
+        "local": "Local training only, without communication",
+        "centralized": "One model trained on the pooled data of all clients",
+    },
     "Zhao et al. 2022, arXiv:2208.12268": {"fedprompt": "Averaged prompts with personalized heads"},
     "Guo et al. 2022, arXiv:2208.11625": {"promptfl": "Averaged prompts for a text encoder"},
     "Li et al. 2024, arXiv:2403.00041": {

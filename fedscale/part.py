@@ -376,6 +376,14 @@ class Part(BaseModel):
         """Return the settings that have no effect in this run, each with the reason."""
         return {}
 
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Return the default ranges that `--tune` searches, by setting name without the slot.
+
+        A value is a range such as "0.001..1:log", an `Axis`, or a list of choices. Extend
+        `super().search_space(run)` to keep the inherited ranges, such as the learning rate's.
+        """
+        return {}
+
     def initial(self, me: Clients) -> Payload:
         """Return the state entries that this component adds to the payload before round 1."""
         return Payload()

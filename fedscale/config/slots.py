@@ -25,7 +25,10 @@ from fedscale.heads.base import Head, Trained
 from fedscale.heads.metric import Metric
 from fedscale.local.base import Local, Train
 from fedscale.local.optimizers import Adam, Optimizer
-from fedscale.merge import robust  # noqa: F401  (importing registers the components)
+from fedscale.merge import (
+    barycenter,  # noqa: F401  (importing registers the component)
+    robust,  # noqa: F401  (importing registers the components)
+)
 from fedscale.merge.base import Merge
 from fedscale.merge.ot import OT
 from fedscale.models import resolve  # noqa: F401  (registers timm:, hf: and custom models)

@@ -358,6 +358,12 @@ class Data(Part):
                 f"data.scale=standard: {self.name} has {kind}, not numeric features; "
                 "use data.scale=none or auto"
             )
+        for name in ("random_crop", "random_flip") if facts and not facts.pictures else ():
+            if value := getattr(run.local, name, 0):
+                raise ValueError(
+                    f"local.{name}={value}: applies only to images, but data.name={self.name} has "
+                    "none; remove it"
+                )
         if self.eval_size == 1:
             raise ValueError(
                 "data.eval_size=1: one sample gives no confidence interval; use 0 (all) or at "

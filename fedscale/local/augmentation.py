@@ -53,7 +53,7 @@ class Augmenter:
         self.samples = np.empty(flat.max(initial=0) + 1, np.int64)
         self.samples[flat] = np.concatenate([*samples])
         self.generators = [
-            seeds.component_stream(me.run.seed, "<augmentation>", me.step.round, me.ids[index])
+            seeds.component_stream(me.run.seed, "<augmentation>", me.step.seed_round, me.ids[index])
             for index in order.tolist()
         ]
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
+import math
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field
 
-from fedscale.part import Clients, Near, NotNegative, Part, Positive, RunSettings
+from fedscale.part import Clients, Near, NotNegative, Part, Positive, RunSettings, declaring_class
 from fedscale.payload import Payload
 
 
@@ -41,16 +42,46 @@ class Local(Part):
     """Mini-batch size."""
     steps: Annotated[int, Field(ge=0, le=10**6)] = 0
     """Maximum number of local steps per round; 0 means no limit."""
+    lr_schedule: Literal["constant", "cosine", "step"] = "constant"
+    """Learning rate schedule over the rounds or cycles after the warm-up. `cosine` anneals towards
+    zero; `step` multiplies by `lr_step_factor` every `lr_step_rounds`."""
+    warmup_rounds: Annotated[int, Field(ge=0, le=99_999)] = 0
+    """Number of initial rounds in which the learning rate rises linearly to its full value."""
+    lr_step_rounds: Annotated[int, Field(ge=1, le=99_999)] = 10
+    """Rounds between two reductions of `lr_schedule=step`."""
+    lr_step_factor: Annotated[float, Field(gt=0, le=1)] = 0.1
+    """Factor of each reduction of `lr_schedule=step`."""
+    random_crop: Annotated[int, Field(ge=0, le=4096)] = 0
+    """Shift each training image at random by up to this many pixels, with reflection padding."""
+    random_flip: bool = False
+    """Flip each training image horizontally with probability 0.5."""
 
     def rate(self, name: str, round: int) -> float:
-        """Return a parameter's learning rate in a round or cycle, counted from 1."""
+        """Return a parameter's learning rate in a round or cycle (from 1), before the schedule."""
         prompts = name in ("prompts", "own.prompts")  # Shared and personal prompts.
         start = self.prompt_lr or self.lr if prompts else self.lr
         return start * self.decay ** (round - 1)
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Report that `prompt_lr` has no effect in a run without prompts."""
-        return {} if run.prompts and run.prompts.held else {"prompt_lr": "no prompts are trained"}
+        """Report the learning rate settings that have no effect in this run."""
+        ignored = (
+            {} if run.prompts and run.prompts.held else {"prompt_lr": "no prompts are trained"}
+        )
+        reasons = {}
+        if self.lr_schedule != "step":
+            names = ("lr_step_rounds", "lr_step_factor")
+            reasons = dict.fromkeys(names, f"local.lr_schedule={self.lr_schedule}")
+        if training_rounds(run) == 1:
+            reasons["lr_schedule"] = "the schedule advances per round, and there is only one"
+        for name in reasons.keys() & self.model_fields_set:
+            if declaring_class(type(self), name) is Local:
+                ignored[name] = reasons[name]
+        return ignored
+
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune the learning rates within a factor of 30 of their defaults."""
+        rates = {"lr": self.lr, "prompt_lr": self.prompt_lr}
+        return {name: f"{lr / 30:.3g}..{lr * 30:.3g}:log" for name, lr in rates.items() if lr}
 
     def train(self, me: Clients) -> Payload:
         """Train and return the changed entries; rows of inactive clients are ignored."""
@@ -65,3 +96,26 @@ class Train(Local):
     """Standard local training without gradient correction."""
 
     key: ClassVar[str] = "train"
+
+
+def training_rounds(run: RunSettings) -> int:
+    """Return the number of rounds or cycles in which clients train."""
+    return min(run.rounds, getattr(run.regime, "train_rounds", 0) or run.rounds)
+
+
+def schedule_factor(local: Local, round: int, rounds: int) -> float:
+    """Return the factor by which warm-up and schedule scale the learning rates in a round.
+
+    Args:
+        local: the schedule's settings.
+        round: the round or cycle, from 1.
+        rounds: the total number of training rounds or cycles.
+    """
+    if round <= local.warmup_rounds:
+        return round / local.warmup_rounds
+    elapsed = round - 1 - local.warmup_rounds
+    if local.lr_schedule == "cosine":
+        return (1 + math.cos(math.pi * elapsed / (max(rounds, round) - local.warmup_rounds))) / 2
+    if local.lr_schedule == "step":  # The floor keeps `Fit.slope` finite in float32.
+        return max(1e-20, local.lr_step_factor ** (elapsed // local.lr_step_rounds))
+    return 1.0

@@ -32,12 +32,14 @@ class BatchSchedule:
         active: np.ndarray,
         local: Local,
         generators: Iterator[np.random.Generator],
+        limits: np.ndarray | None = None,
     ) -> None:
         """Shuffle each client's sample indices once per epoch, using its own generator."""
         rows = list(rows)
         sizes = np.fromiter(map(len, rows), np.int64, len(rows))
         per_epoch = -(-sizes // local.batch_size)
         steps = np.where(active, per_epoch * local.epochs, 0)
+        steps = steps if limits is None else np.minimum(steps, limits)  # Stragglers stop early.
         self.steps = np.minimum(steps, local.steps) if local.steps else steps
         self.order = np.argsort(-self.steps, kind="stable")
         self.largest = int(sizes.max(initial=0))

@@ -7,7 +7,7 @@ prefix. A `Learner` computes the gradients.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -18,7 +18,8 @@ from torch import Tensor
 
 from fedscale import seeds
 from fedscale.local import custom_loss
-from fedscale.local.base import Local
+from fedscale.local.augmentation import Augmenter
+from fedscale.local.base import Local, schedule_factor, training_rounds
 from fedscale.local.batching import BatchSchedule, client_streams
 from fedscale.local.custom_loss import CustomLoss
 from fedscale.local.ondemand import OnDemand
@@ -49,6 +50,10 @@ GradientCorrection = Callable[..., Mapping[str, Tensor]]
 
 GradientFunction = Callable[..., tuple[Payload, Tensor]]
 """A gradient function: (payload, inputs, labels, counts) → gradients and per-client losses."""
+
+
+BatchLoader = Callable[[np.ndarray, Sequence[int]], tuple[Tensor, Tensor]]
+"""A function from one step's sample indices and batch sizes to its inputs and labels."""
 
 
 @dataclass(frozen=True)
@@ -150,9 +155,10 @@ def train(
     payload = Payload(payload)
     names = list(payload.trained) if names is None else names
     start = Payload({name: payload[name] for name in names})
-    rates = {name: local.rate(name, (me and me.step.cycle) or round) for name in names}
+    rates = _learning_rates(local, names, round, me)
+    round = me.step.seed_round if me and me.step.wave else round  # Each wave has new batches.
     streams = client_streams(seed, "batches", round, clients)
-    schedule = BatchSchedule(data.rows, active, local, streams)
+    schedule, load = _plan_batches(data, active, local, streams, me)
     width = min(local.batch_size, schedule.largest)
     if me is not None and width < local.batch_size:  # Padding must not depend on the cohort.
         width = min(local.batch_size, int(me.facts["samples"].max(initial=width)))
@@ -166,9 +172,58 @@ def train(
         payload[DRAWS] = torch.tensor(np.array(keys))
     aligned = aligned or {}
     result = _run_steps(
-        grad_fn, payload, data, schedule, optimizer, moments, rates, correct, aligned
+        grad_fn, payload, load, schedule, optimizer, moments, rates, correct, aligned
     )
     return Fit(*result, start, rates, optimizer.reach(result[2].clamp(min=1)))
+
+
+def _learning_rates(
+    local: Local, names: Sequence[str], round: int, me: Clients | None
+) -> dict[str, float]:
+    """Return each parameter's scheduled learning rate in the current round or cycle."""
+    round = (me and me.step.cycle) or round
+    scheduled = local.warmup_rounds or local.lr_schedule != "constant"
+    factor = schedule_factor(local, round, training_rounds(me.run)) if me and scheduled else 1
+    return {name: factor * local.rate(name, round) for name in names}
+
+
+def _plan_batches(
+    data: CohortData,
+    active: np.ndarray,
+    local: Local,
+    streams: Iterator[np.random.Generator],
+    me: Clients | None,
+) -> tuple[BatchSchedule, BatchLoader]:
+    """Return a round's mini-batch schedule and the function that loads its batches."""
+    samples = None
+    if me is not None and "pooled data" in me.run.regime.offers and active.any():
+        data, samples = _pool_data(me, active)
+    limits = me.step.step_limits.at(me.ids) if me and me.step.step_limits else None
+    schedule, augment = BatchSchedule(data.rows, active, local, streams, limits), None
+    if me is not None and (local.random_crop or local.random_flip):
+        augment = Augmenter(me, data.rows, samples or me.rows, schedule.order)
+
+    def load(rows: np.ndarray, counts: Sequence[int]) -> tuple[Tensor, Tensor]:
+        inputs = augment(rows, counts) if augment else _load(data.inputs, rows)
+        return inputs, _load(data.labels, rows)
+
+    return schedule, load
+
+
+def _pool_data(me: Clients, active: np.ndarray) -> tuple[CohortData, list[np.ndarray]]:
+    """Give the active client all clients' samples; also return its rows of the training split."""
+    split = me.dataset.train
+    pooled = np.sort(me.run.data.partition_of(split, me.run.seed).indices)
+    samples = [pooled if trains else pooled[:0] for trains in active]
+    labels = torch.as_tensor(me.run.task.targets(split, me.dataset)[pooled])
+    positions = [np.arange(len(rows)) for rows in samples]
+    return CohortData(OnDemand(split, pooled, me.model.inputs), labels, positions), samples
+
+
+def _clip(grads: Payload, limit: float) -> Payload:
+    """Scale each client's gradient to a norm of at most `limit`, as `clip_grad_norm_` does."""
+    norms = torch.stack([g.unsqueeze(-1).flatten(1).norm(dim=1) for g in grads.values()])
+    return grads * (limit / (norms.norm(dim=0) + 1e-6)).clamp(max=1)
 
 
 def _select(value: Any, clients: Tensor | slice | None) -> Any:
@@ -225,7 +280,7 @@ def _batch_gradients(
 def _run_steps(
     grad_fn: GradientFunction,
     payload: Payload,
-    data: CohortData,
+    load: BatchLoader,
     schedule: BatchSchedule,
     optimizer: Optimizer,
     moments: Payload,
@@ -244,10 +299,12 @@ def _run_steps(
     losses = torch.zeros(len(steps), device=device)
     for step, (rows, counts) in enumerate(schedule, 1):
         live = slice(len(counts))
-        batch = _load(data.inputs, rows, device), _load(data.labels, rows, device), counts
+        batch = *(values.to(device) for values in load(rows, counts)), counts
         live_state, live_moments = state.at(live), moments.at(live)
         params = Payload({name: live_state[name] for name in rates})
         grads, loss = _batch_gradients(grad_fn, optimizer, live_state, params, batch)
+        if optimizer.max_grad_norm:
+            grads = _clip(grads, optimizer.max_grad_norm)
         if correct is not None:
             arguments = {key: _select(value, live) for key, value in aligned.items()}
             grads = Payload(correct(grads, params, **arguments))
@@ -265,6 +322,6 @@ def _run_steps(
     return params, losses.cpu()[unsort] / steps, steps, moments, buffers
 
 
-def _load(source: Tensor | OnDemand, rows: np.ndarray, device: torch.device) -> Tensor:
-    """Return the given rows of the inputs or labels on the training device."""
-    return source[torch.from_numpy(rows).to(source.device, non_blocking=True)].to(device)
+def _load(source: Tensor | OnDemand, rows: np.ndarray) -> Tensor:
+    """Return the given rows of the inputs or labels."""
+    return source[torch.from_numpy(rows).to(source.device, non_blocking=True)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from fedscale.local.base import Local
-from fedscale.part import Clients, NotNegative
+from fedscale.part import Clients, NotNegative, RunSettings
 from fedscale.payload import Payload
 
 
@@ -20,6 +20,10 @@ class Ditto(Local):
     def initial(self, me: Clients) -> Payload:
         """Initialize the personal model with the global one."""
         return me.trained.under("kept.own")
+
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune λ and the learning rates."""
+        return {**super().search_space(run), "lam": "0.01..2:log"}
 
     def train(self, me: Clients) -> Payload:
         """Train the personal model towards the received global model, then the global model."""

@@ -6,7 +6,7 @@ from collections.abc import Set
 from typing import ClassVar
 
 from fedscale.local.base import Local
-from fedscale.part import Clients, Near, Positive
+from fedscale.part import Clients, Near, Positive, RunSettings
 from fedscale.payload import Payload
 
 
@@ -27,6 +27,10 @@ class FedDyn(Local):
         """Initialize the clients' linear terms g_u and the server state h to zero."""
         zero = 0 * me.trained
         return zero.under("kept.slope") | zero.under("kept.h")
+
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune α and the learning rates."""
+        return {**super().search_space(run), "alpha": "0.001..1:log"}
 
     def train(self, me: Clients) -> Payload:
         """Train on the regularized loss and update the linear term g_u."""

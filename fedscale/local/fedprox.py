@@ -31,6 +31,10 @@ class FedProx(Local):
                 f"local.on=prompts: {run.backbone.display_name} has no prompts; use local.on=all"
             )
 
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune μ and the learning rates."""
+        return {**super().search_space(run), "mu": "0.001..1:log"}
+
     def train(self, me: Clients) -> Payload:
         """Train with the proximal term added to the gradients."""
         start = me.trained if self.on == "all" else me.trained.only("prompts")

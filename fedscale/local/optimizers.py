@@ -54,6 +54,8 @@ class Optimizer(Part):
     """Keep the optimizer state across rounds instead of resetting it."""
     weight_decay: NotNegative = 0.0
     """L2 penalty coefficient, applied as in `torch.optim.SGD` and `Adam`."""
+    max_grad_norm: NotNegative = 0.0
+    """Clip each client's mini-batch gradient to this L2 norm; 0 disables clipping."""
 
     def decayed(self, params: Payload, grads: Payload) -> Payload:
         """Add weight decay to the gradients, unless a subclass redefines `weight_decay`."""
@@ -125,6 +127,23 @@ class Adam(Optimizer):
                 p.addcdiv_(m, scale, value=-rates[name] / (1 - beta1**taken))
 
 
+class AdamW(Adam):
+    """Adam with decoupled weight decay, as in `torch.optim.AdamW`."""
+
+    key: ClassVar[str] = "adamw"
+
+    weight_decay: NotNegative = 0.01
+    """Decoupled weight decay: every step multiplies the parameters by 1 − lr · weight_decay."""
+
+    def update(
+        self, params: Tensors, grads: Tensors, moments: Payload, rates: Rates, step: Steps
+    ) -> None:
+        """Shrink the parameters, then take an Adam step."""
+        for name, p in params.items():
+            p.mul_(1 - rates[name] * self.weight_decay)
+        super().update(params, grads, moments, rates, step)
+
+
 class SGD(Optimizer):
     """SGD with heavy-ball momentum and no dampening: b = momentum·b + g, p = p − lr·b."""
 
@@ -178,6 +197,10 @@ class SAM(SGD):
     def offers(self) -> Set[str]:
         """No capabilities, because gradients are computed at perturbed weights."""
         return frozenset()
+
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune the radius ρ."""
+        return {"rho": "0.001..1:log"}
 
     def perturb(self, params: Payload, grads: Payload) -> Payload:
         """Return the adversarially perturbed parameters p + e."""

@@ -37,6 +37,13 @@ LATER: dict[str, Any] = {
     "data.synthetic_beta": 1.0,
     "data.synthetic_iid": False,
     "data.synthetic_samples": 0,
+    "local.lr_schedule": "constant",
+    "local.lr_step_factor": 0.1,
+    "local.lr_step_rounds": 10,
+    "local.random_crop": 0,
+    "local.random_flip": False,
+    "local.warmup_rounds": 0,
+    "optimizer.max_grad_norm": 0.0,
     "regime.clients_per_round": 0,
 }
 """Settings added after the first release, each with the value that gives the previous behaviour.

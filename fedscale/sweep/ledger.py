@@ -125,10 +125,14 @@ class Ledger:
 def _is_extendable(run: RunConfig) -> bool:
     """Return whether a run's early rounds are independent of its total number of rounds.
 
-    This is false if the server trains after the last round. It is also assumed to be false for
-    custom components other than models.
+    This is false if the server trains after the last round, and for a cosine schedule. It is also
+    assumed to be false for custom components other than models.
     """
+    if getattr(getattr(run, "devices", None), "budget", 0):  # The run may have ended early.
+        return False
     if not run.rounds or run.serves or not all(isinstance(part, Own) for part in run.own_parts):
+        return False
+    if run.local is not None and run.local.lr_schedule == "cosine":
         return False
     return run.total_steps % run.rounds == 0  # no further step after the last round
 
