@@ -83,7 +83,9 @@ class StepExecutor:
         run, cohort = self.run, len(step.cohort.ids)
         if self.dense or step.mixing.row is None or step.order != "adapt" or self._serves(step):
             return False
-        if not cohort or (step.describe and cohort < run.data.clients):
+        if not run.regime.server and (run.attack or run.compression):
+            return False
+        if (not cohort and not run.privacy) or (step.describe and cohort < run.data.clients):
             return False
         hooks = overrides_hook(run.merge, "merge") or (
             run.trains and overrides_hook(run.local, "receive")
@@ -99,7 +101,7 @@ class StepExecutor:
         results = [
             self.pool.call(index, "train_cohort", step, ids, *borrowed[index], returns=3)
             for index, ids in enumerate(shares)
-            if len(ids)
+            if len(ids) or (index == 0 and not len(step.cohort.ids))
         ]
         uploads, returned, statistics = zip(*results, strict=True)
         shared, report = self.pool.call(0, "aggregate", step, *uploads, returns=2)

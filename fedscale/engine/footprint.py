@@ -122,7 +122,11 @@ def footprint(
         private = min(population, cohort * run.rounds) * sizes.private
         disk = private if owned * sizes.private > state.MEMORY_BUDGET else 0
         clients = min(private // workers, state.MEMORY_BUDGET)
-        gathered = 3 * cohort * sizes.sent * overrides_hook(run.merge, "merge")
+        omniscient = run.attack is not None and run.attack.omniscient
+        flattened = omniscient or "robust aggregation" in run.merge.offers
+        gathered = (
+            cohort * sizes.sent * (6 if flattened else 3 * overrides_hook(run.merge, "merge"))
+        )
         fewer_clients = "lower regime.clients_per_round"
         if isinstance(run.regime, AsyncServer):
             # About 3 · concurrency / buffer versions are in use, and a checkpoint copies them.

@@ -43,6 +43,7 @@ class StageReport:
     work: list[np.ndarray] = field(default_factory=list)
     bytes_sent: float = 0.0
     bytes_prompts: float = 0.0
+    bytes_downloaded: float = 0.0
     extra_scalars: int = 0
     train_seconds: float = 0.0
     merge_seconds: float = 0.0
@@ -75,6 +76,7 @@ def step_row(
         "rho": rho,
         "bytes_sent": round(sum(report.bytes_sent for report in reports) + 4 * float(scalars)),
         "bytes_prompts": round(sum(report.bytes_prompts for report in reports)),
+        "bytes_downloaded": round(sum(report.bytes_downloaded for report in reports)),
         "train_seconds": sum(report.train_seconds for report in reports),
         "merge_seconds": sum(report.merge_seconds for report in reports),
         **_mean_notes([notes for report in reports for notes in report.notes]),

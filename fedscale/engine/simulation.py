@@ -34,8 +34,7 @@ def clock_class(run: RunConfig) -> type[Clock]:
     if effective_devices(run).drops_clients:
         return DeadlineClock
     # Privacy accounting relies on the sampled cohort, so the server waits for offline clients.
-    private = getattr(run, "privacy", None) is not None
-    if selects_cohort(run) and "all clients" not in run.regime.offers and not private:
+    if selects_cohort(run) and "all clients" not in run.regime.offers and run.privacy is None:
         return SamplingClock
     return SynchronousClock
 

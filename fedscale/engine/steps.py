@@ -97,6 +97,8 @@ def _find_step_error(step: object, round: int, clients: int, columns: tuple[str,
     active = active if hasattr(active, "toarray") else np.asarray(active)
     if active.shape != (clients,) or active.dtype != bool:
         return f"an active mask of {active.dtype} {active.shape}, not bool ({clients},)"
+    if step.mixing.row is not None and not len(step.mixing.row.ids) + len(step.cohort.ids):
+        return ""  # A server sampled nobody.
     sums = step.mixing.row_sums()
     errors = np.nan_to_num(np.abs(sums - 1), nan=np.inf)
     if errors.max() > 1e-6:

@@ -63,7 +63,7 @@ def regular(nodes: int, degree: int, rng: np.random.Generator) -> EdgeList:
             _shuffle(stubs, rng)
             pairs = np.sort(stubs.reshape(-1, 2), axis=1).astype(np.int64)
             new, first = np.unique(pairs[:, 0] * nodes + pairs[:, 1], return_index=True)
-            positions = np.searchsorted(keys, new)
+            positions = np.asarray(np.searchsorted(keys, new))
             valid = (new // nodes != new % nodes) & (keys[positions] != new)
             keys = np.insert(keys, positions[valid], new[valid])
             unpaired = Counter(np.delete(pairs, first[valid], axis=0).ravel().tolist())

@@ -127,7 +127,7 @@ class ClientStore:
         """Give all clients the same value of these entries."""
         for name, value in block.items():
             self._discard_rows(name)
-            self.shared[name] = np.require(value, requirements="CW")
+            self.shared[name] = np.require(value, requirements=["C", "W"])
 
     def remove(self, prefix: str) -> None:
         """Remove the entries whose names start with `prefix`."""
@@ -236,7 +236,9 @@ class PopulationPayload(Mapping[str, np.ndarray]):
         """Return a payload that no longer depends on its source: a plain dict if it is small."""
         store = self.store
         if store.row_bytes * self.clients <= MEMORY_BUDGET:
-            return {name: np.require(value, requirements="CW") for name, value in self.items()}
+            return {
+                name: np.require(value, requirements=["C", "W"]) for name, value in self.items()
+            }
         return self.from_store(store) if store.private else dict(self)
 
     def __getitem__(self, name: str) -> np.ndarray:

@@ -44,6 +44,13 @@ class Server(SamplingRegime):
         """A run with a server needs no graph."""
         return ("graph",)
 
+    def ignored_settings(self, run: RunSettings) -> dict[str, str]:
+        """Privacy and robust aggregation do not weight clients by their sample counts."""
+        ignored = super().ignored_settings(run)
+        if self.average == "samples" and (run.privacy or "robust aggregation" in run.merge.offers):
+            ignored["average"] = "privacy and robust aggregation weight all clients equally"
+        return ignored
+
     def check(self, run: RunSettings) -> None:
         """Reject sampling and weighting settings that conflict with the head or with each other."""
         super().check(run)
@@ -71,8 +78,9 @@ class Server(SamplingRegime):
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
         """Yield one step per round, with the sampled cohort and its aggregation weights."""
+        sampler = run.privacy if _samples_privately(run) else self
         for round in range(start, self.total(run) + 1):
-            yield self._step(run, facts, round, self.sample_cohort(run, round))
+            yield self._step(run, facts, round, sampler.sample_cohort(run, round))
 
     def _step(self, run: RunSettings, facts: Facts, round: int, active: SparseVector) -> Step:
         """Return the step of a given cohort; a clock calls this after removing stragglers."""
@@ -80,7 +88,9 @@ class Server(SamplingRegime):
         restat = round > run.rounds
         evaluated = round >= run.rounds or round % run.eval_every == 0
         samples = facts["samples"][active.ids]
-        idle = not samples.any()  # No sampled client has data.
+        if run.privacy is not None:  # Sample counts are private.
+            samples = np.ones(len(samples))
+        idle = not _samples_privately(run) and not samples.any()  # No sampled client has data.
         if self.average == "none":
             weights, senders = Mixing.identity(clients), active.ids[:0]
         else:
@@ -96,3 +106,8 @@ class Server(SamplingRegime):
             describe=run.head.from_statistics and evaluated,
             messages=SparseVector(clients, senders, np.ones(len(senders), np.int64)),
         )
+
+
+def _samples_privately(run: RunSettings) -> bool:
+    """Return whether central differential privacy draws the cohort by Poisson sampling."""
+    return run.privacy is not None and run.privacy.is_central(run)

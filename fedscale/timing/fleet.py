@@ -57,8 +57,6 @@ class Fleet:
     def __init__(self, run: RunSettings, samples: np.ndarray) -> None:
         """Take the run and the number of training samples of every client."""
         self.run, self.samples, self.settings = run, samples, effective_devices(run)
-        if "pooled data" in run.regime.offers:  # The one active client trains on everything.
-            self.samples = np.broadcast_to(samples.sum(), samples.shape)
         self.server_rate = self.settings.server_bandwidth * BYTES_PER_MBIT or math.inf
         self.device = lru_cache(CACHED_DEVICES)(self._draw)
         self._varies = bool(self.settings.jitter) or overrides_hook(self.settings, "slowdown")
@@ -76,7 +74,7 @@ class Fleet:
 
     def stream(self, purpose: str, index: int = 0, client: int = 0) -> np.random.Generator:
         """Return a random generator that is independent of all draws in training."""
-        return seeds.own_stream(self.run.seed, f"timing.{purpose}", index, client)
+        return seeds.component_stream(self.run.seed, f"timing.{purpose}", index, client)
 
     def error(self, text: str) -> SimulationError:
         """Return an error that names the devices component."""
