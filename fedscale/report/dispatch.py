@@ -14,6 +14,7 @@ from fedscale.report.figures import epsilon_curve, sweep_curve
 from fedscale.report.leads import lead_report
 from fedscale.report.networks import score_report
 from fedscale.report.progress import progress_report
+from fedscale.report.simulated_time import has_clock, time_report
 
 one_shot_curve = partial(sweep_curve, beside="bytes_sent")
 SKEWS = (*(f"alpha {alpha:g}" for alpha in (0.01, 0.05, 0.1, 0.5, 1, 10)), "IID")
@@ -80,8 +81,9 @@ def report_of(
 
     def run_report(results: str, name: str) -> Sequence[str]:
         folder = store.join(results, name)
-        with legends.use_legend(folder, store.load(folder, "runs")):
-            return (own or REPORTS.get(sweep, report))(results, name)
+        with legends.use_legend(folder, runs := store.load(folder, "runs")):
+            written = (own or REPORTS.get(sweep, report))(results, name)
+            return [*written, *time_report(results, name)] if has_clock(runs) else written
 
     return run_report
 

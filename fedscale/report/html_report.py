@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+from rich.table import Table
 
 from fedscale.config.recorded import restore_component
 from fedscale.records import files, provenance, reading, schemas
@@ -18,6 +19,7 @@ from fedscale.records.loading import load
 from fedscale.report import legends, scores, searches, sequential
 from fedscale.report.build import best_rows
 from fedscale.report.layout import render
+from fedscale.report.simulated_time import has_clock, render_times, time_to_target
 from fedscale.report.tables import extra_metrics, format_statuses, run_names, sweep_table
 from fedscale.report.titles import describe
 
@@ -78,6 +80,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
         "name": name,
         "score": score.mean,
         "comparison": _comparison(table, name),
+        "times": _times(rounds, runs),
         "sample": scores.client_sample_note(rounds),
         "about": f"{describe(runs)}. Runs: {format_statuses(runs)}",
         "keys": [*table.loc[:, "reference":"runs"].columns[1:-1]],
@@ -109,9 +112,20 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
 def _comparison(table: pd.DataFrame, name: str) -> dict[str, Any]:
     """Return the cells of the summary table, formatted exactly as in the terminal."""
     rows, note = best_rows(table, name)
-    rendered = render(rows)
+    return _cells(render(rows), f"Comparison{note}")
+
+
+def _times(rounds: pd.DataFrame, runs: pd.DataFrame) -> dict[str, Any] | None:
+    """Return the cells of the time-to-target table, if any run has simulated time."""
+    if not has_clock(runs):
+        return None
+    rendered = render_times(time_to_target(rounds, runs=runs), runs)
+    return _cells(rendered, str(rendered.title))
+
+
+def _cells(rendered: Table, title: str) -> dict[str, Any]:
     return {
-        "title": f"Comparison{note}",
+        "title": title,
         "caption": str(rendered.caption),
         "headers": [str(column.header) for column in rendered.columns],
         "rows": [
@@ -156,7 +170,7 @@ def _client_scores(clients: pd.DataFrame, metric: str) -> dict[str, list[float]]
 
 
 def _cumulative_costs(rounds: pd.DataFrame) -> pd.DataFrame:
-    """Return the bytes sent and the compute seconds used up to each round."""
+    """Return the bytes sent, and the compute and simulated seconds used up to each round."""
     spent = pd.DataFrame(
         {
             "run_id": rounds["run_id"],
@@ -164,7 +178,9 @@ def _cumulative_costs(rounds: pd.DataFrame) -> pd.DataFrame:
             "seconds": rounds[SECONDS].fillna(0).sum(axis=1),
         }
     )
-    return rounds[["run_id", "round"]].join(spent.groupby("run_id", sort=False).cumsum())
+    return rounds.filter(["run_id", "round", "sim_seconds"]).join(
+        spent.groupby("run_id", sort=False).cumsum()
+    )
 
 
 def _topologies(place: files.Place, runs: pd.DataFrame) -> dict[str, dict[str, Any]]:

@@ -1,0 +1,223 @@
+"""Tables and figures of runs with simulated devices: score against time, and client activity."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+import numpy as np
+import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from rich.table import Table
+
+from fedscale.records import checkpoint, files
+from fedscale.records.loading import load
+from fedscale.records.timeline import ACTIVITIES, Timeline
+from fedscale.report import legends, scores
+from fedscale.report.axes import split_label
+from fedscale.report.build import draw_figure, show_table
+from fedscale.report.canvas import COLORS, canvas, finish
+from fedscale.report.escaping import plot_text
+from fedscale.report.figures import MAX_LINES
+from fedscale.report.layout import add_row, new_table
+from fedscale.report.lines import line_styles
+from fedscale.report.tables import (
+    compared_runs,
+    completed_rounds,
+    finished_rounds,
+    format_cell,
+    format_value,
+    run_names,
+)
+from fedscale.report.titles import describe
+
+TARGET_SHARES = (0.7, 0.85, 0.95)
+"""The default targets, as fractions of the best configuration's final score."""
+MAX_TIMELINES = 8
+MAX_ROWS = 60
+
+
+def has_clock(runs: pd.DataFrame) -> bool:
+    """Return whether any completed run has simulated devices and at least one round."""
+    if "devices.name" not in runs:
+        return False
+    return bool(
+        (runs["devices.name"].notna() & runs["status"].eq("completed") & runs["rounds"].gt(0)).any()
+    )
+
+
+def _timed(rounds: pd.DataFrame) -> tuple[pd.DataFrame, list[str]]:
+    """Return the timed runs' rounds with `name` and `score`, and the keys that tell them apart."""
+    if not has_clock(rounds):
+        raise ValueError("no completed run has simulated time; rerun with devices.name=lognormal")
+    timed = rounds[rounds["devices.name"].notna()]
+    keys = ["name", *(key for key in compared_runs(timed)[1] if key != "method")]
+    timed = timed.assign(name=run_names(timed), score=scores.round_scores(timed))
+    for key in keys[:0:-1]:
+        others = [name for name in keys if name != key]
+        if len(timed[others].drop_duplicates()) == len(timed[keys].drop_duplicates()):
+            keys = others
+    return timed.sort_values("round", kind="stable"), keys
+
+
+def time_to_target(
+    rounds: pd.DataFrame, targets: float | Sequence[float] = (), runs: pd.DataFrame | None = None
+) -> pd.DataFrame:
+    """Return the simulated time at which each configuration first reaches each target score.
+
+    Args:
+        rounds: `fedscale.load(folder)`.
+        targets: Scores as they are stored, such as 0.8 for 80 % accuracy. The default is 70, 85
+            and 95 % of the best configuration's final score.
+        runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
+
+    Returns:
+        One row per configuration and `target`. `sim_seconds` and `sim_seconds_std` cover the
+        `reached` seeds that got there, out of `runs`, which includes diverged and failed runs.
+    """
+    timed, keys = _timed(finished_rounds(rounds, rounds if runs is None else runs))
+    levels = np.atleast_1d(targets).tolist()
+    if not levels:
+        finals = completed_rounds(timed).drop_duplicates("run_id", keep="last")
+        best = finals.groupby(keys, dropna=False)["score"].mean().max()
+        levels = sorted({float(f"{best - (1 - s) * abs(best):.2g}") for s in TARGET_SHARES})
+    rows = []
+    for values, group in timed.groupby(keys, dropna=False):
+        for target in levels:
+            times = group[group["score"] >= target].drop_duplicates("run_id")["sim_seconds"]
+            counts = len(times), group["run_id"].nunique()
+            rows.append((*values, target, times.mean(), times.std(), *counts))
+    columns = [*keys, "target", "sim_seconds", "sim_seconds_std", "reached", "runs"]
+    return pd.DataFrame(rows, columns=columns)
+
+
+def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
+    """Format the result of `time_to_target` with one column per target."""
+    score, keys = scores.primary_metrics(runs)[0], [*table.loc[:, :"target"].columns[:-1]]
+    targets = [scores.format_score(score, target) for target in table["target"].unique()]
+    groups = [*table.groupby(keys, dropna=False)]
+    shown = new_table(
+        f"Simulated seconds to a target {scores.title(score)}",
+        "Time of the first evaluation at or above each target: mean ± standard deviation over the "
+        "seeds that reach it. A dash means that none does."
+        + f" Only the first {MAX_ROWS} rows are shown."
+        * (len(groups) > MAX_ROWS),
+        ["method", *keys[1:], *targets],
+    )
+    for values, group in groups[:MAX_ROWS]:
+        cells = [
+            format_cell(row["sim_seconds"])
+            + f" ± {float(format(row['sim_seconds_std'], '.2g')):g}" * (row["reached"] > 1)
+            + f" ({row['reached']} of {row['runs']})" * (0 < row["reached"] < row["runs"])
+            for row in group.to_dict("records")
+        ]
+        add_row(shown, *map(format_cell, values), *cells)
+    return shown
+
+
+def _label(keys: Sequence[str], values: Sequence[object]) -> str:
+    pairs = zip(keys, map(format_value, values), strict=True)
+    return ", ".join(
+        v if k in ("name", "case") else f"{legends.name(k)}={v}" for k, v in pairs if v
+    )
+
+
+def time_curve(rounds: pd.DataFrame) -> Figure:
+    """Plot the score against simulated time, as the mean of the seeds' latest evaluations.
+
+    Two networks or cases get one panel each. Otherwise the axes are linear and logarithmic.
+
+    Raises:
+        ValueError: No completed run has simulated time.
+    """
+    timed, keys = _timed(rounds)
+    timed, score = completed_rounds(timed), scores.primary_metrics(timed)[0]
+    conditions = [key for key in keys if key == "case" or key.startswith("devices.")]
+    split = next((k for k in conditions if timed[k].nunique() == 2 and timed[k].notna().all()), "")
+    keys = [key for key in keys if key != split]
+    lines = [*timed.groupby(keys, dropna=False)]
+    note = f"; the best {MAX_LINES} of {len(lines)} configurations" * (len(lines) > MAX_LINES)
+    if note:
+        lines = sorted(lines, key=lambda line: -line[1]["score"].max())[:MAX_LINES]
+    styles = line_styles(pd.DataFrame([values for values, _ in lines], columns=keys))
+    figure, panels = canvas(describe(timed), shared=False)
+    panels[1].sharey(panels[0])
+    for index, axes in enumerate(panels):
+        value = sorted(timed[split].unique())[index] if split else None
+        for (values, line), (color, style) in zip(lines, styles, strict=True):
+            part, label = line[line[split] == value] if split else line, _label(keys, values)
+            by_run = part.pivot_table("score", "sim_seconds", "run_id", "last", observed=True)
+            mean = score.factor * by_run.ffill().dropna().mean(axis=1)
+            (drawn,) = axes.step(mean.index, mean, where="post", linestyle=style, label=label)
+            drawn.set(color=legends.color([label, str(values[0])], color), marker="o")
+            drawn.set_markevery(slice(-1, None))
+        axes.set(xlabel="simulated seconds", ylabel=split_label(score, rounds))
+        axes.set_xscale("log" if split or index else "linear")
+        axes.set_title(plot_text(_label([split], [value])), fontsize="medium")
+    return finish(figure, panels[0], f"mean over seeds; a dot marks the end of the runs{note}", "")
+
+
+def load_timeline(folder: files.Place, run_id: str) -> Timeline | None:
+    """Read a run's recorded client activity; return None if it has no checkpoint with a clock."""
+    saved = checkpoint.read(folder, run_id)
+    if saved is None or "clock" not in saved.simulation:
+        return None
+    return Timeline(**json.loads(saved.simulation["clock"].tobytes())["timeline"])
+
+
+def activity_figure(folder: files.Place, run_ids: Mapping[str, str]) -> Figure:
+    """Draw when clients receive, compute, send and wait, with one panel per title → run ID.
+
+    Raises:
+        ValueError: None of the runs has a checkpoint with a clock.
+    """
+    timelines = {k: t for k, run_id in run_ids.items() if (t := load_timeline(folder, run_id))}
+    if not timelines:
+        raise ValueError("client activity is stored in checkpoints, and these runs have none")
+    figure, unused = canvas("Client activity in the first rounds")
+    for axes in unused:
+        axes.remove()
+    columns = min(2, len(timelines))
+    grid = figure.add_gridspec(-(-len(timelines) // columns), columns)
+    for index, (title, timeline) in enumerate(timelines.items()):
+        axes = figure.add_subplot(grid[index])
+        axes.set_title(plot_text(title), fontsize="medium")
+        _draw_timeline(axes, timeline)
+    finish(figure, figure.axes[0], "", "")
+    figure.set_figheight(figure.get_figwidth() * (0.12 + 0.24 * grid.nrows))
+    return figure
+
+
+def _draw_timeline(axes: Axes, timeline: Timeline) -> None:
+    ids, end = sorted(timeline.clients), timeline.horizon or timeline.round_ends[-1] or 1.0
+    clients, activities, starts, stops = np.array(timeline.intervals).reshape(-1, 4).T
+    axes.hlines([], [], [], "#dddddd", linewidth=6, label="waiting or idle")
+    axes.barh(range(len(ids)), end, 0.8, color="#dddddd")
+    for activity, (name, color) in enumerate(zip(ACTIVITIES, COLORS, strict=False)):
+        axes.hlines([], [], [], color, linewidth=6, label=name)
+        height = 0.8 if name == "computing" else 0.45  # Transfers may overlap with computing.
+        for row, client in enumerate(ids):
+            chosen = (activities == activity) & (clients == client)
+            spans = [*zip(starts[chosen], (stops - starts)[chosen], strict=True)]
+            axes.broken_barh(spans, (row - height / 2, height), facecolor=color, zorder=3 - height)
+    axes.vlines(timeline.round_ends, -1, len(ids), "black", ":", "end of a round", lw=0.8, zorder=3)
+    axes.set(xlim=(0, end), ylim=(len(ids) - 0.4, -0.6), yticks=[])
+    axes.set(xlabel="simulated seconds", ylabel=f"{len(ids)} clients")
+
+
+def time_report(results: files.Place, sweep: str) -> list[str]:
+    """Write the time-to-target table and both figures of a sweep; return the paths."""
+    folder = files.join(results, sweep)
+    rounds, runs = load(folder), load(folder, "runs")
+    table = time_to_target(rounds, runs=runs)
+    written = show_table(results, f"{sweep}_time", table, render_times(table, runs))
+    written += draw_figure(results, f"{sweep}_time", partial(time_curve, rounds))
+    timed, keys = _timed(rounds)
+    first = completed_rounds(timed).sort_values([*keys[1:], "name", "seed"]).drop_duplicates(keys)
+    shown = first[["run_id", *keys]].head(MAX_TIMELINES).itertuples(index=False)
+    run_ids = {_label(keys, values): run_id for run_id, *values in shown}
+    return written + draw_figure(
+        results, f"{sweep}_activity", partial(activity_figure, folder, run_ids)
+    )
