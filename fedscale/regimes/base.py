@@ -58,10 +58,10 @@ class Regime(Part):
         ...         weights = facts["samples"] / facts["samples"].sum()
         ...         for number in range(start, run.rounds + 1):
         ...             yield fs.Step(round=number, weights=weights)
-        >>> small = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 4}
+        >>> small = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 8}
         >>> run = fs.run(fs.preset("fedavg", regime=Everyone(), rounds=2, **small))
         >>> run.rounds["active_clients"].tolist()
-        [4, 4]
+        [8, 8]
     """
 
     slot: ClassVar[str] = "regime"

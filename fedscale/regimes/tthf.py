@@ -43,6 +43,10 @@ class TTHF(SSDFL):
                 "once per cycle)"
             )
 
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune only τ_a, because the server averages once per cycle."""
+        return {name: axis for name, axis in super().search_space(run).items() if name != "tau_r"}
+
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
         """Yield SSD-FL's steps, replacing inter-cluster gossip with server aggregation."""
         cluster, identity = facts["cluster"], Mixing.identity(run.data.clients)

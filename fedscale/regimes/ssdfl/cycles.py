@@ -73,6 +73,11 @@ class Cycles(Regime):
                 f"local.decay={run.local.decay:g}: must be 1 when diagnostics=True (the bounds "
                 "assume a constant learning rate)"
             )
+        if run.diagnostics and (run.local.lr_schedule != "constant" or run.local.warmup_rounds):
+            raise ValueError(
+                "diagnostics=True: the bounds assume a constant learning rate; remove "
+                "local.lr_schedule and local.warmup_rounds"
+            )
         if self.half_links and run.graph.link_drop:
             raise ValueError(
                 f"graph.link_drop={run.graph.link_drop:g}: must be 0 when "
@@ -84,6 +89,11 @@ class Cycles(Regime):
         return (
             {} if self.needs_survey(run) else dict.fromkeys(("bound", "gamma"), "diagnostics=False")
         )
+
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune τ_a and τ_r. Tuning adjusts `rounds` so that the training steps do not increase."""
+        longest = min(10, run.rounds * self.tau_a)
+        return {"tau_r": "1..5", **({"tau_a": f"1..{longest}"} if longest > 1 else {})}
 
     def total(self, run: RunSettings) -> int:
         """Return the total number of steps over all cycles."""
