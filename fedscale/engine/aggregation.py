@@ -8,15 +8,17 @@ from dataclasses import dataclass, field
 import numpy as np
 import torch
 
-from fedscale.engine import blocks
+from fedscale.config import RunConfig
+from fedscale.engine import blocks, incoming
 from fedscale.engine.context import RunContext
 from fedscale.engine.guards import GuardedNear
-from fedscale.engine.hooks import call_hook
+from fedscale.engine.hooks import attribute_errors, call_hook
+from fedscale.engine.outgoing import uses_choco
 from fedscale.engine.rows import StageReport
 from fedscale.local.clients import Near
 from fedscale.part import Part, has_custom_hook, overrides_hook
 from fedscale.payload import BUFFERS, SENT, Payload, mean_merge
-from fedscale.records.state import Block, Rows
+from fedscale.records.state import Block, Rows, as_rows, assemble, broadcast
 from fedscale.steps.step import Step
 
 SEQUENTIAL_SUM = 128
@@ -74,6 +76,17 @@ class Exchange:
     received: Block
     means: Block | None = None
 
+    def single(self, step: Step, place: int, all_senders: bool) -> Exchange:
+        """Return one receiver's exchange, by default with only the messages of its neighbours."""
+        receiver = self.receivers[place : place + 1]
+        before, after = (
+            {k: v[place : place + 1] for k, v in broadcast(block, len(self.receivers)).items()}
+            for block in (self.before, self.after)
+        )
+        senders = self.senders if all_senders else step.mixing.neighbourhood(receiver)
+        received = assemble({}, senders, [as_rows(self.received, self.senders)])
+        return Exchange(receiver, senders, before, after, received)
+
 
 def aggregate(context: RunContext, step: Step, exchange: Exchange, report: StageReport) -> Block:
     """Apply the aggregation rule, the `receive` hook and the server optimizer, in this order.
@@ -81,15 +94,51 @@ def aggregate(context: RunContext, step: Step, exchange: Exchange, report: Stage
     Returns:
         The receivers' new entries. The statistics of the stage are added to `report`.
     """
+    run = context.run
+    if run.privacy is not None and exchange.receivers[0] == 0:
+        with attribute_errors(run.privacy, "spent"):
+            report.notes.append({"privacy_epsilon": np.array([run.privacy.spent(run, step.round)])})
+    if run.attack is None or not run.attack.omniscient or len(exchange.receivers) == 1:
+        return _aggregate(context, step, exchange, report)
+    # Omniscient clients send each receiver a different message.
+    singles = (
+        exchange.single(step, place, context.dense) for place in range(len(exchange.receivers))
+    )
+    results = [_aggregate(context, step, single, report) for single in singles]
+    after = broadcast(exchange.after, len(results))
+    return {
+        name: np.stack(
+            [
+                result[name][0] if name in result else after[name][place]
+                for place, result in enumerate(results)
+            ]
+        )
+        for name in dict.fromkeys(name for result in results for name in result)
+    }
+
+
+def needs_all_messages(run: RunConfig) -> bool:
+    """Return whether a server needs the individual messages instead of their running sum."""
+    return overrides_hook(run.merge, "merge") or (run.attack is not None and run.attack.omniscient)
+
+
+def _aggregate(context: RunContext, step: Step, exchange: Exchange, report: StageReport) -> Block:
     run, near = context.run, _near(context, step, exchange)
     state = Payload(near.payload)
+    omniscient = run.attack is not None and run.attack.omniscient
+    attack_state = incoming.craft_messages(near) if omniscient else Payload()
     merged = _call(run.merge, "merge", near) if overrides_hook(run.merge, "merge") else Payload()
     by_rule = {*merged}
     merged |= blocks.views(exchange.means or {})
     for name, value in near.received.items():
         if name not in merged:
             _check_averageable(name, value)
-            merged[name] = mean_merge(near.weights, value)
+            nobody = step.mixing.row is not None and not len(step.mixing.row.ids)
+            merged[name] = near.before[name] if nobody else mean_merge(near.weights, value)
+    if uses_choco(run, step):
+        merged |= incoming.choco_step(near, merged)
+    if run.privacy is not None and run.privacy.is_central(run):
+        merged |= incoming.add_server_noise(near, merged)
     if step.order == "combine":
         for name in near.received:
             if not name.startswith(BUFFERS):
@@ -102,6 +151,7 @@ def aggregate(context: RunContext, step: Step, exchange: Exchange, report: Stage
     if run.server is not None and step.train:
         near.chunked = False  # A server optimizer never depends on the layout.
         merged |= call_hook(run.server, "apply", near, near.before, merged)
+    merged |= attack_state
     report.notes.append(near.notes)
     report.extra_scalars = len(near.asked)
     if near.on_server or not _has_custom_hooks(context):

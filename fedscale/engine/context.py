@@ -13,11 +13,14 @@ from fedscale.config import RunConfig
 from fedscale.data.catalogue import Split
 from fedscale.data.partitioning import Partition
 from fedscale.engine import devices, scheduling
+from fedscale.engine.hooks import attribute_errors
 from fedscale.engine.problems import Problem, precomputes_features
+from fedscale.graphs.rounds import round_edges
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import CohortData
 from fedscale.local.ondemand import OnDemand, load_inputs
 from fedscale.models.side_effects import StateWatcher
+from fedscale.part import has_custom_hook, overrides_hook
 from fedscale.payload import Facts, Payload
 from fedscale.steps.step import Step
 
@@ -67,14 +70,46 @@ class RunContext:
         """The preprocessed samples of this worker's clients, unless most would never be used."""
         rows = self.partition[self.clients.start : self.clients.stop]
         reused = "all clients" in self.run.regime.offers or precomputes_features(self.run)
-        return self._load(rows, True) if reused or len(rows.indices) <= CACHED_SAMPLES else None
+        return (
+            self._load(self.ids, rows, True)
+            if reused or len(rows.indices) <= CACHED_SAMPLES
+            else None
+        )
 
     def inputs(self, split: Split, rows: np.ndarray) -> torch.Tensor | OnDemand:
         """Preprocess samples, as far as they fit into this worker's share of the device."""
         share = devices.reserved_share(self.device)
         return load_inputs(split, rows, self.learner.inputs, share, self.warnings.add)
 
-    def _load(self, rows: Partition, preprocess: bool) -> CohortData:
+    @cached_property
+    def possible_neighbours(self) -> np.ndarray | None:
+        """(M,), how many peers may ever receive from each client; None if they never change."""
+        run, population = self.run, self.run.data.clients
+        if run.graph is not None and not has_custom_hook(run.regime, "steps"):
+            everyone, edges = "all clients" in run.regime.offers, round_edges(run).pairs
+            fixed = run.regime.cycles or not run.graph.resample
+            if everyone and not run.regime.cycles and not run.graph.link_drop:
+                draws = (round_edges(run, round).pairs for round in range(1, run.rounds + 1))
+                if fixed or all(np.array_equal(edges, pairs) for pairs in draws):
+                    return None
+            if fixed:
+                return np.bincount(edges.ravel(), minlength=population)
+        self.warnings.add(
+            "neighbours can change between rounds, so compressed messages go to all other clients; "
+            "set graph.resample=false to save bytes"
+        )
+        return np.full(population, population - 1)
+
+    def _labels(self, ids: np.ndarray, rows: Partition) -> torch.Tensor:
+        """Return the clients' training targets, with those of faulty clients relabelled."""
+        labels, attack = torch.as_tensor(self._targets[rows.indices]), self.run.attack
+        if attack is not None and overrides_hook(attack, "relabel"):
+            faulty = torch.from_numpy(np.repeat(attack.faulty(self.run)[ids], rows.sizes))
+            with attribute_errors(attack, "relabel"):
+                labels[faulty] = attack.relabel(labels[faulty], self.problem.dataset.num_classes)
+        return labels
+
+    def _load(self, ids: np.ndarray, rows: Partition, preprocess: bool) -> CohortData:
         # If no client has data, one unused sample gives the inputs their shape.
         samples = rows.indices if len(rows.indices) else np.zeros(1, dtype=np.int64)
         train = self.problem.dataset.train
@@ -82,7 +117,7 @@ class RunContext:
             inputs=self.inputs(train, samples)
             if preprocess
             else OnDemand(train, samples, self.learner.inputs),
-            labels=torch.as_tensor(self._targets[rows.indices]).to(self.device),
+            labels=self._labels(ids, rows).to(self.device),
             rows=Partition(np.arange(len(rows.indices)), rows.offsets),
         )
 
@@ -99,7 +134,7 @@ class RunContext:
             positions = Partition.of(cached.rows)[ids - self.clients.start]
             data = CohortData(cached.inputs, cached.labels, positions)
         else:
-            data = self._load(rows, uses_data)
+            data = self._load(ids, rows, uses_data)
         span = range(first, last + 1)
         return Clients(
             run=self.run,

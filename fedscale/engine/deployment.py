@@ -15,6 +15,7 @@ from fedscale.metrics import Moments
 from fedscale.part import has_custom_hook, overrides_hook
 from fedscale.payload import BUFFERS, ROWS, Payload
 from fedscale.records.state import Block, ClientStore, Rows, as_rows, assemble, broadcast
+from fedscale.updates.attacks import count_honest, is_faulty
 
 
 def model_entries(block: Block) -> Block:
@@ -58,12 +59,13 @@ class ModelReader:
         return broadcast(model_entries(block | self.deploy(ids, block)), len(ids))
 
     def moments(self) -> Moments:
-        """Return the mean and variance over all clients, reading only those with private state."""
+        """Return the mean and variance over honest clients, reading only private rows."""
         store = self.store
         stateful = store.stateful_clients(self.names)
+        stateful = stateful[~is_faulty(self.context.run, stateful)]
         chunks = self.context.chunks(stateful, store.row_bytes)
         parts = (Moments.of(store.read(ids, self.names), len(ids)) for ids in chunks)
-        if others := len(store.clients) - len(stateful):
+        if others := count_honest(self.context.run, store.clients) - len(stateful):
             shared = Moments.of({name: store.shared[name] for name in self.names}, others)
             return reduce(Moments.combine, parts, shared)
         return reduce(Moments.combine, parts)

@@ -22,6 +22,7 @@ from fedscale.models.passes import CLIENTS_PER_PASS
 from fedscale.part import overrides_hook
 from fedscale.payload import Payload, find_distinct_models
 from fedscale.records.state import Block, Rows, as_rows, assemble, broadcast
+from fedscale.updates.attacks import count_honest
 
 MAX_METRIC_LOGITS = 2**26
 """The most logits that are held at once for a custom metric."""
@@ -99,7 +100,7 @@ class Evaluator:
                 summary.deployed.append(as_rows(deployed, chunk))
         if equal:
             summary.shared_score = float(reports[0]["score"][0])
-        elif not ragged:
+        elif not ragged and count_honest(self.run, store.clients):
             summary.moments = reader.moments()
         return reports, summary
 
@@ -117,8 +118,10 @@ class Evaluator:
             return result
         mean, result["disagreement"] = {k: store.shared[k] for k in self.reader.names}, 0.0
         if not equal:
-            pairs = zip(summaries, self.run.blocks(), strict=True)
-            parts = (summary.moments or Moments.of(mean, len(owned)) for summary, owned in pairs)
+            pairs = zip(
+                summaries, (count_honest(self.run, b) for b in self.run.blocks()), strict=True
+            )
+            parts = (summary.moments or Moments.of(mean, size) for summary, size in pairs if size)
             moments = reduce(Moments.combine, parts)
             mean, result["disagreement"] = moments.mean(), moments.disagreement
         average = self.reader.deploy(np.arange(1), mean)

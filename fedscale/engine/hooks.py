@@ -19,6 +19,7 @@ from fedscale.local.personal import personal_buffers
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.part import Part, has_custom_hook
 from fedscale.payload import KEPT, ROWS, SENT, Payload
+from fedscale.updates.attacks import is_faulty
 
 
 @contextmanager
@@ -205,6 +206,7 @@ def _validate(part: Part, method: str, me: Clients, entries: Any, adds: NewEntri
         # Non-finite results of training are reported separately, as divergence.
         if part.origin is not None and method != "train" and value.is_floating_point():
             broken = ~value.isfinite().reshape(len(value), -1).all(dim=1)
+            broken = broken.cpu() & torch.from_numpy(~is_faulty(me.run, np.asarray(me.ids)))
             if broken.any():
                 client = me.ids[int(broken.nonzero()[0])]
                 raise ComponentError(f"client {client}, {name}: {key} is not finite")

@@ -53,7 +53,9 @@ class InitialState:
         individual: list[Part] = []
         private: list[str] = []
         for part in sorted(context.run.parts, key=lambda part: part.slot != "backbone"):
-            if part.slot in ("backbone", "server") or overrides_hook(part, "initial"):
+            if part.slot in ("backbone", "server", "compression") or overrides_hook(
+                part, "initial"
+            ):
                 entries = None if individual or context.dense else _shared_entries(part, me)
                 if entries is None:
                     entries = _call_initial(part, me)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import numpy as np
 import torch
 
+from fedscale.config import RunConfig
 from fedscale.engine import blocks, devices
 from fedscale.engine.context import RunContext
 from fedscale.engine.errors import (
@@ -19,12 +20,15 @@ from fedscale.engine.errors import (
 )
 from fedscale.engine.hooks import call_hook
 from fedscale.engine.messages import sent_entries
+from fedscale.engine.outgoing import Outgoing
 from fedscale.engine.rows import StageReport
+from fedscale.engine.traffic import Traffic
 from fedscale.local.clients import MOMENTS, Clients
 from fedscale.payload import KEPT, Payload
 from fedscale.records.state import Block, broadcast
 from fedscale.steps.mixing import SparseVector
 from fedscale.steps.step import Step
+from fedscale.updates.attacks import is_faulty
 
 
 @dataclass
@@ -69,6 +73,7 @@ class LocalTrainer:
                     call_hook(context.run.head, "describe", me, adds="beside")
                 )
             result.sent = sent_entries(context.run, context.learner, step, block | result.changed)
+            self._transform(ids, block, result)
             self._record(ids, block, result)
         except WORKER_ERRORS:
             raise
@@ -79,13 +84,22 @@ class LocalTrainer:
             self.report.train_seconds += time.perf_counter() - started
         return result
 
+    def _transform(self, ids: np.ndarray, block: Block, result: LocalResult) -> None:
+        """Apply privacy, faulty behaviour and compression to the result of training."""
+        run, step = self.context.run, self.step
+        if run.privacy is None and run.attack is None and run.compression is None:
+            return
+        stages = Outgoing(self.context, step, ids, block, block | result.changed)
+        result.changed |= (changed := stages.transform(result.sent))
+        _check_finite(run, step, ids, result.loss, np.ones(len(ids), bool), changed)
+
     def _record(self, ids: np.ndarray, block: Block, result: LocalResult) -> None:
-        after, parts = broadcast(block | result.changed, len(ids)), self.context.run.parts
-        copies, report = self.step.message_counts.at(ids), self.report
-        prompts = [name for name in result.sent if name == "prompts"]
-        report.bytes_sent += float(copies @ blocks.message_bytes(after, result.sent, parts))
-        report.bytes_prompts += float(copies @ blocks.message_bytes(after, prompts, parts))
-        report.losses.append(result.loss)
+        after, report = broadcast(block | result.changed, len(ids)), self.report
+        traffic = Traffic.of(self.context, self.step, ids, after, result.sent)
+        report.bytes_sent += traffic.sent
+        report.bytes_prompts += traffic.prompts
+        report.bytes_downloaded += traffic.downloaded
+        report.losses.append(result.loss[~is_faulty(self.context.run, ids)])
         report.notes.append(result.notes)
 
     def _find_culprit(self, ids: np.ndarray, block: Block) -> np.ndarray:
@@ -120,7 +134,7 @@ class LocalTrainer:
             arrays |= _modified_in_place(me, block, changed)
         loss = me.fits[-1].loss.numpy() if me.fits else np.full(len(ids), np.nan, np.float32)
         idle = me.fits[-1].steps.numpy() == 0 if me.fits else np.ones(len(ids), bool)
-        _check_finite(step, ids, loss, idle, arrays)
+        _check_finite(run, step, ids, loss, idle, arrays)
         if step.remember or run.optimizer.carry:
             arrays |= blocks.arrays(me.moments)
         return LocalResult(arrays, loss, me.notes)
@@ -143,12 +157,14 @@ def _modified_in_place(me: Clients, block: Block, returned: Payload) -> Block:
 
 
 def _check_finite(
-    step: Step, ids: np.ndarray, loss: np.ndarray, idle: np.ndarray, changed: Block
+    run: RunConfig, step: Step, ids: np.ndarray, loss: np.ndarray, idle: np.ndarray, changed: Block
 ) -> None:
     finite = idle | np.isfinite(loss)
     for array in changed.values():
         if not np.isfinite(array).all():
             finite &= np.isfinite(array).reshape(len(array), -1).all(axis=1)
+    if "robust aggregation" in run.merge.offers:
+        finite |= is_faulty(run, ids)  # The rule discards their messages.
     if not finite.all():
         first = int(np.argmin(finite))
         raise DivergedError(

@@ -18,7 +18,7 @@ from fedscale import machine, metrics
 from fedscale.config import RunConfig
 from fedscale.data.partitioning import Partition
 from fedscale.engine import blocks, devices
-from fedscale.engine.aggregation import Exchange, Upload, aggregate
+from fedscale.engine.aggregation import Exchange, Upload, aggregate, needs_all_messages
 from fedscale.engine.checkpointing import Inventory
 from fedscale.engine.context import NO_STEP, RunContext
 from fedscale.engine.deployment import ModelReader
@@ -28,6 +28,7 @@ from fedscale.engine.footprint import PayloadSizes, spills
 from fedscale.engine.hooks import call_hook, seed_hook
 from fedscale.engine.initialization import InitialState
 from fedscale.engine.messages import sent_entries
+from fedscale.engine.outgoing import check_message, parameters, uses_choco
 from fedscale.engine.problems import Problem, describe_dataset, learner_key, precision_of
 from fedscale.engine.rows import StageReport
 from fedscale.engine.training import LocalTrainer
@@ -37,6 +38,7 @@ from fedscale.part import overrides_hook
 from fedscale.payload import Facts, Payload
 from fedscale.records.state import Block, ClientStore, Rows, as_rows, assemble, select
 from fedscale.steps.step import Step
+from fedscale.updates.compression import ESTIMATE
 
 
 class ClientWorker:
@@ -126,6 +128,7 @@ class ClientWorker:
             shared, population = self.initial.shared, context.run.data.clients
             first_step = Step(round=1, weights=np.full(population, 1 / population))
             sent = sent_entries(context.run, self.learner, first_step, shared)
+            check_message(context.run, sent)
             return PayloadSizes.of(context.run, shared, sent, self.learner)
 
     def reset(self, shared: Block | None) -> None:
@@ -141,6 +144,10 @@ class ClientWorker:
             _ = context.cached_data  # Preprocess now, so that it does not count as training time.
             if shared is None:
                 (self.initial or InitialState.probe(context)).fill(context, self.state)
+
+    def apply(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Call `function(worker, *args)`, a stage that another module defines."""
+        return function(self, *args)
 
     def read(self, ids: np.ndarray) -> Rows:
         """Return the private rows of the given clients."""
@@ -200,7 +207,7 @@ class ClientWorker:
             result = trainer.run(ids, block)
             with error_context(f"round {step.round}, aggregation", ids), trainer.report.merging():
                 message = {name: result.changed.pop(name, block.get(name)) for name in result.sent}
-                if overrides_hook(context.run.merge, "merge"):
+                if needs_all_messages(context.run):
                     upload.rows.append(as_rows(message, ids))
                 else:
                     upload.accumulate(message, weights.at(ids))
@@ -222,6 +229,10 @@ class ClientWorker:
             for name in uploads[0].sums:
                 total = reduce(np.add, (upload.sums[name] for upload in uploads))
                 means[name] = total.astype(before.get(name, total).dtype, copy=False)
+            if not len(senders):  # Poisson sampling drew nobody; the server still adds noise.
+                sent = sent_entries(self.context.run, self.learner, step, before)
+                means = {name: before[name] for name in sent}
+                report.losses.append(np.empty(0, np.float32))
             added = {name: value[:1] for name, value in (received | means).items()}
             after = before | {k: v for k, v in added.items() if k not in (*before, blocks.LOSS)}
             exchange = Exchange(range(1), senders, before, after, received, means)
@@ -237,6 +248,7 @@ class ClientWorker:
             self.sent = result.sent
             if step.order == "combine":
                 self.state.write(as_rows(result.changed, ids))
+                block |= {k: v for k, v in result.changed.items() if k.startswith(ESTIMATE)}
             elif step.train:
                 block |= result.changed | {blocks.LOSS: result.loss}
             else:
@@ -246,7 +258,11 @@ class ClientWorker:
 
     def send(self, ids: np.ndarray) -> Rows:
         """Return the messages of those of the given clients that belong to this worker."""
-        return self.outbox.rows(ids, [*self.sent, blocks.LOSS])
+        names = {name: name for name in [*self.sent, blocks.LOSS]}
+        if uses_choco(self.context.run, self.step):
+            names |= {name: f"{ESTIMATE}.{name}" for name in parameters(self.sent)}
+        rows = self.outbox.rows(ids, names.values())
+        return {name: rows[source] for name, source in names.items() if source in rows}
 
     def mix(self, receivers: range, senders: np.ndarray, *messages: Rows) -> StageReport:
         """Aggregate a chunk of clients with their neighbours, given other workers' messages."""

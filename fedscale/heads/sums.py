@@ -48,7 +48,8 @@ class Sums(Head):
             return Payload()
         statistics, clients = me.payload.inside(STATS), len(me.facts["samples"])
         first, inverse = find_distinct_models(statistics)
-        solved = [self.solve(statistics.at(row) * clients) for row in first]
+        totals = (statistics.at(row) * clients for row in first)
+        solved = [self.solve(_denoise(sums) if me.run.privacy else sums) for sums in totals]
         weight = torch.stack([w.T.float() for w, _ in solved])[inverse]
         bias = torch.stack([b.float() for _, b in solved])[inverse]
         return Payload({"head.weight": weight, "head.bias": bias})
@@ -70,6 +71,17 @@ class Sums(Head):
         size = np.linalg.norm(exact)
         gaps = np.linalg.norm((heads - exact).reshape(len(heads), -1), axis=1)
         return {"head_error": float(gaps.mean() / size)} if size else {}
+
+
+def _denoise(sums: Payload) -> Payload:
+    """Make a noisy Gram matrix positive definite, which costs no privacy.
+
+    The most negative eigenvalue shows the size of the noise. Smaller eigenvalues are raised to it.
+    """
+    from fedscale.local.statistics import pack_symmetric, unpack_symmetric
+
+    values, vectors = torch.linalg.eigh(unpack_symmetric(sums["gram"]))
+    return sums | {"gram": pack_symmetric(vectors * values.clamp(min=-values[0]) @ vectors.T)}
 
 
 class Ridge(Sums):

@@ -252,6 +252,8 @@ class Near(Clients, protocols.Near):
     @property
     def loss(self) -> Tensor:
         """(S,), each sender's mean training loss in this round."""
+        if self.run.privacy is not None:
+            raise ValueError("near.loss: privacy does not cover training losses; do not read them")
         if self.reported is None:
             raise ValueError(
                 "near.loss: no client trained before sending; check near.step.train and .order"

@@ -1,0 +1,222 @@
+"""The sender's stages between training and aggregation: privacy, faulty behaviour, compression."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from fedscale.config import ConfigError, RunConfig
+from fedscale.engine import blocks
+from fedscale.engine.context import RunContext
+from fedscale.engine.hooks import attribute_errors, seed_hook
+from fedscale.engine.messages import sent_entries
+from fedscale.heads.sums import STATS
+from fedscale.local.clients import Clients
+from fedscale.part import Part, has_custom_hook, overrides_hook
+from fedscale.payload import BUFFERS, SENT, Payload
+from fedscale.records.state import Block
+from fedscale.steps.step import Step
+from fedscale.updates.attacks import is_faulty
+from fedscale.updates.compression import ESTIMATE, RESIDUAL
+from fedscale.updates.vectors import checked_vector, flatten, unflatten
+
+
+def parameters(sent: Sequence[str]) -> list[str]:
+    """Return the trained entries of a message, in an order that survives checkpoints."""
+    return sorted(name for name in sent if not name.startswith(SENT))
+
+
+def statistics(sent: Sequence[str]) -> list[str]:
+    """Return the feature statistics of a message, in an order that survives checkpoints."""
+    return sorted(name for name in sent if name.startswith(f"{STATS}."))
+
+
+def has_server(run: RunConfig, step: Step) -> bool:
+    """Return whether a step's messages go to a server, as some of TT-HF's do."""
+    return run.regime.server or step.phase == "server"
+
+
+def uses_choco(run: RunConfig, step: Step) -> bool:
+    """Return whether a step exchanges compressed estimates of the models between peers."""
+    return run.compression is not None and not has_server(run, step)
+
+
+def compresses(run: RunConfig, step: Step) -> bool:
+    """Return whether the parameters in a step's messages are compressed."""
+    uploads = run.compression is not None and run.regime.server and step.train
+    return uploads or uses_choco(run, step)
+
+
+def check_message(run: RunConfig, sent: Sequence[str]) -> None:
+    """Raise a ConfigError if a message has nothing to transform, or entries that would leak."""
+    for part in (run.privacy, run.attack, run.compression):
+        if part is not None and not parameters(sent) and not run.head.from_statistics:
+            raise ConfigError(
+                f"{part.as_setting}: clients send no trained parameters; share at least one layer"
+            )
+    covered = parameters(sent) + statistics(sent) * run.head.from_statistics
+    if run.privacy is not None and (leaks := [name for name in sent if name not in covered]):
+        remedy = "store it as kept.* instead"
+        if leaks[0].startswith(BUFFERS):
+            remedy = "keep BatchNorm local with merge.name=fedbn, or use a model without buffers"
+        raise ConfigError(
+            f"{run.privacy.as_setting}: {leaks[0]} would leave the clients unprotected; {remedy}"
+        )
+
+
+def call_on_vector(part: Part, method: str, vector: torch.Tensor, argument: Any) -> torch.Tensor:
+    """Call a hook that maps a (P,) vector to another. Custom hooks get a copy."""
+    with attribute_errors(part, method):
+        result = getattr(part, method)(vector.clone() if part.origin else vector, argument)
+        return checked_vector(result, vector)
+
+
+class Outgoing:
+    """Transforms the results of local training for one chunk of clients.
+
+    Attributes:
+        before, after: the clients' payload at the start of the step and after the latest stage.
+        changed: the entries that the stages have replaced.
+    """
+
+    def __init__(
+        self, context: RunContext, step: Step, ids: np.ndarray, before: Block, after: Block
+    ) -> None:
+        self.context, self.run, self.step, self.ids = context, context.run, step, ids
+        self.before, self.after = (blocks.views(each, "cpu", len(ids)) for each in (before, after))
+        self.me: Clients = context.view(ids, self.after, step)
+        self.changed = Payload()
+
+    def transform(self, sent: Sequence[str]) -> Block:
+        """Apply all stages to the entries that are sent, and return what they changed."""
+        run, step, names, active = self.run, self.step, parameters(sent), self.me.active
+        privacy, attack = run.privacy, run.attack
+        if privacy is not None:
+            self._protect(sent)
+        if not names:
+            return blocks.arrays(self.changed)
+        altered = np.zeros(len(active), bool)
+        if attack is not None and step.train and overrides_hook(attack, "corrupt"):
+            altered = active & is_faulty(run, self.ids)
+            self._replace(attack, names, altered, self._hook(attack, "corrupt"))
+        if uses_choco(run, step):
+            self._update_estimates(names)
+        elif compresses(run, step):
+            altered = active
+            self._compress_upload(names)
+        if privacy is not None and privacy.is_central(run):
+            # The server clips what it decodes, since the stages above can lengthen an update.
+            self._replace(privacy, names, altered, self._mechanism(privacy.clip, {}))
+        return blocks.arrays(self.changed)
+
+    def _store(self, entries: Payload) -> None:
+        self.changed |= entries
+        self.after |= entries
+
+    def _hook(self, part: Part, method: str) -> Callable[[torch.Tensor, int], torch.Tensor]:
+        return lambda update, client: call_on_vector(part, method, update, self.me.rng(client))
+
+    def _replace(
+        self,
+        part: Part,
+        names: list[str],
+        selected: np.ndarray,
+        stage: Callable[[torch.Tensor, int], torch.Tensor],
+    ) -> None:
+        """Replace the selected clients' updates. Statistics count as updates from zero."""
+        if not names or not selected.any():
+            return
+        values = flatten(self.after, names)
+        with seed_hook(part, names[0], self.me):
+            for row in np.flatnonzero(selected).tolist():
+                origin = 0 if statistics(names) else _row(self.before, names, row)
+                values[row] = origin + stage(values[row] - origin, int(self.ids[row]))
+        self._store(unflatten(values, self.after, names))
+
+    def _protect(self, sent: Sequence[str]) -> None:
+        run, step, privacy = self.run, self.step, self.run.privacy
+        assert privacy is not None
+        check_message(run, sent)
+        if any(has_custom_hook(part, "not_sent") for part in run.parts):
+            first = Step(round=1, weights=step.mixing, active=step.cohort)
+            usual = sent_entries(run, self.context.learner, first, self.after)
+            if parameters(usual) != parameters(sent):
+                raise ConfigError(
+                    f"{privacy.as_setting}: not_sent changes between steps, which would release "
+                    "unprotected training; keep the same layers local in every step"
+                )
+        if not privacy.multiplier(run):
+            self.context.warnings.add(
+                "updates are clipped but get no noise, so there is no privacy guarantee; set "
+                "privacy.epsilon or privacy.noise"
+            )
+        noisy = [] if privacy.is_central(run) else self.ids.tolist()
+        rngs = {client: run.rng(privacy, step.round, client) for client in noisy}
+        if step.train:
+            mechanism = self._mechanism(privacy.clip, rngs)
+            self._replace(privacy, parameters(sent), self.me.active, mechanism)
+        if step.describe:
+            mechanism = self._mechanism(privacy.statistics_clip or privacy.clip, rngs)
+            everyone = np.ones(len(self.ids), bool)
+            self._replace(privacy, statistics(list(self.after)), everyone, mechanism)
+
+    def _mechanism(
+        self, bound: float, rngs: dict[int, np.random.Generator]
+    ) -> Callable[[torch.Tensor, int], torch.Tensor]:
+        """Return the stage that clips, and adds noise for the clients that have a generator."""
+        privacy = self.run.privacy
+        assert privacy is not None
+        scale = bound * privacy.multiplier(self.run)
+
+        def stage(update: torch.Tensor, client: int) -> torch.Tensor:
+            update = call_on_vector(privacy, "clip_update", update, bound)
+            if client not in rngs:
+                return update
+            return update + scale * call_on_vector(privacy, "sample_noise", update, rngs[client])
+
+        return stage
+
+    def _approximate(
+        self, values: torch.Tensor, known: Payload, names: list[str], selected: np.ndarray
+    ) -> torch.Tensor:
+        """Compress the selected rows' differences from `known` in place; return what was lost."""
+        compression, errors = self.run.compression, torch.zeros_like(values)
+        assert compression is not None
+        compress = self._hook(compression, "compress")
+        with seed_hook(compression, "compress", self.me):
+            for row in np.flatnonzero(selected).tolist():
+                difference = values[row] - _row(known, names, row)
+                torch.sub(difference, compress(difference, int(self.ids[row])), out=errors[row])
+                values[row] -= errors[row]  # Exact if nothing was lost.
+        return errors
+
+    def _compress_upload(self, names: list[str]) -> None:
+        """Send Q(Δ + e) and keep e ← Δ + e − Q(Δ + e)."""
+        values, active = flatten(self.after, names), self.me.active
+        residuals = [f"{RESIDUAL}.{name}" for name in names]
+        feedback = residuals[0] in self.before
+        for row in np.flatnonzero(active & feedback).tolist():
+            values[row] += _row(self.before, residuals, row)
+        errors = self._approximate(values, self.before, names, active)
+        self._store(unflatten(values, self.after, names))
+        if feedback:
+            self._store_rows(errors, residuals, active)
+
+    def _update_estimates(self, names: list[str]) -> None:
+        """Apply CHOCO's x̂ ← x̂ + Q(x − x̂) to the clients that send."""
+        values = flatten(self.after if self.step.order == "adapt" else self.before, names)
+        sending = self.step.message_counts.at(self.ids) > 0
+        self._approximate(values, self.before.inside(ESTIMATE), names, sending)
+        self._store_rows(values, [f"{ESTIMATE}.{name}" for name in names], sending)
+
+    def _store_rows(self, values: torch.Tensor, names: list[str], selected: np.ndarray) -> None:
+        for row in np.flatnonzero(~selected).tolist():
+            values[row] = _row(self.before, names, row)
+        self._store(unflatten(values, self.before, names))
+
+
+def _row(payload: Payload, names: list[str], row: int) -> torch.Tensor:
+    return torch.cat([payload[name][row].reshape(-1) for name in names])

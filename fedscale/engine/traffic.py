@@ -1,0 +1,56 @@
+"""Count the bytes that clients upload and download in a step."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedscale.engine import blocks
+from fedscale.engine.context import RunContext
+from fedscale.engine.hooks import attribute_errors
+from fedscale.engine.outgoing import compresses, has_server, parameters, uses_choco
+from fedscale.records.state import Block
+from fedscale.steps.step import Step
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """The communication of a chunk of C clients in one step.
+
+    Attributes:
+        message: (C,), the bytes of one message as it is sent.
+        uncompressed: (C,), its bytes without compression, as a server sends it back.
+        sent, prompts, downloaded: the chunk's share of the result columns `bytes_*`.
+    """
+
+    message: np.ndarray
+    uncompressed: np.ndarray
+    sent: float
+    prompts: float
+    downloaded: float
+
+    @classmethod
+    def of(
+        cls, context: RunContext, step: Step, ids: np.ndarray, block: Block, sent: Sequence[str]
+    ) -> Traffic:
+        """Measure the entries `sent` of a payload that has one row per client."""
+        run, parts, copies = context.run, context.run.parts, step.message_counts.at(ids)
+        message = full = blocks.message_bytes(block, sent, parts)
+        prompts = blocks.message_bytes(block, {"prompts"} & {*sent}, parts)
+        if run.compression is not None and compresses(run, step) and (names := parameters(sent)):
+            counts = {name: block[name][0].size for name in names}
+            with attribute_errors(run.compression, "size"):
+                size = float(run.compression.size(sum(counts.values())))
+            message = full - blocks.message_bytes(block, names, parts) + size
+            prompts = np.full(len(ids), size * counts.get("prompts", 0) / sum(counts.values()))
+        total, prompt_copies = float(copies @ message), copies
+        if uses_choco(run, step) and names and context.possible_neighbours is not None:
+            # Whoever may mix with a client later needs every change to its estimate.
+            prompt_copies = np.maximum(copies, context.possible_neighbours[ids] * (copies > 0))
+            total += size * float((prompt_copies - copies).sum())
+        downloaded = total
+        if has_server(run, step) and step.mixing.row is not None:
+            downloaded = float(step.cohort.at(ids) @ full)
+        return cls(message, full, total, float(prompt_copies @ prompts), downloaded)

@@ -1,0 +1,123 @@
+"""Robust rules and simulated attacks, compared with ByzFL on the updates of a real round."""
+
+import byzfl
+import numpy as np
+import pytest
+import torch
+
+import fedscale as fs
+from fedscale.engine.errors import DivergedError
+from fedscale.merge.robust import bucket_means
+from tests.support import tabular
+from tests.support.tiny_run import finish
+from tests.updates.support import change, local_updates, models, start, train
+from tests.updates.test_compression import Pull
+
+RULES = {
+    "median": byzfl.Median,
+    "trimmed_mean": lambda: byzfl.TrMean(f=3),
+    "krum": lambda: byzfl.Krum(f=3),
+    "multi_krum": lambda: byzfl.MultiKrum(f=3),
+    "geometric_median": lambda: byzfl.GeometricMedian(nu=1e-6, T=8),
+    "centered_clip": lambda: byzfl.CenteredClipping(L=3, tau=0.1),
+}
+LAST_THREE = {"attack__fraction": 0.25, "attack__placement": "last"}
+
+
+@pytest.fixture(scope="module")
+def updates():
+    return local_updates()
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_rules_agree_with_byzfl(rule, updates):
+    np.testing.assert_allclose(change(merge__name=rule)[0], RULES[rule]()(updates), atol=1e-6)
+
+
+def test_centered_clipping_remembers_its_center():
+    run, rule = start(local=Pull(), merge__name="centered_clip"), RULES["centered_clip"]()
+    x = models(run)
+    for _ in range(4):
+        x = x + rule(x * (0.04 * np.arange(12)[:, None] - 0.5))
+    np.testing.assert_allclose(models(finish(run)), x, atol=1e-6)
+
+
+def test_bucketing_agrees_with_byzfl(updates):
+    ours = bucket_means(torch.from_numpy(updates), 5, np.random.RandomState(0))
+    np.random.seed(0)
+    np.testing.assert_allclose(ours, byzfl.Bucketing(5)(updates), atol=1e-12)
+    one_bucket = change(merge__name="median", merge__bucket_size=12)
+    np.testing.assert_allclose(one_bucket[0], updates.mean(0), atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("attack", "reference", "seen"),
+    [
+        ({"name": "alie"}, byzfl.ALittleIsEnough(), slice(9)),
+        ({"name": "ipm"}, byzfl.InnerProductManipulation(), slice(9)),
+        ({"name": "ipm", "scale": 1}, byzfl.SignFlipping(), slice(9)),
+        ({"name": "mimic", "target": 2}, byzfl.Mimic(2), slice(9)),
+        ({"name": "sign_flip"}, byzfl.SignFlipping(), slice(9, 12)),
+    ],
+)
+def test_attacks_agree_with_byzfl(attack, reference, seen, updates):
+    moved = change(attack=attack, regime__average="uniform", workers=2, **LAST_THREE)[0]
+    np.testing.assert_allclose(
+        moved, (updates[:9].sum(0) + 3 * reference(updates[seen])) / 12, atol=1e-6
+    )
+
+
+def test_gossip_applies_attack_and_rule_to_each_neighbourhood(updates):
+    keys = {"attack__name": "ipm", "merge__name": "median", **LAST_THREE}
+    weights, moved = next(start("dpsgd", **keys).steps).weights, change("dpsgd", **keys)
+    for client in range(9):
+        heard = np.flatnonzero(weights[client])
+        seen = updates[heard]
+        seen[heard >= 9] = byzfl.InnerProductManipulation()(seen[heard < 9])
+        np.testing.assert_allclose(moved[client], byzfl.Median()(seen), atol=1e-6)
+
+
+def test_gaussian_updates_have_the_requested_scale():
+    attack = tabular.config(attack={"name": "gaussian", "scale": 3}).attack
+    noise = attack.corrupt(torch.ones(10_000), np.random.default_rng(0))
+    assert [float(noise.mean()), float(noise.std())] == pytest.approx([0, 3], abs=0.1)
+
+
+def test_only_faulty_clients_train_on_flipped_labels():
+    context = start(attack__name="label_flip", workers=2, **LAST_THREE).pool.workers[1].context
+    for ids in [7, 10], [2, 11]:  # The second pair includes another worker's client.
+        me = context.view(np.array(ids), fs.Payload(), uses_data=True)
+        honest, faulty = (me.dataset.train.labels[rows] for rows in me.rows)
+        assert me.data.labels[me.data.rows[0]].tolist() == honest.tolist()
+        assert me.data.labels[me.data.rows[1]].tolist() == (2 - faulty).tolist()
+
+
+def test_mimic_keeps_its_target():
+    runs = (train(attack__name="mimic", rounds=rounds, **LAST_THREE) for rounds in (1, 2, 5))
+    (target,) = {run.payload()["kept.attack.target"][0] for run in runs}
+    assert 0 <= target < 9
+
+
+class Broken(fs.Attack):
+    value: str = "nan"
+
+    def corrupt(self, update, rng):
+        return torch.full_like(update, float(self.value))
+
+
+@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize(
+    ("method", "value"), [("fedavg", "nan"), ("dpsgd", "3e38"), ("sdfl", "inf")]
+)
+def test_robust_runs_survive_non_finite_updates_and_score_honest_clients(rule, method, value):
+    run = train(
+        method, attack=Broken(value=value), merge__name=rule, workers=4, rounds=2, **LAST_THREE
+    )
+    assert np.isfinite(models(run)[:9]).all()
+    assert np.isfinite([run.last()["disagreement"], run.tables["rounds"][1]["loss"]]).all()
+    assert {row["client"] for row in run.tables["clients"]} == {*range(9)}
+
+
+def test_the_mean_diverges_on_a_non_finite_update():
+    with pytest.raises(DivergedError, match="round 1, client 9"):
+        train(attack=Broken(), **LAST_THREE)
