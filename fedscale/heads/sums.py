@@ -13,7 +13,7 @@ import numpy as np
 
 from fedscale.heads.base import Head
 from fedscale.lazy import torch
-from fedscale.part import Clients, NotNegative
+from fedscale.part import Clients, NotNegative, RunSettings
 from fedscale.payload import Payload, find_distinct_models
 
 STATS = "sent.stats"
@@ -92,6 +92,10 @@ class Ridge(Sums):
     lam: NotNegative = 1e-6
     """Ridge regularization weight λ in W = (Σ h hᵀ + λI)⁻¹ Σ h yᵀ."""
 
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune the regularization weight."""
+        return {"lam": "1e-6..1e5:log"}
+
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:
         """Solve the ridge regression."""
         from fedscale.heads.analytic import ridge_solve
@@ -109,6 +113,10 @@ class FedCGS(Sums):
 
     lam: NotNegative = 1e-3
     """Regularization weight γ, added to the diagonal of the covariance."""
+
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune the regularization weight."""
+        return {"lam": "1e-6..100:log"}
 
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the weights and bias of the Gaussian classifier."""

@@ -29,6 +29,10 @@ class Distilled(Merge):
     student_steps: Annotated[int, Field(ge=0, le=10**6)] = 0
     """Maximum student steps per server epoch; 0 makes one pass over all generated images."""
 
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune the learning rate of the distillation."""
+        return {"lr": f"{self.lr / 30:.3g}..{self.lr * 30:.3g}:log"}
+
     def check(self, run: RunSettings) -> None:
         """Reject personalized classifier heads and a batch size of 1."""
         if self.head == "local":

@@ -68,6 +68,10 @@ class NTK(Merge):
         if self.head == "local":
             raise ValueError("merge.head=local: must be mixed when merge.name=ntk")
 
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune the integration time, which takes the place of a learning rate."""
+        return {"time": "0.3..300:log"}
+
     def initial(self, me: Clients) -> Payload:
         """Compute the message size of the averaged weights, Jacobian, outputs and labels."""
         samples, (_, classes) = me.facts["samples"], me.facts["labels"].shape

@@ -70,6 +70,11 @@ class OT(Merge):
                 "(an early stop would end the schedule before its last ε)"
             )
 
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune ε, up to where annealing starts, and λ."""
+        high = self.epsilon_init if self.schedule == "anneal" else 1.0
+        return {"epsilon": f"{high / 1000:g}..{high}:log", "lam": "1e-5..0.1:log"}
+
     def merge(self, near: Near) -> Payload:
         """Aggregate the prompts; with `diagnostics`, log the convergence bound of Theorem 1."""
         server = near.run.regime.server

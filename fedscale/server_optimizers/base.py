@@ -34,6 +34,10 @@ class ServerOptimizer(Part):
     lr: Positive = 1.0
     """Server learning rate."""
 
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune the server learning rate within a factor of 30 of its default."""
+        return {"lr": f"{self.lr / 30:.3g}..{self.lr * 30:.3g}:log"}
+
     def init(self, params: Payload) -> Payload:
         """Return the optimizer's state before round 1."""
         return Payload()
