@@ -69,7 +69,7 @@ class Exchange:
         means: on a server, the entries that the workers have already averaged; otherwise None.
     """
 
-    receivers: range
+    receivers: range | np.ndarray
     senders: np.ndarray
     before: Block
     after: Block

@@ -32,7 +32,7 @@ def seed_hook(part: Part, method: str, me: Clients) -> Iterator[None]:
     me.part = part
     me.noticed.look(part)
     name = f"{type(part).__name__}.{method}"
-    stream = seeds.component_stream(me.run.seed, name, me.step.round, me.ids[0])
+    stream = seeds.component_stream(me.run.seed, name, me.step.seed_round, me.ids[0])
     key, before = int(stream.integers(2**32)), (random.getstate(), np.random.get_state())
     with preserve_rng_state(me.model.device):
         torch.default_generator.manual_seed(key)  # torch.manual_seed looks for GPUs each time.

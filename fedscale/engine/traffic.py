@@ -20,13 +20,11 @@ class Traffic:
     """The communication of a chunk of C clients in one step.
 
     Attributes:
-        message: (C,), the bytes of one message as it is sent.
-        uncompressed: (C,), its bytes without compression, as a server sends it back.
+        message: (C,), the bytes that a client sends per receiver of this step.
         sent, prompts, downloaded: the chunk's share of the result columns `bytes_*`.
     """
 
     message: np.ndarray
-    uncompressed: np.ndarray
     sent: float
     prompts: float
     downloaded: float
@@ -45,12 +43,12 @@ class Traffic:
                 size = float(run.compression.size(sum(counts.values())))
             message = full - blocks.message_bytes(block, names, parts) + size
             prompts = np.full(len(ids), size * counts.get("prompts", 0) / sum(counts.values()))
-        total, prompt_copies = float(copies @ message), copies
+        audience = copies
         if uses_choco(run, step) and names and context.possible_neighbours is not None:
             # Whoever may mix with a client later needs every change to its estimate.
-            prompt_copies = np.maximum(copies, context.possible_neighbours[ids] * (copies > 0))
-            total += size * float((prompt_copies - copies).sum())
-        downloaded = total
+            audience = np.maximum(copies, context.possible_neighbours[ids] * (copies > 0))
+            message = message + size * (audience - copies) / np.maximum(copies, 1)
+        downloaded = total = float(copies @ message)
         if has_server(run, step) and step.mixing.row is not None:
             downloaded = float(step.cohort.at(ids) @ full)
-        return cls(message, full, total, float(prompt_copies @ prompts), downloaded)
+        return cls(message, total, float(audience @ prompts), downloaded)

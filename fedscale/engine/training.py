@@ -23,6 +23,7 @@ from fedscale.engine.messages import sent_entries
 from fedscale.engine.outgoing import Outgoing
 from fedscale.engine.rows import StageReport
 from fedscale.engine.traffic import Traffic
+from fedscale.heads.sums import STATS
 from fedscale.local.clients import MOMENTS, Clients
 from fedscale.payload import KEPT, Payload
 from fedscale.records.state import Block, broadcast
@@ -40,12 +41,14 @@ class LocalResult:
         loss: (C,), the mean training loss; NaN for a client that took no step.
         notes: the values that components recorded, by result column.
         sent: the names of the entries that the clients send.
+        fits: the number of training loops.
     """
 
     changed: Block
     loss: np.ndarray
     notes: dict[str, np.ndarray] = field(default_factory=dict)
     sent: list[str] = field(default_factory=list)
+    fits: int = 0
 
 
 class LocalTrainer:
@@ -73,6 +76,8 @@ class LocalTrainer:
                     call_hook(context.run.head, "describe", me, adds="beside")
                 )
             result.sent = sent_entries(context.run, context.learner, step, block | result.changed)
+            if step.update_scales is not None:
+                _scale_update(block, result, step.update_scales.at(ids))
             self._transform(ids, block, result)
             self._record(ids, block, result)
         except WORKER_ERRORS:
@@ -101,6 +106,11 @@ class LocalTrainer:
         report.bytes_downloaded += traffic.downloaded
         report.losses.append(result.loss[~is_faulty(self.context.run, ids)])
         report.notes.append(result.notes)
+        if self.context.run.devices is not None:
+            names = [name for name in result.sent if name in block and not name.startswith(STATS)]
+            model = blocks.message_bytes(broadcast(block, len(ids)), names, ())
+            work = np.stack([ids, np.full(len(ids), result.fits), traffic.message, model])
+            report.work.append(work[:, self.step.cohort.at(ids)])
 
     def _find_culprit(self, ids: np.ndarray, block: Block) -> np.ndarray:
         """Return the first client whose training fails on its own, or all of `ids`."""
@@ -137,7 +147,7 @@ class LocalTrainer:
         _check_finite(run, step, ids, loss, idle, arrays)
         if step.remember or run.optimizer.carry:
             arrays |= blocks.arrays(me.moments)
-        return LocalResult(arrays, loss, me.notes)
+        return LocalResult(arrays, loss, me.notes, fits=len(me.fits))
 
 
 def _modified_in_place(me: Clients, block: Block, returned: Payload) -> Block:
@@ -154,6 +164,14 @@ def _modified_in_place(me: Clients, block: Block, returned: Payload) -> Block:
     if private and skips_clients and me.chunked and not type(local).cohort_aware:
         raise DenseLayoutError(f"{local.as_setting} modifies {private[0]} in place")
     return {name: value for name, value in edits.items() if name not in returned}
+
+
+def _scale_update(block: Block, result: LocalResult, scales: np.ndarray) -> None:
+    """Multiply each client's change to the parameters that it sends by its factor."""
+    for name in blocks.trained(result.changed).keys() & result.sent:
+        update = result.changed[name] - block[name]
+        update *= scales.reshape(-1, *[1] * (update.ndim - 1))
+        result.changed[name] = block[name] + update
 
 
 def _check_finite(

@@ -17,7 +17,7 @@ import torch
 from fedscale import machine, metrics
 from fedscale.config import RunConfig
 from fedscale.data.partitioning import Partition
-from fedscale.engine import blocks, devices
+from fedscale.engine import async_stages, blocks, devices, workload
 from fedscale.engine.aggregation import Exchange, Upload, aggregate, needs_all_messages
 from fedscale.engine.checkpointing import Inventory
 from fedscale.engine.context import NO_STEP, RunContext
@@ -55,6 +55,13 @@ class ClientWorker:
     context: RunContext
     state: ClientStore
     outbox: ClientStore
+
+    # The stages of runs with simulated devices.
+    measure_workload = workload.measure
+    train_stale = async_stages.train_stale
+    apply_updates = async_stages.apply_updates
+    train_peers = async_stages.train_peers
+    mix_peers = async_stages.mix_peers
 
     def __init__(self, threads: int = 1, device: str = "cpu") -> None:
         """Use `threads` CPUs; 0 leaves torch's thread settings unchanged."""
@@ -144,10 +151,6 @@ class ClientWorker:
             _ = context.cached_data  # Preprocess now, so that it does not count as training time.
             if shared is None:
                 (self.initial or InitialState.probe(context)).fill(context, self.state)
-
-    def apply(self, function: Callable[..., Any], *args: Any) -> Any:
-        """Call `function(worker, *args)`, a stage that another module defines."""
-        return function(self, *args)
 
     def read(self, ids: np.ndarray) -> Rows:
         """Return the private rows of the given clients."""

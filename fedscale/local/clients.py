@@ -217,7 +217,7 @@ class Clients(protocols.Clients):
     def rng(self, client: int) -> np.random.Generator:
         """Return a new generator seeded by the run's seed, the component, round and client."""
         return seeds.component_stream(
-            self.run.seed, type(self.part).__name__, self.step.round, client
+            self.run.seed, type(self.part).__name__, self.step.seed_round, client
         )
 
     def note(self, column: str, values: Tensor | np.ndarray) -> None:

@@ -6,6 +6,14 @@ from collections.abc import Mapping
 
 from fedscale.part import Part, RunSettings
 
+SUPPORTED_SLOTS = {
+    "fedbuff": ("attack", "compression", "merge"),
+    "fedasync": ("compression",),
+    "async_gossip": ("merge",),
+    "push_sum": (),
+}
+"""The protocols that support only some of these components, with the slots that they support."""
+
 
 def refuse(part: Part, conflicts: Mapping[str, object]) -> None:
     """Raise a ValueError with the first message whose condition is true."""
@@ -17,7 +25,10 @@ def refuse(part: Part, conflicts: Mapping[str, object]) -> None:
 def require_communication(part: Part, run: RunSettings) -> None:
     """Reject runs in which clients do not learn from each other through their messages."""
     isolated = getattr(run.regime, "average", "") == "none"
+    supported = part.slot in SUPPORTED_SLOTS.get(run.regime.key, (part.slot,))
     conflicts = {
+        f"{run.regime.as_setting} does not support this component; use a synchronous method "
+        "such as fedavg or dpsgd": not supported,
         "clients send nothing with regime.average=none; choose another method": isolated,
         "merge.name=ntk exchanges Jacobians and labels, which this component does not cover; "
         "use merge.name=mean": run.merge.key == "ntk",

@@ -60,6 +60,8 @@ def network():
 
 def configure(method, component):
     keys = COMPONENTS.get(component, {}) | {"rounds": 2}
+    if method == "afl":
+        keys["prompts.count"] = 0
     if method in PROMPTS:
         return tiny_run.config(
             method,
@@ -113,7 +115,7 @@ TOGETHER = [
     ("fedadam", ALL),
     ("fedavg", ROBUST | {"privacy.mode": "local"}),
     ("dpsgd", ROBUST),
-    ("cstc", ROBUST),
+    ("cstc", ROBUST | {"clients": 6, "regime.tau_a": 1}),
 ]
 
 

@@ -95,7 +95,8 @@ def test_the_noise_that_is_added(method, keys, factor):
 
 def test_the_noise_on_feature_statistics():
     def total(noise):
-        config = tiny_run.config("afl", **{"privacy.noise": noise, "privacy.statistics_clip": 5})
+        keys = {"privacy.noise": noise, "privacy.statistics_clip": 5, "prompts.count": 0}
+        config = tiny_run.config("afl", rounds=1, **keys)
         return 8 * tiny_run.finish(tiny_run.orchestrator(config)).payload()["sent.stats.gram"][0]
 
     clipped = total(0)
