@@ -73,6 +73,7 @@ class RunSettings(Protocol):
     task: Any
     backbone: Any
     prompts: Any
+    lora: Any
     local: Any
     optimizer: Any
     merge: Any

@@ -54,6 +54,7 @@ from fedscale.local.base import Local
 from fedscale.local.optimizers import Optimizer
 from fedscale.merge.base import Merge
 from fedscale.models.base import Backbone, Prompts
+from fedscale.models.lora import LoRA
 from fedscale.part import Part
 from fedscale.records.keys import (
     ALWAYS_CONNECTED,
@@ -65,6 +66,7 @@ from fedscale.records.keys import (
 from fedscale.regimes.base import Regime
 from fedscale.server_optimizers.base import ServerOptimizer
 from fedscale.tasks.base import Task
+from fedscale.tasks.causal_lm import Tokens
 from fedscale.tasks.classification import CLASSES
 from fedscale.timing.devices import Devices
 from fedscale.updates.attacks import Attack
@@ -114,6 +116,7 @@ class RunConfig(PortableModel):
     data: SkipValidation[Data]
     backbone: SkipValidation[Backbone]
     prompts: SkipValidation[Prompts]
+    lora: SkipValidation[LoRA | None] = None
     local: SkipValidation[Local]
     optimizer: SkipValidation[Optimizer]
     merge: SkipValidation[Merge]
@@ -490,6 +493,9 @@ def _validate(
     run_settings: Mapping[str, Any], parts: Mapping[str, Part], task: Task | None
 ) -> RunConfig:
     """Validate the configuration, and check that the labels fit the `task` the user requested."""
+    causal = getattr(parts["backbone"], "predicts_tokens", False)
+    if causal and task is None and parts["task"] == CLASSES:
+        parts = {**parts, "task": Tokens()}
     try:
         run = RunConfig(**run_settings, **parts)
     except ValidationError as error:

@@ -23,6 +23,7 @@ from fedscale.data.catalogue import CATALOGUE
 from fedscale.graphs.base import Graph, Regular
 from fedscale.heads.base import Head, Trained
 from fedscale.heads.metric import Metric
+from fedscale.local import hetlora  # noqa: F401  (importing registers the component)
 from fedscale.local.base import Local, Train
 from fedscale.local.optimizers import Adam, Optimizer
 from fedscale.merge import (
@@ -34,13 +35,14 @@ from fedscale.merge.ot import OT
 from fedscale.models import resolve  # noqa: F401  (registers timm:, hf: and custom models)
 from fedscale.models.base import Backbone, Prompts, VitB32
 from fedscale.models.full import lstm  # noqa: F401  (importing registers the component)
+from fedscale.models.lora import LoRA
 from fedscale.part import Part
 from fedscale.records.keys import OPTIONAL_SLOTS
 from fedscale.regimes.base import Regime
 from fedscale.regimes.gossip import Gossip
 from fedscale.server_optimizers.base import ServerOptimizer
 from fedscale.server_optimizers.fedopt import ServerSGD
-from fedscale.tasks import causal_lm  # noqa: F401  (importing registers the component)
+from fedscale.tasks import causal_lm, generation  # noqa: F401  (importing registers the component)
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
 from fedscale.tasks.regression import Numbers
@@ -55,6 +57,7 @@ DEFAULTS: dict[str, Part] = {
     "data": Dirichlet(),
     "backbone": VitB32(),
     "prompts": Prompts(),
+    "lora": LoRA(),
     "local": Train(),
     "optimizer": Adam(),
     "merge": OT(),
@@ -80,6 +83,7 @@ BASES: dict[str, type[Part]] = {
         Data,
         Backbone,
         Prompts,
+        LoRA,
         Local,
         Optimizer,
         Merge,

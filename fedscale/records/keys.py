@@ -32,6 +32,8 @@ declared them. Do not add to this table."""
 LATER: dict[str, Any] = {
     **ALWAYS_OMITTED,
     "backbone.batch_norm": False,
+    "backbone.gradient_checkpointing": False,
+    "backbone.template": "auto",
     "data.eval_clients": 0,
     "data.synthetic_alpha": 1.0,
     "data.synthetic_beta": 1.0,
@@ -54,11 +56,13 @@ same name that a custom component declares is never omitted.
 
 ONLY_FOR: dict[str, tuple[str, ...]] = {
     "backbone.batch_norm": ("mlp",),
+    "backbone.gradient_checkpointing": (),
+    "backbone.template": (),
     "regime.clients_per_round": ("server", "gossip"),
 }
 """For keys of `LATER` that only some components of a slot have: the names of those components."""
 
-OPTIONAL_SLOTS = ("server", "privacy", "attack", "compression", "devices")
+OPTIONAL_SLOTS = ("lora", "server", "privacy", "attack", "compression", "devices")
 """Slots that stay empty unless a method or the user fills them."""
 
 SPELLINGS = {
