@@ -128,7 +128,7 @@ def _aggregate(context: RunContext, step: Step, exchange: Exchange, report: Stag
     omniscient = run.attack is not None and run.attack.omniscient
     attack_state = incoming.craft_messages(near) if omniscient else Payload()
     merged = _call(run.merge, "merge", near) if overrides_hook(run.merge, "merge") else Payload()
-    by_rule = {*merged}
+    by_rule = set() if "robust aggregation" in run.merge.offers else {*merged}
     merged |= blocks.views(exchange.means or {})
     for name, value in near.received.items():
         if name not in merged:

@@ -20,7 +20,8 @@ def craft_messages(near: Near) -> Payload:
 
     Faulty clients do not attack each other, and need at least one honest message to work from.
     """
-    run, attack, names = near.run, near.run.attack, parameters(list(near.received))
+    run, attack = near.run, near.run.attack
+    names = attack.attacked(parameters(list(near.received)))
     state = Payload({k: value.clone() for k, value in near.payload.only(ATTACK_STATE).items()})
     heard, faulty = near.weights[0].numpy() != 0, is_faulty(run, near.senders.numpy())
     honest, attackers = (torch.from_numpy(np.flatnonzero(heard & x)) for x in (~faulty, faulty))

@@ -57,6 +57,8 @@ def check_message(run: RunConfig, sent: Sequence[str]) -> None:
             raise ConfigError(
                 f"{part.as_setting}: clients send no trained parameters; share at least one layer"
             )
+    if run.attack is not None and run.attack.on == "prompts" and "prompts" not in sent:
+        raise ConfigError("attack.on=prompts: the clients send no prompts; use attack.on=all")
     covered = parameters(sent) + statistics(sent) * run.head.from_statistics
     if run.privacy is not None and (leaks := [name for name in sent if name not in covered]):
         remedy = "store it as kept.* instead"
@@ -101,7 +103,7 @@ class Outgoing:
         altered = np.zeros(len(active), bool)
         if attack is not None and step.train and overrides_hook(attack, "corrupt"):
             altered = active & is_faulty(run, self.ids)
-            self._replace(attack, names, altered, self._hook(attack, "corrupt"))
+            self._replace(attack, attack.attacked(names), altered, self._hook(attack, "corrupt"))
         if uses_choco(run, step):
             self._update_estimates(names)
         elif compresses(run, step):

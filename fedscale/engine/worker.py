@@ -209,7 +209,10 @@ class ClientWorker:
             block = assemble(state.shared, ids, [state.rows(ids), *borrowed])
             result = trainer.run(ids, block)
             with error_context(f"round {step.round}, aggregation", ids), trainer.report.merging():
-                message = {name: result.changed.pop(name, block.get(name)) for name in result.sent}
+                message = {
+                    k: result.changed.pop(k) if k in result.changed else block[k]
+                    for k in result.sent
+                }
                 if needs_all_messages(context.run):
                     upload.rows.append(as_rows(message, ids))
                 else:

@@ -229,6 +229,10 @@ class CenteredClip(RobustMerge):
             center = center + (self.tau / offsets.norm(dim=1)).clamp(max=1) @ offsets / len(updates)
         return center
 
+    def search_space(self, run: RunSettings) -> dict[str, object]:
+        """Tune the clipping radius."""
+        return {"tau": "0.001..10:log"}
+
     def initial(self, me: Clients) -> Payload:
         """Start a server's previous update at zero."""
         return (0 * me.trained).under(LAST_UPDATE) if me.run.regime.server else Payload()

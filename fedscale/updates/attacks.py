@@ -38,6 +38,8 @@ class Attack(Part):
     """Share of the clients that are faulty throughout the run."""
     placement: Literal["random", "last"] = "random"
     """Which clients are faulty: a sample that depends on the seed, or those with the last IDs."""
+    on: Literal["all", "prompts"] = "all"
+    """Which trained parameters the faulty clients falsify."""
 
     def relabel(self, labels: torch.Tensor, classes: int) -> torch.Tensor:
         """Return the labels that faulty clients train on. The mapping must be deterministic."""
@@ -68,6 +70,15 @@ class Attack(Part):
     def faulty(self, run: RunSettings) -> np.ndarray:
         """Return the read-only (M,) mask of the faulty clients."""
         return _faulty_mask(run.seed, run.data.clients, self._count(run), self.placement)
+
+    def attacked(self, names: list[str]) -> list[str]:
+        """Return the parameters of a message that are falsified."""
+        return [name for name in names if self.on in ("all", name)]
+
+    def ignored_settings(self, run: RunSettings) -> dict[str, str]:
+        """Wrong labels affect every parameter."""
+        changes_updates = self.omniscient or overrides_hook(self, "corrupt")
+        return {} if changes_updates else {"on": "the attack changes labels"}
 
     def _count(self, run: RunSettings) -> int:
         return int(self.fraction * run.data.clients + 0.5)

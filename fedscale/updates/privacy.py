@@ -126,6 +126,11 @@ class Privacy(Part):
                 overrides_hook(run.merge, "serve")
             ),
         }
+        if run.devices is not None:
+            cause = "who finishes in time depends on private sample counts"
+            leaks[f"{cause}; remove devices.deadline and devices.over_selection"] = (
+                run.devices.drops_clients
+            )
         if run.trains:
             causes = {
                 "sends unprotected control variates": run.local.key == "scaffold",

@@ -1,0 +1,63 @@
+"""Figures of the score against communication, and of aggregation rules against attacks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import pandas as pd
+from matplotlib.figure import Figure
+
+from fedscale.report import scores
+from fedscale.report.axes import split_label
+from fedscale.report.canvas import canvas, finish
+from fedscale.report.escaping import plot_text
+from fedscale.report.lines import lines
+from fedscale.report.tables import completed_rounds, final_rounds, format_cell, varying_keys
+from fedscale.report.titles import describe
+
+
+def bytes_curve(rounds: pd.DataFrame, key: str = "case", **_: object) -> Figure:
+    """Plot the score against the bytes uploaded so far, and against uploads plus downloads."""
+    rounds = rounds.sort_values("round")
+    traffic = rounds.reindex(columns=["bytes_sent", "bytes_downloaded"]).astype(float) / 1e6
+    totals = traffic.groupby(rounds["run_id"], observed=True).cumsum()
+    done = completed_rounds(rounds.assign(uploaded=totals["bytes_sent"], both=totals.sum(axis=1)))
+    score = scores.primary_metrics(done)[0]
+    figure, panels = canvas(describe(done), shared=False)
+    labels = {"uploaded": "MB uploaded", "both": "MB uploaded and downloaded"}
+    for axes, (column, label) in zip(panels, labels.items(), strict=True):
+        for color, name, part in lines(done, key):
+            means = part.groupby("round")[[column, score.mean]].mean()
+            axes.plot(
+                means[column], score.factor * means[score.mean], ".-", color=color, label=name
+            )
+        axes.set(xscale="log", xlabel=f"{label} by all clients", ylabel=split_label(score, done))
+    return finish(figure, panels[0], "mean over seeds", "")
+
+
+def rule_table(
+    rounds: pd.DataFrame, key: str = "case", order: Sequence[object] = (), **_: object
+) -> Figure:
+    """Draw the mean final score as a heat map, with a column for each value of `key`."""
+    final = final_rounds(rounds)
+    score = scores.primary_metrics(final)[0]
+    names = ["merge.name"]
+    for name in varying_keys(final):
+        if final.groupby([key, *names], observed=True, dropna=False)[name].nunique().max() > 1:
+            names.append(name)
+    rows = [", ".join(map(format_cell, row)) for row in final[names].itertuples(index=False)]
+    table = final.assign(row=rows).pivot_table(score.mean, "row", key, observed=True)
+    table = table[[name for name in dict.fromkeys([*order, *table]) if name in table]]
+    figure, (axes, bar) = canvas(describe(final), shared=False, widths=(40, 1))
+    image = axes.imshow(score.factor * table.to_numpy(float), cmap="Blues", aspect="auto")
+    for (row, column), value in np.ndenumerate(table.to_numpy(float)):
+        text = "no result" if np.isnan(value) else scores.format_score(score, value)
+        color = "white" if image.norm(score.factor * value) > 0.6 else "black"
+        axes.text(column, row, text, ha="center", va="center", color=color)
+    axes.set_xticks(range(table.shape[1]), [plot_text(str(name)) for name in table.columns])
+    axes.set_yticks(range(len(table)), [plot_text(name) for name in table.index])
+    axes.set_xlabel("attack (mean over completed seeds)")
+    axes.grid(False)
+    figure.colorbar(image, cax=bar, label=split_label(score, final))
+    return figure
