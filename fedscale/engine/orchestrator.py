@@ -31,6 +31,7 @@ from fedscale.engine.worker_group import WorkerGroup
 from fedscale.graphs.rounds import topology_warnings
 from fedscale.graphs.topology import NotConnectedError
 from fedscale.records import checkpoint, files, provenance, reading, schemas, store
+from fedscale.records.answers import write_answers
 from fedscale.records.files import StoreError
 from fedscale.records.keys import RUNS
 from fedscale.records.state import PopulationPayload
@@ -303,6 +304,7 @@ class RoundOrchestrator:
         if self.sink.root:
             for table, new in tables.items():
                 store.write_rows(*self.location, table, new)
+            write_answers(*self.location, reports)
         if self.sink.root or self.sink.scratch:
             self._tick()
             here = {"precision": self.machine["precision"], "versions": provenance.versions()}

@@ -17,6 +17,7 @@ from fedscale.config.recorded import restore_component
 from fedscale.records import files, provenance, reading, schemas
 from fedscale.records.loading import load
 from fedscale.report import legends, scores, searches, sequential
+from fedscale.report.answers import answers_html
 from fedscale.report.build import best_rows
 from fedscale.report.layout import render
 from fedscale.report.simulated_time import has_clock, render_times, time_to_target
@@ -55,7 +56,8 @@ def write(results: files.Place, names: Sequence[str]) -> str:
     # Escape "<" so that text in the results cannot close the enclosing script element.
     text = json.dumps(content, separators=(",", ":"), allow_nan=False).replace("<", "\\u003c")
     page = TEMPLATE.read_text(encoding="utf-8").replace(">{}</script>", f">{text}</script>", 1)
-    page = page.replace("<!-- searches -->", searches.html(results, names), 1)
+    sections = answers_html(results, names) + searches.html(results, names)
+    page = page.replace("<!-- searches -->", sections, 1)
     return files.write_bytes(results, "report.html", page.encode())
 
 
