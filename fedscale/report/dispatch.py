@@ -15,16 +15,24 @@ from fedscale.report.leads import lead_report
 from fedscale.report.networks import score_report
 from fedscale.report.progress import progress_report
 from fedscale.report.simulated_time import has_clock, time_report
+from fedscale.report.tradeoffs import bytes_curve, rule_table
 
 one_shot_curve = partial(sweep_curve, beside="bytes_sent")
 SKEWS = (*(f"alpha {alpha:g}" for alpha in (0.01, 0.05, 0.1, 0.5, 1, 10)), "IID")
 
 REPORTS: dict[str, Callable[[str, str], list[str]]] = {
+    "byzantine_rules": partial(
+        report, key=("case", "merge.name"), figure=rule_table, order=("no attack",)
+    ),
+    "compression_bytes": compare_report("case", bytes_curve),
     "dfrost_anneal": compare_report("merge.schedule"),
     "dfrost_apart": compare_report("merge.epsilon", epsilon_curve),
     "dfrost_backbones": compare_report("case"),
     "dfrost_baselines": compare_report("case", order=("alpha 0.5", "alpha 0.1", "extreme")),
     "dfrost_budget": compare_report("prompts.count"),
+    "dfrost_byzantine": partial(
+        report, key=("case", "merge.name"), figure=rule_table, order=("no attack",)
+    ),
     "dfrost_consensus": compare_report("case"),
     "dfrost_cost": compare_report(figure=cost_bars),
     "dfrost_eps": compare_report("merge.epsilon", epsilon_curve),
@@ -57,6 +65,7 @@ REPORTS: dict[str, Callable[[str, str], list[str]]] = {
     "niid_bench": compare_report("case"),
     "pfpt_growth": compare_report(figure=prompts_curve),
     "precision": compare_report("precision", order=("float32", "bfloat16")),
+    "privacy_budget": compare_report("privacy.epsilon", partial(sweep_curve, beside="loss")),
     "ring_cifar": progress_report,
     "ssdfl_graphs": partial(cycles_report, key="graph.name"),
     "ssdfl_links": partial(cycles_report, key="graph.probability"),
