@@ -7,11 +7,10 @@ from typing import Any
 import numpy as np
 
 from fedscale.engine import blocks
-from fedscale.engine.aggregation import Exchange, Upload, aggregate
+from fedscale.engine.aggregation import Exchange, Upload, aggregate, needs_all_messages
 from fedscale.engine.errors import error_context
 from fedscale.engine.rows import StageReport
 from fedscale.engine.training import LocalTrainer
-from fedscale.part import overrides_hook
 from fedscale.payload import BUFFERS
 from fedscale.records.state import Block, Rows, as_rows, assemble
 from fedscale.regimes.asynchronous import START, FedAsync
@@ -71,7 +70,7 @@ def apply_updates(worker: Any, wave: ServerWave, *messages: list[Rows]) -> tuple
                 update *= _per_row(wave.scales[positions].astype(np.float32), update)
                 models[name] = np.add(update, current[name], out=update)
             upload = Upload(rows=[as_rows({blocks.LOSS: losses[positions]}, ids)])
-            if overrides_hook(run.merge, "merge"):
+            if needs_all_messages(run):
                 upload.rows.append(as_rows(models, ids))
             else:
                 upload.accumulate(models, np.full(len(ids), 1 / len(ids)))

@@ -202,7 +202,8 @@ def _draw_timeline(axes: Axes, timeline: Timeline) -> None:
             chosen = (activities == activity) & (clients == client)
             spans = [*zip(starts[chosen], (stops - starts)[chosen], strict=True)]
             axes.broken_barh(spans, (row - height / 2, height), facecolor=color, zorder=3 - height)
-    axes.vlines(timeline.round_ends, -1, len(ids), "black", ":", "end of a round", lw=0.8, zorder=3)
+    ends = axes.vlines(timeline.round_ends, -1, len(ids), "black", ":", label="end of a round")
+    ends.set(linewidth=0.8, zorder=3)
     axes.set(xlim=(0, end), ylim=(len(ids) - 0.4, -0.6), yticks=[])
     axes.set(xlabel="simulated seconds", ylabel=f"{len(ids)} clients")
 

@@ -1,0 +1,67 @@
+"""Push-sum on directed graphs."""
+
+import networkx as nx
+import numpy as np
+import pytest
+
+import fedscale as fs
+from fedscale.graphs.directed import push_matrix
+from tests.support.tabular import config, start
+from tests.support.tiny_run import finish
+from tests.timing.support import assert_models, models, train
+
+UNBALANCED = nx.DiGraph([(0, 1), (0, 2), (0, 3), (1, 2), (2, 3), (3, 0)])
+PUSH = np.array([[1, 0, 0, 2], [1, 2, 0, 0], [1, 2, 2, 0], [1, 0, 2, 2]]) / 4
+
+
+class Drawn(fs.Graph):
+    def draw(self, clients, rng):
+        return nx.DiGraph([(0, 1), (0, 2), (0, 3), (1, 2), (2, 3), (3, 0)])
+
+
+@pytest.mark.parametrize(("graph", "workers"), [(UNBALANCED, 0), (Drawn(), 2)])
+def test_sgp_equals_the_algorithm_with_numerators_and_weights(graph, workers):
+    session = start(config("sgp", 4, graph=graph, workers=workers))
+    x, w = models(session), np.ones(4)
+    for _ in range(4):
+        x += [train(session, u, x[u] / w[u]) - x[u] / w[u] for u in range(4)]
+        x, w = np.tensordot(PUSH, x, 1), PUSH @ w
+    assert_models(finish(session), x / w[:, None, None])
+    assert session.last()["bytes_sent"] == 6 * (84 + 4)
+
+
+@pytest.mark.parametrize(
+    ("graph", "rounds", "drop"), [(UNBALANCED, 30, 0), (UNBALANCED, 50, 0.2), ("exponential", 2, 0)]
+)
+def test_push_sum_reaches_the_true_mean(graph, rounds, drop):
+    keys = {"regime.train_rounds": 1, "graph.link_drop": drop, "eval_every": rounds}
+    session = start(config("sgp", 4, graph=graph, rounds=rounds, **keys))
+    mean = np.mean([train(session, u, model) for u, model in enumerate(models(session))], 0)
+    assert_models(finish(session), mean)
+
+
+def test_edge_list_files(tmp_path):
+    nx.write_edgelist(UNBALANCED, tmp_path / "a.txt")
+    nx.to_pandas_edgelist(UNBALANCED).to_csv(
+        tmp_path / "b.csv", sep=";", index=False, encoding="utf-8-sig"
+    )
+    for path in tmp_path / "a.txt", tmp_path / "b.csv":
+        keys = {"graph.name": "edge_list", "graph.file": str(path)}
+        np.testing.assert_array_equal(push_matrix(config("sgp", 4, **keys), 1).toarray(), PUSH)
+        with pytest.raises(fs.ConfigError, match=r"line \d must have two client IDs from 0 to 2"):
+            config("sgp", 3, **keys)
+
+
+@pytest.mark.parametrize("method", ["dpsgd", "dfrost", "ssdfl", "adpsgd"])
+@pytest.mark.parametrize("graph", ["directed_ring", "exponential", UNBALANCED, Drawn()])
+def test_symmetric_methods_refuse_directed_graphs(method, graph):
+    with pytest.raises(fs.ConfigError, match=f"directed, but {method} .* needs symmetric weights"):
+        fs.preset(method, graph=graph, **{"data.clients": 4, "data.partition": "iid"})
+
+
+@pytest.mark.parametrize(
+    ("edges", "pair"), [("0-1 1-0 1-2", "2 to client 0"), ("0-1 1-0 2-1", "0 to client 2")]
+)
+def test_graph_must_be_strongly_connected(edges, pair):
+    with pytest.raises(fs.ConfigError, match=f"not strongly connected.* from client {pair}"):
+        config("sgp", 3, **{"graph.name": "edge_list", "graph.edges": edges})

@@ -1,0 +1,109 @@
+"""Device settings and device files."""
+
+import numpy as np
+import pytest
+
+import fedscale as fs
+from fedscale.config.recorded import from_json
+from fedscale.timing.fleet import Fleet
+from tests.support.tabular import config
+from tests.timing.support import execute
+
+PLAIN = "speed,upload,download,latency,availability\n1.5,2,20,0.05,0.9\n3,0.5,8,0,1\n"
+
+
+def from_file(path, content, **more):
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
+    keys = {"devices.name": "csv", "devices.file": str(path), "data.clients": 2}
+    return fs.preset("fedavg", **keys | more)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        PLAIN,
+        PLAIN.replace("\n", ",,\r\n").encode("utf-8-sig") + b",,,,,,\r\n",
+        PLAIN.replace(",", "\t").encode("utf-16"),
+        "sep=;\r" + PLAIN.replace(",", ";").replace(".", ",").replace("\n", "\r"),
+        (
+            "Client ID,Gerät,Speed (GFLOP/s),upload_kbps, Download [Mbit/s],Latency (ms),"
+            'Availability\n2,"a, b",3,500,8,0,100%\n1,c,"1,5",2E+03,20,50,90 %\n'
+        ).encode("cp1252"),
+    ],
+)
+def test_spreadsheet_exports_give_the_same_devices(content, tmp_path):
+    devices = from_file(tmp_path / "devices.csv", content).devices
+    rows = [devices.device(client, None) for client in (0, 1)]
+    np.testing.assert_allclose(rows, [[1.5, 2, 20, 0.05, 0.9], [3, 0.5, 8, 0, 1]])
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        ("", "empty"),
+        ("speed,bandwidth\n", "only a header"),
+        ("speed,upload\n1,1\n1,1", "the column download is missing"),
+        ("speed,bandwidth\n1,1\n\n-2,1", "line 4: speed is -2 but must be positive"),
+        ("speed,bandwidth\n1,1\n1", "line 3: upload is '' but must be a number"),
+        ("speed,bandwidth\n1,5,1\n1,1", "more cells than columns"),
+        ('speed,bandwidth\n"1,500",1\n1,1', "ambiguous"),
+        ("speed,bandwidth (MB/s)\n1,1\n1,1", "unknown unit"),
+        ("speed,bandwidth,latancy\n1,1,1\n1,1,1", "did you mean latency"),
+        ("speed,bandwidth\n1,1", "1 devices for 2 clients"),
+        ("speed,bandwidth,availability\n1,1,0\n1,1,0", "no client would ever be available"),
+    ],
+)
+def test_bad_file_gets_one_line(content, message, tmp_path):
+    with pytest.raises(fs.ConfigError, match=rf"^devices.file=.*{message}.*\Z"):
+        from_file(tmp_path / "devices.csv", content)
+
+
+def test_run_id_follows_the_content_and_stored_runs_outlive_the_file(tmp_path):
+    run = from_file(tmp_path / "a.csv", PLAIN)
+    assert from_file(tmp_path / "b.csv", PLAIN).run_id == run.run_id
+    assert from_file(tmp_path / "a.csv", PLAIN.replace("3", "4")).run_id != run.run_id
+    (tmp_path / "a.csv").unlink()
+    assert from_json(run.json_text()).run_id == run.run_id
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "message"),
+    [
+        ("speed", -1, "greater than 0"),
+        ("availability", 0, "no client would ever be available"),
+        ("deadline", 0.01, "no client can meet it"),
+        ("late", "partial", "no devices.deadline"),
+    ],
+)
+def test_bad_setting_gets_one_line(key, value, message):
+    with pytest.raises(fs.ConfigError, match=rf"^devices.{key}={value}: .*{message}.*\Z"):
+        fs.preset("fedavg", **{f"devices.{key}": value})
+
+
+class FewOnline(fs.Devices):
+    online: int = 0
+    speed: float = 1
+
+    def device(self, client, rng):
+        return fs.Device(self.speed, 1, 1, availability=client < self.online)
+
+
+@pytest.mark.parametrize(
+    ("method", "devices", "message"),
+    [
+        ("fedavg", FewOnline(), "no client is ever available"),
+        ("fedavg", FewOnline(speed=-1), "client 0: speed is -1"),
+        ("dpsgd", FewOnline(online=2), "client 2 is never available"),
+        ("fedbuff", FewOnline(online=2), "too few clients"),
+    ],
+)
+def test_impossible_custom_devices_end_the_run(method, devices, message):
+    with pytest.raises(fs.ConfigError, match=message):
+        execute(config(method, devices=devices))
+
+
+def test_lognormal_settings_are_the_median_and_the_spread():
+    run = fs.preset("fedbuff", **{"devices.speed": 4, "devices.bandwidth_sigma": 1})
+    devices = Fleet(run, np.ones(2000)).devices(np.arange(2000))
+    logs = np.log([devices.speed / 4e9, devices.upload / 1.25e6])
+    np.testing.assert_allclose([*logs.mean(1), *logs.std(1)], [0, 0, 0.5, 1], atol=0.06)
