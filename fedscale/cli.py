@@ -166,6 +166,33 @@ def _format_evaluation(record: dict[str, Any], config: RunConfig) -> str:
     return f"{text} (clients {low:.{digits}f} to {high:.{digits}f}){rest}"
 
 
+@cli.command(
+    "export",
+    help="Write a language model's LoRA adapters or soft prompts to FOLDER in PEFT's format. "
+    "SOURCE is a file from --save-model, or a sweep's results folder.",
+)
+@click.argument("source")
+@click.argument("folder")
+@click.option("--run", "run_id", help="The run ID, if SOURCE holds several completed runs.")
+@click.option("--client", default=0, show_default=True, help="The client whose model to export.")
+def export(source: str, folder: str, run_id: str | None, client: int) -> None:
+    """Export one client's adapter."""
+    from fedscale.engine.api import load_run
+    from fedscale.engine.saved_models import export_adapter
+    from fedscale.records.reading import load
+
+    if run_id is None and not source.endswith(".safetensors"):
+        run_ids = load(source, "runs", {"status": "completed"})["run_id"].tolist()
+        if len(run_ids) != 1:
+            raise ConfigError(
+                f"{source}: found {len(run_ids)} completed runs; choose one with --run "
+                f"{' or '.join(run_ids[:4]) or 'RUN_ID'}"
+            )
+        run_id = run_ids[0]
+    export_adapter(source if run_id is None else load_run(source, run_id), folder, client)
+    print(f"wrote {folder}")
+
+
 @cli.command("methods", help="List the built-in methods with a summary and the source paper.")
 def methods() -> None:
     """Print one row per method."""
@@ -254,7 +281,8 @@ def data_check(names: Sequence[str]) -> int:
 @data.command(
     "show",
     help="Plot each client's label distribution and print the client sizes, without training. "
-    "NAME is a dataset, folder or file; data.partition and data.clients control the partition.",
+    "NAME is a dataset, folder or file; data.partition and data.clients control the partition. "
+    "For instruction data, backbone.name shows an example in that model's chat template.",
 )
 @click.argument("name")
 @click.argument("words", nargs=-1, metavar="[data.KEY=VALUE]...")
@@ -265,19 +293,27 @@ def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> in
     from fedscale.config.settings import apply_overrides
     from fedscale.config.user_errors import wrap_component_error
     from fedscale.data.show import PartitionSummary
+    from fedscale.models.base import CNN, Backbone
+    from fedscale.models.errors import WeightsUnavailableError
 
     overrides = {"data.name": name, **parse_overrides(words)}
     for key, value in overrides.items():
-        if not key.startswith("data.") or (key == "data.name" and value != name):
+        if not key.startswith(("data.", "backbone.")) or (key == "data.name" and value != name):
             raise ConfigError(
-                f"{key}={value}: this command takes one dataset name followed by data.* settings"
+                f"{key}={value}: this command takes one dataset name followed by data.* settings "
+                "and a language model's backbone.* settings"
             )
-    settings = {key.removeprefix("data."): value for key, value in overrides.items()}
+    settings, model = (
+        {key.removeprefix(slot): value for key, value in overrides.items() if key.startswith(slot)}
+        for slot in ("data.", "backbone.")
+    )
+    backbone = apply_overrides(CNN(), Backbone, model) if model else None
     part = apply_overrides(Dirichlet(clients=20), Data, settings)
     assert isinstance(part, Data)
     try:
         shares = PartitionSummary.of(part, seed)
-    except (ValueError, sources.DataUnavailableError) as error:
+        example = shares.example(backbone)
+    except (ValueError, WeightsUnavailableError, sources.DataUnavailableError) as error:
         raise ConfigError(str(error)) from None
     except Exception as error:
         if part.origin is None:
@@ -290,7 +326,7 @@ def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> in
         shares.figure().savefig(path, dpi=200)
     except OSError as error:
         raise ConfigError(f"--out {path}: {error.strerror or error}") from None
-    print(*shares.lines(), f"wrote {path}", sep="\n")
+    print(*shares.lines(), *example, f"wrote {path}", sep="\n")
     return 0
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -11,6 +12,7 @@ from fedscale.data import partitioning
 from fedscale.data.base import Data, Natural
 from fedscale.data.catalogue import Dataset
 from fedscale.data.custom import loading
+from fedscale.data.custom.conversations import example_columns
 from fedscale.data.custom.texts import Texts
 
 if TYPE_CHECKING:
@@ -89,7 +91,7 @@ class PartitionSummary:
             *filter(None, [columns]),
             f"{len(self.classes)} {labels}: {', '.join(self.classes[:MAX_LISTED_CLASSES])}{more}"
             if len(self.classes) > 1
-            else "no labels",
+            else "no labels; data.label=NAME selects a column to classify or partition by",
             f"{len(sizes):,} clients ({self.how}): {sizes.min():,} to {sizes.max():,} samples "
             f"each, median {np.median(sizes):g}; {distinct.min()} to {distinct.max()} classes each",
         ]
@@ -98,6 +100,23 @@ class PartitionSummary:
         if len(sizes) <= MAX_LISTED_CLIENTS:
             lines.append(f"samples of each client: {', '.join(f'{size:,}' for size in sizes)}")
         return lines + _size_warnings(self.data, self.dataset, sizes)
+
+    def example(self, backbone: Any = None) -> list[str]:
+        """Return the lines that show the first conversation or sentence pair, if there is one."""
+        if not example_columns(self.dataset.preprocessing):
+            return []
+        if hasattr(backbone, "render_example") and backbone.predicts_tokens:
+            return ["first example; the loss covers ⟦…⟧:", backbone.render_example(self.dataset)]
+        texts: Any = self.dataset.train.images[0]
+        rows = self.dataset.train.rows
+        lines = [
+            "first example; a causal model's loss covers ⟦…⟧ (add backbone.name=hf:OWNER/NAME to "
+            "apply its chat template):"
+        ]
+        for message in json.loads(texts[0 if rows is None else rows[0]]):
+            text = message["content"]
+            lines.append(f"⟦{text}⟧" if message["role"] == "assistant" else text)
+        return lines
 
     def figure(self) -> Figure:
         """Plot the sample counts by client and class, as a bubble chart or a heat map."""

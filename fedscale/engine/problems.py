@@ -12,6 +12,7 @@ from fedscale.data import catalogue, partitioning
 from fedscale.data.catalogue import Dataset
 from fedscale.data.custom import loading
 from fedscale.lazy import with_float32_default
+from fedscale.models.language.tokenization import SequenceSplit
 from fedscale.models.problem import Problem
 from fedscale.payload import Facts
 from fedscale.records import files
@@ -32,6 +33,7 @@ def load_problem(run: RunConfig) -> Problem:
 
     try:
         dataset = run.data.load()
+        model_files = run.backbone.fetch_model_files(run)
         weights = run.backbone.arrays()
     except (catalogue.DataUnavailableError, WeightsUnavailableError, UnknownModelError) as error:
         raise ConfigError(str(error)) from None
@@ -44,7 +46,7 @@ def load_problem(run: RunConfig) -> Problem:
         raise ConfigError(f"data.name={run.data.name}: {error}") from None
     if note and run.data.facts:
         loading.report_once(run.data.name, run.data.facts, note)
-    return Problem(dataset, weights, dataset.train.grey and dataset.test.grey)
+    return Problem(dataset, weights, dataset.train.grey and dataset.test.grey, model_files)
 
 
 def describe_dataset(run: RunConfig, problem: Problem) -> dict[str, Any]:
@@ -99,7 +101,10 @@ def partition_data(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Parti
     if id(train) not in _partitions:
         weakref.finalize(train, _partitions.pop, id(train), None)
     if _partitions.get(id(train), (None,))[0] != key:
-        rows = run.data.partition_of(train, run.seed)
+        if isinstance(train, SequenceSplit):
+            rows = train.expand(run.data.partition_of(train.examples, run.seed))
+        else:
+            rows = run.data.partition_of(train, run.seed)
         labels = partitioning.count_labels(train.labels, rows, dataset.num_classes)
         _partitions[id(train)] = key, rows, labels
     _, rows, labels = _partitions[id(train)]
@@ -164,9 +169,11 @@ def check_data(run: RunConfig, problem: Problem) -> None:
 def precision_of(run: RunConfig, device: str) -> str:
     """Return the compute dtype on a device.
 
-    Without prompts, `auto` means float32, because small models gain nothing from bfloat16.
+    `auto` means float32 except for prompt tuning and for LoRA on language models, because small
+    models gain nothing from bfloat16.
     """
-    requested = run.precision if run.prompts else run.precision.replace("auto", "float32")
+    large = run.prompts or (run.backbone.texts and "lora" in run.backbone.offers)
+    requested = run.precision if large else run.precision.replace("auto", "float32")
     return resolve_precision(requested, device)
 
 

@@ -8,7 +8,8 @@ the run configuration and a description of the samples, both as JSON.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import tempfile
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,8 @@ from fedscale.lazy import with_float32_default
 from fedscale.merge.mean import Mean
 from fedscale.models.base import Weights
 from fedscale.models.full.custom import Own
+from fedscale.models.language.component import Language
+from fedscale.models.language.export import adapter_files
 from fedscale.models.weights import WeightsUnavailableError
 from fedscale.payload import Facts, Payload
 from fedscale.records import files
@@ -89,8 +92,25 @@ class Model(nn.Module):
         Raises:
             ValueError: the model is not a causal language model.
         """
-        inner = self.network or getattr(self.learner, "model", None)
-        return self.part.written(inner, self.trained.get("prompts"), text, **how)
+        return self.part.written(self._generator(), self.trained.get("prompts"), text, **how)
+
+    def chat(self, prompt: str | Sequence[Mapping[str, str]], **how: Any) -> str:
+        """Return a causal model's response to an instruction, using the template of its training.
+
+        Args:
+            prompt: the user's text, or messages with a `role` and a `content`.
+            how: options of transformers' `generate`; decoding is greedy by default.
+
+        Raises:
+            ValueError: the model is not a pretrained causal language model.
+        """
+        if not (isinstance(self.part, Language) and self.part.predicts_tokens):
+            raise ValueError(f"{self.backbone} cannot chat; use a pretrained causal language model")
+        messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
+        return self.part.respond(self._generator(), self.trained.get("prompts"), messages, **how)
+
+    def _generator(self) -> Any:
+        return self.network or getattr(self.learner, "shared_model", None)
 
     @torch.no_grad()
     def forward(self, samples: Any) -> Tensor:
@@ -109,6 +129,9 @@ class Model(nn.Module):
         return outputs if self.unit is None else self.task.in_unit(outputs[:, 0], self.unit)
 
     def _logits(self, samples: np.ndarray) -> Tensor:
+        if self.network is not None and isinstance(self.part, Language):
+            flat: Tensor = self.network(torch.tensor(samples, device=self.learner.device))
+            return flat
         if self.network is not None:
             view, device = self.learner.view, self.learner.device
             with self.learner.network.controlled_randomness(device, self.network.training):
@@ -144,6 +167,13 @@ def load_model(
         >>> fs.load_model(run)(x[:5]).shape
         torch.Size([5, 4])
     """
+    return Model(*_load_client(source, client, backbone, device)).eval()
+
+
+def _load_client(
+    source: Run | str | Path, client: int, backbone: Any, device: str
+) -> tuple[Any, Payload, dict[str, Any], RunConfig]:
+    """Return the learner, one client's payload, the sample description and the configuration."""
     if isinstance(source, Run):
         run, (tensors, metadata) = source.config, pack_models(source, client)
     else:
@@ -155,8 +185,10 @@ def load_model(
         raise ConfigError(
             f"client={client}: no such client; use an ID from 0 to {len(model_index) - 1}"
         )
-    # Except with prompt tuning, the file includes the frozen weights of a custom model.
+    # The file has all weights, except with prompts or with LoRA on a language model.
     complete = isinstance(run.backbone, Own) and run.backbone.train != "prompts"
+    if isinstance(run.backbone, Language) and run.backbone.train == "lora":
+        complete = any(name.startswith("fixed.") for name in tensors)
     worker = _worker(run, samples, device, {}, {} if complete else None)
     row, payload, fixed = model_index[client], Payload(), {}
     for name, value in tensors.items():
@@ -171,7 +203,43 @@ def load_model(
         raise ConfigError(
             f"backbone={run.backbone.display_name}: differs from the saved model: {text}"
         ) from None
-    return Model(worker.learner, payload, samples, run).eval()
+    return worker.learner, payload, samples, run
+
+
+@with_float32_default
+def export_adapter(source: Run | str | Path, folder: str | Path, client: int = 0) -> None:
+    """Write a language model's LoRA adapters or soft prompts as a PEFT adapter folder.
+
+    Args:
+        source: the result of `fedscale.run` or `load_run`, or a file written by `save_model`.
+        folder: a new or empty folder, for `peft.PeftModel.from_pretrained`.
+        client: the client ID; it matters for decentralized and personalized methods.
+
+    Raises:
+        ConfigError: the run trained no such adapter, or the folder cannot be written.
+
+    Examples:
+        >>> import fedscale as fs
+        >>> fs.export_adapter("model.safetensors", "adapter")  # doctest: +SKIP
+    """
+    learner, payload, _, run = _load_client(source, client, None, "cpu")
+    has_adapter = "lora" in run.backbone.offers or (run.prompts and run.prompts.held)
+    if not (isinstance(run.backbone, Language) and has_adapter):
+        raise ConfigError(
+            f"{run.backbone.as_setting}: only the LoRA adapters and prompts of language models can "
+            "be exported; use fedscale.load_model for other models"
+        )
+    contents, target = adapter_files(run, learner, payload), Path(folder).expanduser().absolute()
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
+            complete = Path(scratch, "adapter")
+            complete.mkdir()
+            for name, content in contents.items():
+                (complete / name).write_bytes(content)
+            complete.rename(target)
+    except OSError as error:
+        raise ConfigError(f"{folder}: {error.strerror}; choose a new or empty folder") from None
 
 
 def save_model(run: Run, path: str | Path) -> None:
@@ -258,11 +326,12 @@ def _worker(
     words = samples.get("vocabulary", 0)
     dataset = Dataset("samples", ("",) * len(classes), classes, split, split, vocabulary=words)
     try:
+        model_files = run.backbone.fetch_model_files(run) if weights is None else None
         weights = run.backbone.arrays() if weights is None else weights
     except WeightsUnavailableError as error:
         raise ConfigError(str(error)) from None
     worker = ClientWorker(0, device)
-    problem = Problem(dataset, weights, samples["grey"])
+    problem = Problem(dataset, weights, samples["grey"], model_files)
     no_samples = Partition([], np.zeros(run.data.clients + 1))
     worker.setup(run, problem, range(run.data.clients), no_samples, facts)
     return worker
@@ -283,8 +352,8 @@ def _read(path: Path) -> tuple[dict[str, np.ndarray], dict[str, str]]:
 def _inference_config(settings: dict[str, Any], backbone: Any, regression: bool) -> RunConfig:
     """Build a minimal run configuration from the model and task settings of a saved file."""
     values = {"backbone": recorded.restore_component("backbone", settings["backbone"], backbone)}
-    if "prompts" in settings:
-        values["prompts"] = recorded.restore_component("prompts", settings["prompts"])
+    for slot in settings.keys() & {"prompts", "lora"}:
+        values[slot] = recorded.restore_component(slot, settings[slot])
     values["head"] = Trained(normalise=settings["head"]["normalise"])
     task = settings.get("task", {"name": "classes"})
     if task.get("code"):  # Inference does not need a custom task's loss.

@@ -14,7 +14,7 @@ from pydantic import Field, model_validator
 from fedscale.models import registry, sizes
 from fedscale.models.checksums import file_sha256
 from fedscale.models.errors import WeightsUnavailableError
-from fedscale.models.problem import Problem
+from fedscale.models.problem import ModelFiles, Problem
 from fedscale.models.specs import BackboneSpec, ModelSpec, VisionModelSpec, Weights
 from fedscale.part import Clients, NotNegative, Part, RunSettings
 from fedscale.payload import Payload
@@ -65,6 +65,19 @@ class Backbone(Part):
             WeightsUnavailableError: the weights cannot be downloaded or loaded.
         """
         return {}
+
+    @property
+    def predicts_tokens(self) -> bool:
+        """Whether this is a causal language model, which makes `causal_lm` the default task."""
+        return False
+
+    def fetch_model_files(self, run: RunSettings) -> ModelFiles | None:
+        """Download and verify the files that workers load instead of `arrays`, if there are any."""
+        return None
+
+    def loaded_weight_bytes(self, run: RunSettings) -> int:
+        """Return the memory that a worker needs for the weights that it loads by itself."""
+        return 0
 
     def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return a cache key: runs with equal keys share the dataset that `read` returns."""

@@ -7,6 +7,7 @@ A `repo` argument is OWNER/NAME, OWNER/NAME@REVISION, or a local folder written 
 from __future__ import annotations
 
 import errno
+import hashlib
 import json
 import re
 import shutil
@@ -21,6 +22,7 @@ from fedscale.models.errors import WeightsUnavailableError
 HUB_PREFIX = "hf:"
 """Prefix of the `backbone.name` values that refer to Hugging Face models."""
 WEIGHTS_FILE = "model.safetensors"
+SHARD_INDEX = f"{WEIGHTS_FILE}.index.json"
 FALLBACKS = {WEIGHTS_FILE: "open_clip_model.safetensors"}
 """The file to use when a repository lacks the requested one, as timm's CLIP repositories may."""
 
@@ -108,7 +110,7 @@ def fetch_optional(repo: str, *names: str) -> dict[str, Path]:
             continue
         except OfflineError:
             if not cached_files:
-                if not cached_path(repo, WEIGHTS_FILE):
+                if not (cached_path(repo, WEIGHTS_FILE) or cached_path(repo, SHARD_INDEX)):
                     raise
                 _warn_assumed_absent(repo, " or ".join(names), "the Hub cannot be reached")
             break
@@ -120,12 +122,36 @@ def fetch_optional(repo: str, *names: str) -> dict[str, Path]:
 
 
 def weights_sha256(repo: str, name: str = WEIGHTS_FILE) -> str:
-    """Return the SHA-256 of a weights file, without downloading it if the Hub reports the hash.
+    """Return the SHA-256 of a weights file or of its shards' hashes, avoiding a download.
 
     Raises:
         HubError: the repository has no such file, or the Hub cannot be reached.
     """
-    return _with_fallback(_sha256, repo, name)
+    names = weight_files(repo) if name == WEIGHTS_FILE else [name]
+    hashes = [_with_fallback(_sha256, repo, each) for each in names]
+    return hashes[0] if len(hashes) == 1 else hashlib.sha256("".join(hashes).encode()).hexdigest()
+
+
+def weight_files(repo: str) -> list[str]:
+    """Return the names of a model's safetensors files: one file, or the shards in its index.
+
+    Raises:
+        HubError: the model has neither, or the Hub cannot be reached.
+    """
+    if cached_path(repo, WEIGHTS_FILE):
+        return [WEIGHTS_FILE]
+    if not cached_path(repo, SHARD_INDEX):
+        try:
+            _with_fallback(_sha256, repo, WEIGHTS_FILE)
+            return [WEIGHTS_FILE]
+        except MissingFileError:
+            if not fetch_optional(repo, SHARD_INDEX):
+                raise
+    shards = read_config(repo, SHARD_INDEX).get("weight_map")
+    names = sorted({*map(str, shards.values())}) if isinstance(shards, dict) else []
+    if not names or not all(re.fullmatch(r"[\w.-]+\.safetensors", name) for name in names):
+        raise HubError(f"{SHARD_INDEX} does not list safetensors shards; save the model again")
+    return names
 
 
 def download_size(repo: str, name: str) -> int:

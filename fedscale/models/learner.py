@@ -28,7 +28,7 @@ class Learner:
     task: Task
     random: bool = False
     sharing: ClassVar[int] = CLIENTS_PER_PASS
-    ahead: ClassVar[int] = UNLIMITED_AHEAD
+    ahead: int = UNLIMITED_AHEAD
     dtype: torch.dtype = torch.float32
 
     if TYPE_CHECKING:  # Subclasses define this as an attribute or a property.
@@ -121,7 +121,13 @@ class Learner:
         """
         size = chunk or self.scored_at_once(payload, inputs)
         sharing = self.clients_per_pass(len(next(iter(payload.values()))), inputs[: max(1, size)])
-        scores, loss = score(
-            self, self.total, payload, inputs, labels, size, self.ahead, keep, sharing
-        )
+        weights = self.task.targets_per_sample(labels)
+        total = self.total if weights is None else self._weighted_total
+        scores, loss = score(self, total, payload, inputs, labels, size, self.ahead, keep, sharing)
+        loss = loss if weights is None else loss / weights.double().mean().cpu()
         return scores, loss.to(self.dtype)
+
+    def _weighted_total(self, logits: Tensor, labels: Tensor) -> Tensor:
+        weights = self.task.targets_per_sample(labels)
+        assert weights is not None
+        return (self.task.losses(logits, labels).double() * weights).sum(1)

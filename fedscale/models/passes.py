@@ -24,7 +24,7 @@ UNLIMITED_AHEAD = 1024
 """A value for `ahead` that limits parallel passes only by the number of threads."""
 
 Item = TypeVar("Item")
-Result = TypeVar("Found")
+Result = TypeVar("Result")
 _THREAD_PREFIX = "fedscale-pass"
 _threads = 1
 

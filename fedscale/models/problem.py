@@ -2,13 +2,36 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
+
+
+@dataclass(frozen=True)
+class ModelFiles:
+    """The files of a pretrained model that every worker loads by itself.
+
+    Attributes:
+        folder: their location on the machine that planned the run.
+        names: the file names.
+        key: a hash of their contents.
+        contents: their bytes, if other machines may need them.
+    """
+
+    folder: Path
+    names: tuple[str, ...]
+    key: str
+    contents: dict[str, np.ndarray] = field(default_factory=dict)
+
+    def with_contents(self) -> ModelFiles:
+        """Return a copy that carries the files when it is serialized."""
+        maps = {name: np.memmap(self.folder / name, mode="r") for name in self.names}
+        return replace(self, contents={name: np.asarray(each) for name, each in maps.items()})
 
 
 @dataclass(frozen=True)
@@ -19,11 +42,13 @@ class Problem:
         dataset: the samples and labels.
         weights: pretrained weights by name; empty for models trained from scratch.
         grey: whether all images are greyscale (three equal channels).
+        model_files: a language model's files, which replace `weights`.
     """
 
     dataset: Dataset
     weights: dict[str, np.ndarray]
     grey: bool
+    model_files: ModelFiles | None = None
 
     def sent(self, machines: int) -> Problem:
         """Prepare the data for Ray's object store on a cluster of up to `machines` nodes.
@@ -41,7 +66,8 @@ class Problem:
             replace(split, images=tuple(copies[id(a)] for a in split.images))
             for split in (data.train, data.test)
         )
-        return replace(self, dataset=replace(data, train=train, test=test))
+        files = self.model_files and self.model_files.with_contents()
+        return replace(self, dataset=replace(data, train=train, test=test), model_files=files)
 
     @property
     def labels(self) -> Dataset:

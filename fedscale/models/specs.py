@@ -17,6 +17,7 @@ HALF: Channels = (0.5, 0.5, 0.5)
 """The default per-channel mean and standard deviation, which map pixels to [-1, 1]."""
 CONTEXT_LENGTH_KEYS = ("max_position_embeddings", "n_positions", "max_sequence_length", "n_ctx")
 """Keys under which config.json may store a language model's context length."""
+_ROBERTA_RELATIVES = ("camembert", "data2vec-text", "ibert", "longformer", "luke", "mpnet", "xmod")
 PERSONAL_PROMPT_PREFIX = "own"
 """Payload prefix of FedOTP's personalized prompts, which are trained but never sent."""
 
@@ -75,8 +76,10 @@ class LanguageModelSpec:
         limit = next(
             (self.settings[key] for key in CONTEXT_LENGTH_KEYS if self.settings.get(key)), 0
         )
-        # RoBERTa's position IDs start after the padding index.
-        return limit - 2 if limit and "roberta" in str(self.settings.get("model_type")) else limit
+        # The position IDs of RoBERTa and its relatives start after the padding index.
+        kind = str(self.settings.get("model_type"))
+        offset = "roberta" in kind or kind in _ROBERTA_RELATIVES
+        return limit - 2 if limit and offset else limit
 
 
 ModelSpec: TypeAlias = VisionModelSpec | LanguageModelSpec

@@ -13,12 +13,15 @@ from fedscale.tasks.base import NO_LABEL, Task
 if TYPE_CHECKING:
     from torch import Tensor
 
+TOKEN_FLAG = 1 << 32
+"""Added to a token ID to mark a prompt token without loss, or an encoder's second segment."""
+
 
 class Tokens(Task):
     """Next-token prediction with cross-entropy loss, evaluated by token accuracy and perplexity.
 
     A sequence of T tokens has T − 1 labels and (T − 1)·V outputs for a vocabulary of size V.
-    Padding at the end of a short sequence is ignored.
+    Padding and flagged prompt tokens are ignored. Both metrics are means over tokens.
     """
 
     key: ClassVar[str] = "tokens"
@@ -51,7 +54,12 @@ class Tokens(Task):
     def targets(self, split: Any, data: Any) -> np.ndarray:
         """Return each sequence's next-token targets, with shape (N, T − 1)."""
         tokens = split.images[0] if split.rows is None else split.images[0][split.rows]
-        return np.where(tokens[:, 1:] < 0, NO_LABEL, tokens[:, 1:])
+        targets = tokens[:, 1:]
+        return np.where((targets < 0) | (targets >= TOKEN_FLAG), NO_LABEL, targets)
+
+    def targets_per_sample(self, labels: Tensor) -> Tensor:
+        """Return the number of predicted tokens of each sequence."""
+        return (labels != NO_LABEL).sum(-1)
 
     def losses(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the mean cross-entropy over the tokens of each sequence."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedscale.data.custom import conversations
 from fedscale.data.custom.frame import Frame, is_prose
 from fedscale.data.custom.labels import match_classes
 from fedscale.data.custom.parsing import FileFormat
@@ -106,6 +107,8 @@ def _sample_column(columns: pa.Table, names: Sequence[str]) -> str:
     sample = find_column(names, SAMPLES)
     if sample is not None and not _is_scalar(columns[sample].type):
         return sample
+    if conversations.has_conversations(columns.select(names)):
+        return ""
     nested = [name for name in names if not _is_scalar(columns[name].type)]
     if len(nested) > 1:
         raise BadDataError(
@@ -130,9 +133,13 @@ def find_optional_label(columns: pa.Table, label: str = "") -> tuple[str, str | 
         BadDataError: the table has neither labels nor texts.
     """
     try:
-        return *find_label_and_client(columns.column_names, label), ""
+        names = columns.column_names
+        if not label and conversations.is_response(columns, find_column(names, LABELS) or ""):
+            names.remove(find_column(names, LABELS))
+        return *find_label_and_client(names, label), ""
     except BadDataError as error:
-        if label or not any(is_prose(name, columns[name]) for name in columns.column_names):
+        has_text = any(is_prose(name, columns[name]) for name in columns.column_names)
+        if label or not (has_text or conversations.has_conversations(columns)):
             raise
         return "", find_column(columns.column_names, CLIENTS), str(error)
 

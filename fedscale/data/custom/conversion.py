@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data.custom import labels
+from fedscale.data.custom import conversations, labels
 from fedscale.data.custom.decoding import Decoder
 from fedscale.data.custom.frame import Frame, format_ignored
 from fedscale.data.custom.metadata import DatasetMetadata, UserData
@@ -59,6 +59,8 @@ def convert_samples(
     if isinstance(train.items, Frame):
         frame = train.items.joined(test.items) if test else train.items
         source = {"inputs": frame.columns.column_names, "file": vars(FileFormat.of(frame.columns))}
+        if parts := conversations.choose_columns(frame, text, not train.lacks):
+            return _conversations(frame, parts, source)
         if name := frame.text(text):
             texts = _texts(frame.columns[name].to_pylist(), name, frame.columns.column_names)
             return replace(texts, preprocessing={**source, "text": name})
@@ -76,6 +78,19 @@ def convert_samples(
             preprocessing={**source, "columns": [vars(each) for each in features.encoders]},
         )
     return _join_arrays(train, test) if test else read_array(train.items, train.tokens)
+
+
+def _conversations(frame: Frame, parts: list[str], source: dict[str, Any]) -> Samples:
+    """Pack examples with several parts, with notes on ignored columns and missing responses."""
+    texts, notes = conversations.encode_examples(frame.columns.select(parts)), list[str]()
+    if unused := [name for name in frame.columns.column_names if name not in parts]:
+        notes.append(
+            Info(f"the examples are {' + '.join(parts)}; ignored: {join_first(unused, 8)}")
+        )
+    if empty := sum(value in (None, "", []) for value in frame.columns[parts[-1]].to_pylist()):
+        notes.append(f"column {parts[-1]} is empty in {empty:,} of {len(texts):,} examples")
+    about, settings = (f"texts: {' + '.join(parts)}",), {**source, "parts": parts}
+    return Samples(Texts.of(texts), tuple(notes), about, preprocessing=settings, revision=2)
 
 
 def _texts(texts: list[str | None], column: str = "", columns: Sequence[str] = ()) -> Samples:

@@ -141,6 +141,13 @@ class Frame:
             ) from None
         return Frame(both, len(self))
 
+    def has_features(self) -> bool:
+        """Return whether any column is usable as a numeric or categorical feature."""
+        typed = (
+            (name, _infer_type(name, self.columns[name])) for name in self.columns.column_names
+        )
+        return not all(_reason_to_ignore(n, c, c[: self.train or len(c)]) for n, c in typed)
+
     def text(self, asked: str = "") -> str:
         """Return the name of the text column, or "" if the table consists of features.
 
@@ -177,7 +184,8 @@ class Frame:
             return match
         if len(texts) > 1:
             raise BadDataError(
-                f"several columns contain text ({join_first(texts)}); set data.text=NAME"
+                f"several columns contain text ({join_first(texts)}); set data.text=NAME, "
+                "or data.text=FIRST+SECOND for pairs"
             )
         return texts[0] if texts else ""
 

@@ -110,19 +110,24 @@ def encode_labels(
             f"without the "
             "final dot; rename them if they are different classes"
         )
+    _check_classes(names, numbers[: len(train)])
+    notes += _label_warnings(names, numbers, both.dtype.kind == "i")
+    return EncodedLabels(
+        (*map(normalize_name, names),), numbers, (*notes,), anew, revision=int(bool(dotted))
+    )
+
+
+def _check_classes(names: Sequence[str], training: np.ndarray) -> None:
+    """Require at least two classes, each with a training sample."""
     if len(names) < 2:
         only = f" ({names[0]})" if names else ""
         raise BadDataError(f"the dataset has {len(names)} class{only}; at least 2 are needed")
-    unseen = np.flatnonzero(np.bincount(numbers[: len(train)], minlength=len(names)) == 0)
+    unseen = np.flatnonzero(np.bincount(training, minlength=len(names)) == 0)
     if len(unseen):
         raise BadDataError(
             f"class {names[unseen[0]]} is in the test set but not in the training set; check its "
             "spelling or remove its samples"
         )
-    notes += _label_warnings(names, numbers, both.dtype.kind == "i")
-    return EncodedLabels(
-        (*map(normalize_name, names),), numbers, (*notes,), anew, revision=int(bool(dotted))
-    )
 
 
 def _factorize(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

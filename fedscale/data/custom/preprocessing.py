@@ -12,6 +12,7 @@ import numpy as np
 
 from fedscale.data.custom import (
     columns,
+    conversations,
     decoding,
     delimited,
     hub,
@@ -50,6 +51,7 @@ class Preprocessor:
     - `columns`: the fields of a `ColumnEncoder` for each feature column.
     - `file`: the fields of the table's `FileFormat`.
     - `sample`, `text`: the column that held whole samples, or texts.
+    - `parts`: the columns of a sentence pair or a conversation.
     - `shift`, `shrink`: the arguments with which image files were decoded.
 
     Standardization is a separate step; see `data.scaling`.
@@ -83,7 +85,7 @@ class Preprocessor:
             samples = self._read(os.path.expanduser(samples))
         if (table := self._as_table(samples)) is not None:
             samples = self._from_table(table, tokenize is not None)
-        else:
+        elif not ("parts" in self.settings and isinstance(samples, list)):
             samples = _without_labels(samples)
         if tokenize and not _is_numeric_array(samples):
             return tokenize(samples if isinstance(samples, str) else [*samples])
@@ -162,6 +164,11 @@ class Preprocessor:
         """Extract the model's input from a table; columns that it does not need are ignored."""
         if not len(table):
             raise BadDataError("the table has no rows")
+        if parts := self.settings.get("parts"):
+            import pyarrow as pa
+
+            rows = pa.table({name: _column(table, name) for name in parts})
+            return [*map(conversations.as_pair, conversations.encode_examples(rows))]
         if texts:
             name = self.settings.get("text") or columns.find_column(
                 table.column_names, TEXT_COLUMNS

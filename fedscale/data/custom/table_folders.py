@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from fedscale.data.custom import columns, delimited, parsing, table_files
 from fedscale.data.custom.listing import File, choose_splits, split_from_name
 from fedscale.data.custom.table import (
+    CLIENTS,
     TESTS,
     TRAINS,
     BadDataError,
@@ -104,7 +105,7 @@ def _assign_splits(files: Sequence[File]) -> list[_Shard]:
 
 def _read_shards(shards: Sequence[_Shard], label: str) -> tuple[list[_Shard], list[str]]:
     """Read the files, skipping unusable test files with a note."""
-    usable, notes, labelled = [], [], True
+    usable, notes, labelled = list[_Shard](), [], True
     spellings: dict[str, str] = {}
     for shard in shards:
         name, training = shard.file.name, shard.split in TRAINS
@@ -113,6 +114,8 @@ def _read_shards(shards: Sequence[_Shard], label: str) -> tuple[list[_Shard], li
             no_labels = columns.find_optional_label(rows, label)[2]
             if no_labels and labelled and not training:
                 raise BadDataError(no_labels)
+            if no_labels and not training:
+                _check_has_columns(rows, usable[0].rows)
         except BadDataError as error:
             if training:
                 raise BadDataError(f"{name}: {error}") from None
@@ -125,6 +128,15 @@ def _read_shards(shards: Sequence[_Shard], label: str) -> tuple[list[_Shard], li
         usable.append(replace(shard, rows=rows))
         notes += [f"{name}: {note}" for note in file_notes]
     return usable, notes
+
+
+def _check_has_columns(test: pa.Table, train: pa.Table) -> None:
+    """Reject a test table that withholds a column, as GLUE's withhold their labels."""
+    present = {*map(name_key, test.column_names)}
+    names = columns.select_features(train).columns.column_names
+    missing = [name for name in names if name_key(name) not in present]
+    if missing and columns.find_column(missing, CLIENTS) is None:
+        raise BadDataError(f"it lacks column {join_first(missing)}")
 
 
 def _unify_types(shards: Sequence[_Shard], label: str) -> None:

@@ -110,7 +110,7 @@ class Own(Backbone):
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the learner's cache key; it includes the seed, which determines frozen weights."""
-        needs = run.merge.head, run.head.from_statistics
+        needs = run.merge.head, run.head.from_statistics, run.lora
         return self.origin, tuple(self.model_dump().items()), run.seed, *needs
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import Field
 
+from fedscale.data.base import Natural
 from fedscale.data.custom.texts import Texts
 from fedscale.lazy import torch
 from fedscale.models.base import Weights
@@ -39,6 +40,16 @@ class LSTM(Made):
     length: Annotated[int, Field(ge=2, le=1_000_000)] = 81
     """Sequence length in characters."""
 
+    @property
+    def predicts_tokens(self) -> bool:
+        """Always True: the LSTM is a causal language model."""
+        return True
+
+    @property
+    def correction(self) -> str:
+        """Changes the run ID, because stored runs averaged their metrics per sequence."""
+        return "per-token metrics, whole examples"
+
     def check(self, run: RunSettings) -> None:
         """Reject tasks other than next-token prediction."""
         super().check(run)
@@ -49,15 +60,20 @@ class LSTM(Made):
             )
 
     def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the cache key of the tokenized dataset, which is the sequence length."""
-        return (self.length,)
+        """Return the cache key of the tokenized dataset."""
+        return self.length, isinstance(run.data, Natural)
 
     def read(self, run: RunSettings, data: Dataset) -> tuple[Dataset, str]:
         """Split the dataset's texts into fixed-length byte sequences."""
         texts: Any = data.train.images[0]
         tokens = tokenization.TokenizedTexts(texts.content, texts.ends)
         return tokenization.next_token_dataset(
-            data, tokens, SEPARATOR_TOKEN, VOCABULARY_SIZE, self.length
+            data,
+            tokens,
+            SEPARATOR_TOKEN,
+            VOCABULARY_SIZE,
+            self.length,
+            isinstance(run.data, Natural),
         )
 
     def encoded(self, texts: Sequence[str]) -> np.ndarray:

@@ -3,7 +3,7 @@
 The payload contains:
 
 - `head.NAME`: parameters of the output layer; `body.NAME`: parameters of all other layers.
-- `lora.NAME.a` (r, …) and `lora.NAME.b` (out, r): a frozen weight W is used as W + b·a (Hu et al.
+- `lora.NAME.a` (r, …) and `lora.NAME.b` (out, r): a frozen weight W acts as W + b·a (Hu et al.
   2021, arXiv:2106.09685). a starts random and b starts at 0.
 - `sent.buffers.NAME`: buffers that change during training.
 - `sent.buffers.lora.NAME`: the residual that aggregation added to a frozen weight. It is named
@@ -28,8 +28,11 @@ from torch.func import functional_call
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from fedscale import seeds
+from fedscale.models.full.adapters import Adapter, attach_adapters, supports_factors
 from fedscale.models.full.dropout import NoDropout, preserve_rng_state, rng_state
 from fedscale.models.full.errors import UnsupportedModelError
+from fedscale.models.lora import LoRA
 from fedscale.payload import BUFFERS, Outputs, Payload
 from fedscale.tasks.base import Task
 
@@ -99,6 +102,8 @@ class Network:
         module: the model, which holds the frozen tensors.
         entries: maps payload names to parameter names.
         low: maps each LoRA-adapted weight to its payload prefix, `lora.NAME`.
+        factored: the adapted weights whose layer applies a and b in turn; the others get W + b·a.
+        frozen_factors: the matrices a, if they are not trained.
         buffers: maps payload names to buffer names.
         added: maps the payload name of each LoRA residual to its `lora.NAME` prefix.
         shared: maps every parameter name to its canonical name, which differs for tied weights.
@@ -154,6 +159,7 @@ class Network:
         heads = [name for name in trainable if self.head is not None and name.startswith(prefix)]
         self.entries = {f"head.{name.removeprefix(prefix)}": name for name in heads}
         self.low: dict[str, str] = {}
+        self.lora, self.factored, self.frozen_factors = LoRA(), set[str](), Tensors()
         if train == "all":
             self.entries = {f"body.{k}": k for k in trainable if k not in heads} | self.entries
         elif train == "lora":
@@ -166,6 +172,66 @@ class Network:
         self.added = {f"{prefix}{low}": low for prefix in prefixes for low in self.low.values()}
         module.requires_grad_(False)
         self.buffers = self._mutable_buffers(x, classes)
+
+    def configure_lora(self, options: LoRA, seed: int, x: Tensor) -> None:
+        """Apply the LoRA options, and find the layers that do not need W + b·a.
+
+        Raises:
+            UnsupportedModelError: a target is unknown or does not support dropout.
+        """
+        if self.train != "lora":
+            return
+        try:
+            targets = options.select([name.rpartition(".")[0] for name in self.low])
+        except ValueError as error:
+            raise UnsupportedModelError(str(error)) from None
+        self.low = {k: low for k, low in self.low.items() if k.rpartition(".")[0] in targets}
+        initial = self.held(self.module, seeds.stream(seed, "weights", 1, 0))
+        params = {name: torch.as_tensor(value, device=x.device) for name, value in initial.items()}
+        self._find_factored_layers(params, x)
+        self.lora = options
+        if options.freeze_a:
+            self.frozen_factors = {f"{low}.a": params[f"{low}.a"] for low in self.low.values()}
+        if options.dropout and (merged := sorted(self.low.keys() - self.factored)):
+            raise UnsupportedModelError(
+                f"lora.dropout needs plain linear or convolutional layers, but {merged[0]} is used "
+                "differently; leave it out with lora.target_modules"
+            )
+
+    @torch.no_grad()
+    def _find_factored_layers(self, params: Tensors, x: Tensor) -> None:
+        """Set `factored`, checking that the model uses these weights only through their layers."""
+        names, called = [*self.shared.values()], set[str]()
+        for low in self.low.values():
+            b = params[f"{low}.b"]
+            params = params | {f"{low}.b": 0.05 * torch.arange(b.numel()).to(b).cos().view_as(b)}
+        hooks = [
+            self._layer_of(name).register_forward_hook(lambda *_, name=name: called.add(name))
+            for name in self.low
+            if name.endswith(".weight")
+            and supports_factors(self._layer_of(name))
+            and names.count(name) == 1
+        ]
+        self.set_mode(False, len(x))
+
+        def logits() -> Tensor:
+            buffers = {k: self.module.get_buffer(k).clone() for k in self.buffers.values()}
+            return self.call(params, buffers, x).logits
+
+        expected = logits()
+        for hook in hooks:
+            hook.remove()
+        self.factored = called
+        if not (logits() - expected).norm() <= 2e-5 * expected.norm():
+            self.factored = set()
+
+    def _layer_of(self, weight: str) -> nn.Module:
+        return self.module.get_submodule(weight.rpartition(".")[0])
+
+    def _adapter(self, low: str, params: Mapping[str, Tensor], residual: Tensor | None) -> Adapter:
+        a = (self.frozen_factors or params)[f"{low}.a"]
+        dropout = self.lora.dropout if self.mode and self.mode[0] else 0.0
+        return Adapter(a, params[f"{low}.b"], residual, self.lora.scale(self.rank), dropout)
 
     def _trace_layers(self, x: Tensor, classes: int) -> tuple[str | None, int]:
         """Return the name of the output layer and the number of activations per sample."""
@@ -250,7 +316,7 @@ class Network:
         buffers = dict(module.named_buffers())
         for name, k in self.buffers.items():
             entries[name] = buffers[k].cpu().numpy().astype(np.float32)
-        return entries
+        return {name: value for name, value in entries.items() if name not in self.frozen_factors}
 
     def call(self, own: Mapping[str, Tensor], buffers: Mapping[str, Tensor], x: Tensor) -> Outputs:
         """Return one client's logits (B, K) and the input features of its head.
@@ -263,17 +329,20 @@ class Network:
         if self.deep:
             return self._call_head(own, x)
         tensors = {k: own[name] for name, k in self.entries.items()}
+        adapters = {}
         for weight, low in self.low.items():
-            a, b = own[f"{low}.a"], own[f"{low}.b"]
-            fixed: Tensor = self.module.get_parameter(weight)
-            fixed = fixed + buffers[low] if low in buffers else fixed
-            tensors[weight] = fixed + (b @ a.flatten(1)).view(fixed.shape)
+            adapter = self._adapter(low, own, buffers.get(low))
+            if weight in self.factored:
+                adapters[self._layer_of(weight)] = adapter
+            else:
+                tensors[weight] = adapter.merge_into(self.module.get_parameter(weight))
         buffers = {name: value for name, value in buffers.items() if name not in self.low.values()}
         tensors = {name: tensors[k] for name, k in self.places.items() if k in tensors}
         state = {**tensors, **buffers}
         with (
             self._record_features() as read,
             torch.autocast(x.device.type, torch.bfloat16, self.half),
+            attach_adapters(adapters),
             disable_saved_tensors_hooks(_NO_CHECKPOINTING),
             self.controlled_randomness(x.device, training=bool(self.mode and self.mode[0])),
         ):
@@ -404,13 +473,10 @@ class Network:
         entries = {name: value[0] for name, value in payload.items()}
         state = dict(self.module.state_dict())
         state |= {k: entries[name] for name, k in self.entries.items()}
+        residuals = {low: entries[name] for name, low in self.added.items() if name in entries}
         for weight, low in self.low.items():
-            change = entries[f"{low}.b"] @ entries[f"{low}.a"].flatten(1)
-            state[weight] = state[weight] + change.view(state[weight].shape)
-        for name, low in self.added.items():
-            if name in entries:
-                weight = low.removeprefix("lora.")
-                state[weight] = state[weight] + entries[name]
+            adapter = self._adapter(low, entries, residuals.get(low))
+            state[weight] = adapter.merge_into(state[weight])
         for name, k in self.buffers.items():
             if name in entries and k in state:
                 state[k] = entries[name].to(state[k].dtype)

@@ -28,6 +28,7 @@ from fedscale.models.full.preprocessing import InputTransform
 from fedscale.models.full.probing import ModelProbe
 from fedscale.models.full.unwrapping import check_shapes_match
 from fedscale.models.learner import Learner
+from fedscale.models.lora import LoRA
 from fedscale.models.passes import (
     CLIENTS_PER_PASS,
     UNLIMITED_AHEAD,
@@ -123,11 +124,13 @@ class Stacked(Learner):
             dtype = str(x.dtype).removeprefix("torch.")
             failure = f"the model fails on a batch of {dtype} {tuple(x.shape)}"
             self.network = Network(module, part.train, part.rank, x, self.classes, self.task)
+            self.network.configure_lora(run.lora or LoRA(), self.seed, x)
             self.body = self._samples_per_pass()
             if (features := self.network.deepen(x)) is not None:
                 cached, x = features, features
             self.network.half = half
             ModelProbe(self, cached, x).run()
+            self.random |= bool(self.network.lora.dropout)  # The probe misses it while b is 0.
             if run.head.from_statistics:
                 self.width = self.network.width
         except UnsupportedModelError as error:
@@ -268,7 +271,7 @@ class Stacked(Learner):
         buffers = self.buffers(payload, index)
         x, y = gather_padded(inputs, labels, group)
         self.network.set_mode(True, group[0].size)
-        keys = []
+        keys: list[int] = []
         if self.random:
             keys = payload[DRAWS][clients].tolist() if DRAWS in payload else [0] * len(group)
             keys = [key + piece.before for key, piece in zip(keys, group, strict=True)]

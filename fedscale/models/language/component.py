@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 import numpy as np
 from pydantic import Field
 
+from fedscale import machine
+from fedscale.data.base import Natural
+from fedscale.data.custom.conversations import CHAT_COLUMNS, example_columns
+from fedscale.data.custom.table import name_key
+from fedscale.models.errors import WeightsUnavailableError
 from fedscale.models.language import library
+from fedscale.models.language.chat import ChatFormat, instruction_dataset, read_conversation
 from fedscale.models.named import OfHub
-from fedscale.models.problem import Problem
+from fedscale.models.problem import ModelFiles, Problem
 from fedscale.models.specs import LanguageModelSpec, Weights
 from fedscale.part import RunSettings
+from fedscale.tasks.causal_lm import Tokens
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
@@ -25,7 +32,12 @@ class Language(OfHub):
     texts: ClassVar[bool] = True
 
     length: Annotated[int, Field(ge=2, le=1_000_000)] = 128
-    """Sequence length in tokens. Longer texts are truncated, or split for next-token prediction."""
+    """Sequence length in tokens. Longer examples are truncated; causal models split plain text."""
+    template: Literal["auto", "chat", "plain", "none"] = "auto"
+    """How instruction data is rendered: with the model's `chat` template, with `plain` headings, or
+    concatenated (`none`). `auto` uses the chat template if the model has one."""
+    gradient_checkpointing: bool = False
+    """Recompute activations in the backward pass of LoRA or prompt tuning, to save memory."""
 
     patch: ClassVar[int] = 1
 
@@ -35,11 +47,35 @@ class Language(OfHub):
         source: LanguageModelSpec = self.source[0]
         return source
 
+    @property
+    def predicts_tokens(self) -> bool:
+        """Whether this is a causal language model."""
+        return self.model.causal
+
+    @property
+    def correction(self) -> str:
+        """Changes the run ID where stored runs had wrong metrics, sequences or byte counts."""
+        if self.model.causal:
+            return "per-token metrics, BOS, whole examples"
+        return "adapters as in PEFT" if self.train == "lora" else ""
+
+    @property
+    def shares_weights(self) -> bool:
+        """Whether a worker loads one frozen model; other encoders train like custom models."""
+        return self.model.causal or self.train in ("lora", "prompts")
+
+    def ignored_settings(self, run: RunSettings) -> dict[str, str]:
+        """Report that `template` needs a causal model and instruction data."""
+        facts = run.data.facts
+        if self.model.causal and (not facts or example_columns(facts.preprocessing)):
+            return {}
+        return {"template": "it applies to causal models on instruction data"}
+
     def check(self, run: RunSettings) -> None:
         """Reject a task, sequence length, dataset or prompt type that the model cannot use."""
         super().check(run)
         task, facts = run.task.key, run.data.facts
-        if self.model.causal != (task == "tokens"):
+        if self.model.causal != isinstance(run.task, Tokens):
             kind, supported = "a text encoder", "classification"
             if self.model.causal:
                 kind, supported = "a causal language model", "causal_lm"
@@ -47,8 +83,11 @@ class Language(OfHub):
                 f"task.name={task}: {self.display_name} is {kind}; use task.name={supported}"
             )
         prompts = run.prompts.held if run.prompts else 0
+        including = f", including {prompts} prompts" if prompts else ""
+        if generated := getattr(run.task, "max_new_tokens", 0):
+            prompts += generated
+            including += f", with task.max_new_tokens={generated}"
         if 0 < self.model.longest < self.length + prompts:
-            including = f", including {prompts} prompts" if prompts else ""
             raise ValueError(
                 f"backbone.length={self.length}: {self.display_name} accepts at most "
                 f"{self.model.longest:,} tokens{including}; use a length from 2 to "
@@ -73,10 +112,30 @@ class Language(OfHub):
                 "backbone.train=head: a causal language model has no separate classifier to "
                 "train; use prompts, lora or all"
             )
+        if self.gradient_checkpointing and self.train not in ("lora", "prompts"):
+            raise ValueError(
+                f"backbone.gradient_checkpointing=True: not available with backbone.train="
+                f"{self.train}; use lora or prompts"
+            )
+
+    def check_data(self, run: RunSettings, problem: Problem) -> None:
+        """Check the settings against the architecture, without loading any weights."""
+        from fedscale.models.language import layers
+
+        skeleton = library.build_skeleton(self.model)
+        if run.lora is not None:
+            run.lora.select(layers.linear_layers(skeleton))
+        if self.gradient_checkpointing and not layers.transformer_blocks(skeleton):
+            raise ValueError(
+                f"backbone.gradient_checkpointing=True: {self.display_name} does not support it; "
+                "remove the setting"
+            )
 
     def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the tokenized dataset's cache key: the sequence length and the task."""
-        return self.length, run.task.key
+        """Return the settings that determine the tokenized dataset and how weights are loaded."""
+        packed = self.model.causal and isinstance(run.data, Natural)
+        answers = getattr(run.task, "answers", 0)
+        return self.length, self.template, packed, answers, self.shares_weights
 
     def read(self, run: RunSettings, data: Dataset) -> tuple[Dataset, str]:
         """Tokenize the dataset with the model's tokenizer; return it with a note for the user."""
@@ -84,13 +143,39 @@ class Language(OfHub):
         from fedscale.models.language import tokenization
 
         tokenizer, causal = library.load_tokenizer(self.model), self.model.causal
+        vocabulary = library.build_skeleton(self.model).config.get_text_config().vocab_size
+        if example_columns(data.preprocessing):
+            if not causal:
+                return tokenization.pair_dataset(data, tokenizer, self.length)
+            chat, answers = self._chat_format(data), getattr(run.task, "answers", 0)
+            return instruction_dataset(data, chat, vocabulary, self.length, answers)
         tokens = tokenization.tokenize_dataset(
             data, tokenizer, not causal, cached.root() / "tokens"
         )
         if not causal:
             return tokenization.classification_dataset(data, tokens, tokenizer, self.length)
-        end = tokenization.separator_id(tokenizer)
-        return tokenization.next_token_dataset(data, tokens, end, len(tokenizer), self.length)
+        end, bos = tokenization.separator_id(tokenizer), tokenization.bos_ids(tokenizer)
+        pack = isinstance(run.data, Natural)
+        return tokenization.next_token_dataset(
+            data, tokens, end, vocabulary, self.length, pack, bos
+        )
+
+    def _chat_format(self, data: Dataset) -> ChatFormat:
+        columns = example_columns(data.preprocessing)
+        is_chat = len(columns) == 1 or name_key(columns[-1]) in CHAT_COLUMNS
+        return ChatFormat.choose(library.load_tokenizer(self.model), self.template, is_chat)
+
+    def render_example(self, data: Dataset) -> str:
+        """Return the first training conversation as a causal model sees it, with its loss mask."""
+        return self._chat_format(data).show(read_conversation(data.train, 0), self.length)
+
+    def respond(self, network: Any, prompts: Any, messages: Sequence[Any], **how: Any) -> str:
+        """Return the response to a conversation, which is rendered as in training."""
+        from fedscale.models.language import inference
+
+        chat = ChatFormat.choose(library.load_tokenizer(self.model), self.template)
+        ids = [chat.encode_prompt(messages)]
+        return inference.generate_answers(self.model, network.model, prompts, chat, ids, **how)[0]
 
     def encoded(self, texts: Sequence[str]) -> np.ndarray:
         """Tokenize texts for inference, truncating them to `length` tokens."""
@@ -107,33 +192,66 @@ class Language(OfHub):
         return inference.generate_text(self.model, network.model, prompts, text, **how)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the learner's cache key, including the sequence length."""
-        return *self._kind.learner_key(self, run), self.length
+        """Return the learner's cache key."""
+        return *self._kind.learner_key(self, run), self.length, self.gradient_checkpointing
+
+    def loaded_weight_bytes(self, run: RunSettings) -> int:
+        """Return the size of a worker's copy of the model, assuming that `auto` is bfloat16."""
+        half = run.precision != "float32" and self.train in ("lora", "prompts")
+        return int(library.build_skeleton(self.model).num_parameters()) * (2 if half else 4)
+
+    def fetch_model_files(self, run: RunSettings) -> ModelFiles | None:
+        """Check that the model fits in memory, then download and verify its files."""
+        needed, available = self.loaded_weight_bytes(run), machine.total_memory()
+        if needed > available:
+            hint = ", or set precision=bfloat16" if run.precision == "float32" else ""
+            raise WeightsUnavailableError(
+                f"{self.as_setting}: the weights need {needed / 1e9:,.1f} GB of memory, but this "
+                f"machine has {available / 1e9:,.1f} GB; choose a smaller model{hint}"
+            )
+        if self.shares_weights and self.weights == "pretrained":
+            return library.fetch_files(self.model, self.sha256)
+        return None
 
     def arrays(self) -> Weights:
-        """Verify and load the weights as NumPy arrays."""
+        """Verify and load the weights as NumPy arrays, unless workers load them from files."""
+        if self.shares_weights and self.weights == "pretrained":
+            return {}
         self.unchanged()
         return library.load_weights(self.model, self.weights, self.sha256)
+
+    def load_model(self, source: LanguageModelSpec, weights: Weights, precision: str) -> Any:
+        """Return the frozen `transformers` model, from `weights` if there are any."""
+        if weights or self.weights == "random":
+            return library.build(source, weights, precision)
+        return library.load_pretrained(source, precision)
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
         """Build a trainable module that maps token IDs to logits."""
         from fedscale.models.language import full
 
-        model = library.build(self.model, weights)
-        return full.wrap_for_training(model, self.model.causal, classes, self.train)
+        if self.shares_weights:
+            model = self.load_model(self.model, weights, "float32").requires_grad_(True)
+        else:
+            model = library.build(self.model, weights).requires_grad_(True)
+        return full.CausalLM(model) if self.model.causal else full.Encoder(model, classes)
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
         """Create the learner for prompt tuning or fine-tuning, depending on `train`."""
-        if self.train != "prompts":
-            return self._kind.learner(self, run, problem, precision, device)
-        from fedscale.models.language import prompted
+        from fedscale.models.language import layers, prompted
+        from fedscale.models.language.learner import LanguageLearner
         from fedscale.models.prompted.learner import PromptLearner
         from fedscale.models.prompted.promptless import Promptless
 
-        model = library.build(self.model, problem.weights)
+        if not self.shares_weights:
+            return self._kind.learner(self, run, problem, precision, device)
+        if self.model.causal or self.train == "lora":
+            return LanguageLearner(run, problem, precision, device)
+        source = library.localize(self.model, problem.model_files)
+        model = self.load_model(source, problem.weights, precision)
+        if self.gradient_checkpointing:
+            layers.enable_checkpointing(model)
         backbone: Any = prompted.PromptedLanguageModel(model, precision=precision, device=device)
-        if self.model.causal:
-            return prompted.NextToken(backbone, run.task)
         learner_class: Any = prompted.Classifier
         if not run.prompts.held:
             learner_class, backbone = PromptLearner, Promptless(backbone)

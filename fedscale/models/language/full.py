@@ -7,6 +7,34 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedscale.tasks.causal_lm import TOKEN_FLAG
+
+
+def token_ids(tokens: Tensor) -> Tensor:
+    """Return valid vocabulary indices: without `TOKEN_FLAG`, and with 0 for padding."""
+    return tokens.clamp(min=0) % TOKEN_FLAG
+
+
+def embed_with_prompts(model: Any, tokens: Tensor, prompts: Tensor) -> Tensor:
+    """Embed tokens (B, T) and prepend prompts, which are (B, n, d) or (1, n, d)."""
+    words = model.get_input_embeddings()(token_ids(tokens))
+    return torch.cat([prompts.to(words).expand(len(words), -1, -1), words], 1)
+
+
+def pooled_features(model: Any, tokens: Tensor, prompts: Tensor | None = None) -> Tensor:
+    """Return the mean of an encoder's final hidden states over each text, (B, d) float32."""
+    inputs, first = {"input_ids": token_ids(tokens)}, 0
+    if prompts is not None:
+        inputs = {"inputs_embeds": embed_with_prompts(model, tokens, prompts)}
+        first = prompts.shape[1]
+        tokens = nn.functional.pad(tokens, (first, 0))
+    if getattr(model.config, "type_vocab_size", 0) > 1:
+        inputs["token_type_ids"] = (tokens >= TOKEN_FLAG).long()
+    hidden = model(**inputs, attention_mask=(tokens >= 0).long()).last_hidden_state
+    valid = (tokens[:, first:, None] >= 0).float()
+    mean: Tensor = (hidden[:, first:].float() * valid).sum(1) / valid.sum(1).clamp(min=1)
+    return mean
+
 
 class Encoder(nn.Module):
     """A text encoder with mean pooling and a linear classifier. Token ID -1 is padding."""
@@ -14,15 +42,11 @@ class Encoder(nn.Module):
     def __init__(self, model: Any, classes: int) -> None:
         super().__init__()
         self.model = model
-        self.head = nn.Linear(model.get_input_embeddings().weight.shape[1], classes)
+        self.head = nn.Linear(model.config.hidden_size, classes)
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Return class logits (B, K) for token IDs (B, T)."""
-        mask = tokens >= 0
-        output = self.model(input_ids=tokens.clamp(min=0), attention_mask=mask.long())
-        valid = mask[..., None].to(output.last_hidden_state)
-        mean = (output.last_hidden_state * valid).sum(1) / valid.sum(1).clamp(min=1)
-        logits: Tensor = self.head(mean)
+        logits: Tensor = self.head(pooled_features(self.model, tokens))
         return logits
 
 
@@ -39,27 +63,9 @@ class CausalLM(nn.Module):
 
     def __init__(self, model: Any) -> None:
         super().__init__()
-        model.get_output_embeddings().__class__ = FlattenedLinear
         self.model = model
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Return the flattened next-token logits for token IDs (B, T)."""
-        positions = torch.arange(tokens.shape[1] - 1, device=tokens.device)
-        mask = (tokens >= 0).long()
-        output: Tensor = self.model(
-            input_ids=tokens.clamp(min=0),
-            attention_mask=mask,
-            logits_to_keep=positions,
-            use_cache=False,
-        ).logits
-        return output
-
-
-def wrap_for_training(model: Any, causal: bool, classes: int, train: str) -> nn.Module:
-    """Wrap a language model for training. With LoRA, the embeddings and the LM head stay frozen."""
-    model.requires_grad_(True)
-    if train == "lora":
-        embeddings = [each for each in model.modules() if isinstance(each, nn.Embedding)]
-        for layer in (*embeddings, *([model.get_output_embeddings()] if causal else [])):
-            layer.requires_grad_(False)
-    return CausalLM(model) if causal else Encoder(model, classes)
+        logits: Tensor = self.model(input_ids=token_ids(tokens), use_cache=False).logits
+        return logits[:, :-1].flatten(1)

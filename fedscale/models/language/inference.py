@@ -12,13 +12,25 @@ from torch import Tensor, nn
 from fedscale.data.custom.table import BadDataError
 from fedscale.data.custom.texts import Texts
 from fedscale.models.language import library, tokenization
+from fedscale.models.language.chat import ChatFormat
+from fedscale.models.language.full import embed_with_prompts
 from fedscale.models.specs import LanguageModelSpec
 
+GENERATION_BATCH = 16
 
-def encode_texts(source: LanguageModelSpec, texts: Sequence[str], length: int) -> np.ndarray:
-    """Tokenize N texts into a padded (N, T) array, truncating them to `length` tokens."""
+
+def encode_texts(source: LanguageModelSpec, texts: Sequence[Any], length: int) -> np.ndarray:
+    """Tokenize N texts or pairs into a padded (N, T) array, truncating them to `length` tokens."""
     tokenizer = library.load_tokenizer(source)
-    tokenized = tokenization.tokenize_texts(Texts.of(texts), tokenizer, marked=not source.causal)
+    if len(texts) and isinstance(texts[0], tuple | list):
+        if source.causal:
+            raise BadDataError("a causal model takes single texts; use model.chat for instructions")
+        return tokenization.encode_pairs(tokenizer, texts, length)[0]
+    if source.causal:
+        rows = [np.array(_text_ids(tokenizer, text), np.int64) for text in texts]
+        tokenized = tokenization.TokenizedTexts(np.concatenate(rows), np.cumsum([*map(len, rows)]))
+    else:
+        tokenized = tokenization.tokenize_texts(Texts.of(texts), tokenizer, marked=True)
     special_ids = {*tokenizer.all_special_ids}
     return tokenization.pad_and_truncate(
         tokenized, length, tokenization.separator_id(tokenizer), special_ids
@@ -42,9 +54,41 @@ def generate_text(
         BadDataError: the prompts, text and continuation exceed the model's context length.
     """
     tokenizer = library.load_tokenizer(source)
-    ids = tokenizer(text, add_special_tokens=False)["input_ids"] or [
-        tokenization.separator_id(tokenizer)
-    ]
+    ids = _text_ids(tokenizer, text) or [tokenization.separator_id(tokenizer)]
+    return text + _generate(source, model, prompts, [ids], how)[0]
+
+
+def generate_answers(
+    source: LanguageModelSpec,
+    model: Any,
+    prompts: Tensor | None,
+    chat: ChatFormat,
+    questions: Sequence[list[int]],
+    **how: Any,
+) -> list[str]:
+    """Return the responses to tokenized prompts, decoded greedily unless `how` says otherwise."""
+    how = {"do_sample": False, "repetition_penalty": 1.0, "eos_token_id": chat.stop_ids, **how}
+    starts = range(0, len(questions), GENERATION_BATCH)
+    batches = (questions[start : start + GENERATION_BATCH] for start in starts)
+    return [text.strip() for ids in batches for text in _generate(source, model, prompts, ids, how)]
+
+
+def _text_ids(tokenizer: Any, text: str) -> list[int]:
+    """Tokenize a causal model's input, with one BOS token if the tokenizer adds it."""
+    ids = tokenizer(text, add_special_tokens=False)["input_ids"]
+    bos = [*tokenization.bos_ids(tokenizer)]
+    return [*ids] if ids[:1] == bos else [*bos, *ids]
+
+
+@torch.no_grad()
+def _generate(
+    source: LanguageModelSpec,
+    model: Any,
+    prompts: Tensor | None,
+    batch: Sequence[list[int]],
+    how: dict[str, Any],
+) -> list[str]:
+    tokenizer, ids = library.load_tokenizer(source), max(batch, key=len)
     new = how.setdefault("max_new_tokens", 50) or 0
     n_prompts = 0 if prompts is None else len(prompts)
     if 0 < source.longest < n_prompts + len(ids) + new:
@@ -53,13 +97,13 @@ def generate_text(
             f"accepts at most {max(0, source.longest - n_prompts - new):,}; "
             "shorten the text or lower max_new_tokens"
         )
-    head = model.get_output_embeddings()
-    if isinstance(head, nn.Linear):
-        head.__class__ = nn.Linear  # undo the flattening of logits that training uses
-    embeddings = model.get_input_embeddings()(torch.tensor([ids], device=model.device))
-    if prompts is not None:
-        embeddings = torch.cat([prompts.to(embeddings)[None], embeddings], 1)
-    mask = torch.ones(embeddings.shape[:2], dtype=torch.long, device=embeddings.device)
+    prompts = model.get_input_embeddings().weight[:0] if prompts is None else prompts
+    tokens = (torch.tensor([each], device=model.device) for each in batch)
+    rows = [embed_with_prompts(model, each, prompts[None])[0] for each in tokens]
+    ones = [torch.ones(len(row), dtype=torch.long, device=model.device) for row in rows]
+    embeddings, mask = (
+        nn.utils.rnn.pad_sequence(x, True, padding_side="left") for x in (rows, ones)
+    )
     how = {"pad_token_id": tokenization.separator_id(tokenizer), **how}
     generated = model.generate(inputs_embeds=embeddings, attention_mask=mask, **how)
-    return text + str(tokenizer.decode(generated[0], skip_special_tokens=True))
+    return [*tokenizer.batch_decode(generated, skip_special_tokens=True)]

@@ -5,16 +5,22 @@ Weights are read only from safetensors files. Remote code and compiled kernels a
 
 from __future__ import annotations
 
+import hashlib
 import json
+import os
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from fedscale.data import sources
 from fedscale.install import install_command
 from fedscale.models import hub
+from fedscale.models.checksums import digest
 from fedscale.models.errors import WeightsUnavailableError
 from fedscale.models.hub import verify_checksum
+from fedscale.models.problem import ModelFiles
 from fedscale.models.specs import LanguageModelSpec, Weights
 
 INSTALL = "language models need the transformers library; install it with"
@@ -24,6 +30,7 @@ VOCABULARY_FILES = (
     "sentencepiece.bpe.model", "special_tokens_map.json", "added_tokens.json",
 )  # fmt: skip
 """Tokenizer files to look for if the model has no tokenizer.json."""
+OPTIONAL_FILES = ("tokenizer_config.json", "chat_template.jinja", "generation_config.json")
 
 
 def import_transformers() -> Any:
@@ -63,62 +70,124 @@ def describe_model(name: str, repo: str, settings: Mapping[str, Any]) -> Languag
     return LanguageModelSpec(name, repo, generates, dict(settings))
 
 
-def build(source: LanguageModelSpec, weights: Weights) -> Any:
+def build(source: LanguageModelSpec, weights: Weights, precision: str = "float32") -> Any:
     """Build a frozen model from `weights`, or with fixed-seed random weights if that is empty."""
     import torch
 
     if weights:
-        model, _ = _from_state_dict(
-            source, {name: torch.tensor(value) for name, value in weights.items()}
-        )
-    else:
-        with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(0)
-            model = _random_model(source)
-    return model.eval().requires_grad_(False)
+        state = {name: torch.tensor(value) for name, value in weights.items()}
+        return _from_pretrained(source, None, precision, state_dict=state)
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        return _from_config(source, precision).eval().requires_grad_(False)
+
+
+def load_pretrained(source: LanguageModelSpec, precision: str = "float32") -> Any:
+    """Load the frozen pretrained model from its folder or the Hugging Face cache."""
+    return _from_pretrained(source, _download(source)[0].parent, precision, use_safetensors=True)
+
+
+@lru_cache(maxsize=8)
+def build_skeleton(source: LanguageModelSpec) -> Any:
+    """Build the model on the meta device, to inspect it without allocating weights."""
+    import torch
+
+    _config(source)  # Import the library outside the meta device.
+    with torch.device("meta"):
+        return _from_config(source, "float32")
 
 
 def _config(source: LanguageModelSpec) -> Any:
-    import_transformers()
-    from transformers import AutoConfig
-
-    return AutoConfig.for_model(**source.settings)
+    return import_transformers().AutoConfig.for_model(**source.settings)
 
 
-def _random_model(source: LanguageModelSpec) -> Any:
+def _from_config(source: LanguageModelSpec, precision: str) -> Any:
     import torch
 
-    config = _config(source)
-    from transformers import AutoModel, AutoModelForCausalLM
-
-    kind = AutoModelForCausalLM if source.causal else AutoModel
-    return kind.from_config(config, dtype=torch.float32, trust_remote_code=False)
-
-
-def _from_state_dict(source: LanguageModelSpec, state: dict[str, Any]) -> tuple[Any, list[str]]:
-    """Build a model from a state dict; return it with the names of the missing parameters."""
-    import torch
-
-    with torch.device("meta"):
-        kind = type(_random_model(source))
-    model, loading_info = kind.from_pretrained(
-        None,
-        config=_config(source),
-        state_dict=state,
-        use_kernels=False,
-        output_loading_info=True,
-        dtype=torch.float32,
+    library = import_transformers()
+    kind = library.AutoModelForCausalLM if source.causal else library.AutoModel
+    return kind.from_config(
+        _config(source), dtype=getattr(torch, precision), trust_remote_code=False
     )
-    return model, sorted(name for name in loading_info["missing_keys"] if "pooler" not in name)
+
+
+def _from_pretrained(
+    source: LanguageModelSpec, folder: Path | None, precision: str, **options: Any
+) -> Any:
+    from safetensors import SafetensorError
+
+    options |= {"dtype": precision, "use_kernels": False, "output_loading_info": True}
+    try:
+        kind = type(build_skeleton(source))
+        model, info = kind.from_pretrained(folder, config=_config(source), **options)
+    except (OSError, SafetensorError, RuntimeError, ValueError, KeyError) as error:
+        text = str(error).partition("\n")[0][:160]
+        raise WeightsUnavailableError(f"{source.name}: cannot load the weights: {text}") from None
+    if missing := sorted(name for name in info["missing_keys"] if "pooler" not in name):
+        raise WeightsUnavailableError(
+            f"{source.name}: the weights lack {len(missing)} parameters, such as {missing[0]}; "
+            "use weights saved from this architecture"
+        )
+    return model.eval().requires_grad_(False)
+
+
+def _download(source: LanguageModelSpec) -> list[Path]:
+    try:
+        return [hub.fetch(source.repo, name) for name in hub.weight_files(source.repo)]
+    except hub.HubError as error:
+        raise WeightsUnavailableError(f"{source.name}: {error}") from None
+
+
+def fetch_files(source: LanguageModelSpec, sha256: str) -> ModelFiles:
+    """Download a pretrained model, and verify it against `sha256` unless that is empty.
+
+    Raises:
+        WeightsUnavailableError: a file is missing, damaged or for a different model.
+    """
+    shards = _download(source)
+    for file in shards:
+        expected = sha256 if len(shards) == 1 else hub.weights_sha256(source.repo, file.name)
+        verify_checksum(source.name, file, expected, source.repo)
+    if sha256 and sha256 != hub.weights_sha256(source.repo):
+        raise WeightsUnavailableError(
+            f"{source.name}: the shards no longer match backbone.sha256; restore them or start a "
+            "new run"
+        )
+    load_pretrained(source, "auto")  # Memory-mapped; detects missing and misshapen parameters.
+    load_tokenizer(source)
+    folder = shards[0].parent
+    others = "config.json", hub.SHARD_INDEX, TOKENIZER, *OPTIONAL_FILES, *VOCABULARY_FILES
+    files = [*shards, *(folder / name for name in others)]
+    files = [file for file in files if file.is_file() and file.stat().st_size]
+    key = hashlib.sha256("".join(digest(str(file)) for file in files).encode()).hexdigest()
+    return ModelFiles(folder, tuple(file.name for file in files), key)
+
+
+def localize(source: LanguageModelSpec, files: ModelFiles | None) -> LanguageModelSpec:
+    """Point a model's description to a folder on this machine, unpacking shipped files once."""
+    from filelock import FileLock
+
+    if files is None:
+        return source
+    folder = files.folder
+    if files.contents:
+        folder = sources.cache() / "models" / files.key[:32]
+        folder.mkdir(parents=True, exist_ok=True)
+        with FileLock(folder / ".lock"):
+            for name, content in files.contents.items():
+                if not (folder / name).exists():
+                    content.tofile(folder / ".partial")
+                    os.replace(folder / ".partial", folder / name)
+    return replace(source, repo=str(folder))
 
 
 def load_weights(source: LanguageModelSpec, weights: str, sha256: str) -> Weights:
-    """Load a language model's weights as NumPy arrays.
+    """Load a language model's weights as float32 NumPy arrays, with tied weights once.
 
     Args:
         source: the model's description.
         weights: "pretrained", "random" (returns no arrays), or the path of a safetensors file.
-        sha256: the expected checksum of the pretrained file, if known.
+        sha256: the expected checksum of the pretrained files, if known.
 
     Raises:
         WeightsUnavailableError: the file is missing, invalid or for a different model.
@@ -128,25 +197,17 @@ def load_weights(source: LanguageModelSpec, weights: str, sha256: str) -> Weight
     from safetensors import SafetensorError
     from safetensors.torch import load_file
 
-    try:
-        file = Path(weights)
-        if weights == "pretrained":
-            file = hub.fetch(source.repo, source.file)
-            verify_checksum(source.name, file, sha256, source.repo)
-        model, missing = _from_state_dict(source, load_file(file))
-    except hub.HubError as error:
-        raise WeightsUnavailableError(f"{source.name}: {error}") from None
-    except WeightsUnavailableError:
-        raise
-    except (OSError, SafetensorError, RuntimeError) as error:
-        text = str(error).partition("\n")[0][:160]
-        raise WeightsUnavailableError(f"backbone.weights={weights}: {text}") from None
-    if missing:
-        raise WeightsUnavailableError(
-            f"backbone.weights={weights}: the file lacks {len(missing)} parameters of "
-            f"{source.name}, such as {missing[0]}; use weights saved from this architecture"
-        )
-    return {name: value.numpy() for name, value in model.state_dict().items()}
+    if weights == "pretrained":
+        fetch_files(source, sha256)
+        model = load_pretrained(source)
+    else:
+        try:
+            model = _from_pretrained(source, None, "float32", state_dict=load_file(weights))
+        except (OSError, SafetensorError, WeightsUnavailableError) as error:
+            text = str(error).partition("\n")[0]
+            raise WeightsUnavailableError(f"backbone.weights={weights}: {text}") from None
+    distinct = dict(model.named_parameters()) | dict(model.named_buffers())
+    return {name: value.numpy() for name, value in model.state_dict().items() if name in distinct}
 
 
 @lru_cache(maxsize=8)
@@ -160,7 +221,7 @@ def load_tokenizer(source: LanguageModelSpec) -> Any:
     from transformers import AutoTokenizer
 
     try:
-        hub.fetch_optional(source.repo, "tokenizer_config.json")
+        hub.fetch_optional(source.repo, *OPTIONAL_FILES)
         files = hub.fetch_optional(source.repo, TOKENIZER)
         files = files or hub.fetch_optional(source.repo, *VOCABULARY_FILES)
         if not files:

@@ -1,21 +1,25 @@
 """Tokenizes text datasets for classification or next-token prediction.
 
-Each dataset is tokenized once and cached on disk.
+The tokens of plain texts are cached on disk; `chat` tokenizes instruction data.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Collection, Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from fedscale.data.catalogue import Dataset, Split
+from fedscale.data.custom.conversations import as_pair, example_columns
 from fedscale.data.custom.texts import Texts
+from fedscale.data.partitioning import Partition
+from fedscale.tasks.causal_lm import TOKEN_FLAG
 
 PADDING_ID = -1
 """The token ID used for padding."""
@@ -35,6 +39,72 @@ class TokenizedTexts:
     def __getitem__(self, row: int) -> np.ndarray:
         """Return the token IDs of the text at index `row`."""
         return self.ids[self.ends[row - 1] if row else 0 : self.ends[row]]
+
+
+class Question(NamedTuple):
+    """A test prompt for generation: its token IDs, its text and the reference answer."""
+
+    ids: list[int]
+    prompt: str
+    reference: str
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class SequenceSplit(Split):
+    """Token sequences that each come from one example, so that clients get whole examples.
+
+    Attributes:
+        examples: the labels and clients of the examples, which is what a run partitions.
+        sequences: the sequences of each example; a skipped example has none.
+        questions: the prompts from which answers are generated.
+    """
+
+    examples: Split
+    sequences: Partition
+    questions: list[Question] = field(default_factory=list)
+
+    @staticmethod
+    def of(
+        examples: Split, sequences: Sequence[np.ndarray], sources: Sequence[int], length: int
+    ) -> SequenceSplit:
+        """Pad the sequences; `sources` has the example of each, in ascending order."""
+        index = np.array(sources, np.int64)
+        split = _split_from_sequences(examples.at(index), sequences, length)
+        sizes = np.bincount(index, minlength=len(examples))
+        groups = Partition.from_sizes(np.arange(len(index)), sizes)
+        return SequenceSplit(**vars(split), examples=replace(examples, images=()), sequences=groups)
+
+    def expand(self, partition: Partition) -> Partition:
+        """Convert a partition of the examples to one of their sequences."""
+        groups = self.sequences[partition.indices]
+        return Partition(groups.indices, groups.offsets[partition.offsets])
+
+
+def encode_pairs(
+    tokenizer: Any, pairs: Sequence[Sequence[str]], length: int
+) -> tuple[np.ndarray, int]:
+    """Return padded sentence pairs (N, T) and the number that were truncated, longer text first."""
+    rows, truncated = [], 0
+    if length < (minimum := tokenizer.num_special_tokens_to_add(pair=True) + 2):
+        raise ValueError(f"a sentence pair needs at least {minimum} tokens; raise backbone.length")
+    for start in range(0, len(pairs), BATCH_SIZE):
+        batch = [tuple(pair) for pair in pairs[start : start + BATCH_SIZE]]
+        truncated += sum(len(ids) > length for ids in tokenizer(batch)["input_ids"])
+        encoded = tokenizer(batch, truncation=True, max_length=length, return_token_type_ids=True)
+        for ids, segments in zip(encoded["input_ids"], encoded["token_type_ids"], strict=True):
+            rows.append(np.array(ids, np.int64) + TOKEN_FLAG * (np.array(segments) == 1))
+    tokens = TokenizedTexts(np.concatenate(rows), np.cumsum([*map(len, rows)]))
+    return pad_and_truncate(tokens, length, separator_id(tokenizer)), truncated
+
+
+def pair_dataset(data: Dataset, tokenizer: Any, length: int) -> tuple[Dataset, str]:
+    """Build a classification dataset of sentence pairs; return it with a note on truncation."""
+    texts: Any = data.train.images[0]
+    tokens, truncated = encode_pairs(tokenizer, [*map(as_pair, texts)], length)
+    check_known_tokens(tokens, tokenizer)
+    train, test = (replace(split, images=(tokens,)) for split in (data.train, data.test))
+    note = f"backbone.length={length} truncates {truncated:,} of {len(tokens):,} sentence pairs"
+    return replace(data, train=train, test=test, vocabulary=len(tokenizer)), note
 
 
 def classification_dataset(
@@ -83,12 +153,17 @@ def pad_and_truncate(
 
 
 def next_token_dataset(
-    data: Dataset, found: TokenizedTexts, end: int, vocabulary: int, length: int
+    data: Dataset,
+    found: TokenizedTexts,
+    end: int,
+    vocabulary: int,
+    length: int,
+    pack: bool = True,
+    bos: Sequence[int] = (),
 ) -> tuple[Dataset, str]:
-    """Build a next-token dataset of fixed-length sequences; return it with a note on its size.
+    """Build a next-token dataset from plain texts; return it with a note on its size.
 
-    The texts of each client and class are concatenated, each followed by an EOS token, and split
-    into sequences. The last sequence may be shorter.
+    Each text is followed by an EOS token and split into sequences; the last may be shorter.
 
     Args:
         data: the text dataset.
@@ -96,47 +171,60 @@ def next_token_dataset(
         end: the EOS token ID.
         vocabulary: the vocabulary size.
         length: the sequence length.
+        pack: whether to concatenate the texts of each natural client and class first.
+        bos: the tokens that begin every sequence.
 
     Raises:
-        ValueError: there is too little text.
+        ValueError: there is too little text, or the examples are not plain texts.
     """
-    eos = np.array([end], found.ids.dtype)
-    splits = []
+    if columns := example_columns(data.preprocessing):
+        raise ValueError(
+            f"the model reads single texts, not {' + '.join(columns)}; set data.text=NAME"
+        )
+    prefix, step, splits = np.array(bos, np.int64), length - len(bos), []
     for split in (data.train, data.test):
         rows = np.arange(len(split)) if split.rows is None else split.rows
-        clients = np.zeros(len(split), np.int64) if split.clients is None else split.clients
-        sequences: list[np.ndarray] = []
-        owners: list[tuple[int, int]] = []
-        pairs = np.stack([clients, split.labels], 1)
-        kinds, groups = np.unique(pairs, axis=0, return_inverse=True)
-        order = np.argsort(groups.reshape(-1), kind="stable")
-        bounds = np.cumsum(np.bincount(groups.reshape(-1), minlength=len(kinds)))[:-1]
-        for kind, members in zip(kinds.tolist(), np.split(order, bounds), strict=True):
-            stream = np.concatenate([part for row in members for part in (found[rows[row]], eos)])
-            chunks = [stream[at : at + length] for at in range(0, len(stream) - 1, length)]
-            chunks = [piece for piece in chunks if len(piece) > 1]
-            sequences += chunks
-            owners += [tuple(kind)] * len(chunks)
-        splits.append(_split_from_sequences(split, sequences, owners, length))
-    sizes = [len(half) for half in splits]
-    if not all(sizes):
-        raise ValueError(
-            "there is too little text; the training and test sets each need at least two tokens"
+        sequences, sources = [], []
+        for members in _packing_groups(split) if pack else np.arange(len(split))[:, None]:
+            stream = np.concatenate([part for row in rows[members] for part in (found[row], [end])])
+            first = len(bos) * np.array_equal(stream[: len(bos)], prefix)  # already in the text
+            for start in range(first, len(stream) + len(bos) - 1, step):
+                sequences.append(np.concatenate([prefix, stream[start : start + step]]))
+                sources.append(members[0])
+        if not sequences:
+            raise ValueError(
+                "there is too little text; the training and test sets each need at least two tokens"
+            )
+        splits.append(
+            _split_from_sequences(split.at(np.array(sources)), sequences, length)
+            if pack
+            else SequenceSplit.of(split, sequences, sources, length)
         )
-    note = f"{sizes[0]:,} sequences of {length} tokens for training, {sizes[1]:,} for testing"
-    return replace(data, train=splits[0], test=splits[1], vocabulary=vocabulary), note
+    train, test = splits
+    note = f"{len(train):,} sequences of {length} tokens for training, {len(test):,} for testing"
+    note = note if pack else note.replace(" of ", " of up to ")
+    return replace(data, train=train, test=test, vocabulary=vocabulary), note
 
 
-def _split_from_sequences(
-    split: Split, sequences: list[np.ndarray], owners: list[tuple[int, int]], length: int
-) -> Split:
-    tokens = np.full((len(sequences), length), PADDING_ID, np.int64)
-    for row, piece in enumerate(sequences):
-        tokens[row, : len(piece)] = piece
-    clients, labels = np.array(owners, np.int64).reshape(-1, 2).T
-    given = None if split.clients is None else clients.copy()
-    images: Any = (tokens,)
-    return Split(images, labels.copy(), np.zeros_like(labels), given)
+def _packing_groups(split: Split) -> list[np.ndarray]:
+    """Return the positions of the texts of each natural client and class."""
+    clients = np.zeros(len(split), np.int64) if split.clients is None else split.clients
+    groups = np.unique(np.stack([clients, split.labels], 1), axis=0, return_inverse=True)[1].ravel()
+    return np.split(np.argsort(groups, kind="stable"), np.cumsum(np.bincount(groups))[:-1])
+
+
+def _split_from_sequences(sources: Split, sequences: Sequence[np.ndarray], length: int) -> Split:
+    tokens: Any = np.full((len(sequences), length), PADDING_ID, np.int64)
+    for row, sequence in enumerate(sequences):
+        tokens[row, : len(sequence)] = sequence
+    return Split((tokens,), sources.labels, sources.domains, sources.clients)
+
+
+@lru_cache(maxsize=8)
+def bos_ids(tokenizer: Any) -> tuple[int, ...]:
+    """Return the BOS token's ID if the tokenizer puts it before a text, otherwise nothing."""
+    ids, bare = (tokenizer("a", add_special_tokens=add)["input_ids"] for add in (True, False))
+    return (ids[0],) if len(ids) > len(bare) and ids[0] == tokenizer.bos_token_id else ()
 
 
 def separator_id(tokenizer: Any) -> int:
@@ -172,15 +260,20 @@ def tokenize_dataset(data: Dataset, tokenizer: Any, marked: bool, cache: Path) -
         tokenized = tokenize_texts(texts, tokenizer, marked)
         if path is not None:
             _write_cache(path, tokenized)
-    unknown = tokenizer.unk_token_id
-    if unknown is not None and unknown != tokenizer.eos_token_id and len(tokenized.ids):
-        share = float((tokenized.ids == unknown).mean())
+    check_known_tokens(tokenized.ids, tokenizer)
+    return tokenized
+
+
+def check_known_tokens(tokens: np.ndarray, tokenizer: Any) -> None:
+    """Raise a ValueError if too many of the tokens are unknown to the tokenizer."""
+    unknown, ids = tokenizer.unk_token_id, tokens[tokens >= 0]
+    if unknown is not None and unknown != tokenizer.eos_token_id and len(ids):
+        share = float(np.isin(ids, [unknown, unknown + TOKEN_FLAG]).mean())
         if share > MAX_UNKNOWN_FRACTION:
             raise ValueError(
                 f"{share:.0%} of the tokens are unknown to the model's tokenizer; use a model "
                 "trained on the texts' language"
             )
-    return tokenized
 
 
 def tokenize_texts(texts: Texts, tokenizer: Any, marked: bool) -> TokenizedTexts:

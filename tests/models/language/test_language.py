@@ -15,7 +15,6 @@ from fedscale.models.language import inference, library, prompted
 from fedscale.models.prompted.promptless import Promptless
 from fedscale.sweep import Request
 from fedscale.sweep.plan import Plan
-from fedscale.tasks.causal_lm import Tokens
 from tests.support import languages
 
 RNG = np.random.default_rng(0)
@@ -80,30 +79,6 @@ def test_encoder_prompt_gradients_match_transformers(models):
             torch.testing.assert_close(grads[name][client], grad, rtol=1e-4, atol=1e-6)
 
 
-def test_causal_prompt_gradients_match_transformers(models):
-    model, counts = models[True][1], [1, 3]
-    tokens = padded([7, 2, 5, 4])
-    learner = prompted.NextToken(load_prompted(models, True), Tokens())
-    payload = learner.initial([0, 1], count=3, init="per_client", seed=0)
-    labels = torch.tensor(np.where(tokens[:, 1:] < 0, -100, tokens[:, 1:]))
-    grads, losses = learner.gradients(payload, learner.inputs(tokens), labels, counts, chunk=2)
-    scores, tested = learner.evaluate(payload, learner.inputs(tokens), labels)
-    for client, rows in enumerate(([0], [1, 2, 3])):
-        prompts = payload["prompts"][client].clone().requires_grad_()
-        each, expected = [], []
-        for row in range(len(tokens)):
-            text = torch.tensor(tokens[row][tokens[row] >= 0])
-            logits = reference_forward(model, tokens[row], prompts).logits[0, 3:-1]
-            each.append(F.cross_entropy(logits, text[1:]))
-            expected.append((logits.argmax(1) == text[1:]).float().mean().item())
-        loss = torch.stack([each[row] for row in rows]).mean()
-        assert losses[client] == pytest.approx(loss.item(), rel=1e-5)
-        assert tested[client] == pytest.approx(torch.stack(each).mean().item(), rel=1e-5)
-        assert scores[client].tolist() == pytest.approx(expected)
-        (grad,) = torch.autograd.grad(loss, prompts)
-        torch.testing.assert_close(grads["prompts"][client], grad, rtol=1e-4, atol=1e-6)
-
-
 @pytest.fixture(scope="module")
 def texts(tmp_path_factory):
     """A file with 96 texts from 4 clients; the two classes use disjoint words."""
@@ -139,7 +114,7 @@ def config(models, texts, method, causal=False, **more):
         ("dfrost", False, {}),
         ("dfrost", True, {}),
         ("fedprompt", False, {}),
-        ("scaffold", True, {"backbone.train": "lora"}),
+        ("scaffold", True, {"backbone.train": "lora", "regime.participation": 1}),
         ("dpsgd", False, {"backbone.train": "all"}),
     ],
 )

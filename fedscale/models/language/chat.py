@@ -1,0 +1,204 @@
+"""Renders conversations with a chat template and marks the tokens that have a loss."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby
+from typing import Any
+
+import numpy as np
+
+from fedscale.data.catalogue import Dataset, Split
+from fedscale.data.custom.conversations import Message
+from fedscale.models.language import tokenization
+from fedscale.models.language.tokenization import Question, SequenceSplit
+from fedscale.tasks.causal_lm import TOKEN_FLAG
+
+log = logging.getLogger(__name__)
+
+HEADINGS = {"system": "", "user": "### Instruction:\n", "assistant": "### Response:\n"}
+"""What precedes each role's text with `backbone.template=plain`."""
+PROGRESS_EVERY = 5000
+
+
+@dataclass(frozen=True)
+class ChatFormat:
+    """Converts conversations to token IDs. `template` is "chat", "plain" or "none"."""
+
+    tokenizer: Any
+    template: str
+
+    @staticmethod
+    def choose(tokenizer: Any, template: str, is_chat: bool = False) -> ChatFormat:
+        """Resolve `backbone.template` for a tokenizer and a kind of data.
+
+        Raises:
+            ValueError: a chat template is needed, but the tokenizer has none.
+        """
+        if template == "auto":
+            template = "chat" if tokenizer.chat_template or is_chat else "plain"
+        if template == "chat" and not tokenizer.chat_template:
+            raise ValueError(
+                "the model has no chat template; use an instruction-tuned model, or set "
+                "backbone.template=plain"
+            )
+        if not tokenizer.is_fast:
+            raise ValueError("the tokenizer cannot locate responses; use one with a tokenizer.json")
+        return ChatFormat(tokenizer, template)
+
+    def render(self, messages: Sequence[Message], prompt: bool = False) -> str:
+        """Return a conversation as text; with `prompt`, end where the next response begins."""
+        if self.template == "chat":
+            from jinja2 import TemplateError
+
+            try:
+                options = {"tokenize": False, "add_generation_prompt": prompt}
+                return str(self.tokenizer.apply_chat_template(messages, **options))
+            except TemplateError as error:
+                raise ValueError(
+                    f"the chat template rejects a conversation ({' '.join(str(error).split())}); "
+                    "correct the data, or set backbone.template=plain"
+                ) from None
+        plain = self.template == "plain"
+        text = str(self.tokenizer.bos_token) if tokenization.bos_ids(self.tokenizer) else ""
+        eos = self.tokenizer.decode([tokenization.separator_id(self.tokenizer)])
+        for message in messages:
+            end = eos if message["role"] == "assistant" else "\n\n" * plain
+            text += HEADINGS[message["role"]] * plain + message["content"] + end
+        return text + HEADINGS["assistant"] * (plain and prompt)
+
+    def encode_prompt(self, messages: Sequence[Message]) -> list[int]:
+        """Return the token IDs from which the model generates the next response."""
+        return [*self.tokenizer(self.render(messages, True), add_special_tokens=False).input_ids]
+
+    def encode(self, messages: Sequence[Message]) -> np.ndarray:
+        """Return a conversation's token IDs, with `TOKEN_FLAG` on all but the responses."""
+        if not messages:
+            return np.zeros(0, np.int64)
+        text = self.render(messages)
+        encoding = self.tokenizer(text, add_special_tokens=False, return_offsets_mapping=True)
+        starts, ends = np.array(encoding["offset_mapping"]).reshape(-1, 2).T
+        has_loss = np.zeros(len(starts), bool)
+        for turn, message in enumerate(messages):
+            if turn and message["role"] == "assistant":
+                first, last = self._locate_response(text, messages[: turn + 1])
+                has_loss |= (ends > first) & (starts < last)
+        has_loss[:1] = False
+        return np.array(encoding["input_ids"], np.int64) + TOKEN_FLAG * ~has_loss
+
+    def _locate_response(self, text: str, messages: Sequence[Message]) -> tuple[int, int]:
+        """Return the character range of the last of `messages`, with its end-of-turn marker."""
+        before, through = self.render(messages[:-1], True), self.render(messages)
+        first = _common_length(before, text)
+        if text.startswith(through):
+            return first, len(through)
+        # Some templates render a turn differently when it is the last one.
+        content = messages[-1]["content"].strip()
+        if (first := text.find(content, first)) < 0:
+            raise ValueError(
+                "the chat template rewrites earlier responses, so they cannot be located; set "
+                "backbone.template=plain"
+            )
+        last = first + len(content)
+        marker = through.split(content or None)[-1]
+        return first, last + _common_length(marker, text[last:])
+
+    @property
+    def stop_ids(self) -> list[int]:
+        """The special tokens that end a response."""
+        tokens = self.encode([{"role": role, "content": "a"} for role in ("user", "assistant")])
+        added = self.tokenizer.added_tokens_decoder
+        markers = [token for token in tokens.tolist() if token in added and added[token].special]
+        return [tokenization.separator_id(self.tokenizer), *markers[-1:]]
+
+    def show(self, messages: Sequence[Message], length: int) -> str:
+        """Return a rendered conversation in which ⟦ and ⟧ enclose the tokens that have a loss."""
+        tokens, text = self.encode(messages), ""
+        for masked, ids in groupby(tokens[:length].tolist(), lambda token: token >= TOKEN_FLAG):
+            part = self.tokenizer.decode([token % TOKEN_FLAG for token in ids])
+            text += part if masked else f"⟦{part}⟧"
+        return text + f" … ({len(tokens) - length:,} tokens truncated)" * (len(tokens) > length)
+
+
+def _common_length(*texts: str) -> int:
+    return len(os.path.commonprefix(texts))  # noqa: RUF071
+
+
+def instruction_dataset(
+    data: Dataset, chat: ChatFormat, vocabulary: int, length: int, answers: int = 0
+) -> tuple[Dataset, str]:
+    """Build a dataset with one sequence per conversation; return it with a note on truncation.
+
+    Args:
+        data: the dataset of conversations.
+        chat: the format in which they are rendered.
+        vocabulary: the number of logits per token.
+        length: the maximum sequence length.
+        answers: the number of test questions to select for generation.
+
+    Raises:
+        ValueError: no response of a split begins within `length` tokens.
+    """
+    splits, statistics = [], []
+    for name, split in (("training", data.train), ("test", data.test)):
+        sequences, sources = [], []
+        for index in range(len(split)):
+            if index and not index % PROGRESS_EVERY:
+                log.warning("tokenized %s of %s examples", f"{index:,}", f"{len(split):,}")
+            tokens = chat.encode(read_conversation(split, index))
+            targets = np.flatnonzero(tokens < TOKEN_FLAG)
+            kept = targets[targets < length]
+            statistics.append((len(targets), len(kept)))
+            if len(kept):
+                sequences.append(tokens[: kept[-1] + 1])
+                sources.append(index)
+        if not sequences:
+            raise ValueError(
+                f"no {name} example has a response within its first {length} tokens; raise "
+                "backbone.length, and check that the examples have responses"
+            )
+        splits.append(SequenceSplit.of(split, sequences, sources, max(map(len, sequences))))
+    tokenization.check_known_tokens(splits[0].images[0], chat.tokenizer)
+    test = replace(splits[1], questions=_select_questions(data.test, chat, length, answers))
+    note = _truncation_note(np.array(statistics), length)
+    note = f"the loss covers responses only (backbone.template={chat.template}); {note}"
+    return replace(data, train=splits[0], test=test, vocabulary=vocabulary), note
+
+
+def read_conversation(split: Split, index: int) -> list[Message]:
+    """Return the messages of one example of a split."""
+    texts: Any = split.images[0]
+    return [*json.loads(texts[index if split.rows is None else split.rows[index]])]
+
+
+def _select_questions(split: Split, chat: ChatFormat, length: int, count: int) -> list[Question]:
+    """Return a fixed random sample of the test prompts that fit, with untruncated references."""
+    questions: list[Question] = []
+    for index in np.random.default_rng(0).permutation(len(split)):
+        if len(questions) == count:
+            break
+        messages = read_conversation(split, index)
+        for turn in range(len(messages) - 1, 0, -1):
+            is_response = messages[turn]["role"] == "assistant"
+            if is_response and len(ids := chat.encode_prompt(messages[:turn])) <= length:
+                prompt, reference = (messages[at]["content"] for at in (turn - 1, turn))
+                questions.append(Question(ids, prompt, reference))
+                break
+    return questions
+
+
+def _truncation_note(statistics: np.ndarray, length: int) -> str:
+    total, kept = statistics.T
+    note = (
+        f"backbone.length={length} truncates {(kept < total).sum():,} of {len(total):,} examples "
+        f"and removes {1 - kept.sum() / total.sum():.0%} of the response tokens"
+    )
+    if lost := ((kept == 0) & (total > 0)).sum():
+        note += f"; {lost:,} examples lose their whole response and are skipped"
+    if unanswered := (total == 0).sum():
+        note += f"; {unanswered:,} examples lack a prompt or a response and are skipped"
+    return note

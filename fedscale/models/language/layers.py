@@ -1,0 +1,148 @@
+"""Lets one frozen `transformers` model run with different LoRA adapters for each sample.
+
+The adapters of a forward pass are held in a context variable, so threads can share the model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
+
+from fedscale.models.full.adapters import Adapter
+from fedscale.models.prompted.fast import has_native_bfloat16
+
+
+@dataclass(frozen=True)
+class PassState:
+    """What the hooks of a shared model do during one forward pass.
+
+    Attributes:
+        adapters: by module path. Their tensors have a leading axis with one row per sample, or a
+            single row for all samples.
+        head_input: a function that replaces the hidden states entering the LM head.
+    """
+
+    adapters: Mapping[str, Adapter] = field(default_factory=dict)
+    head_input: Callable[[Tensor], Tensor] | None = None
+
+    @contextmanager
+    def activate(self) -> Iterator[None]:
+        """Apply this state to the forward passes of the current thread."""
+        token = _state.set(self)
+        try:
+            yield
+        finally:
+            _state.reset(token)
+
+
+_IDLE = PassState()
+_state: ContextVar[PassState] = ContextVar("language_model_pass", default=_IDLE)
+
+
+def linear_layers(model: Any) -> dict[str, Any]:
+    """Return the layers that can have adapters: all linear ones but the LM head and the pooler."""
+    from transformers.pytorch_utils import Conv1D
+
+    head = model.get_output_embeddings()
+    return {
+        path: layer
+        for path, layer in model.named_modules()
+        if isinstance(layer, nn.Linear | Conv1D) and layer is not head and "pooler" not in path
+    }
+
+
+def weight_matrix(layer: Any) -> Tensor:
+    """Return a view of a layer's weight as (out, in); GPT-2's layers store the transpose."""
+    weight: Tensor = layer.weight if isinstance(layer, nn.Linear) else layer.weight.T
+    return weight
+
+
+def install_hooks(model: Any, adapted: Mapping[str, str]) -> None:
+    """Make the `adapted` layers and the LM head follow the active `PassState`."""
+    for path in adapted:
+        model.get_submodule(path).register_forward_hook(partial(_add_adapter, path))
+    if (head := model.get_output_embeddings()) is not None:
+        head.register_forward_pre_hook(_replace_head_input)
+
+
+def _add_adapter(path: str, _: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
+    if (adapter := _state.get().adapters.get(path)) is None:
+        return output
+    # Adapters compute in float32 even if the model does not, as in PEFT.
+    x = inputs[0].reshape(len(adapter.b), -1, inputs[0].shape[-1]).float()
+    hidden = (F.dropout(x, adapter.dropout) if adapter.dropout else x) @ adapter.a.mT
+    result = output.reshape(len(x), -1, output.shape[-1]).float()
+    result = torch.baddbmm(result, hidden, adapter.b.mT, alpha=adapter.scale)
+    if adapter.residual is not None:
+        result = torch.baddbmm(result, x, adapter.residual.mT, alpha=adapter.scale)
+    return result.to(output.dtype).view(output.shape)
+
+
+def _replace_head_input(_: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor | None:
+    replace = _state.get().head_input
+    return None if replace is None else replace(inputs[0])
+
+
+def transformer_blocks(model: Any) -> list[Any]:
+    """Return the modules whose activations gradient checkpointing can recompute."""
+    from transformers import GradientCheckpointingLayer
+
+    return [each for each in model.modules() if isinstance(each, GradientCheckpointingLayer)]
+
+
+def enable_checkpointing(model: Any) -> None:
+    """Recompute each block in the backward pass.
+
+    The library's own switch works only in training mode, which prompt tuning does not use.
+    """
+    for block in transformer_blocks(model):
+        block.forward = partial(_checkpointed, block.forward)
+
+
+def _checkpointed(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    state = _state.get()
+
+    def run(*inputs: Any) -> Any:
+        with state.activate():
+            return forward(*inputs, **kwargs)
+
+    return checkpoint(run, *args, use_reentrant=False) if torch.is_grad_enabled() else run(*args)
+
+
+def emulate_bfloat16(model: Any) -> None:
+    """Multiply frozen bfloat16 weights in float32 on CPUs that lack bfloat16 instructions."""
+    if model.dtype == torch.bfloat16 and model.device.type == "cpu" and not has_native_bfloat16():
+        for layer in model.modules():
+            if type(layer) is nn.Linear or type(layer).__name__ == "Conv1D":
+                layer.forward = partial(_upcast_linear, weight_matrix(layer), layer.bias)
+
+
+def _upcast_linear(weight: Tensor, bias: Tensor | None, x: Tensor) -> Tensor:
+    output: Tensor = _UpcastProduct.apply(x, weight)
+    return output if bias is None else output + bias
+
+
+class _UpcastProduct(torch.autograd.Function):
+    """x·Wᵀ, converting W to float32 a few rows at a time and keeping no converted copy."""
+
+    ROWS = 512
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
+        ctx.blocks, x = weight.split(_UpcastProduct.ROWS), x.float()
+        return torch.cat([F.linear(x, rows.float()).to(weight.dtype) for rows in ctx.blocks], -1)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
+        pairs = zip(grads[0].split(_UpcastProduct.ROWS, -1), ctx.blocks, strict=True)
+        total: Any = sum(part.float() @ rows.float() for part, rows in pairs)
+        return total.to(grads[0].dtype), None

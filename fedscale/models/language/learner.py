@@ -1,0 +1,360 @@
+"""Fine-tunes a language model for many clients, with LoRA, soft prompts or all weights.
+
+The sequences of a step are sorted by length and grouped into forward passes, which may contain
+several clients. Logits are computed in chunks, and only for the tokens that have a loss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property, partial
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+from torch.func import functional_call
+
+from fedscale.models.full.dropout import preserve_rng_state
+from fedscale.models.full.unwrapping import check_shapes_match
+from fedscale.models.language import full, inference, layers, library
+from fedscale.models.language.chat import ChatFormat
+from fedscale.models.language.network import LanguageNetwork
+from fedscale.models.language.parameters import LoRAParameters, full_model_entries
+from fedscale.models.language.prompted import sample_prompts
+from fedscale.models.learner import Learner
+from fedscale.models.lora import LoRA
+from fedscale.models.passes import UNLIMITED_AHEAD, parallel_map, to_device
+from fedscale.models.problem import Problem
+from fedscale.part import RunSettings, has_custom_hook
+from fedscale.payload import BUFFERS, DRAWS, PROMPT_COUNTS, Outputs, Payload
+from fedscale.tasks.base import NO_LABEL
+
+PASS_VALUES = {"cpu": 5 * 2**20, "cuda": 2**26}
+"""Maximum of tokens × width × layers per forward pass. Activations take about 70 bytes each."""
+MAX_LOGITS = {"cpu": 2**22, "cuda": 2**26}
+"""Maximum number of logits per chunk. A training step needs about 16 bytes for each."""
+MIN_CHUNK_TOKENS = 64
+
+
+class ForwardPass(NamedTuple):
+    """Sample indices, their clients (or a single client for all) and their padded length."""
+
+    rows: np.ndarray
+    clients: np.ndarray
+    length: int
+
+
+class LanguageLearner(Learner):
+    """The `Learner` of causal language models, and of text encoders with LoRA.
+
+    The frozen weights are loaded on first use, so planning a run does not need them.
+    """
+
+    device: torch.device
+    sharing = 1
+
+    def __init__(self, run: RunSettings, problem: Problem, precision: str, device: str) -> None:
+        self.part, self.task, self.device = run.backbone, run.task, torch.device(device)
+        self.source = library.localize(self.part.model, problem.model_files)
+        self.weights, self.precision = problem.weights, precision
+        self.questions = getattr(problem.dataset.test, "questions", ())
+        self.classes = 0 if self.source.causal else run.task.outputs(problem.dataset)
+        skeleton = library.build_skeleton(self.part.model)
+        self.entries = full_model_entries(skeleton) if self.part.train == "all" else {}
+        # Full fine-tuning swaps the shared model's weights, so its passes cannot overlap.
+        self.ahead = 0 if self.entries else UNLIMITED_AHEAD
+        self.lora = None
+        if self.part.train == "lora":
+            self.lora = LoRAParameters(
+                skeleton, run.lora or LoRA(), self.part.rank, self.classes, run.seed, self.device
+            )
+        config, kind = skeleton.config.get_text_config(), "cpu" if device == "cpu" else "cuda"
+        self.pass_tokens = PASS_VALUES[kind] // (config.hidden_size * config.num_hidden_layers)
+        self.chunk_tokens = max(MIN_CHUNK_TOKENS, MAX_LOGITS[kind] // config.vocab_size)
+        custom_task = any(has_custom_hook(self.task, hook) for hook in ("losses", "scores"))
+        self.chunks_logits = self.source.causal and not custom_task
+        if self.source.causal and custom_task:
+            self.pass_tokens = min(self.pass_tokens, self.chunk_tokens)
+
+    def _load(self) -> Any:
+        precision = "float32" if self.entries else self.precision
+        return self.part.load_model(self.source, self.weights, precision).to(self.device)
+
+    @cached_property
+    def shared_model(self) -> LanguageNetwork:
+        """The worker's copy of the pretrained model."""
+        model = self._load()
+        if not self.entries:
+            layers.emulate_bfloat16(model)
+        if self.part.gradient_checkpointing:
+            layers.enable_checkpointing(model)
+        return LanguageNetwork(model, self.source.causal, self.lora.prefixes if self.lora else {})
+
+    @property
+    def random(self) -> bool:  # type: ignore[override]
+        """Whether training uses dropout. Prompt tuning runs the model in eval mode."""
+        if self.part.train == "prompts":
+            return False
+        return self.shared_model.has_dropout or bool(self.lora and self.lora.options.dropout)
+
+    def inputs(self, tokens: np.ndarray) -> Tensor:
+        """Convert token IDs (N, T) to a tensor on the model's device."""
+        _ = self.shared_model  # Load it now, so that this does not count as training time.
+        return torch.tensor(tokens, dtype=torch.int64, device=self.device)
+
+    def initial(
+        self,
+        clients: Sequence[int],
+        *,
+        count: int = 0,
+        init: Literal["shared", "per_client"] = "shared",
+        seed: int = 0,
+        **_: Any,
+    ) -> Payload:
+        """Return the clients' initial parameters; the keyword arguments apply to prompts."""
+        if self.lora:
+            entries: Mapping[str, Tensor] = self.lora.initial
+        elif self.entries:
+            entries = {k: self.shared_model.get_parameter(p)[None] for k, p in self.entries.items()}
+        else:
+            prompts = sample_prompts(self.shared_model.model, clients, count, init, seed)
+            return Payload({"prompts": prompts})
+        return Payload({name: torch.cat([value] * len(clients)) for name, value in entries.items()})
+
+    def gradients(
+        self,
+        payload: Payload,
+        inputs: Tensor,
+        labels: Tensor,
+        counts: Sequence[int],
+        *,
+        pad: int | None = None,
+        chunk: int | None = None,
+    ) -> tuple[Payload, Tensor]:
+        """Return each client's gradients and loss; a causal model's loss is a mean over tokens."""
+        self.shared_model.train(self.random)
+        owners = np.repeat(np.arange(len(counts)), counts)
+        weights = self._sample_weights(labels).split([*counts])
+        shares = torch.cat([each / each.sum().clamp(min=1) for each in weights])
+        grads = Payload({k: v.new_zeros(v.shape) for k, v in payload.trained.items()})
+        losses = torch.zeros(len(inputs), device=self.device)
+
+        def run(item: ForwardPass) -> tuple[ForwardPass, Payload, Tensor]:
+            entries, rows = self._select(payload, item.clients), to_device(item.rows, self.device)
+            leaves = Payload({name: entries[name].detach().requires_grad_() for name in grads})
+            self._seed(payload, item.clients[0], item.rows[0] - sum(counts[: item.clients[0]]))
+            batch = entries | leaves, inputs[rows, : item.length], labels[rows], shares[rows]
+            return item, leaves, self._call(leaves, lambda: self._score(*batch))[0]
+
+        plan = self._plan(payload, inputs, owners, chunk, separate=self.random)
+        ahead = 0 if self.random else self.ahead
+        with preserve_rng_state(self.device, self.random):
+            for item, leaves, loss in parallel_map(run, plan, self.device, ahead):
+                index = to_device(item.clients, self.device)
+                losses[to_device(item.rows, self.device)] = loss
+                for name in grads:
+                    if (grad := leaves.pop(name).grad) is not None:
+                        grads[name].index_add_(0, index, grad)
+        if DRAWS in payload:
+            payload[DRAWS] += 1
+        return grads, torch.stack([each.sum() for each in (losses * shares).split([*counts])])
+
+    @torch.no_grad()
+    def evaluate(
+        self,
+        payload: Payload,
+        inputs: Tensor,
+        labels: Tensor,
+        *,
+        chunk: int | None = None,
+        keep: Tensor | None = None,
+    ) -> tuple[Tensor, Tensor]:
+        """Return per-sample scores (C, B) and mean losses (C,); see `Learner.evaluate`."""
+        self.shared_model.eval()
+        if not self.chunks_logits:
+            return super().evaluate(payload, inputs, labels, chunk=chunk, keep=keep)
+        clients, labels = len(next(iter(payload.values()))), labels.to(self.device)
+        results = torch.zeros(2, clients, len(labels))
+        plan = [*self._plan(payload, inputs, np.zeros(len(inputs), int), chunk)]
+
+        def run(item: ForwardPass) -> tuple[ForwardPass, Tensor]:
+            entries, rows = self._select(payload, item.clients), to_device(item.rows, self.device)
+            batch = entries, inputs[rows, : item.length], labels[rows]
+            return item, torch.stack(self._call(entries, lambda: self._score(*batch)))
+
+        items = (item._replace(clients=np.array([c])) for c in range(clients) for item in plan)
+        for item, values in parallel_map(run, items, self.device, self.ahead):
+            results[:, int(item.clients[0]), item.rows] = values.cpu()
+        weights = self._sample_weights(labels).cpu()
+        return results[1], (results[0] * weights).sum(1) / weights.sum()
+
+    def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
+        """Return each client's complete logits and the head's input, for inputs (C, B, T)."""
+        if self.shared_model.training != (dropout := training and self.random):
+            self.shared_model.train(dropout)
+
+        def run(client: int) -> Outputs:
+            entries = self._select(payload, np.array([client]))
+            self._seed(payload, client)
+            outputs: Outputs = self._call(entries, lambda: self._outputs(entries, inputs[client]))
+            return outputs
+
+        with preserve_rng_state(self.device, dropout):
+            return Outputs(*map(torch.stack, zip(*map(run, range(len(inputs))), strict=True)))
+
+    @torch.no_grad()
+    def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
+        """Return each client's logits (C, B, K) on one shared batch."""
+        clients = len(next(iter(payload.values())))
+        return self.outputs(payload, inputs.expand(clients, *inputs.shape)).logits
+
+    def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
+        """Return the evaluation batch size for this device."""
+        return max(1, int(self.pass_tokens) // inputs.shape[1])
+
+    def answer(self, payload: Payload, client: int, max_new_tokens: int) -> list[str]:
+        """Return one client's greedy answers to the test questions."""
+        entries, model = self._select(payload, np.array([client])), self.shared_model.eval().model
+        prompts = _active_prompts(entries)
+        chat = ChatFormat.choose(library.load_tokenizer(self.source), self.part.template)
+        generate = partial(
+            inference.generate_answers,
+            *(self.source, model, None if prompts is None else prompts[0], chat),
+            [question.ids for question in self.questions],
+            max_new_tokens=max_new_tokens,
+        )
+        with layers.PassState(self.lora.adapters(entries) if self.lora else {}).activate():
+            return [*self._call(entries, generate)]
+
+    def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
+        """Validate a saved client; the files of older releases also contain the frozen weights."""
+        if self.lora:
+            self.lora.upgrade(payload)
+            expected = self.lora.initial
+            check_shapes_match(expected, {k: v for k, v in payload.items() if k in expected})
+            weights = {k.removeprefix("model."): value.numpy() for k, value in fixed.items()}
+            self.weights = weights or self.weights
+        elif self.entries:
+            names = {k: path.removeprefix("model.") for k, path in self.entries.items()}
+            self.weights = {path: payload[k][0].cpu().numpy() for k, path in names.items()}
+
+    @torch.no_grad()
+    def one(self, payload: Payload) -> torch.nn.Module | None:
+        """Return a new model with a single client's weights merged in; None for prompt tuning."""
+        if self.part.train == "prompts":
+            return None
+        # Merging in bfloat16 would round small updates away.
+        model = self.part.load_model(self.source, self.weights, "float32")
+        module = full.CausalLM(model) if self.source.causal else full.Encoder(model, self.classes)
+        module.to(self.device).requires_grad_(False)
+        if self.lora:
+            self.lora.merge_into(model, payload)
+        head = {name: name for name in payload if name.startswith("head.")}
+        for name, path in (head | self.entries).items():
+            module.get_parameter(path).copy_(payload[name][0])
+        return module.eval()
+
+    def _sample_weights(self, labels: Tensor) -> Tensor:
+        weights = self.task.targets_per_sample(labels)
+        return torch.ones(len(labels), device=labels.device) if weights is None else weights.float()
+
+    def _seed(self, payload: Payload, client: int, offset: int = 0) -> None:
+        """Seed dropout from the client's key and the pass's position in the client's batch."""
+        if self.shared_model.training:
+            key = int(payload[DRAWS][client]) if DRAWS in payload else 0
+            torch.manual_seed(int(np.random.SeedSequence([key, offset]).generate_state(1)[0]))
+
+    def _plan(
+        self,
+        payload: Payload,
+        inputs: Tensor,
+        owners: np.ndarray,
+        chunk: int | None,
+        separate: bool = False,
+    ) -> Iterator[ForwardPass]:
+        """Group samples of similar length; with `separate`, clients do not share a pass."""
+        separate |= bool(self.entries) or self.shared_model.mixes_samples
+        separate |= any(name.startswith((BUFFERS, PROMPT_COUNTS)) for name in payload)
+        lengths = (inputs >= 0).sum(1).cpu().numpy()
+        prompts = payload["prompts"].shape[1] if "prompts" in payload else 0
+        order = np.lexsort((-lengths, owners * separate))
+        while len(order):
+            length = int(lengths[order[0]])
+            rows = order[: chunk or max(1, self.pass_tokens // (length + prompts))]
+            same_client = owners[rows] == owners[rows[0]]
+            rows = rows[same_client] if separate else rows
+            clients = owners[rows[:1] if separate or same_client.all() else rows]
+            yield ForwardPass(rows, clients, length)
+            order = order[len(rows) :]
+
+    def _select(self, payload: Payload, clients: np.ndarray) -> Payload:
+        """Return the given clients' model entries; a single client's are not copied."""
+        payload = Payload(payload)
+        if len(clients) == 1:
+            return payload.at(slice(int(clients[0]), int(clients[0]) + 1))
+        index = to_device(clients, self.device)
+        return Payload({k: value.index_select(0, index) for k, value in payload.trained.items()})
+
+    def _call(self, entries: Payload, work: Callable[[], Any]) -> Any:
+        """Call `work`; in full fine-tuning, the model has a single client's weights meanwhile."""
+        if not self.entries:
+            return work()
+        weights = {path: entries[name].squeeze(0) for name, path in self.entries.items()}
+        with torch.autocast(self.device.type, torch.bfloat16, self.precision == "bfloat16"):
+            return functional_call(self.shared_model, weights, (work,))
+
+    def _hidden_states(self, entries: Payload, tokens: Tensor) -> Tensor:
+        network = self.shared_model
+        adapters = self.lora.adapters(entries, network.training) if self.lora else {}
+        tokens = tokens[:, :-1] if self.source.causal else tokens
+        return network.hidden_states(tokens, adapters, _active_prompts(entries))
+
+    def _outputs(self, entries: Payload, tokens: Tensor) -> Outputs:
+        hidden = self._hidden_states(entries, tokens)
+        if self.source.causal:
+            logits = self.shared_model.token_logits(hidden.flatten(0, 1)).view(len(tokens), -1)
+        else:
+            logits = (entries["head.weight"] @ hidden[..., None])[..., 0] + entries["head.bias"]
+        return Outputs(logits, hidden.flatten(1).float())
+
+    def _score(
+        self, entries: Payload, tokens: Tensor, labels: Tensor, shares: Tensor | None = None
+    ) -> tuple[Tensor, Tensor]:
+        """Return each sample's loss and token accuracy.
+
+        In training, backpropagate the losses weighted by `shares` and skip the accuracy.
+        """
+        labels = labels[:, : tokens.shape[1] - 1] if self.source.causal else labels
+        if not self.chunks_logits:
+            losses = self.task.losses(self._outputs(entries, tokens).logits, labels)
+            losses.backward(shares)
+            return losses.detach(), torch.zeros_like(losses)
+        samples, positions = (labels != NO_LABEL).nonzero().unbind(1)
+        counts = self._sample_weights(labels).clamp(min=1)
+        hidden = self._hidden_states(entries, tokens)[samples, positions]
+        head_input = hidden.detach().requires_grad_(shares is not None)
+        losses, correct = torch.zeros(2, *labels.shape, device=self.device)
+        for start in range(0, len(hidden), self.chunk_tokens):
+            part = slice(start, start + self.chunk_tokens)
+            where = samples[part], positions[part]
+            logits = self.shared_model.token_logits(head_input[part])
+            loss = F.cross_entropy(logits, labels[where], reduction="none")
+            losses[where] = loss.detach()
+            if shares is None:
+                correct[where] = (logits.argmax(1) == labels[where]).float()
+            else:
+                del logits
+                loss.backward((shares / counts)[samples[part]])
+        if head_input.grad is not None and hidden.requires_grad:
+            hidden.backward(head_input.grad)
+        return losses.sum(1) / counts, correct.sum(1) / counts
+
+
+def _active_prompts(entries: Payload) -> Tensor | None:
+    """Return the prompts without their padding, or None if there are none."""
+    prompts = entries.get("prompts")
+    if prompts is None or not prompts.shape[1]:
+        return None
+    return prompts[:, : int(entries[PROMPT_COUNTS][0])] if PROMPT_COUNTS in entries else prompts

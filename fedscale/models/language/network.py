@@ -1,0 +1,87 @@
+"""A loaded language model whose body and LM head can be run separately."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedscale.models.full.adapters import Adapter
+from fedscale.models.full.dropout import preserve_rng_state, rng_state
+from fedscale.models.language import layers
+from fedscale.models.language.full import embed_with_prompts, pooled_features, token_ids
+from fedscale.models.language.layers import PassState
+
+
+class LanguageNetwork(nn.Module):
+    """Wraps a worker's single copy of a `transformers` model.
+
+    Attributes:
+        has_dropout: whether the model draws random numbers in training mode.
+        mixes_samples: whether an adapted layer's input is not ordered by sample, as in a mixture of
+            experts, so that clients cannot share a forward pass.
+        rescales_logits: whether the model scales or caps the output of its LM head.
+    """
+
+    def __init__(self, model: Any, causal: bool, adapted: Mapping[str, str]) -> None:
+        """Install the hooks and inspect the model on a few tokens."""
+        super().__init__()
+        self.model, self.causal = model, causal
+        self.mixes_samples = any("expert" in path for path in adapted)
+        layers.install_hooks(model, adapted)
+        tokens = torch.ones(2, 3, dtype=torch.long, device=model.device)
+
+        def check_order(_: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+            self.mixes_samples |= inputs[0].shape[:-1] not in (tokens.shape, (tokens.numel(),))
+
+        hooks = [model.get_submodule(p).register_forward_pre_hook(check_order) for p in adapted]
+        with torch.no_grad(), preserve_rng_state(tokens.device):
+            before = rng_state(tokens.device)
+            hidden = self.train().hidden_states(tokens, {})
+            self.has_dropout = rng_state(tokens.device) != before
+            self.eval()
+            for hook in hooks:
+                hook.remove()
+            self.rescales_logits = causal
+            if causal:
+                large = 1000 * hidden[0]
+                direct = model.get_output_embeddings()(large).float()
+                self.rescales_logits = not torch.equal(direct, self.token_logits(large))
+
+    def forward(self, work: Callable[[], Any]) -> Any:
+        """Call `work`, so that `functional_call` can substitute weights for its whole duration."""
+        return work()
+
+    def hidden_states(
+        self, tokens: Tensor, adapters: Mapping[str, Adapter], prompts: Tensor | None = None
+    ) -> Tensor:
+        """Return the head's input for tokens (B, T): (B, T, d), or (B, d) for an encoder."""
+        if not self.causal:
+            with PassState(adapters).activate():
+                return pooled_features(self.model, tokens)
+        captured = []
+
+        def capture(hidden: Tensor) -> Tensor:
+            captured.append(hidden)
+            return hidden[:, :0].detach()
+
+        inputs = {"input_ids": token_ids(tokens)}
+        if prompts is not None:
+            inputs = {"inputs_embeds": embed_with_prompts(self.model, tokens, prompts)}
+        # Padding follows the text, so the causal mask already hides it.
+        with PassState(adapters, capture).activate():
+            self.model(**inputs, use_cache=False)
+        return captured[0][:, -tokens.shape[1] :]
+
+    def token_logits(self, hidden: Tensor) -> Tensor:
+        """Return a causal model's float32 logits (n, V) for hidden states (n, d)."""
+        if not self.rescales_logits:
+            logits: Tensor = self.model.get_output_embeddings()(hidden)
+            return logits.float()
+        # Run the model on one dummy token, so that its own code post-processes the logits.
+        dummy = torch.ones(1, 1, dtype=torch.long, device=hidden.device)
+        with PassState(head_input=lambda _: hidden[None]).activate():
+            logits = self.model(input_ids=dummy, use_cache=False).logits[0]
+        return logits.float()

@@ -1,0 +1,92 @@
+"""Names, initial values and merging of the parameters that clients train in a language model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedscale import seeds
+from fedscale.models.full.adapters import Adapter
+from fedscale.models.language.layers import linear_layers, weight_matrix
+from fedscale.models.lora import LoRA
+from fedscale.payload import BUFFERS, Payload
+
+
+class LoRAParameters:
+    """The LoRA entries of a language model: `PREFIX.a` (r, in) and `PREFIX.b` (out, r).
+
+    Attributes:
+        prefixes: the payload prefix of each adapted module: `lora.model.PATH.weight`, followed by
+            `.T` if the layer stores its weight transposed.
+        initial: the initial entries of one client, (1, …), including an encoder's head.
+        frozen: the A matrices if they are not trained. Every worker derives them from the seed.
+    """
+
+    def __init__(
+        self, skeleton: Any, options: LoRA, rank: int, classes: int, seed: int, device: torch.device
+    ) -> None:
+        """Initialize adapters like PEFT, and a linear head unless `classes` is 0."""
+        self.options, self.rank = options, rank
+        self.prefixes: dict[str, str] = {}
+        self.initial, self.frozen = Payload(), Payload()
+        rng, layers = seeds.stream(seed, "weights", 1, 0), linear_layers(skeleton)
+
+        def uniform(rows: int, columns: int) -> Tensor:
+            values = rng.uniform(-(columns**-0.5), columns**-0.5, (1, rows, columns))
+            return torch.from_numpy(values.astype(np.float32)).to(device)
+
+        for path in options.select(layers):
+            transposed = not isinstance(layers[path], nn.Linear)
+            prefix = self.prefixes[path] = f"lora.model.{path}.weight{'.T' * transposed}"
+            outputs, inputs = weight_matrix(layers[path]).shape
+            owner = self.frozen if options.freeze_a else self.initial
+            owner[f"{prefix}.a"] = uniform(rank, inputs)
+            self.initial[f"{prefix}.b"] = torch.zeros(1, outputs, rank, device=device)
+        if classes:
+            self.initial["head.weight"] = uniform(classes, skeleton.config.hidden_size)
+            self.initial["head.bias"] = torch.zeros(1, classes, device=device)
+
+    def adapters(self, entries: Mapping[str, Tensor], training: bool = False) -> dict[str, Adapter]:
+        """Return the adapters in payload entries by module path, keeping their leading axis."""
+        entries = {**self.frozen, **entries}
+        return {
+            path: Adapter(
+                entries[f"{prefix}.a"],
+                entries[f"{prefix}.b"],
+                entries.get(f"{BUFFERS}.{prefix}", entries.get(f"{BUFFERS}.alike.{prefix}")),
+                self.options.scale(self.rank),
+                self.options.dropout * training,
+            )
+            for path, prefix in self.prefixes.items()
+        }
+
+    def merge_into(self, model: Any, payload: Payload) -> None:
+        """Add a single client's adapters to the weights of a model."""
+        for path, (a, b, residual, scale, _) in self.adapters(payload).items():
+            weight = weight_matrix(model.get_submodule(path))
+            adapter = Adapter(a[0], b[0], None if residual is None else residual[0], scale, 0)
+            weight.copy_(adapter.merge_into(weight))
+
+    def upgrade(self, payload: Payload) -> None:
+        """Convert the entries of older releases, which factored transposed weights as stored."""
+        for prefix in self.prefixes.values():
+            if (old := prefix.removesuffix(".T")) == prefix:
+                continue
+            names = {f"{old}.a": f"{prefix}.b", f"{old}.b": f"{prefix}.a"}
+            names |= {f"{k}.{old}": f"{k}.{prefix}" for k in (BUFFERS, f"{BUFFERS}.alike")}
+            for name in names.keys() & payload.keys():
+                payload[names[name]] = payload.pop(name).mT
+
+
+def full_model_entries(skeleton: Any) -> dict[str, str]:
+    """Map payload names to the parameter names of a `LanguageNetwork`, for full fine-tuning."""
+    entries, head = {}, skeleton.get_output_embeddings()
+    for name, _ in skeleton.named_parameters():
+        path, _, attribute = name.rpartition(".")
+        is_head = skeleton.get_submodule(path) is head
+        entries[f"head.{attribute}" if is_head else f"body.model.{name}"] = f"model.{name}"
+    return entries

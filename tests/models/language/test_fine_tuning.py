@@ -1,0 +1,183 @@
+"""Instruction tuning from the data file to the metrics, the report and the command line."""
+
+import json
+import pickle
+import shutil
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+import transformers
+from click.testing import CliRunner
+
+import fedscale as fs
+from fedscale import machine
+from fedscale.cli import cli
+from fedscale.engine.problems import load_problem, partition_data
+from fedscale.models.language.chat import ChatFormat
+from fedscale.report import html_report
+from fedscale.tasks.generation import compare_answers
+from tests.support import languages
+
+
+def prompt_ids(example):
+    text = f"to {example['instruction']} {example['context']} [END] ta"
+    return languages.tokenizer(True)(text).input_ids
+
+
+@pytest.mark.parametrize("merge", ["mean", "products"])
+def test_metrics_are_means_over_response_tokens(configure, examples, merge):
+    options = {"local.epochs": 5, "merge.name": merge, "lora.alpha": 16}
+    run = fs.run(configure("llama", options))
+    model, losses, hits = fs.load_model(run).network.model, [], {0: [], 1: []}
+    for example in examples[24:]:
+        response = languages.tokenizer(True)(f"{example['response']} [END]").input_ids
+        ids = torch.tensor([prompt_ids(example) + response])
+        logits, targets = model(ids).logits[0, -len(response) - 1 : -1], torch.tensor(response)
+        losses += F.cross_entropy(logits, targets, reduction="none").tolist()
+        hits[example["client"]] += (logits.argmax(1) == targets).tolist()
+    assert run.summary["perplexity"] == pytest.approx(np.exp(np.mean(losses)), rel=1e-4)
+    assert 0 < run.summary["right_tokens_mean"] == pytest.approx(np.mean(hits[0] + hits[1]))
+    assert [*run.clients["right_tokens_own"]] == pytest.approx([*map(np.mean, hits.values())])
+
+
+def test_lstm_perplexity_is_per_token(configure, examples):
+    keys = {"backbone.name": "lstm", "backbone.train": "all", "backbone.width": 8, "local.lr": 3}
+    run = fs.run(configure("llama", keys | {"data.text": "response", "data.partition": "iid"}))
+    model, losses = fs.load_model(run).network, []
+    for example in examples[24:]:
+        ids = torch.tensor([*f"{example['response']}\n".encode()])
+        losses += F.cross_entropy(
+            model(ids[None]).view(-1, 256), ids[1:], reduction="none"
+        ).tolist()
+    assert run.summary["perplexity"] == pytest.approx(np.exp(np.mean(losses)), rel=1e-4)
+
+
+def test_clients_get_whole_texts_in_sequences_that_start_with_bos(configure, examples):
+    keys = {"data.text": "response", "data.partition": "iid", "backbone.length": 4}
+    config = configure("llama", keys)
+    data, tokenizer = load_problem(config).dataset, languages.tokenizer(True)
+    expected = config.data.partition_of(config.data.load().train, config.seed)
+    for rows, texts in zip(partition_data(config, data)[0], expected, strict=True):
+        tokens = data.train.images[0][rows]
+        assert (tokens[:, 0] == 1).all()
+        text = " ".join(f"{examples[row]['response']} [END]" for row in texts)
+        assert tokens[tokens > 1].tolist() == tokenizer(text).input_ids
+    assert config.backbone.encoded(["ba", "[CLS] ba"]).tolist() == [[1, 4], [1, 4]]
+
+
+@pytest.mark.parametrize("last_turn", ["", "so "])
+def test_every_assistant_turn_has_a_loss(last_turn):
+    tokenizer = languages.tokenizer(True)
+    extra = f"{{{{ '{last_turn}' if loop.last and m.role == 'assistant' }}}}{{{{ m.content"
+    tokenizer.chat_template = languages.CHAT_TEMPLATE.replace("{{ m.content", extra)
+    roles = ["system", "user", "assistant", "user", "assistant"]
+    messages = [{"role": role, "content": "ba"} for role in roles]
+    assert ChatFormat.choose(tokenizer, "auto").show(messages, 99) == (
+        f"to ba [END] to ba [END] ta⟦ba [END]⟧to ba [END] ta⟦{last_turn}ba [END]⟧"
+    )
+
+
+def test_a_model_without_a_chat_template_needs_a_choice_only_for_chats():
+    tokenizer = languages.tokenizer(True)
+    text = ChatFormat.choose(tokenizer, "auto").render([{"role": "user", "content": "ba"}], True)
+    assert text == "### Instruction:\nba\n\n### Response:\n"
+    with pytest.raises(ValueError, match=r"no chat template; .* backbone\.template=plain"):
+        ChatFormat.choose(tokenizer, "auto", is_chat=True)
+
+
+def test_truncation_is_reported(configure, examples):
+    config = configure("llama", {"backbone.length": 9})
+    data, note = config.backbone.read(config, config.data.load())
+    lost = sum(len(prompt_ids(example)) >= 9 for example in examples)
+    assert f"{lost} examples lose their whole response" in note
+    assert partition_data(config, data)[1]["samples"].sum() + len(data.test) == 32 - lost
+
+
+def test_bytes_count_only_what_is_trained(configure):
+    def sent(options):
+        config = configure("llama", {"lora.target_modules": "up_proj", **options})
+        return fs.run(config).rounds["bytes_sent"].sum()
+
+    per_rank = 2 * 4  # layers × bytes; up_proj maps 16 to 24 features
+    assert sent({}) == per_rank * (4 + 4) * (16 + 24)
+    assert sent({"lora.freeze_a": True}) == per_rank * (4 + 4) * 24
+    assert sent({"local.name": "hetlora", "local.ranks": "1-4"}) == per_rank * (1 + 4) * (16 + 24)
+
+
+def test_results_do_not_depend_on_threads(configure, monkeypatch):
+    monkeypatch.setattr("fedscale.models.language.learner.PASS_VALUES", {"cpu": 1000})
+    two, one = (fs.run(configure("llama", {"cpus_per_worker": n})) for n in (2, 1))
+    assert all((one.payload[name] == two.payload[name]).all() for name in one.payload)
+    assert one.summary["perplexity"] == two.summary["perplexity"]
+
+
+def test_generated_answers_match_transformers_and_reach_the_report(configure, examples, tmp_path):
+    options = {"task.name": "generation", "task.max_new_tokens": 5, "local.epochs": 8}
+    run = fs.run(configure("gpt2", options), results=str(tmp_path))
+    model, answers = fs.load_model(run), []
+    for example in examples[24:]:
+        ids = prompt_ids(example)
+        output = model.network.model.generate(torch.tensor([ids]), max_new_tokens=5)[0, len(ids) :]
+        answers.append(languages.tokenizer(True).decode(output, skip_special_tokens=True))
+    rouge, _ = compare_answers(answers, [example["response"] for example in examples[24:]])
+    assert 0 < run.summary["rouge_l"] == pytest.approx(rouge)
+    assert model.chat(examples[24]["instruction"], max_new_tokens=5) == answers[0]
+    html_report.write(tmp_path, ["runs"])
+    page = (tmp_path / "report.html").read_text()
+    assert sum(example["instruction"] in page for example in examples[24:]) == 3
+    command = ["export", str(tmp_path / "runs"), str(tmp_path / "adapter")]
+    CliRunner().invoke(cli, command, catch_exceptions=False)
+    assert json.loads((tmp_path / "adapter/adapter_config.json").read_text())["r"] == 4
+    with pytest.raises(fs.ConfigError, match="choose a new or empty folder"):
+        fs.export_adapter(run, tmp_path / "adapter")
+
+
+def test_answer_metrics():
+    scores = compare_answers(["a b c d", " Привет  мир"], ["a c", "привет мир"])
+    assert scores == pytest.approx(((2 / 3 + 1) / 2, 0.5))
+
+
+def test_data_show_prints_the_loss_mask(configure, examples, tmp_path):
+    config = configure()
+    words = [config.data.name, config.backbone.as_setting, "data.clients=2"]
+    result = CliRunner().invoke(cli, ["data", "show", *words, "--out", str(tmp_path / "a.png")])
+    assert f"ta⟦{examples[0]['response']} [END]⟧" in result.output
+
+
+def test_other_machines_get_the_model_files(configure, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    name = languages.write_architecture(tmp_path / "model", "llama")
+    config = configure("llama", {"backbone.name": name})
+    problem = load_problem(config).sent(2)
+    problem = replace(problem, model_files=pickle.loads(pickle.dumps(problem.model_files)))
+    expected = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "model").lm_head.weight
+    shutil.rmtree(tmp_path / "model")
+    learner = config.backbone.learner(config, problem, "float32", "cpu")
+    assert torch.equal(learner.shared_model.model.lm_head.weight, expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (
+            {"lora.target_modules": "q_proj+query"},
+            "no adaptable layer query; choose from q_proj, k_",
+        ),
+        ({"backbone.length": 4}, "no training example has a response within its first 4 tokens"),
+        ({"backbone.train": "all", "lora.alpha": 2}, "needs backbone.train=lora"),
+        ({"local.name": "hetlora", "local.ranks": "2-8"}, "set backbone.rank=8"),
+    ],
+)
+def test_invalid_settings_give_one_line(configure, options, message):
+    with pytest.raises(fs.ConfigError, match=message) as error:
+        fs.run(configure("llama", options))
+    assert "\n" not in str(error.value)
+
+
+def test_a_model_that_exceeds_the_memory_is_rejected(configure, monkeypatch):
+    monkeypatch.setattr(machine, "total_memory", lambda: 1000)
+    with pytest.raises(fs.ConfigError, match=r"the weights need .* or set precision=bfloat16"):
+        load_problem(configure())
