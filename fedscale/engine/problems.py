@@ -87,6 +87,10 @@ def precomputes_features(run: RunConfig) -> bool:
 def evaluated_clients(run: RunConfig) -> np.ndarray:
     """Return the sorted IDs of the clients that get per-client metrics in every evaluation."""
     size = run.data.eval_clients or EVALUATED_CLIENTS
+    if run.attack is not None:  # Scores cover the honest clients.
+        honest = np.flatnonzero(~run.attack.faulty(run))
+        rng = run.stream("evaluation_clients")
+        return np.sort(rng.choice(honest, min(size, len(honest)), replace=False))
     if size >= run.data.clients:
         return np.arange(run.data.clients)
     return np.sort(run.stream("evaluation_clients").choice(run.data.clients, size, replace=False))

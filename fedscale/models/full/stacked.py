@@ -113,7 +113,7 @@ class Stacked(Learner):
         rows = np.linspace(0, len(array) - 1, PROBE_SAMPLES).astype(int)
         cached = self.view.inputs(dataset.train.given(array[rows]), self.device)
         self.few = self.view.ready(cached)
-        subset = dataset.train.at(np.resize(np.arange(len(dataset.train)), len(rows)))
+        subset = dataset.train.at(np.arange(len(rows)) % len(dataset.train))
         self.labels = torch.as_tensor(run.task.targets(subset, dataset), device=self.device)
         failure = "building the model failed"
         try:

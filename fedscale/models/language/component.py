@@ -57,6 +57,8 @@ class Language(OfHub):
         """Changes the run ID where stored runs had wrong metrics, sequences or byte counts."""
         if self.model.causal:
             return "per-token metrics, BOS, whole examples"
+        if self.train == "prompts" and any("rope_" in key for key in self.model.settings):
+            return "rotary frequencies in float32"
         return "adapters as in PEFT" if self.train == "lora" else ""
 
     @property

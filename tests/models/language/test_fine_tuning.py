@@ -2,8 +2,10 @@
 
 import json
 import pickle
+import runpy
 import shutil
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -18,6 +20,8 @@ from fedscale.cli import cli
 from fedscale.engine.problems import load_problem, partition_data
 from fedscale.models.language.chat import ChatFormat
 from fedscale.report import html_report
+from fedscale.sweep import Request
+from fedscale.sweep.plan import Plan
 from fedscale.tasks.generation import compare_answers
 from tests.support import languages
 
@@ -181,3 +185,14 @@ def test_a_model_that_exceeds_the_memory_is_rejected(configure, monkeypatch):
     monkeypatch.setattr(machine, "total_memory", lambda: 1000)
     with pytest.raises(fs.ConfigError, match=r"the weights need .* or set precision=bfloat16"):
         load_problem(configure())
+
+
+def test_the_dolly_sweep_compares_five_configurations(configure):
+    config = configure()
+    sweep = runpy.run_path(str(Path(__file__).parents[3] / "sweeps/dolly.py"))["SWEEP"]
+    tiny = {key: config.flat()[key] for key in ("backbone.name", "backbone.length", "data.name")}
+    tiny |= {"data.label": "label", "data.train_size": 0, "data.test_size": 0, "rounds": 1}
+    plan = Plan.make(sweep, Request(overrides=tiny, seeds=(0,), address="local"))
+    sent = {label or run.method: fs.run(run).rounds["bytes_sent"].sum() for run, label in plan.grid}
+    assert sent["base model"] == sent["local only"] == 0
+    assert 0 < sent["D-FROST prompts"] < sent["fedavg"] == sent["dpsgd"] / 2

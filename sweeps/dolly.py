@@ -1,0 +1,49 @@
+"""Instruction tuning of SmolLM2 on Dolly: response quality against the bytes that clients send.
+
+Compares FedAvg with LoRA, gossip with LoRA and D-FROST with soft prompts with the base model and
+with local training. Clients differ in their task categories. The defaults suit two CPU cores.
+"""
+
+from fedscale.sweep import Sweep
+
+PROMPTS = {"backbone.train": "prompts", "prompts.count": 8, "local.prompt_lr": 0.02}
+
+SWEEP = Sweep(
+    name="dolly",
+    about="Compare LoRA and soft prompts for federated instruction tuning.",
+    methods=("fedavg", "dpsgd"),
+    references={
+        "base model": (
+            "fedavg",
+            {"backbone.train": "prompts", "prompts.count": 0, "rounds": 1, "local.steps": 1},
+        ),
+        "local only": ("fedavg", {"regime.average": "none"}),
+        "D-FROST prompts": ("dfrost", PROMPTS),
+    },
+    overrides={
+        "backbone.name": "hf:HuggingFaceTB/SmolLM2-135M-Instruct",
+        "backbone.train": "lora",
+        "data.name": "hf:databricks/databricks-dolly-15k",
+        "data.label": "category",
+        "data.partition": "dirichlet",
+        "data.alpha": 0.5,
+        "data.clients": 4,
+        "data.train_size": 800,
+        "data.test_size": 96,
+        "data.eval_size": 0,
+        "optimizer.name": "adam",
+        "local.lr": 0.002,
+        "local.decay": 1.0,
+        "local.batch_size": 4,
+        "local.steps": 4,
+        "regime.participation": 1,
+        "graph.name": "ring",
+        "precision": "auto",
+        "rounds": 4,
+        "eval_every": 4,
+    },
+    seeds=1,
+)
+
+if __name__ == "__main__":
+    SWEEP.main()
