@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from fedscale.config import ConfigError, RunConfig, preset
     from fedscale.data.base import Data
     from fedscale.engine.api import Run, load_run, run
-    from fedscale.engine.saved_models import load_model, save_model
+    from fedscale.engine.saved_models import export_adapter, load_model, save_model
     from fedscale.graphs.base import Graph
     from fedscale.graphs.mixing import metropolis, sparse_metropolis
     from fedscale.heads.base import Head
@@ -55,6 +55,7 @@ _MODULE_OF = {
     "load": "records.loading",
     "load_model": "engine.saved_models",
     "load_run": "engine.api",
+    "export_adapter": "engine.saved_models",
     "save_model": "engine.saved_models",
     "Sweep": "sweep",
     "Axis": "sweep",
@@ -113,6 +114,7 @@ __all__ = [
     "Sweep",
     "Task",
     "crops_and_flips",
+    "export_adapter",
     "load",
     "load_model",
     "load_run",

@@ -14,8 +14,8 @@ from fedscale.sweep.plan import Plan
 from tests.support import records
 
 SCRIPTS = sorted((Path(__file__).parents[2] / "sweeps").glob("*.py"))
-EXCLUDED = "joint", "language_prompts"
-"""A search and a sweep that needs downloads; other test files cover them."""
+EXCLUDED = "dolly", "joint", "language_prompts"
+"""A search and sweeps that need downloads; other test files cover them."""
 SCRIPTS = [path for path in SCRIPTS if path.stem not in EXCLUDED]
 
 
