@@ -22,6 +22,7 @@ from fedscale.models.passes import CLIENTS_PER_PASS
 from fedscale.part import overrides_hook
 from fedscale.payload import Payload, find_distinct_models
 from fedscale.records.state import Block, Rows, as_rows, assemble, broadcast
+from fedscale.tasks.generation import Generation
 from fedscale.updates.attacks import count_honest
 
 MAX_METRIC_LOGITS = 2**26
@@ -83,6 +84,10 @@ class Evaluator:
             )
             classes, clients = classes[rows], None if clients is None else clients[rows]
         self.tests = EvaluationSet(inputs, labels, classes, clients)
+        counts = self.run.task.targets_per_sample(self.tests.labels)
+        self.weights = (
+            None if counts is None else (counts.double() / counts.double().mean()).numpy()
+        )
 
     def clients(self, ids: np.ndarray) -> tuple[list[dict[str, Any]], Summary]:
         """Evaluate the given clients; return one report per chunk and the worker's summary."""
@@ -132,7 +137,12 @@ class Evaluator:
         payload = blocks.tensors(model_entries(mean | average), self.context.device)
         raw, _ = evaluate(self.context.learner, payload, self.tests.inputs, self.tests.labels)
         scores = self.run.task.final_scores(raw.numpy(), self.all_labels.numpy())
-        return result | {"averaged": float(scores.sum(dtype=np.float64)) / len(self.tests.labels)}
+        return result | {"averaged": float(self._mean(scores)[0])}
+
+    def _mean(self, scores: np.ndarray) -> np.ndarray:
+        """Return each model's mean score over samples, or over tokens for a language model."""
+        weighted = scores if self.weights is None else scores * self.weights
+        return weighted.sum(1, dtype=np.float64) / len(self.tests.labels)
 
     def _report(self, ids: np.ndarray, models: Block) -> dict[str, Any]:
         """Score a chunk of clients, evaluating each distinct model once."""
@@ -144,12 +154,24 @@ class Evaluator:
         payload = blocks.views({k: v[first] for k, v in models.items()}, self.context.device)
         raw, loss, notes = self._score(payload)
         scores = self.run.task.final_scores(raw.numpy(), self.all_labels.numpy())
-        score = scores.sum(1, dtype=np.float64) / len(self.tests.labels)
+        score = self._mean(scores)
         losses = loss.double().numpy()
         notes |= self.run.task.extra_measures(score, losses, self.dataset)
+        answers = None
+        if isinstance(self.run.task, Generation):
+            measures, examples = self.run.task.score_answers(self.context.learner, payload)
+            notes, answers = notes | measures, examples[which[0]]
+        if self.weights is None:
+            local = self._local_scores(ids, scores, which)
+        else:
+            local = self._local_scores(ids, scores * self.weights, which)
+            local /= self._local_scores(ids, self.weights[None], np.zeros_like(which))
+            # Linearize the ratio of sums, for its confidence interval.
+            scores = score[:, None] + (scores - score[:, None]) * self.weights
         return {
+            "answers": answers,
             "score": score[which],
-            "score_own": self._local_scores(ids, scores, which),
+            "score_own": local,
             "score_sum_per_sample": np.bincount(which) @ scores,
             "loss": losses[which],
             "prompts": blocks.prompt_counts(models),
