@@ -9,7 +9,7 @@ import pandas as pd
 
 import fedscale as fs
 from fedscale.records import store
-from fedscale.report import dispatch, scores, tables
+from fedscale.report import dispatch, scores, tables, tuning
 
 
 def load_completed(folder: str, table: str = "rounds") -> tuple[pd.DataFrame, list[str]]:
@@ -18,9 +18,10 @@ def load_completed(folder: str, table: str = "rounds") -> tuple[pd.DataFrame, li
     The rows get three more columns: `name` (method or reference label), `metric` (the name of the
     task's primary metric) and, in `rounds`, `score` (its mean over clients).
     """
-    rounds = fs.load(folder, where={"status": "completed"})
+    rounds = tuning.current_winners(folder, fs.load(folder, where={"status": "completed"}))
     _, keys = tables.compared_runs(rounds)
     rows = rounds if table == "rounds" else fs.load(folder, table, {"status": "completed"})
+    rows = tuning.current_winners(folder, rows)
     rows = rows.assign(name=tables.run_names(rows), metric=scores.metric_names(rows))
     if table == "rounds":
         rows["score"] = scores.round_scores(rows)

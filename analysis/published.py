@@ -27,9 +27,11 @@ from pydantic import BaseModel
 import fedscale
 from fedscale.cli import cli
 from fedscale.config import ConfigError, RunConfig
+from fedscale.records import tuning
 from fedscale.sweep import running
 from fedscale.sweep.options import run_command
 from fedscale.sweep.plan import Plan
+from fedscale.sweep.tuning_plan import TuningPlan
 
 ROOT = Path(__file__).parents[1]
 SUMMARIES = ROOT / "analysis/results"
@@ -49,6 +51,8 @@ class Cell(BaseModel, extra="forbid"):
     """Mean and standard deviation as text, if the per-seed scores were not kept."""
     difference: str = ""
     """The paired difference that was published with `published`."""
+    tuned: dict[str, Any] = {}
+    """The values that `--tune` chose, on which the run IDs depend."""
 
 
 class Summary(BaseModel, extra="forbid"):
@@ -96,14 +100,34 @@ def _label(config: RunConfig, keys: list[str]) -> str:
     return ", ".join(f"{value:g}" if isinstance(value, float) else str(value) for value in values)
 
 
+def _position(summary: Summary, config: RunConfig, reference: str) -> tuple[str, str]:
+    return reference or _label(config, summary.rows), _label(config, summary.columns)
+
+
+def _tuned_cells(summary: Summary, plan: Plan, folder: Path) -> list[Cell]:
+    """Return cells with the values that a finished `--tune` chose, and plan the winners' runs."""
+    chosen = {(each.name, each.condition): each.chosen for each in tuning.read(folder)}
+    cells, grid = [], []
+    for search in TuningPlan.of(plan).searches:
+        label = search.point.label
+        values = chosen.get((label or search.point.method, search.condition), {})
+        row, column = _position(summary, search.base, label)
+        cells.append(Cell(row=row, column=column, run_ids=[], tuned=values))
+        grid += [(search.base.replace({**values, "seed": s}), label) for s in plan.request.seeds]
+    plan.set_grid(grid)
+    return cells
+
+
 def plan_cells(summary: Summary) -> list[Cell]:
     """Return the cells, without scores, that the summary's commands produce with today's code."""
+    tuned = {(cell.row, cell.column): cell.tuned for cell in summary.cells}
     groups: dict[tuple[str, str], dict[int, str]] = {}
     for command in summary.commands:
         for config, reference in resolve_command(command).grid:
-            position = reference or _label(config, summary.rows), _label(config, summary.columns)
+            position = _position(summary, config, reference)
+            run_id = (config.replace(tuned[position]) if tuned.get(position) else config).run_id
             by_seed = groups.setdefault(position, {})
-            if by_seed.setdefault(config.seed, config.run_id) != config.run_id:
+            if by_seed.setdefault(config.seed, run_id) != run_id:
                 raise ConfigError(
                     f"Different configurations share the cell {position}. "
                     "Add the key in which they differ to `rows` or `columns`."
@@ -111,7 +135,12 @@ def plan_cells(summary: Summary) -> list[Cell]:
     if len({frozenset(by_seed) for by_seed in groups.values()}) > 1:
         raise ConfigError("The commands use different seeds. Give them all the same --seeds.")
     return [
-        Cell(row=row, column=column, run_ids=[by_seed[seed] for seed in sorted(by_seed)])
+        Cell(
+            row=row,
+            column=column,
+            run_ids=[by_seed[seed] for seed in sorted(by_seed)],
+            tuned=tuned.get((row, column), {}),
+        )
         for (row, column), by_seed in groups.items()
     ]
 
@@ -120,16 +149,18 @@ def record_scores(summary: Summary, results: Path, hardware: str) -> Summary:
     """Return the summary with the final accuracies of its runs, all of which must be complete."""
     scores: dict[Any, float] = {}
     revisions: set[str] = set()
+    tuned: list[Cell] = []
     for command in summary.commands:
         plan = resolve_command(command)
         folder = results / plan.sweep.name
+        tuned += _tuned_cells(summary, plan, folder) if plan.request.tune else []
         runs = fedscale.load(folder, "runs") if folder.is_dir() else None
         if runs is None or plan.run_ids - set(runs.loc[runs["status"] == "completed", "run_id"]):
             raise ConfigError(f"{folder}: runs are missing or incomplete. First run: {command}")
         revisions |= set(runs.loc[runs["run_id"].isin(plan.run_ids), "revision"].dropna())
         final = fedscale.load(folder).sort_values("round").drop_duplicates("run_id", keep="last")
         scores.update(zip(final["run_id"], final[plan.metric], strict=True))
-    cells = plan_cells(summary)
+    cells = plan_cells(summary.model_copy(update={"cells": tuned}))
     for cell in cells:
         cell.scores = [round(100 * scores[run_id], 4) for run_id in cell.run_ids]
     revision = ", ".join(sorted(revisions))
@@ -149,7 +180,9 @@ def format_cell(cell: Cell, baseline: Cell | None = None) -> str:
         pairs = [a - b for a, b in zip(cell.scores, baseline.scores, strict=True)]
         margin = stats.t.ppf(0.975, seeds - 1) * statistics.stdev(pairs) / math.sqrt(seeds)
         difference = f"{statistics.mean(pairs):+.1f} ± {margin:.1f}".replace("-", "−")
-    return f"{text} ({difference})" if difference else text
+    text = f"{text} ({difference})" if difference else text
+    chosen = (f"{k}={v:.3g}" if isinstance(v, float) else f"{k}={v}" for k, v in cell.tuned.items())
+    return f"{text} with {', '.join(chosen)}" if cell.tuned else text
 
 
 def render_summary(summary: Summary) -> str:

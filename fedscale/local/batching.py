@@ -78,7 +78,9 @@ def client_streams(
     prefix = np.random.SeedSequence(seed, spawn_key=(seeds.PURPOSES.index(purpose), round))
     prefix_words = max(4, -(-int(seed).bit_length() // 32)) + 2
     ids = np.asarray(clients, dtype=np.uint32)[:, None].repeat(4, axis=1)
-    pool = _MIX_LEFT * prefix.pool - _MIX_RIGHT * _hash(ids, *_INPUT_HASH, skip=4 * prefix_words)
+    pool: Any = _MIX_LEFT * prefix.pool - _MIX_RIGHT * _hash(
+        ids, *_INPUT_HASH, skip=4 * prefix_words
+    )
     words = _hash(np.tile(pool ^ (pool >> 16), 2), *_OUTPUT_HASH, skip=0)
     for state in words.astype("<u4").view("<u8").astype(np.uint64):
         sequence: Any = _PrecomputedSeed(state)

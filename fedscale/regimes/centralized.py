@@ -9,7 +9,6 @@ import numpy as np
 
 from fedscale.part import RunSettings, Step, overrides_hook
 from fedscale.payload import Facts
-from fedscale.records.keys import OPTIONAL_SLOTS
 from fedscale.regimes.base import Regime
 from fedscale.steps.mixing import Mixing, SparseVector
 
@@ -30,7 +29,7 @@ class Centralized(Regime):
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
         """Without communication, there is no topology and nothing that acts on messages."""
-        return ("graph", *OPTIONAL_SLOTS)
+        return ("graph", "server", "privacy", "attack", "compression", "devices")
 
     def check(self, run: RunSettings) -> None:
         """Reject components that need the models or statistics of separate clients."""

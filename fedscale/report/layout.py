@@ -32,13 +32,17 @@ def render(table: pd.DataFrame, title: str = "", width: int = 140) -> Table:
     extra = table.attrs["noted"]
     known = {"name", "method", "reference", "verdict", *columns(tasks), *extra}
     keys = [name for name in table.columns if not {name, name.removesuffix("_std")} & known]
+    keys = [name for name in keys if not name.startswith(("tuned.", "target."))]
+    tuned, to_target = _tuning_cells(table), _target_cells(table)
+    if tuned or to_target:  # These columns take the place of the secondary ones.
+        width = min(width, NARROW - 1)
     extra = extra[-1 if width < WIDE else -3 :]  # The `metric` component's columns come last.
     statuses = [name for name in STATUSES if name in table.columns and table[name].any()]
     compared, judged = bool(table["difference"].notna().any()), "verdict" in table.columns
     consensus = width >= NARROW and bool(table["consensus_error"].notna().any())
-    headings = ["method", *(legends.name(key) for key in keys), "runs"]
-    headings += [scores.title(score) for score in tasks]
-    headings += ["difference"] * compared + ["verdict"] * judged + extra
+    headings = ["method", *(legends.name(key) for key in keys), *tuned, "runs"]
+    headings += ["test " * bool(tuned) + scores.title(score) for score in tasks]
+    headings += ["difference"] * compared + ["verdict"] * judged + [*to_target] + extra
     headings += [f"local {scores.title(score)}" for score in tasks]
     headings += ["consensus error"] * consensus
     headings += ["aggregation s/round", "sent/client-round"] if width >= WIDE else []
@@ -55,12 +59,13 @@ def render(table: pd.DataFrame, title: str = "", width: int = 140) -> Table:
             format_value(row["name"]),
             *(format_cell(row[name]) for name in keys),
         ]
-        cells.append(str(row["runs"]))
+        cells += [*(column[index] for column in tuned.values()), str(row["runs"])]
         for score in tasks:
             mean = _score(row, score.name, score)
             cells.append(Text(mean, "bold") if row[score.name] == best[score.name] else mean)
         cells += [_difference(row["difference"], row["difference_ci"], primary)] * compared
         cells += [row["verdict"]] if judged else []
+        cells += [column[index] for column in to_target.values()]
         cells += [_mean_std(row[name], row[f"{name}_std"]) for name in extra]
         cells += [_score(row, f"{score.name}_own", score) for score in tasks]
         cells += [_mean_std(row["consensus_error"], row["consensus_error_std"])] * consensus
@@ -70,6 +75,57 @@ def render(table: pd.DataFrame, title: str = "", width: int = 140) -> Table:
             cells.append(", ".join(f"{row[name]} {name}" for name in statuses if row[name]))
         add_row(shown, *cells, end_section=index == last_swept)
     return shown
+
+
+def _tuning_cells(table: pd.DataFrame) -> dict[str, list[str]]:
+    """Return the chosen values and validation scores of a tuned sweep, by column heading."""
+    if "tuned" not in table.attrs:
+        return {}
+    chosen = [
+        ", ".join(
+            f"{legends.name(key)}={value}{' (edge)' * (key in row['tuned.at_edge'].split())}"
+            for key in table.attrs["tuned"]
+            if (value := format_value(row[f"tuned.{key}"]))
+        )
+        for row in table.to_dict("records")
+    ]
+    metric = table.attrs["objective"]
+    return {
+        "chosen values": [text or "–" for text in chosen],
+        "validation": [scores.format_named(metric, value) for value in table["tuned.validation"]],
+    }
+
+
+def _target_cells(table: pd.DataFrame) -> dict[str, list[str]]:
+    """Return the costs of reaching the target score, if there is one, by column heading."""
+    if "target.rounds" not in table:
+        return {}
+    rows = table[["target.rounds", "target.reached", "runs"]].itertuples(index=False)
+    return {
+        "rounds to target": [
+            format_cell(rounds) + f" ({reached} of {runs})" * (reached < runs)
+            for rounds, reached, runs in rows
+        ],
+        "sent to target": [_bytes(count) for count in table["target.bytes"]],
+    }
+
+
+def _option_notes(table: pd.DataFrame) -> list[str]:
+    """Return the caption's sentences about tuning and the target score."""
+    notes = []
+    if "tuned" in table.attrs:
+        notes.append(
+            f"Chosen values: the best of up to {table['tuned.trials'].max()} trials by "
+            f"{table.attrs['objective']} on held-out training data, with separate seeds; (edge) "
+            "marks a value near the end of its range."
+        )
+    if (target := table.attrs.get("target")) is not None:
+        title = scores.title(measures.score({"task.measures": table.attrs["scores"][0]}))
+        notes.append(
+            f"To target: up to the first evaluation with {title} of at least {target:g}, averaged "
+            "over the seeds that reach it; bytes are summed over clients."
+        )
+    return notes
 
 
 def new_table(title: str, caption: str, headings: Sequence[str]) -> Table:
@@ -83,6 +139,8 @@ def new_table(title: str, caption: str, headings: Sequence[str]) -> Table:
     for heading in headings:
         is_name = heading in ("method", "claim")
         shown.add_column(Text(heading), justify="left" if is_name else "right", no_wrap=is_name)
+        if heading == "chosen values":  # Wrap long values instead of cutting off their digits.
+            shown.columns[-1].overflow = "fold"
     return shown
 
 
@@ -95,8 +153,11 @@ def add_row(table: Table, *cells: str | Text, end_section: bool = False) -> None
 def _caption(table: pd.DataFrame) -> str:
     split, sequential = table.attrs.get("split", "test"), "verdict" in table.columns
     same = "" if any(str(name).startswith("data.") for name in table.columns) else "same "
+    last = table.attrs.get("last", 1)
+    which = "final evaluation" if last == 1 else f"mean of the last {last} evaluations (at most)"
     sentences = [
-        f"Mean ± standard deviation over seeds; final evaluation on the {same}{split} set."
+        f"Mean ± standard deviation over seeds; {which} on the {same}{split} set.",
+        *_option_notes(table),
     ]
     if table["difference"].notna().any():
         sentences.append(

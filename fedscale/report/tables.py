@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
 import pandas as pd
 from scipy.special import stdtrit
 
-from fedscale.config import BASES, RunConfig
+from fedscale.config import BASES, ConfigError, RunConfig
 from fedscale.records.files import StoreError
 from fedscale.records.schemas import SCHEMAS, STATUSES
 from fedscale.report import legends, scores
@@ -30,6 +32,32 @@ class InvalidResultsError(StoreError, ValueError):
 HASH = re.compile("[0-9a-f]{64}")
 COSTS = ("merge_seconds", "bytes_sent")
 _RESERVED = ("name", "reference", "measure", "score", "verdict", "half_width", "completed")
+TO_TARGET = ("target.rounds", "target.bytes", "target.reached")
+_summary = ContextVar[tuple[int, float | None]]("summary", default=(1, None))
+
+
+@contextmanager
+def summary_options(last: int = 1, target: float | None = None) -> Iterator[None]:
+    """Select how `sweep_table` summarizes each run in this context.
+
+    Args:
+        last: Average the metrics of each run's last evaluations, or of all if it has fewer.
+        target: A score in displayed units, such as 80 for 80 % accuracy. It adds the columns
+            `target.rounds` and `target.bytes`: the mean costs up to the first evaluation that
+            reaches it, over the `target.reached` completed runs that have one.
+
+    Raises:
+        ConfigError: A value is invalid.
+    """
+    if not isinstance(last, int | np.integer) or last < 1:
+        raise ConfigError(f"last={last}: must be a number of evaluations, at least 1")
+    if target is not None and not np.isfinite(target):
+        raise ConfigError(f"target={target}: must be a finite score, such as 80 for 80 % accuracy")
+    token = _summary.set((last, target))
+    try:
+        yield
+    finally:
+        _summary.reset(token)
 
 
 def columns(tasks: Sequence[Measure]) -> list[str]:
@@ -182,6 +210,29 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
     return last.drop(columns=means.columns).join(means, on="run_id").reset_index(drop=True)
 
 
+def _summarize_runs(rounds: pd.DataFrame) -> pd.DataFrame:
+    """Return `final_rounds`, with metrics averaged over the evaluations of `summary_options`."""
+    finals, last = final_rounds(rounds), _summary.get()[0]
+    if last == 1 or finals.empty:
+        return finals
+    names = [name for score in scores.primary_metrics(rounds) for name in scores.columns_of(score)]
+    names += ["consensus_error", "prompt_spread", *extra_metrics(rounds)]
+    names = [name for name in names if name in rounds]
+    means = completed_rounds(rounds).groupby("run_id").tail(last).groupby("run_id")[names].mean()
+    return finals.drop(columns=names).join(means, on="run_id")
+
+
+def _costs_to_target(rounds: pd.DataFrame, target: float) -> pd.DataFrame:
+    """Return the `TO_TARGET` columns of the completed runs that reach a score, by run ID."""
+    done = rounds[rounds["status"] == "completed"].sort_values("round", kind="stable")
+    thresholds = {score.name: target / score.factor for score in scores.primary_metrics(done)}
+    margin = scores.round_scores(done) - scores.metric_names(done).map(thresholds)
+    values = done["round"], done.groupby("run_id")["bytes_sent"].cumsum(), 1
+    costs = done[["run_id"]].assign(**dict(zip(TO_TARGET, values, strict=True)))
+    reached = costs[margin >= -1e-7]  # Scores may have been rounded to float32.
+    return reached.drop_duplicates("run_id").set_index("run_id")
+
+
 def sweep_table(
     rounds: pd.DataFrame,
     key: str | Sequence[str] = (),
@@ -233,13 +284,14 @@ def sweep_table(
     table = _statistics(by_run, keys, [*(n for n in names if f"{n}_std" in names), *extra])
     table = table.sort_values(["reference", "name", *keys], kind="stable", key=rank)
     extra_columns = [column for name in extra for column in (name, f"{name}_std")]
-    extra_columns += ["verdict"] * ("verdict" in table)
+    extra_columns += [name for name in ("verdict", *TO_TARGET) if name in table]
     table = table[["name", "reference", *keys, *names, *extra_columns]].reset_index(drop=True)
     table.attrs |= {"scores": [score.name for score in tasks], "noted": extra}
     table.attrs |= {
         "compared": describe_baseline(by_run, config_keys),
         "unpaired": unpaired(by_run, config_keys),
     }
+    table.attrs["last"], table.attrs["target"] = _summary.get()
     table.attrs |= {"split": scores.split_name(rounds), "sample": scores.client_sample_note(rounds)}
     return table
 
@@ -255,7 +307,9 @@ def compared_runs(
     keys = list(dict.fromkeys([*_keys(by_run, key), *varying_keys(by_run)]))
     keys += _differing_conditions(by_run, keys)
     extra = {name: summary_column(name, rounds) for name in extra_metrics(rounds)}
-    by_run = _final_metrics(by_run, final_rounds(rounds), keys, extra)
+    by_run = _final_metrics(by_run, _summarize_runs(rounds), keys, extra)
+    if (target := _summary.get()[1]) is not None:
+        by_run = by_run.join(_costs_to_target(rounds, target), on="run_id")
     by_run["difference"] = differences(by_run, setting_keys(keys))
     return by_run, keys
 
@@ -304,6 +358,9 @@ def _statistics(by_run: pd.DataFrame, keys: Sequence[str], measures: list[str]) 
     # differences (deterministic methods repeat a single measurement).
     known = (count > 2) & (error > 1e-12)
     table["difference_ci"] = error.where(known) * stdtrit(count.clip(lower=2) - 1, 0.975)
+    if "target.reached" in by_run:
+        table[[*TO_TARGET]] = grouped[[*TO_TARGET]].mean()
+        table["target.reached"] = grouped["target.reached"].count()
     if "verdict" in by_run:
         table["verdict"] = grouped["verdict"].first()
         table["difference_ci"] = (

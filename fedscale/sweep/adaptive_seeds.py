@@ -49,11 +49,11 @@ class AdaptiveSeeds:
     def _choose(self, at_once: int) -> list[tuple[RunConfig, str]]:
         """Return the next seeds' runs for each undecided point and for its baseline."""
         from fedscale.records.loading import load
-        from fedscale.report import sequential
+        from fedscale.report import sequential, tuning
         from fedscale.report.tables import compared_runs, setting_keys
 
         folder, run_ids = self.plan.folder, self.plan.run_ids
-        rounds, runs = load(folder), load(folder, "runs")
+        rounds, runs = (tuning.as_grid(folder, load(folder, name)) for name in ("rounds", "runs"))
         rounds, runs = (table[table["run_id"].isin(run_ids)] for table in (rounds, runs))
         compared, keys = compared_runs(rounds, (), runs)
         standings = sequential.standings(compared, setting_keys(keys), self.within / 100)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -85,7 +86,7 @@ class Axis:
         if not self.values and not search:
             raise ConfigError(
                 f"{key}={self.text(True)}: a range needs a search; add --search optuna (in "
-                "Python: search=20)"
+                "Python: search=20) or --tune 16"
             )
 
     @property
@@ -103,6 +104,37 @@ class Axis:
         if search and self.searched:
             return f"{self.low:g} … {self.high:g}"
         return ", ".join(str(name) for name in self.choices)
+
+
+def parse_axis(key: str, value: str) -> Axis | None:
+    """Parse V1,V2 or LOW..HIGH[:log] into an axis; return None for a single value."""
+    if ".." in value and "/" not in value and ".py" not in value:
+        interval, _, kind = value.partition(":")
+        try:
+            low, high = (float(word) for word in interval.split(".."))
+        except ValueError:
+            low = high = 0.0
+        if (
+            not -math.inf < low < high < math.inf
+            or kind not in ("", "log")
+            or (kind == "log" and low <= 0)
+        ):
+            raise ConfigError(
+                f"{key}={value}: invalid range; use LOW..HIGH with LOW below HIGH, or "
+                "LOW..HIGH:log with LOW above 0"
+            )
+        return Axis(low=low, high=high, log=kind == "log")
+    if key == "data.name" and os.path.exists(os.path.expanduser(value)):
+        return None  # a path may contain a comma
+    values = value.split(",")
+    if len(values) == 1:
+        return None
+    if "" in values or len(set(values)) < len(values):
+        raise ConfigError(
+            f"{key}={value}: a value is empty or repeated; give different values, separated by "
+            "commas"
+        )
+    return Axis(tuple(values))
 
 
 def check_name(sweep: str) -> None:
@@ -201,17 +233,17 @@ class Space:
             return True
         slot = key.partition(".")[0]
         if any(name.partition(".")[0] == slot for name in known.keys() - {key}):
-            return _has_setting(self.run(known), key)  # the point chose the component, maybe none
+            return has_setting(self.run(known), key)  # the point chose the component, maybe none
         return self._accepts(self.run(known), key)
 
     def _accepts(self, run: RunConfig, key: str) -> bool:
         """Return whether a run has a setting, or gains it by enabling an optional component."""
         slot, axis = key.partition(".")[0], self.axes[key]
         if slot not in OPTIONAL_SLOTS or getattr(run, slot) is not None:
-            return _has_setting(run, key)
+            return has_setting(run, key)
         for value in (axis.low, axis.high) if axis.searched else axis.values:
             with suppress(ConfigError):
-                if _has_setting(run.replace({key: value}, []), key):
+                if has_setting(run.replace({key: value}, []), key):
                     return True
         return False
 
@@ -244,7 +276,7 @@ class Space:
 
     def _is_integer(self, key: str) -> bool:
         """Return whether the setting takes integers."""
-        return any(type(_value(run, key)) is int for run in self._runs(key))
+        return any(type(setting_value(run, key)) is int for run in self._runs(key))
 
 
 def _is_selector(key: str) -> bool:
@@ -253,17 +285,18 @@ def _is_selector(key: str) -> bool:
     return key == "method" or (slot in BASES and name in ("", BASES[slot].selector))
 
 
-def _has_setting(run: RunConfig, key: str) -> bool:
+def has_setting(run: RunConfig, key: str) -> bool:
+    """Return whether a run has a setting or component, and does not ignore it."""
     if key in BASES:
         return getattr(run, key) is not None
     try:
-        value = _value(run, key)
+        value = setting_value(run, key)
         return value is not None and bool(run.replace({key: value}))
     except ConfigError:  # the run ignores this setting
         return False
 
 
-def _value(run: RunConfig, key: str) -> Any:
+def setting_value(run: RunConfig, key: str) -> Any:
     """Return a setting's value, including arguments of a custom function left at their default."""
     slot, _, name = key.partition(".")
     part = getattr(run, slot, None)

@@ -27,8 +27,8 @@ def _list_sweeps(context: click.Context, _: Any, requested: bool) -> None:
     "sweep",
     help="Compare METHODS (for example fedavg,scaffold), then print a table and save a figure. "
     "KEY=V1,V2 adds a grid axis, KEY=LOW..HIGH or KEY=LOW..HIGH:log adds a search range (with "
-    "--search optuna), and KEY=VALUE applies to all runs. Alternatively, name a built-in SWEEP "
-    "such as dfrost_eps (see --list).",
+    "--tune or --search optuna), and KEY=VALUE applies to all runs. Alternatively, name a "
+    "built-in SWEEP such as dfrost_eps (see --list).",
     epilog=f"Methods: {', '.join(METHODS)}.",
 )
 @click.argument("methods", metavar="METHODS|SWEEP", default="")
@@ -73,7 +73,7 @@ def sweep_(
         defaults = {"seeds": sweep.seeds, "search": "optuna" if sweep.search else "grid"}
         flags |= {flag: value for flag, value in defaults.items() if not _explicit_flags(flag)}
     else:
-        sweep, fixed = parse_sweep(methods, words, name)
+        sweep, fixed = parse_sweep(methods, words, name, flags["tune"] or 0)
     if save is None:
         return running.run(Plan.make(sweep, sweep.request(fixed, **flags)))
 
@@ -90,7 +90,7 @@ def sweep_(
     extra_flags = _explicit_flags(
         "scale", "workers", "address", "results", "track", "prune", "shared_path"
     )
-    extra_flags += _explicit_flags("label", "color") if path else []
+    extra_flags += _explicit_flags("label", "color", "tune") if path else []
     print(f"next:  {qualify_commands(shlex.join(['python', save, *extra_flags]))}")
     return 0
 

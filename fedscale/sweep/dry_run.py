@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import chain
 from typing import Any
 
@@ -15,14 +16,18 @@ from fedscale.records import files
 from fedscale.sweep import downloads, duration
 from fedscale.sweep.memory_budget import MemoryBudget
 from fedscale.sweep.plan import Plan
+from fedscale.sweep.tuning_plan import TuningPlan
 
 
-def describe(plan: Plan, console: Console) -> None:
+def describe(plan: Plan, console: Console, tuning: TuningPlan | None = None) -> None:
     """Print the resolved configuration, the number of runs and the resources that they need."""
     console.print(f"sweep {plan.sweep.name} at scale {plan.request.scale}")
-    for line in chain(_settings(plan), _resources(plan)):
+    for line in chain(_settings(plan), _resources(plan), tuning.describe() if tuning else ()):
         console.print(line, highlight=False)
     max_parallel = describe_memory(plan.every, plan.address, console)
+    if tuning:  # Assume that every trial and winner costs as much as the untuned run.
+        trials = [run for s in tuning.searches for run in s.runs({}) * s.trials]
+        plan = replace(plan, grid=[*((run, "") for run in trials), *plan.grid])
     for line in duration.preview(plan, max_parallel):
         console.print(line, highlight=False)
     console.print(f"results would be saved in {files.display_path(plan.folder)}", highlight=False)
@@ -67,7 +72,9 @@ def _settings(plan: Plan) -> Iterator[str]:
     """Yield a line for each setting, case and reference."""
     sweep, search = plan.sweep, plan.space is not None
     for key, value in {**plan.base.flat(), **dict.fromkeys(sweep.axes, "")}.items():
-        if key in sweep.axes:
+        if key in sweep.axes and not search and not sweep.axes[key].values:
+            yield f"  {key} = {sweep.axes[key].text(True)}  (tuned)"
+        elif key in sweep.axes:
             yield f"  {key} = {sweep.axes[key].text(search)}  ({'searched' if search else 'swept'})"
         elif key == "seed":
             more = "" if plan.request.until is None else "; --until adds more as needed"
@@ -102,3 +109,4 @@ def _resources(plan: Plan) -> Iterator[str]:
         f"Ray address: {plan.address}; this machine has {sessions.cpu_count()} CPUs"
     )
     yield from plan.notes
+    yield from plan.split_notes

@@ -36,9 +36,12 @@ PARALLEL_SLOWDOWN = 1.6
 def preview(plan: Plan, max_parallel: float = math.inf) -> list[str]:
     """Return dry-run messages: completed runs, pending downloads and the estimated duration."""
     where = plan.request.results, plan.sweep.name
-    done = frozenset() if plan.request.fresh else reading.completed_run_ids(*where)
+    from_scratch = plan.request.fresh or plan.request.tune  # The winners are not known yet.
+    done = frozenset() if from_scratch else reading.completed_run_ids(*where)
     pending = [config for config, _ in plan.grid if config.run_id not in done]
     lines = [f"{len(plan.grid) - len(pending)} of the runs are already complete"]
+    if plan.request.tune:
+        lines = ["the estimate covers all trials and test runs; completed ones will be reused"]
     if missing := downloads.pending(pending or plan.every):
         return [*lines, *missing, *_from_benchmark(plan, pending)]
     if not pending and not plan.space:

@@ -70,6 +70,13 @@ def legend_options(command: Any) -> Any:
 
 SWITCHES = (
     click.option(
+        "--tune",
+        metavar="N",
+        type=click.IntRange(0, MAX_RUNS),
+        help="Tune each method at each grid point with N trials on validation data, then score "
+        "the winners on the test set.",
+    ),
+    click.option(
         "--until",
         metavar="POINTS|decided",
         help="Add seeds until each score difference is known to within POINTS percentage points, "
@@ -122,7 +129,7 @@ def _options(seeds: Sequence[int], search: int) -> tuple[Callable[[Any], Any], .
         click.option(
             "--num-samples",
             type=click.IntRange(1, MAX_RUNS),
-            help=f"Number of configurations that a search tries.  [default: {search or DEFAULT_SAMPLES}]",
+            help=f"Number of points that a search tries.  [default: {search or DEFAULT_SAMPLES}]",
         ),
         click.option(
             "--seeds",

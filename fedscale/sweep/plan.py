@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import signal
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -16,7 +17,7 @@ from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, RunConfig
 from fedscale.identity import fingerprint, serialization
 from fedscale.placement import sessions
-from fedscale.records import files, loading, lock, reading, schemas, store
+from fedscale.records import files, loading, lock, reading, schemas, store, tuning
 from fedscale.records.reuse import rename
 from fedscale.sweep import reuse
 from fedscale.sweep.axes import Space
@@ -65,6 +66,8 @@ class Plan:
     """IDs of completed runs, which are reused."""
     full_grid: tuple[tuple[RunConfig, str], ...] = ()
     """The initial value of `grid`, before completed runs were removed."""
+    untested: list[str] = field(default_factory=list)
+    """A message for each grid point at which tuning found no working configuration."""
 
     @staticmethod
     def make(sweep: SweepSpec, request: Request) -> Plan:
@@ -81,27 +84,35 @@ class Plan:
         except files.StoreError as error:
             raise ConfigError(f"results={files.display_path(request.results)}: {error}") from None
         sweep.check(request)
+        if bool(request.tune) != bool(sweep.tune):  # Tuned and untuned runs never share a folder.
+            sweep = copy.copy(sweep)
+            sweep.name += "-tuned" if request.tune else "-untuned"
         with fingerprint.cache_fingerprints():
             points = sweep.reference_points()
             if request.search == "grid":
                 points += sweep.points(request.scale)
             base, grid, notes, space = resolve_runs(sweep, request, points)
             address = sessions.resolve(request.address)
-            plan = Plan(sweep, request, base, space, address, grid, full_grid=tuple(grid))
+            plan = Plan(sweep, request, base, space, address, grid)
             plan._check_metric()
             plan.notes = (*notes, *plan._metric_notes())
             for config in plan.every:
                 sessions.preflight(config, address)
             for used in dict.fromkeys(config.parts for config in plan.every):
                 serialization.check_serializable(used, far=address != "local")
-        plan.run_ids = {config.run_id for config, _ in grid}
-        plan.planned = len(plan.run_ids)
-        plan.labels = {config.run_id: label for config, label in grid if label}
+        plan.set_grid(grid)
         return plan
+
+    def set_grid(self, grid: list[tuple[RunConfig, str]]) -> None:
+        """Plan these (configuration, label) pairs instead of any earlier ones."""
+        self.grid, self.full_grid = grid, tuple(grid)
+        self.run_ids = {config.run_id for config, _ in grid}
+        self.planned = len(self.run_ids)
+        self.labels = {config.run_id: label for config, label in grid if label}
 
     def _check_metric(self) -> None:
         """Raise ConfigError unless every run records the sweep's metric."""
-        if not self.metric and self.space:
+        if not self.metric and (self.space or self.request.tune):
             several = " and ".join(dict.fromkeys(run.task.as_setting for run in self.every))
             raise ConfigError(f"{several}: a search cannot compare different tasks; choose one")
         custom_columns = (
@@ -189,13 +200,29 @@ class Plan:
         return self.planned + self.searched
 
     def check_storage(self) -> None:
-        """Raise ConfigError if the results folder is not writable."""
+        """Raise ConfigError if the results folder is not writable, or is another sweep's."""
         try:
             files.check_writable(self.folder)
         except files.StoreError as error:
             raise ConfigError(
                 f"results={files.display_path(self.request.results)}: {error}"
             ) from None
+        if not self.request.tune and files.read_bytes(self.folder, tuning.NAME):
+            raise ConfigError(
+                f"sweep={self.sweep.name!r}: this folder holds a tuned comparison; add --tune or "
+                "choose another name"
+            )
+
+    @property
+    def split_notes(self) -> list[str]:
+        """A warning if this is a search that selects its best point on the test set."""
+        if not self.space or self.base.data.validation or "data.validation" in self.sweep.axes:
+            return []
+        note = (
+            "this search selects on the test set, so its best score is optimistic; use --tune N "
+            "(in Python: tune=N) to select on validation data"
+        )
+        return [note] if self.base.total_steps else []
 
     def recorded(self) -> pd.DataFrame:
         """Return the saved `runs` table, or an empty one if it cannot be read."""
@@ -259,8 +286,9 @@ class Plan:
         self.grid = [(c, label) for c, label in self.grid if c.run_id not in self.done]
         for line in reuse.describe_code_changes(self.grid, recorded):
             console.print(line)
-        for line in reuse.describe_other_settings(pending, self.sweep.axes, recorded):
-            console.print(line)
+        if not self.request.tune:  # A tuned table shows only the current winners.
+            for line in reuse.describe_other_settings(pending, self.sweep.axes, recorded):
+                console.print(line)
 
     def clear(self, console: Console) -> None:
         """Prepare the grid's runs to start, deleting results that will be replaced.
@@ -281,7 +309,11 @@ class Plan:
 
         Repeating the call for a point is safe, even while its trial is running.
         """
-        runs, ready = self.runs(point), self.started | self.done
+        return self.prepare_runs(self.runs(point))
+
+    def prepare_runs(self, runs: list[RunConfig]) -> list[RunConfig]:
+        """Add runs to the plan, prepare those that have not started yet, and return them all."""
+        ready = self.started | self.done
         self.ledger.ready([run for run in runs if run.run_id not in ready], self.done)
         self.started |= {run.run_id for run in runs}
         self.run_ids |= {run.run_id for run in runs}
@@ -332,7 +364,7 @@ class Plan:
             startup_trials(self.request.num_samples),
         )
         if study.told:
-            self._restore_search_runs(study)
+            self.restore_search_runs(study, self.runs, self.recorded())
         return study
 
     def failed_points(self) -> set[int]:
@@ -345,13 +377,17 @@ class Plan:
             if failed and any(run.run_id in failed for run in self.runs(self.study.points[number]))
         }
 
-    def _restore_search_runs(self, study: Study) -> None:
+    def restore_search_runs(
+        self,
+        study: Study,
+        runs_of: Callable[[Mapping[str, Any]], list[RunConfig]],
+        runs: pd.DataFrame,
+    ) -> None:
         """Add a resumed search's finished runs, and mark pruned runs that a crash left running."""
-        runs = self.recorded()
         recorded, unfinished = {*runs["run_id"]}, {*runs.loc[runs["status"] == "running", "run_id"]}
         for number in study.told:
             seeds = 1 if number in study.pruned else None  # a pruned point ran only one seed
-            point_ids = {run.run_id for run in self.runs(study.points[number])[:seeds]}
+            point_ids = {run.run_id for run in runs_of(study.points[number])[:seeds]}
             if number in study.pruned:
                 for run_id in point_ids & unfinished:
                     where = self.request.results, self.sweep.name

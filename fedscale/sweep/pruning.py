@@ -7,24 +7,29 @@ and its other seeds never start. A point that completes its first seed runs all 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 from ray.tune.schedulers import FIFOScheduler, TrialScheduler
 
-from fedscale.sweep.search import StudySearcher
+
+class PrunableSearcher(Protocol):
+    """A searcher that passes intermediate evaluations to a pruner."""
+
+    def report(self, trial_id: str, step: int, value: float) -> Any:
+        """Record an evaluation; return the point's identifier if it is pruned, otherwise None."""
 
 
 class Pruning(FIFOScheduler):
     """Tune scheduler that passes each evaluation to the pruner and stops pruned trials."""
 
     def __init__(
-        self, search: StudySearcher, pruned: Callable[[int, dict[str, Any]], None]
+        self, search: PrunableSearcher, pruned: Callable[[Any, dict[str, Any]], None]
     ) -> None:
         """Attach the scheduler to a search.
 
         Args:
             search: The searcher that maps Tune trials to search points.
-            pruned: Called with the point's index and last result when it is pruned.
+            pruned: Called with the point's identifier and last result when it is pruned.
         """
         super().__init__()
         self.search, self.pruned = search, pruned
@@ -37,9 +42,8 @@ class Pruning(FIFOScheduler):
         """Report an evaluation to the pruner and return whether the trial continues or stops."""
         if result["seed_index"] or result["status"] != "running" or result["done"]:
             return str(TrialScheduler.CONTINUE)
-        number = self.search.numbers[trial.trial_id]
         value, step = float(result["latest"]), int(result["reached"])
-        if not self.search.study.report(number, step, value):
+        if (point := self.search.report(trial.trial_id, step, value)) is None:
             return str(TrialScheduler.CONTINUE)
-        self.pruned(number, result)
+        self.pruned(point, result)
         return str(TrialScheduler.STOP)

@@ -83,3 +83,7 @@ class Request:
     overrides: Mapping[str, Any] = field(default_factory=dict)
     typed: bool = True
     """True for command-line sweeps, which end with a report and name flags in their messages."""
+    tune: int = 0
+    """Validation trials per method and grid point; 0 disables tuning."""
+    ranges: Mapping[str, Any] = field(default_factory=dict)
+    """The `Axis` of each range that was passed to a tuned script on the command line."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from rich.console import Console
@@ -13,6 +14,7 @@ from fedscale.records import files, reading
 from fedscale.sweep import downloads, dry_run, duration
 from fedscale.sweep.interrupt import STOPPED, StopHandler, build_resume_command, qualify_commands
 from fedscale.sweep.plan import ABORTED, Plan
+from fedscale.sweep.tuning_plan import TuningPlan
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -25,15 +27,16 @@ def run(plan: Plan) -> int:
     Raises:
         ConfigError: The input is invalid; no run has started.
     """
-    from fedscale.sweep import tune_runner
+    from fedscale.sweep import tuning_stage
 
+    tuning = TuningPlan.of(plan) if plan.request.tune else None
     # Notebooks store all output, so use plain text without HTML or terminal control codes.
     terminal = False if in_notebook() else None
     console = Console(
         soft_wrap=True, markup=False, emoji=False, force_jupyter=False, force_terminal=terminal
     )
     if plan.request.dry_run:
-        dry_run.describe(plan, console)
+        dry_run.describe(plan, console, tuning)
         return 0
     plan.check_storage()
     if plan.request.labels or plan.request.colors:
@@ -41,34 +44,48 @@ def run(plan: Plan) -> int:
 
         legends.update_legend(plan.folder, plan.request.labels, plan.request.colors)
     stop = StopHandler(console)
+    stage = tuning or plan
     try:
-        with stop.immediate(), plan.only_writer():
-            for note in plan.notes:
+        with stop.immediate(), plan.only_writer(), ExitStack() as session:
+            for note in (*plan.notes, *plan.split_notes):
                 console.print(note)
-            plan.ledger.pack(console)  # files left by a killed sweep
-            plan.skip_completed(console)
-            for line in (*downloads.pending(run for run, _ in plan.grid), *duration.expected(plan)):
-                console.print(line)
-            try:
-                tune_runner.execute(plan, console, stop)
-            finally:
-                plan.ledger.pack(console)
+            if not tuning or tuning_stage.tune(tuning, plan, console, stop, session):
+                stage = plan
+                _execute(plan, console, stop)
     except KeyboardInterrupt:
         stop.requested = True
     again = "run()" if in_notebook() else "run the script again"
     resume_command = (
-        build_resume_command(plan.request.fresh and not plan.started)
+        build_resume_command(plan.request.fresh and not (tuning or plan).started)
         if plan.request.typed
         else again
     )
-    if stop.requested:
-        done = len(reading.completed_run_ids(plan.request.results, plan.sweep.name) & plan.run_ids)
+    for line in plan.untested:
+        console.print(line)
+    if stage is plan and not stop.requested:
+        return _finish(plan, console, resume_command) or int(bool(plan.untested))
+    if stop.requested or not plan.untested:
+        done = reading.completed_run_ids(stage.request.results, stage.sweep.name) & stage.run_ids
         for reason in plan.reasons.values():
             console.print(reason)
-        console.print(f"stopped; {done} of {plan.count} runs are complete")
+        kind = "runs" if stage is plan else "validation runs"
+        console.print(f"stopped; {len(done)} of {stage.count} {kind} are complete")
         console.print(f"resume with: {resume_command}")
-        return STOPPED
-    return _finish(plan, console, resume_command)
+    return STOPPED if stop.requested else 1
+
+
+def _execute(plan: Plan, console: Console, stop: StopHandler) -> None:
+    """Run whatever is unfinished in a plan whose folder is locked."""
+    from fedscale.sweep import tune_runner
+
+    plan.ledger.pack(console)  # files left by a killed sweep
+    plan.skip_completed(console)
+    for line in (*downloads.pending(run for run, _ in plan.grid), *duration.expected(plan)):
+        console.print(line)
+    try:
+        tune_runner.execute(plan, console, stop)
+    finally:
+        plan.ledger.pack(console)
 
 
 def _finish(plan: Plan, console: Console, resume_command: str) -> int:

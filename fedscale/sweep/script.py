@@ -43,6 +43,8 @@ def render_script(plan: Plan) -> str:
     axes = {key: _axis(key, axis, known) for key, axis in sweep.axes.items()}
     # A custom component keeps the path given on the command line.
     fixed = {k: _literal(v if ":" in v else known[k]) for k, v in request.overrides.items()}
+    if request.tune and "data.validation" in fixed:  # The planned test runs do not have it.
+        fixed["data.validation"] = _literal(float(request.overrides["data.validation"]))
     methods = sweep.methods[0] if len(sweep.methods) == 1 else sweep.methods
     lines = [f"    {_literal(methods)},", f"    name={_literal(sweep.name)},"]
     lines += _mapping("grid", axes) + _mapping("overrides", fixed)
@@ -50,6 +52,8 @@ def render_script(plan: Plan) -> str:
         lines += _mapping(name, {key: _literal(text) for key, text in texts.items()})
     if request.search != "grid":
         lines.append(f"    search={request.num_samples},")
+    if request.tune:
+        lines.append(f"    tune={request.tune},")
     lines.append(f"    seeds={_literal(request.seeds)},")
     if request.until is not None:
         lines.append(f"    until={request.until or _literal(DECIDED)},")

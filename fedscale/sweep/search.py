@@ -83,6 +83,7 @@ class Study:
         prune: str = "",
         rounds: int = 1,
         startup: int = DEFAULT_STARTUP,
+        first: Point | None = None,
     ) -> None:
         """Start a search, or resume the saved search that has the same settings.
 
@@ -97,6 +98,7 @@ class Study:
             prune: Name of the pruning rule, or "".
             rounds: Number of rounds in a full run.
             startup: Number of random start-up trials. A resumed search keeps its own.
+            first: The point to try first, which `about` and `space` must determine.
 
         Raises:
             StoreError: The journal is unreadable, damaged, or from an incompatible Optuna version.
@@ -112,6 +114,8 @@ class Study:
         events = self._read_journal(fresh, startup)
         self.startup: int = self.about.get("startup", DEFAULT_STARTUP)
         self.study = optuna_study(mode, seed, prune, rounds, self.startup)
+        if first:
+            self.study.enqueue_trial(first)
         self.events: list[list[Any]] = []
         self.trials: list[optuna.Trial] = []
         self.points: list[Point] = []
@@ -354,6 +358,11 @@ class StudySearcher(Searcher):
             return self.FINISHED if is_finished else None
         self.numbers[trial_id] = number
         return {"runs": self.prepare(self.study.points[number])}
+
+    def report(self, trial_id: str, step: int, value: float) -> int | None:
+        """Record an intermediate evaluation; return the point's index if it is pruned."""
+        number = self.numbers[trial_id]
+        return number if self.study.report(number, step, value) else None
 
     def on_trial_complete(
         self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False

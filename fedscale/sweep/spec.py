@@ -21,6 +21,9 @@ class SweepSpec(Protocol):
     axes: dict[str, Axis]
     overrides: dict[str, Any]
     references: dict[str, tuple[str, Mapping[str, Any]]]
+    tune: int
+    tune_seeds: int
+    tune_overrides: Mapping[str, Any]
     metric: str
     mode: str
     penalty: float | None
@@ -30,6 +33,9 @@ class SweepSpec(Protocol):
 
     def check(self, request: Request) -> None:
         """Validate the sweep together with the options of this invocation."""
+
+    def changes(self, request: Request, point: Point) -> dict[str, Any]:
+        """Return all overrides that apply to a point."""
 
     def config(self, request: Request, point: Point, spare: list[str] | None = None) -> RunConfig:
         """Return the run configuration of a point."""

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import ConfigError, RunConfig, parse_overrides, preset
 from fedscale.records import reading, schemas
-from fedscale.sweep.axes import Axis, check_name
+from fedscale.records.tuning import read as read_selections
+from fedscale.sweep.axes import Axis, check_name, parse_axis
 from fedscale.sweep.options import DEFAULT_SAMPLES, run_command, sweep_options
 from fedscale.sweep.request import (
     MAX_RUNS,
@@ -47,6 +48,10 @@ class Sweep:
         name: Name of the results subfolder; by default derived from the methods and keys.
         overrides: Settings or components for all runs.
         search: Number of points for an Optuna search; 0 runs the full grid.
+        tune: Number of validation trials for each method and grid point, whose winner is then
+            scored on the test set. Lists remain grid axes, and ranges are tuned.
+        tune_seeds: Number of seeds that each validation trial averages.
+        tune_overrides: Overrides for validation trials only, such as fewer `rounds`.
         until: Add seeds until each score difference is known to within this many percentage points,
             or, with "decided", until its sign is known.
         references: Baselines by label; each is a method name or (method, overrides).
@@ -83,6 +88,9 @@ class Sweep:
         name: str = "",
         overrides: Mapping[str, Any] | None = None,
         search: int = 0,
+        tune: int = 0,
+        tune_seeds: int = 1,
+        tune_overrides: Mapping[str, Any] | None = None,
         until: float | str | None = None,
         references: Mapping[str, str | tuple[str, Mapping[str, Any]]] | None = None,
         offline: Mapping[str, Any] | None = None,
@@ -104,7 +112,8 @@ class Sweep:
         self.cases, self.paper_cases = cases or {}, paper_cases or {}
         seeds = range(seeds) if isinstance(seeds, int) else seeds
         self.seeds = tuple(islice(seeds, MAX_SEEDS + 1))  # enough for `check` to reject too many
-        self.name = name or _default_name(self.methods, [*self.axes])
+        self.name = name or _default_name(self.methods, [*self.axes]) + "-tuned" * bool(tune)
+        self.tune, self.tune_seeds, self.tune_overrides = tune, tune_seeds, tune_overrides or {}
         self.overrides = {**(overrides or {}), **more}
         self.search, self.until = search, until
         self.references: dict[str, tuple[str, Mapping[str, Any]]] = {
@@ -145,8 +154,9 @@ class Sweep:
             )
         if not request.seeds:
             raise ConfigError("seeds=(): give at least one seed (an integer >= 0)")
-        for key, axis in self.axes.items():
-            axis.check(key, request.search != "grid")
+        self._check_tuning(request)
+        for key, axis in {**self.axes, **request.ranges}.items():
+            axis.check(key, request.search != "grid" or bool(request.tune))
         self._check_size(request)
         if self.mode not in ("", "max", "min"):
             raise ConfigError(f"mode={self.mode!r}: must be 'max' or 'min'")
@@ -154,7 +164,7 @@ class Sweep:
             raise ConfigError(
                 f"prune={request.prune}: unknown rule; choose from {', '.join(PRUNING_RULES)}"
             )
-        if request.prune and request.search == "grid":
+        if request.prune and request.search == "grid" and not request.tune:
             name = "--prune" if request.typed else "prune=True"
             raise ConfigError(
                 f"{name}: pruning applies only to searches; remove it or run a search"
@@ -172,6 +182,20 @@ class Sweep:
                 "local.lr=0.001..1:log"
             )
 
+    def _check_tuning(self, request: Request) -> None:
+        """Reject an invalid tuning budget, and options that conflict with tuning."""
+        if type(request.tune) is not int or request.tune < 0:
+            raise ConfigError(f"tune={request.tune!r}: must be the number of trials, such as 16")
+        if type(self.tune_seeds) is not int or self.tune_seeds < 1:
+            raise ConfigError(f"tune_seeds={self.tune_seeds!r}: must be an integer of at least 1")
+        if request.tune and request.search != "grid":
+            raise ConfigError(
+                f"tune={request.tune}: tuning runs its own search per method; remove the search "
+                "option"
+            )
+        if request.tune and "data.validation" in self.axes:
+            raise ConfigError("data.validation: tuning uses one validation split; give one value")
+
     def _check_size(self, request: Request) -> None:
         """Reject an oversized sweep by counting its runs, without building them."""
         seeds = len(request.seeds)
@@ -179,7 +203,7 @@ class Sweep:
             raise ConfigError(f"seeds: too many seeds; use at most {MAX_SEEDS:,} seeds")
         if request.search == "grid":
             points = len(self.methods) * max(1, len(self.cases_at(request.scale)))
-            points *= math.prod(len(axis.values) for axis in self.axes.values())
+            points *= math.prod(len(axis.values) or 1 for axis in self.axes.values())
             search = "--search optuna" if request.typed else "search=100"
             limit, remedy = MAX_RUNS, f"use fewer values or seeds, or sample the grid with {search}"
         else:
@@ -188,6 +212,11 @@ class Sweep:
                 raise ConfigError(f"search={points}: too many points; use at most {MAX_RUNS:,}")
             limit, remedy = MAX_SEARCH_RUNS, "use fewer samples or seeds"
         points += len(self.references)
+        if (trials := points * request.tune * self.tune_seeds) > MAX_SEARCH_RUNS:
+            raise ConfigError(
+                f"tune={request.tune}: needs {trials:,} validation runs, above the limit of "
+                f"{MAX_SEARCH_RUNS:,}; use fewer trials or grid points"
+            )
         if points * seeds > limit:
             raise ConfigError(
                 f"this sweep has {points * seeds:,} runs ({points:,} points × {seeds:,} seeds), "
@@ -202,12 +231,17 @@ class Sweep:
             point: A method and its overrides.
             spare: Collects the keys that the method does not have. If None, they are an error.
         """
+        changes = self.changes(request, point)
+        if request.tune:  # Only trials hold out data; winners train on all of it.
+            changes["data.validation"] = 0.0
+        return preset(point.method, request.scale, changes, spare)
+
+    def changes(self, request: Request, point: Point) -> dict[str, Any]:
+        """Return the overrides of the sweep, the scale, the command line and a point, combined."""
         changes: dict[str, Any] = {"workers": request.workers, **self.overrides}
         by_scale = {"offline": self.offline, "paper": self.paper, "pretrained": self.pretrained}
         changes |= by_scale.get(request.scale, {})
-        return preset(
-            point.method, request.scale, {**changes, **request.overrides, **point.overrides}, spare
-        )
+        return {**changes, **request.overrides, **point.overrides}
 
     def cases_at(self, scale: str) -> Mapping[str, Mapping[str, Any]]:
         """Return the named groups of overrides that apply at `scale`."""
@@ -219,7 +253,8 @@ class Sweep:
             {"case": name, **overrides} for name, overrides in self.cases_at(scale).items()
         ] or [{}]
         for key, axis in self.axes.items():
-            combined = [{**point, key: value} for point in combined for value in axis.values]
+            if axis.values:  # A range without values is tuned.
+                combined = [{**point, key: value} for point in combined for value in axis.values]
         return [Point(method, point) for method in self.methods for point in combined]
 
     def reference_points(self) -> list[Point]:
@@ -278,18 +313,25 @@ class Sweep:
             labels=self.labels,
             colors=self.colors,
             typed=False,
+            tune=self.tune,
         )
         self._plan = Plan.make(self, request)
         if running.run(self._plan) == running.STOPPED and not running.in_notebook():
             raise KeyboardInterrupt  # the rest of the script must not use partial results
 
-    def table(self) -> pd.DataFrame:
-        """Return one row per point, with its final scores averaged over seeds."""
-        from fedscale.report import sequential
-        from fedscale.report.tables import sweep_table, varying_keys
+    def table(self, *, last: int = 1, target: float | None = None) -> pd.DataFrame:
+        """Return one row per point, with its final scores averaged over seeds.
 
-        until = sequential.load_precision(self._plan.folder) if self._plan else None
-        table = sweep_table(self.rounds, varying_keys(self.runs), runs=self.runs, until=until)
+        Args:
+            last: Average each run's last evaluations instead of taking only the final one.
+            target: Add the rounds and bytes needed to reach this score (accuracy in percent).
+        """
+        from fedscale.report.tables import summary_options
+        from fedscale.report.tuning import comparison_table
+
+        rounds, runs = self.rounds, self.runs
+        with summary_options(last, target):
+            table = comparison_table(self._plan.folder, rounds, runs)
         spare = [name for name in ("reference", *schemas.STATUSES) if name in table]
         return table.drop(columns=[name for name in spare if not table[name].any()])
 
@@ -297,22 +339,25 @@ class Sweep:
         """Return a Matplotlib figure of the score and the consensus error.
 
         Args:
-            key: The x-axis: a setting or "round". The default is the first numeric swept key,
-                otherwise the first swept key, otherwise the method.
+            key: The x-axis: a setting, "round", or "trials" for the tuning budget. The default is
+                the first numeric swept key, otherwise the first swept key, otherwise the method.
         """
-        from fedscale.report import legends
+        from fedscale.report import legends, tuning
         from fedscale.report.build import axis_of
         from fedscale.report.figures import rounds_curve, sweep_curve
         from fedscale.report.tables import varying_keys
 
         runs, rounds = self.runs, self.rounds
         assert self._plan is not None
+        runs, rounds = (tuning.as_grid(self._plan.folder, each) for each in (runs, rounds))
         keys = varying_keys(runs)
         swept = [
             name for requested in self.axes for name in keys if name.startswith(requested)
         ] or keys
         key = key or axis_of(runs, swept) or "round"
         with legends.use_legend(self._plan.folder, runs):
+            if key == "trials" and self.tune:
+                return tuning.budget_curve(read_selections(self._plan.folder))
             if key == "round":
                 return rounds_curve(rounds, keys, runs=runs)
             return sweep_curve(rounds, key, runs=runs)
@@ -387,7 +432,11 @@ class Sweep:
         flags["until"] = half_width(self.until if requested is None else requested)
         flags["labels"] = {**self.labels, **dict(flags.pop("label", ()))}
         flags["colors"] = {**self.colors, **dict(flags.pop("color", ()))}
-        return Request(overrides=swept, **flags)
+        flags["tune"] = self.tune if flags.get("tune") is None else flags["tune"]
+        parsed = {k: parse_axis(k, v) for k, v in swept.items() if flags["tune"] and ".." in v}
+        ranges = {key: axis for key, axis in parsed.items() if axis and axis.searched}
+        fixed = {key: value for key, value in swept.items() if key not in ranges}
+        return Request(overrides=fixed, ranges=ranges, **flags)
 
 
 def _default_name(methods: Sequence[str], keys: Sequence[str]) -> str:

@@ -7,6 +7,7 @@ import logging
 import math
 import tempfile
 import warnings
+from contextlib import AbstractContextManager
 from threading import Thread
 from typing import TYPE_CHECKING, Any
 
@@ -66,21 +67,31 @@ class TuneRunner:
             save_precision(plan.folder, self.adaptive_seeds.within)
             plan.grid = plan.grid or self.adaptive_seeds.next()
         if plan.grid or self.remaining_samples:
-            Thread(target=_import_tune).start()  # overlaps with loading the data
+            Thread(target=import_tune).start()  # overlaps with loading the data
             problems = self._load_problems()
             budget = self._estimate_memory(problems)
             disk = local.disk_space_warning() if plan.address == "local" else ""
             for note in filter(None, (sessions.unused_cluster_hint(plan.address), disk)):
                 self.console.print(note, highlight=False)
-            with sessions.session(plan.address):
-                _import_tune()
+            with self._session():
+                import_tune()
                 self._admit(budget)
                 self.stop.check()
                 plan.clear(self.console)
                 self.shared = self._broadcast(problems)
                 self._run_trials()
         if plan.space and plan.study.told:
-            plan.findings = plan.study.findings(plan.failed_points())
+            plan.findings = [*plan.study.findings(plan.failed_points()), *plan.split_notes]
+
+    def _session(self) -> AbstractContextManager[None]:
+        return sessions.session(self.plan.address)
+
+    def _search_work(self) -> tuple[int, int]:
+        """Return the number of runs and of rounds that the search has left."""
+        plan = self.plan
+        points = max(0, plan.samples - len(plan.study.told)) if plan.space else 0
+        runs = points * len(plan.request.seeds)
+        return runs, runs * plan.base.total_steps
 
     def _load_problems(self) -> dict[tuple[Any, ...], Problem]:
         """Load each dataset and set of pretrained weights once, and validate the runs on them."""
@@ -185,10 +196,8 @@ class TuneRunner:
         from fedscale.sweep.tracking import Tracking
 
         plan, request, console = self.plan, self.plan.request, self.console
-        points = max(0, plan.samples - len(plan.study.told)) if plan.space else 0
-        searched, resumed = points * len(request.seeds), plan.ledger.begun
-        rounds = sum(config.total_steps for config, _ in plan.grid)
-        rounds += searched * plan.base.total_steps - sum(resumed.values())
+        (searched, rounds), resumed = self._search_work(), plan.ledger.begun
+        rounds += sum(config.total_steps for config, _ in plan.grid) - sum(resumed.values())
         totals = {"runs": plan.count, "rounds": rounds, "begun": resumed, "since": provenance.now()}
         files.write_bytes(plan.folder, "_plan.json", json.dumps(totals).encode())  # for `watch`
         tracking = Tracking(request.track, request.results, plan.sweep.name, console.print)
@@ -277,13 +286,17 @@ class TuneRunner:
             self.unpacked.clear()
 
     def _prepare_point(self, point: dict[str, Any]) -> list[RunConfig]:
-        """Prepare and return the runs of a suggested point, and update the progress total."""
+        """Prepare and return the runs of a suggested point."""
+        return self._prepare_runs(self.plan.runs(point), self.plan.base)
+
+    def _prepare_runs(self, runs: list[RunConfig], assumed: RunConfig) -> list[RunConfig]:
+        """Prepare runs, and correct the progress total, which counted each one as `assumed`."""
         plan = self.plan
         prepared = plan.done | plan.started
-        runs = plan.prepare(point)
+        plan.prepare_runs(runs)
         new = [run for run in runs if run.run_id not in prepared]
         remaining = sum(run.total_steps - plan.ledger.begun.get(run.run_id, 0) for run in new)
-        self.progress.expect(remaining - plan.base.total_steps * len(runs))
+        self.progress.expect(remaining - assumed.total_steps * len(runs))
         return runs
 
     def _next_seeds(self) -> list[RunConfig]:
@@ -296,13 +309,16 @@ class TuneRunner:
         return runs
 
     def _on_pruned(self, number: int, result: dict[str, Any]) -> None:
+        study = self.plan.study
+        runs = self.plan.runs(study.points[number])
+        self._record_pruned(runs, study.pruning_reason(number), result)
+
+    def _record_pruned(self, runs: list[RunConfig], reason: str, result: dict[str, Any]) -> None:
         """Record a run as pruned and drop the remaining seeds of its point from the plan."""
-        plan, study = self.plan, self.plan.study
-        reason = study.pruning_reason(number)
+        plan = self.plan
         store.set_status(plan.request.results, plan.sweep.name, result["run_id"], "pruned", reason)
-        runs = plan.runs(study.points[number])
         plan.run_ids -= {run.run_id for run in runs[1:]}
-        skipped_rounds = sum(run.total_steps for run in runs) - study.reached(number)
+        skipped_rounds = sum(run.total_steps for run in runs) - result["reached"]
         self.progress.pruned(result["title"], len(runs) - 1, skipped_rounds)
 
 
@@ -316,7 +332,7 @@ def _check_shared(plan: Plan, nodes: int) -> None:
         )
 
 
-def _import_tune() -> None:
+def import_tune() -> None:
     """Import Ray Tune and the modules that depend on it, and silence Ray's logging."""
     logging.getLogger("ray").setLevel(logging.ERROR)
     for name in ("ray.tune", "ray.train"):  # trial failures are reported at the end instead

@@ -80,6 +80,11 @@ def test_each_client_is_clipped_separately(fits):
         torch.testing.assert_close([end[name][client] for name in NAMES], params)
 
 
+def test_centralized_training_keeps_lora_options():
+    keys = {"backbone.name": "mlp", "backbone.train": "lora", "lora.alpha": 2}
+    assert tabular.config("centralized", **keys).lora.alpha == 2
+
+
 def test_a_cosine_run_does_not_extend_a_shorter_one():
     assert _is_extendable(fs.preset("fedavg", **{"local.lr_schedule": "step"}))
     assert not _is_extendable(fs.preset("fedavg", **{"local.lr_schedule": "cosine"}))

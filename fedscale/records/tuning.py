@@ -1,0 +1,52 @@
+"""The outcome of `--tune`, stored as JSON in the folder of the final test runs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from fedscale.records import files
+
+NAME = "_tuning.json"
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The hyperparameters that validation selected for one method at one grid point."""
+
+    name: str
+    """The method, or the label of a reference."""
+    condition: str
+    """The case and grid values, as text."""
+    chosen: dict[str, Any]
+    at_edge: list[str]
+    """The chosen keys whose values lie at the edge of their range."""
+    metric: str
+    best: list[float | None]
+    """The best validation score after each trial; None until a trial has succeeded."""
+    defaults: dict[str, Any]
+    """The untuned values of all settings that the selection changed."""
+    content: dict[str, Any]
+    """The winner's `RunConfig.content()`, which gives its run ID at any seed."""
+
+
+def write(folder: files.Place, selections: Sequence[Selection]) -> None:
+    """Store a sweep's selections, replacing earlier ones."""
+    files.write_bytes(folder, NAME, json.dumps([*map(asdict, selections)]).encode())
+
+
+def read(folder: files.Place) -> list[Selection]:
+    """Return a sweep's selections, or an empty list if it was not tuned.
+
+    Raises:
+        StoreError: The file is damaged.
+    """
+    try:
+        return [Selection(**each) for each in json.loads(files.read_bytes(folder, NAME) or "[]")]
+    except (ValueError, TypeError) as error:
+        raise files.StoreError(
+            f"{files.display_path(folder)}/{NAME}: damaged ({files.one_line(error)}); repeat the "
+            "sweep's command to rebuild it"
+        ) from None

@@ -1,0 +1,111 @@
+"""Tables and figures of tuned comparisons: chosen values, validation scores and tuning budget."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from matplotlib.figure import Figure
+
+from fedscale.config.run import run_id_of
+from fedscale.records import files, tuning
+from fedscale.records.tuning import Selection
+from fedscale.report import legends, scores, sequential
+from fedscale.report.axes import set_integer_axis
+from fedscale.report.canvas import COLORS, canvas, finish, save
+from fedscale.report.tables import compared_runs, sweep_table
+from fedscale.tasks import measures
+
+
+def _by_run_id(selections: Sequence[Selection], records: pd.DataFrame) -> dict[str, Selection]:
+    seeds = records["seed"].unique().tolist()
+    return {run_id_of({**s.content, "seed": seed}): s for s in selections for seed in seeds}
+
+
+def current_winners(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
+    """Drop the rows of a tuned sweep that belong to the winners of earlier budgets or ranges."""
+    if not (selections := tuning.read(folder)):
+        return records
+    is_current = records["run_id"].isin([*_by_run_id(selections, records)])
+    return records[is_current].reset_index(drop=True)
+
+
+def as_grid(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
+    """Return a tuned sweep's records in a form that can be compared like an ordinary grid.
+
+    Winners of earlier tuning budgets are dropped. Tuned settings show their defaults, so that they
+    are not mistaken for grid axes. Records of other sweeps are returned unchanged.
+    """
+    selections, records = tuning.read(folder), current_winners(folder, records)
+    winners = _by_run_id(selections, records)
+    for key in {key for each in selections for key in each.defaults} & {*records.columns}:
+        pairs = zip(records["run_id"], records[key], strict=True)
+        records[key] = [winners[run_id].defaults.get(key, value) for run_id, value in pairs]
+    return records
+
+
+def comparison_table(
+    folder: files.Place,
+    rounds: pd.DataFrame,
+    runs: pd.DataFrame,
+    keys: Sequence[str] = (),
+    order: Sequence[Any] = (),
+) -> pd.DataFrame:
+    """Return the `sweep_table` of a folder, accounting for adaptive seeds and tuning.
+
+    A tuned sweep has further columns: `tuned.KEY` for each chosen value, `tuned.at_edge`,
+    `tuned.trials` and `tuned.validation`, the winner's validation score.
+    """
+    rounds, runs = as_grid(folder, rounds), as_grid(folder, runs)
+    until, selections = sequential.load_precision(folder), tuning.read(folder)
+    table = sweep_table(rounds, keys, runs=runs, order=order, until=until)
+    if not selections or table.empty:
+        return table
+    by_run, keys = compared_runs(rounds, keys, runs)
+    index, winners = ["reference", "name", *keys], _by_run_id(selections, runs)
+    examples = by_run.drop_duplicates(index)[[*index, "run_id"]]
+    matched = table[index].astype(object).merge(examples.astype(object), how="left", on=index)
+    rows = [winners[run_id] for run_id in matched["run_id"]]
+    tuned = [*dict.fromkeys(key for row in rows for key in row.chosen)]
+    for key in tuned:
+        table[f"tuned.{key}"] = [row.chosen.get(key) for row in rows]
+    table["tuned.at_edge"] = [" ".join(row.at_edge) for row in rows]
+    table["tuned.trials"] = [len(row.best) for row in rows]
+    table["tuned.validation"] = [row.best[-1] for row in rows]
+    table.attrs |= {"tuned": tuned, "objective": rows[0].metric}
+    return table
+
+
+def budget_curve(selections: Sequence[Selection]) -> Figure:
+    """Draw the best validation score against the number of trials, and the gain from tuning."""
+    metric = selections[0].metric
+    known, percent = measures.KNOWN.get(metric.removesuffix("_mean")), scores.is_percent(metric)
+    figure, panels = canvas("Best validation score against tuning budget")
+    names = sorted({each.name for each in selections})
+    conditions = [*dict.fromkeys(each.condition for each in selections)]
+    for each in selections:
+        best = np.array(each.best, float) * (100 if percent else 1)
+        color = COLORS[names.index(each.name) % len(COLORS)]
+        for axes, values in zip(panels, (best, best - best[np.isfinite(best)][0]), strict=True):
+            axes.plot(
+                np.arange(1, len(best) + 1),
+                values,
+                drawstyle="steps-post",
+                marker=".",
+                color=legends.color([each.name, legends.name(each.name)], color),
+                linestyle=("-", "--", ":", "-.")[conditions.index(each.condition) % 4],
+                label=", ".join(filter(None, map(legends.name, (each.name, each.condition)))),
+            )
+            set_integer_axis(axes, "trials")
+    panels[0].set_ylabel(f"best validation {known.title if known else metric}{' (%)' * percent}")
+    panels[1].set_ylabel(f"change since the first successful trial{' (points)' * percent}")
+    return finish(figure, panels[0], "trial 1 uses the method's defaults", "")
+
+
+def save_budget_curve(results: files.Place, sweep: str) -> list[str]:
+    """Save `budget_curve` as `figures/<sweep>_tuning` if the sweep was tuned; return the paths."""
+    if selections := tuning.read(files.join(results, sweep)):
+        return save(budget_curve(selections), files.join(results, "figures", f"{sweep}_tuning"))
+    return []

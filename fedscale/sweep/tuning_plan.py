@@ -1,0 +1,257 @@
+"""The validation stage of `--tune`: one search for each method and grid point of a sweep."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import json
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from itertools import count, islice
+from typing import TYPE_CHECKING, Any
+
+from rich.console import Console
+
+from fedscale.config import ConfigError, RunConfig
+from fedscale.data import catalogue
+from fedscale.identity import fingerprint
+from fedscale.records import files
+from fedscale.records.tuning import Selection
+from fedscale.sweep.axes import Axis, label, setting_value
+from fedscale.sweep.plan import Plan
+from fedscale.sweep.request import Point
+from fedscale.sweep.tuning_space import TuningSpace
+
+if TYPE_CHECKING:
+    from fedscale.sweep.search import Study
+
+VALIDATION = 0.2
+"""The fraction of the training data that is held out unless `data.validation` is set."""
+MIN_VALIDATION_SAMPLES = 10
+FIRST_SEED = 1000
+"""Trials use seeds from this one on, skipping those of the test runs."""
+
+
+@dataclass
+class Search:
+    """The tuning of one method at one grid point."""
+
+    final: Plan
+    """The plan of the test runs."""
+    point: Point
+    base: RunConfig
+    """The untuned test configuration."""
+    space: TuningSpace
+    """The search space, around the validation configuration."""
+
+    @property
+    def condition(self) -> str:
+        """The case and the grid values, as text."""
+        pairs = () if self.point.label else self.point.overrides.items()
+        values = [f"{key}={label(value)}" for key, value in pairs if key in self.final.sweep.axes]
+        return ", ".join(filter(None, [self.base.case, *values]))
+
+    @property
+    def title(self) -> str:
+        """The method or reference label, followed by the condition."""
+        return ", ".join(filter(None, [self.point.label or self.point.method, self.condition]))
+
+    @cached_property
+    def seeds(self) -> tuple[int, ...]:
+        """The seeds of every trial, none of which is used for testing."""
+        unused = (seed for seed in count(FIRST_SEED) if seed not in self.final.request.seeds)
+        return tuple(islice(unused, self.final.sweep.tune_seeds))
+
+    @cached_property
+    def trials(self) -> int:
+        """The number of trials: the budget, unless the space has fewer points."""
+        return self.space.size(self.final.request.tune)
+
+    @property
+    def remaining(self) -> int:
+        """The number of trials that have no result yet."""
+        total = len(self.study.points) if self.study.is_exhausted else self.trials
+        return sum(number not in self.study.told for number in range(total))
+
+    def runs(self, point: Mapping[str, Any]) -> list[RunConfig]:
+        """Return the validation runs of a trial."""
+        return [self.space.run(point, seed) for seed in self.seeds]
+
+    @cached_property
+    def study(self) -> Study:
+        """The Optuna study, resumed from its own journal if there is one."""
+        from fedscale.sweep.search import Study, startup_trials
+
+        plan, base = self.final, self.space.base
+        about = {"metric": plan.metric, "seeds": [*self.seeds], **base.content()}
+        identity = json.dumps([self.base.run_id, about], sort_keys=True)
+        name = f"{base.method}-{hashlib.sha256(identity.encode()).hexdigest()[:12]}"
+        return Study(
+            files.join(plan.request.results, validation_name(plan), "_searches", name),
+            self.space.distributions(),
+            plan.mode,
+            self.seeds[0],
+            about,
+            plan.request.fresh,
+            prune=plan.request.prune,
+            rounds=base.total_steps,
+            startup=startup_trials(plan.request.tune),
+            first=self.space.default_point(),
+        )
+
+    def select(self) -> tuple[RunConfig, Selection] | None:
+        """Return the best trial's test configuration and its record; None if every trial failed.
+
+        The earliest trial wins a tie, so the default is kept unless another trial beats it.
+        """
+        study, sign = self.study, 1 if self.final.mode == "max" else -1
+        winner: int | None = None
+        best: list[float | None] = []
+        for number in range(min(self.trials, len(study.points))):
+            score = study.told[number]
+            is_complete = math.isfinite(score) and number not in study.pruned
+            if is_complete and (winner is None or sign * score > sign * study.told[winner]):
+                winner = number
+            best.append(None if winner is None else study.told[winner])
+        if winner is None:
+            return None
+        point = study.points[winner]
+        run = TuningSpace({self.base.method: self.base}, self.space.axes).run(point)
+        before = self.base.flat()
+        defaults = {k: before.get(k) for k, value in run.flat().items() if value != before.get(k)}
+        return run, Selection(
+            name=self.point.label or self.point.method,
+            condition=self.condition,
+            chosen={**point, **({"rounds": run.rounds} if "rounds" in defaults else {})},
+            at_edge=self.space.keys_at_edge(point),
+            metric=self.final.metric,
+            best=best,
+            defaults=defaults,
+            content=run.content(),
+        )
+
+
+def validation_name(final: Plan) -> str:
+    """Return the name of the sweep that stores the validation runs."""
+    return f"{final.sweep.name}-validation"
+
+
+@dataclass
+class TuningPlan(Plan):
+    """The validation runs of a tuned sweep. They are stored apart from the test runs."""
+
+    searches: list[Search] = field(default_factory=list)
+
+    @staticmethod
+    def of(final: Plan) -> TuningPlan:
+        """Plan the searches for the points of a grid, without starting or writing anything.
+
+        Raises:
+            ConfigError: There is nothing to tune, too little data, or a range is invalid.
+        """
+        sweep, request = copy.copy(final.sweep), final.request
+        ranges = {key: axis for key, axis in sweep.axes.items() if not axis.values}
+        ranges |= request.ranges
+        by_run_id: dict[str, Search] = {}
+        with fingerprint.cache_fingerprints():
+            for point in [*sweep.reference_points(), *sweep.points(request.scale)]:
+                base, overrides = sweep.config(request, point, []), sweep.changes(request, point)
+                if base.run_id not in by_run_id:
+                    overrides |= sweep.tune_overrides
+                    trial = _hold_out(base.replace(sweep.tune_overrides, []), overrides)
+                    space = TuningSpace.around(trial, overrides, ranges)
+                    by_run_id[base.run_id] = Search(final, point, base, space)
+        searches = [*by_run_id.values()]
+        axes = {key: axis for search in searches for key, axis in search.space.axes.items()}
+        _check_axes(final, axes, ranges)
+        sweep.name, sweep.penalty = validation_name(final), None
+        sweep.axes = {**sweep.axes, **axes}
+        request = replace(request, seeds=searches[0].seeds, until=None)
+        base = searches[0].space.base
+        return TuningPlan(sweep, request, base, None, final.address, [], searches=searches)
+
+    @property
+    def every(self) -> list[RunConfig]:
+        """The untuned validation runs, which represent the searches."""
+        return [run for search in self.searches for run in search.runs({})]
+
+    @cached_property
+    def samples(self) -> int:
+        """The total number of trials."""
+        return sum(search.trials for search in self.searches)
+
+    def clear(self, console: Console) -> None:
+        """With `--fresh`, discard the saved searches and their runs."""
+        for search in self.searches if self.request.fresh else ():
+            runs = [run for point in search.study.replaced for run in search.runs(point)]
+            search.study.forget()
+            self.ledger.ready(runs, self.done)
+            self.started |= {run.run_id for run in runs}
+
+    def describe(self) -> Iterator[str]:
+        """Yield lines that state the protocol and the ranges of each search."""
+        seeds = ", ".join(map(str, self.request.seeds))
+        yield (
+            f"tuning: {self.request.tune} trials per method and grid point, {self.searched} "
+            f"validation runs in all (data.validation={self.base.data.validation:g}, seed {seeds}),"
+            f" to {self.mode}imize {self.metric}"
+        )
+        if any(search.base.privacy for search in self.searches):
+            yield "the reported privacy budget covers one run, not the selection among trials"
+        for search in self.searches:
+            space, texts = search.space, []
+            for key, first in space.default_point().items():
+                axis, default = space.axes[key], setting_value(space.base, key)
+                note = f" (starts at {first}; the default {default} is outside)" * (
+                    first != default
+                )
+                texts.append(f"{key} = {axis.text(True)}{' (log)' * axis.log}{note}")
+            yield f"  {search.title}: {'; '.join(texts) or 'nothing to tune, so it gets one trial'}"
+
+
+def _check_axes(final: Plan, axes: Mapping[str, Axis], ranges: Mapping[str, Axis]) -> None:
+    """Raise ConfigError if a range applies to no method, or if no method has anything to tune."""
+    for key in sorted(ranges.keys() - axes.keys()):
+        raise ConfigError(
+            f"{key}={ranges[key].text(True)}: no method in this sweep has this setting; check "
+            "its spelling or remove it"
+        )
+    if not axes:
+        raise ConfigError(
+            f"tune={final.request.tune}: nothing to tune, because every hyperparameter of "
+            f"{', '.join(final.sweep.methods)} is fixed or has no default range; give a range as "
+            "KEY=LOW..HIGH:log"
+        )
+
+
+def _hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
+    """Return a configuration that is evaluated on held-out training data, not on the test set."""
+    default = run.data.validation or VALIDATION
+    if isinstance(overrides.get("data"), type(run.data)):
+        default = overrides["data"].validation or default
+    fraction = overrides.get("data.validation", default)
+    try:
+        run = run.replace({"data.validation": fraction})
+    except ConfigError as error:
+        if str(error).startswith("data.validation"):
+            raise
+        raise ConfigError(
+            f"data.validation={fraction}: the data is too small to split for tuning; {error}"
+        ) from None
+    data = run.data
+    if not data.validation:
+        raise ConfigError("data.validation=0: tuning needs validation data; use 0.2, for example")
+    if not run.total_steps:
+        raise ConfigError("rounds=0: nothing to tune without training; use at least one round")
+    domains = [data.facts.domain(data.name)] if data.facts else catalogue.CATALOGUE[data.name]
+    size = sum(domain.size(True, data.train_size) for domain in domains)
+    held_out = min(round(data.validation * size), size - sum(each.classes for each in domains))
+    if held_out < MIN_VALIDATION_SAMPLES:
+        raise ConfigError(
+            f"data.validation={fraction}: the data is too small to split for tuning, because "
+            f"{size} training samples give fewer than {MIN_VALIDATION_SAMPLES} validation samples; "
+            "use more data or a larger fraction"
+        )
+    return run

@@ -1,0 +1,75 @@
+"""A Tune searcher that runs all searches of `--tune` in one experiment."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from ray.tune.search import Searcher
+
+from fedscale.config import RunConfig
+from fedscale.sweep.tuning_plan import Search
+
+
+class TuningSearcher(Searcher):
+    """Interleaves independent searches so that their results do not depend on timing.
+
+    A search's random start-up trials run in parallel. A trial that depends on earlier results,
+    through the sampler or a pruner, waits for all of them.
+    """
+
+    def __init__(
+        self,
+        searches: Sequence[Search],
+        mode: str,
+        prepare: Callable[[Search, int], list[RunConfig]],
+    ) -> None:
+        """Wrap the searches; `prepare` returns the runs of a search's trial before it starts."""
+        super().__init__(metric="score", mode=mode)
+        self.searches, self.prepare = [*searches], prepare
+        self.running: dict[str, tuple[Search, int]] = {}
+        """The search and trial index of each running trial, by trial ID."""
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Save nothing in Tune's checkpoints; the journals hold the state."""
+        return {}
+
+    def set_search_properties(self, *_: Any, **__: Any) -> bool:
+        """Accept Tune's metric and mode, which are those of the searches."""
+        return True
+
+    def suggest(self, trial_id: str) -> Any:
+        """Return the runs of the next trial, None to make Tune wait, or FINISHED."""
+        for search in sorted(self.searches, key=lambda search: len(search.study.points)):
+            study = search.study
+            upcoming = min(study.waiting, default=len(study.points))
+            is_independent = upcoming < study.startup and "prune" not in study.about
+            is_ready = is_independent or all(n in study.told for n in range(upcoming))
+            if upcoming >= search.trials or study.is_exhausted or not is_ready:
+                continue
+            if (number := study.next()) is not None:
+                self.running[trial_id] = search, number
+                return {"runs": self.prepare(search, number)}
+        return None if self.running else self.FINISHED
+
+    def report(self, trial_id: str, step: int, value: float) -> tuple[Search, int] | None:
+        """Record an intermediate evaluation; return the search and trial index if it is pruned."""
+        search, number = self.running[trial_id]
+        # Trials with different cycle lengths are compared at the same fraction of their training.
+        total = search.space.run(search.study.points[number]).total_steps
+        step = round(step * search.space.base.total_steps / total)
+        return (search, number) if search.study.report(number, step, value) else None
+
+    def on_trial_complete(
+        self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False
+    ) -> None:
+        """Record a finished trial's score; interrupted trials run again when the sweep resumes."""
+        trial = self.running.pop(trial_id, None)  # Tune may call this twice
+        if trial and result and result.get("done") and result["conclusive"] and not error:
+            trial[0].study.tell(trial[1], float(result["score"]))
+
+    def save(self, checkpoint_path: str) -> None:
+        """Skip Tune's checkpoint; the journals are written after every event."""
+
+    def restore(self, checkpoint_path: str) -> None:
+        """Ignore Tune's checkpoint; the searches resume from their journals."""

@@ -1,0 +1,126 @@
+"""The hyperparameters that `--tune` searches for one method at one grid point."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from fedscale.config import ConfigError, RunConfig
+from fedscale.config.slots import call_config_hook
+from fedscale.part import Part
+from fedscale.sweep.axes import Axis, Space, has_setting, parse_axis, setting_value
+
+EDGE = 0.1
+"""A continuous value within this fraction of either end of its range is at the edge."""
+_EXPERIMENT_SLOTS = ("data", "task", "metric")
+
+
+class TuningSpace(Space):
+    """A search space around one configuration, whose points all get the same amount of training."""
+
+    @staticmethod
+    def around(
+        base: RunConfig, overrides: Mapping[str, Any], ranges: Mapping[str, Axis]
+    ) -> TuningSpace:
+        """Combine the components' default ranges with the user's, and validate their bounds.
+
+        Args:
+            base: The untuned configuration.
+            overrides: The settings and components that the user chose; they are not tuned.
+            ranges: The user's ranges, which take priority.
+
+        Raises:
+            ConfigError: A range is malformed or contains an invalid value.
+        """
+        fixed = {*overrides, *base.ignored_settings}
+        for part in overrides.values():
+            if isinstance(part, Part):
+                fixed |= {f"{part.slot}.{name}" for name in part.model_fields_set}
+        axes = {key: axis for key, axis in _declared_axes(base) if key not in fixed}
+        axes |= {key: axis for key, axis in ranges.items() if has_setting(base, key)}
+        space = TuningSpace({base.method: base}, axes)
+        space.distributions()
+        for key, axis in axes.items():
+            if key.partition(".")[0] in _EXPERIMENT_SLOTS:
+                raise ConfigError(
+                    f"{key}={axis.text(True)}: defines the experiment, so it cannot be tuned; "
+                    "give a list of values instead"
+                )
+            for value in (axis.low, axis.high) if axis.searched else axis.choices:
+                space.run({key: value})
+        return space
+
+    @property
+    def base(self) -> RunConfig:
+        """The untuned configuration."""
+        return next(iter(self.bases.values()))
+
+    def default_point(self) -> dict[str, Any]:
+        """Return the untuned values, each moved into its range if it lies outside."""
+        point = {}
+        for key, axis in self.axes.items():
+            value = setting_value(self.base, key)
+            point[key] = min(max(value, axis.low), axis.high) if axis.searched else value
+        return point
+
+    def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:
+        """Return the configuration of a point. Longer cycles are compensated by fewer cycles."""
+        run = super().run(point, seed)
+        if "regime.tau_a" not in point or not run.regime.cycles:
+            return run
+        budget = run.rounds * setting_value(self.base, "regime.tau_a")
+        if (length := point["regime.tau_a"]) > budget:
+            raise ConfigError(
+                f"regime.tau_a={length}: exceeds the budget of {budget} training steps; narrow the "
+                "range or raise rounds"
+            )
+        return run.replace({"rounds": budget // length})
+
+    def keys_at_edge(self, point: Mapping[str, Any]) -> list[str]:
+        """Return the keys whose value is near an end of its range that could be extended."""
+        keys = []
+        for key, value in point.items():
+            axis, is_integer = self.axes[key], self._is_integer(key)
+            if not axis.searched:
+                continue
+            low, high, x = (math.log(v) if axis.log else v for v in (axis.low, axis.high, value))
+            margin = 0 if is_integer else EDGE * (high - low)
+            for distance, bound, sign in ((x - low, axis.low, -1), (high - x, axis.high, 1)):
+                beyond = bound + sign if is_integer else math.nextafter(bound, sign * math.inf)
+                if distance <= margin and self._is_valid({key: beyond}):
+                    keys.append(key)
+        return keys
+
+    def _is_valid(self, point: Mapping[str, Any]) -> bool:
+        try:
+            self.run(point)
+        except ConfigError:
+            return False
+        return True
+
+
+def _declared_axes(run: RunConfig) -> Iterator[tuple[str, Axis]]:
+    """Yield the ranges that a run's components declare, extended to contain the current values."""
+    for part in run.parts:
+        declared, hook = part.search_space, f"{part.as_setting}: search_space"
+        ranges = call_config_hook(declared, run) if callable(declared) else declared
+        if not isinstance(ranges, Mapping):
+            raise ConfigError(f"{hook} must return a dict such as {{'lr': '0.001..1:log'}}")
+        for name, values in ranges.items():
+            if name not in type(part).model_fields:
+                raise ConfigError(
+                    f"{hook} has the unknown setting {name!r}; choose from "
+                    f"{', '.join(type(part).model_fields)}"
+                )
+            key = f"{part.slot}.{name}"
+            axis = Axis.of((isinstance(values, str) and parse_axis(key, values)) or values)
+            axis.check(key, search=True)
+            value = setting_value(run, key)
+            if not axis.searched:
+                choices = (setting_value(run.replace({key: v}, []), key) for v in axis.values)
+                axis = Axis(tuple(dict.fromkeys((value, *choices))))
+            elif type(value) in (int, float) and (value > 0 or not axis.log):
+                axis = replace(axis, low=min(axis.low, value), high=max(axis.high, value))
+            yield key, axis

@@ -1,0 +1,120 @@
+"""Run the validation stage of `--tune`, and replace a sweep's grid with the winners."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from typing import Any
+
+from rich.console import Console
+
+from fedscale.config import RunConfig
+from fedscale.records import reading, tuning
+from fedscale.sweep import downloads
+from fedscale.sweep.interrupt import StopHandler
+from fedscale.sweep.plan import ABORTED, Plan
+from fedscale.sweep.tune_runner import TuneRunner, import_tune
+from fedscale.sweep.tuning_plan import Search, TuningPlan
+
+
+class ValidationRunner(TuneRunner):
+    """Runs the trials of all searches, and leaves the Ray session open for the test runs."""
+
+    plan: TuningPlan
+
+    def __init__(
+        self, plan: TuningPlan, console: Console, stop: StopHandler, stack: ExitStack
+    ) -> None:
+        super().__init__(plan, console, stop)
+        self.stack = stack
+        self.remaining_samples = sum(search.remaining for search in plan.searches)
+
+    def _session(self) -> AbstractContextManager[None]:
+        self.stack.enter_context(super()._session())
+        return nullcontext()
+
+    def _search_work(self) -> tuple[int, int]:
+        seeds, searches = len(self.plan.request.seeds), self.plan.searches
+        rounds = sum(search.remaining * search.space.base.total_steps for search in searches)
+        return seeds * self.remaining_samples, seeds * rounds
+
+    def _run_search(self) -> None:
+        from fedscale.sweep.pruning import Pruning
+        from fedscale.sweep.tuning_searcher import TuningSearcher
+
+        def prepare(search: Search, number: int) -> list[RunConfig]:
+            return self._prepare_runs(search.runs(search.study.points[number]), search.space.base)
+
+        def on_pruned(trial: tuple[Search, int], result: dict[str, Any]) -> None:
+            search, number = trial
+            runs = search.runs(search.study.points[number])
+            self._record_pruned(runs, search.study.pruning_reason(number), result)
+
+        plan = self.plan
+        searcher = TuningSearcher(plan.searches, plan.mode, prepare)
+        scheduler = Pruning(searcher, on_pruned) if plan.request.prune else None
+        objective: dict[str, Any] = {"metric": "score", "mode": plan.mode}
+        self._fit("tuning", search_alg=searcher, scheduler=scheduler, num_samples=-1, **objective)
+
+
+def tune(
+    plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
+) -> bool:
+    """Finish the searches and plan the winners' test runs; return whether testing can start.
+
+    Args:
+        plan: The validation stage.
+        final: The test stage, whose grid is replaced.
+        console: Receives progress and failures.
+        stop: Handles interruptions.
+        stack: Keeps the Ray session open.
+    """
+    for line in (*plan.describe(), *downloads.pending(plan.every)):
+        console.print(line, highlight=False)
+    import_tune()
+    with plan.only_writer():
+        plan.ledger.pack(console)
+        if not plan.request.fresh:
+            plan.done = reading.completed_run_ids(plan.request.results, plan.sweep.name)
+        recorded = plan.recorded()
+        for search in plan.searches:
+            plan.restore_search_runs(search.study, search.runs, recorded)
+        runner = ValidationRunner(plan, console, stop, stack)
+        if finished := plan.samples - runner.remaining_samples:
+            console.print(f"{finished} of {plan.samples} trials are complete and are reused")
+        try:
+            runner.run()
+        finally:
+            plan.ledger.pack(console)
+    for name, reason in plan.reasons.items():
+        console.print(f"{name}: {reason}")
+    if stop.requested or ABORTED in plan.reasons or any(s.remaining for s in plan.searches):
+        return False
+    adopt_winners(plan, final)
+    if final.grid:
+        console.print(f"testing the winners with seeds {', '.join(map(str, final.request.seeds))}")
+    return bool(final.grid)
+
+
+def adopt_winners(plan: TuningPlan, final: Plan) -> None:
+    """Store the selections of finished searches, and make their test runs the grid of `final`."""
+    selections, grid = [], {}
+    for search in plan.searches:
+        if (selected := search.select()) is None:
+            final.untested.append(
+                f"{search.title}: not tested, because every trial failed or diverged; change the "
+                "ranges or settings"
+            )
+            continue
+        winner, selection = selected
+        selections.append(selection)
+        for seed in final.request.seeds:
+            run = winner.replace({"seed": seed})
+            grid[run.run_id] = run, search.point.label
+        final.findings += (
+            f"warning: {search.title}: {key}={selection.chosen[key]:.4g} is at the edge of its "
+            f"range ({search.space.axes[key].text(True)}); a wider range may score better"
+            for key in selection.at_edge
+        )
+    if selections:
+        tuning.write(final.folder, selections)
+    final.set_grid([*grid.values()])

@@ -1,0 +1,22 @@
+"""SSD-FL's figure 2 with one label per device, tuned; all 60,000 images with --scale paper."""
+
+from fedscale.sweep import Sweep
+
+SWEEP = Sweep(
+    ("ssdfl", "sdfl", "pdfl", "stc", "cstc"),
+    name="ssdfl_tuned",
+    about="Tune on short runs, then test. --scale paper uses all of Fashion-MNIST.",
+    grid={"regime.tau_a": (1, 5)},
+    overrides={
+        "data.clients": 10,
+        "data.labels_per_client": 1,
+        "graph.probability": 0.1,
+        "backbone.channels": "8-16",
+        "regime.tau_r": 1,
+    },
+    tune=8,
+    tune_overrides={"rounds": 4},
+)
+
+if __name__ == "__main__":
+    SWEEP.main()

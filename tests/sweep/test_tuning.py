@@ -1,0 +1,224 @@
+"""`--tune`: search spaces, the order of trials, selection on validation data, and reports."""
+
+import math
+import runpy
+
+import numpy as np
+import pytest
+
+import fedscale as fs
+from fedscale.cli import cli
+from fedscale.methods import METHODS
+from fedscale.report.layout import render
+from fedscale.report.tables import summary_options, sweep_table
+from fedscale.report.tuning import comparison_table
+from fedscale.sweep import Request, shipped
+from fedscale.sweep.options import run_command
+from fedscale.sweep.plan import Plan
+from fedscale.sweep.tuning_plan import TuningPlan
+from fedscale.sweep.tuning_searcher import TuningSearcher
+from fedscale.sweep.tuning_stage import adopt_winners
+from tests.support import records, tabular
+
+SMALL = {"backbone.name": "linear", "data.clients": 4, "rounds": 2, "eval_every": 1}
+
+
+def plan_of(folder, methods="fedavg", tune=8, prune="", **options):
+    sweep = fs.Sweep(methods, tune=tune, name="tiny", **options)
+    request = Request(results=str(folder), address="local", tune=tune, prune=prune, workers=0)
+    return TuningPlan.of(Plan.make(sweep, request))
+
+
+def peak(run):
+    return -abs(math.log(run.local.lr / 0.2))
+
+
+def train(run, root=""):
+    orchestrator = tabular.start(run, root)
+    while not orchestrator.done:
+        row = orchestrator.advance()
+    return row["accuracy_mean"]
+
+
+def search(plan, score=peak, parallel=1, results=1000):
+    """Act as Tune with `parallel` slots, in which the newest trial always finishes first."""
+    searcher = TuningSearcher(plan.searches, plan.mode, lambda s, n: s.runs(s.study.points[n]))
+    running, names = [], map(str, range(10**6))
+    for _ in range(results):
+        while len(running) < parallel and isinstance(t := searcher.suggest(n := next(names)), dict):
+            running.append((n, t["runs"][0]))
+        if running:
+            name, run = running.pop()
+            result = {"done": True, "conclusive": True, "score": score(run)}
+            if not searcher.report(name, 1, result["score"]):
+                searcher.on_trial_complete(name, result)
+            searcher.on_trial_complete(name)
+    return [each.study.points for each in plan.searches]
+
+
+def test_shuffling_the_test_labels_changes_no_chosen_hyperparameter(tmp_path):
+    training, (x, y) = tabular.dataset(200)
+    outcomes, test_scores = [], []
+    for labels in (y, np.random.default_rng(0).permutation(y)):
+        keys = {**SMALL, "data": (training, (x, labels)), "data.alpha": 10}
+        plan = plan_of(tmp_path, ["fedavg", "fedadam"], 5, **keys)
+        search(plan, train)
+        winners = [each.select() for each in plan.searches]
+        outcomes.append([(selection.chosen, selection.best) for _, selection in winners])
+        test_scores.append(train(winners[0][0]))
+    assert outcomes[0] == outcomes[1] and outcomes[0][0][0] != {"local.lr": 0.05}
+    assert test_scores[0] > test_scores[1] + 0.15
+
+
+@pytest.mark.parametrize("prune", ["", "halving"])
+def test_trials_do_not_depend_on_parallelism_or_a_crash(tmp_path, prune):
+    def plan(name):
+        return plan_of(tmp_path / name, ["fedavg", "fedprox"], prune=prune)
+
+    expected = search(serial := plan("serial"))
+    assert [len(points) for points in expected] == [8, 8]
+    assert expected[1][0] == {"local.lr": 0.05, "local.mu": 0.01}
+    assert bool(serial.searches[0].study.pruned) == bool(prune)
+    for results in (3, 8):
+        search(plan("crashing"), parallel=5, results=results)
+    assert search(plan("crashing"), parallel=3) == expected
+
+
+def test_every_method_has_a_valid_space_that_starts_at_its_default(tmp_path):
+    searches = plan_of(tmp_path, [*METHODS]).searches
+    for each in searches:
+        assert each.space.run(each.space.default_point()).run_id == each.space.base.run_id
+    keys = {each.title: {*each.space.axes} for each in searches}
+    assert keys["dfrost"] == {"local.lr", "local.prompt_lr", "merge.epsilon", "merge.lam"}
+    assert keys["ssdfl"] == {"local.lr", "regime.tau_a", "regime.tau_r"}
+    assert [name for name in keys if not keys[name]] == ["fedpft"]
+
+
+def test_given_values_stay_fixed_and_ranges_do_not_add_components(tmp_path):
+    grid = {"local.lr": [0.1, 0.2], "server.lr": fs.Axis(low=0.5, high=2)}
+    points = search(plan_of(tmp_path, ["fedavg", "fedadam"], 2, grid=grid))
+    assert points[:2] == [[{}], [{}]] and points[2][0] == points[3][0] == {"server.lr": 0.5}
+
+
+def test_custom_components_declare_ranges_and_choices(tmp_path):
+    class Mine(fs.Local):
+        pull: float = 5.0
+        repeats: int = 1
+
+        def search_space(self, run):
+            return {**super().search_space(run), "pull": "0.1..1:log", "repeats": "2,3"}
+
+    axes = plan_of(tmp_path, local=Mine(lr=0.1)).searches[0].space.axes
+    assert axes == {"local.pull": fs.Axis((), 0.1, 5, True), "local.repeats": fs.Axis((1, 2, 3))}
+
+
+def test_longer_cycles_buy_no_training(tmp_path):
+    plan = plan_of(tmp_path, "sdfl", tune_overrides={"rounds": 10})
+    (only,), (points,) = plan.searches, search(plan, lambda run: run.regime.tau_a)
+    winner = only.select()[0]
+    assert winner.regime.tau_a > 3
+    for run, budget in [(winner, 120), *((only.space.run(point), 30) for point in points)]:
+        assert budget - run.regime.tau_a < run.rounds * run.regime.tau_a <= budget
+    edges = {"regime.tau_a": 1, "regime.tau_r": 5, "local.lr": 0.5}  # τ_a cannot be lower
+    assert only.space.keys_at_edge(edges) == ["regime.tau_r", "local.lr"]
+    assert not only.space.keys_at_edge({"local.lr": 0.02})
+
+
+def test_minimized_metrics_and_methods_that_always_diverge(tmp_path):
+    plan = plan_of(tmp_path, ["fedavg", "scaffold"], 4, metric="loss")
+    points = search(plan, lambda run: run.local.lr if run.method == "fedavg" else math.nan)
+    adopt_winners(plan, final := plan.searches[0].final)
+    assert {run.local.lr for run, _ in final.grid} == {min(p["local.lr"] for p in points[0])}
+    assert final.untested[0].startswith("scaffold: not tested")
+
+
+def test_the_table_pairs_the_current_winners_at_each_grid_point(tmp_path):
+    options = {**SMALL, "data": tabular.dataset(200), "grid": {"data.alpha": [1, 10]}}
+    scores = {}
+    for trials in (1, 4):
+        plan = plan_of(tmp_path, ["centralized", "fedavg"], trials, **options)
+        search(plan, lambda run: run.local.lr * (run.data.alpha - 2))
+        adopt_winners(plan, final := plan.searches[0].final)
+        scores |= {r.run_id: train(r, tmp_path) for r, _ in final.grid if r.run_id not in scores}
+    table = comparison_table(final.folder, fs.load(final.folder), fs.load(final.folder, "runs"))
+    means = np.reshape([scores[run.run_id] for run, _ in final.grid], (2, 2, 3)).mean(2)
+    assert len(scores) > 12 and table["accuracy"].tolist() == pytest.approx(means.ravel())
+    assert table["difference"].fillna(0).tolist() == pytest.approx((means - means.max(0)).ravel())
+    assert table["tuned.local.lr"].tolist() == [run.local.lr for run, _ in final.grid[::3]]
+    assert "test set" in str(render(table).caption)
+
+
+def test_last_evaluations_and_costs_to_a_target(tmp_path):
+    for seed, accuracy in enumerate((0.9, 0.45)):  # Scores rise linearly over rounds 2, 4 and 6.
+        records.write(tmp_path, "s", {**records.config(seed), "rounds": 6}, accuracy=accuracy)
+    rounds = fs.load(tmp_path / "s")
+    with summary_options(last=2, target=60):
+        table = sweep_table(rounds)
+    (row,) = table.to_dict("records")
+    assert row["accuracy"] == pytest.approx((0.6 + 0.9 + 0.3 + 0.45) / 4)
+    assert (row["target.rounds"], row["target.reached"]) == (4, 1)
+    assert row["target.bytes"] == rounds["bytes_sent"][:4].sum()
+    assert ["4 (1 of 2)"] in [[*map(str, column.cells)] for column in render(table).columns]
+    with summary_options(target=99):
+        assert sweep_table(rounds)["target.rounds"].isna().all()
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("fedavg local.lr=0.1", "nothing to tune"),
+        ("fedavg data.train_size=30 data.clients=2", "too small to split"),
+        ("fedavg data.train_size=100 data.clients=100 data.partition=iid", "too small to split"),
+        ("fedavg local.lr=1..0.1", "invalid range"),
+        ("fedavg optimizer.momentum=0.5..2", "optimizer.momentum=2"),
+        ("fedavg local.mu=0.1..1", "no method in this sweep"),
+        ("fedavg data.alpha=0.1..1", "cannot be tuned"),
+        ("fedavg data.validation=0", "needs validation data"),
+        ("fedavg --search optuna", "its own search"),
+        ("sdfl regime.tau_a=1..500", "exceeds the budget"),
+    ],
+)
+def test_bad_input_gets_one_line_before_anything_is_written(words, message, tmp_path, capsys):
+    flags = ["--tune", "4", "--address", "local", "--results", str(tmp_path / "out")]
+    assert run_command(cli, ["sweep", *words.split(), *flags]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line and not (tmp_path / "out").exists()
+
+
+def test_dry_runs_and_saved_scripts(tmp_path, capsys):
+    command = ["sweep", "fedavg", "local.lr=0.01..1:log", "--address", "local"]
+    assert run_command(cli, [*command, "--search", "optuna", "--dry-run"]) == 0
+    assert "selects on the test set" in capsys.readouterr().out
+    command += ["data.validation=0.3", "--tune", "5"]
+    assert run_command(cli, [*command, "--dry-run"]) == 0
+    assert "5 validation runs in all (data.validation=0.3" in capsys.readouterr().out
+    assert run_command(cli, [*command, "--save", str(tmp_path / "s.py")]) == 0
+    saved = runpy.run_path(str(tmp_path / "s.py"))["SWEEP"]
+    assert saved.tune == 5 and saved.overrides == {"data.validation": 0.3}
+
+
+@pytest.mark.parametrize("scale", ["offline", "paper"])
+@pytest.mark.parametrize("name", ["dfrost_tuned", "fedopal_tuned", "ssdfl_tuned"])
+def test_shipped_sweeps_give_every_method_the_same_budget(name, scale):
+    sweep = shipped.load(shipped.scripts()[name])
+    plan = TuningPlan.of(Plan.make(sweep, Request(scale=scale, tune=sweep.tune, address="local")))
+    assert {each.trials for each in plan.searches} == {sweep.tune}
+
+
+@pytest.mark.slow
+def test_an_interrupted_sweep_resumes_with_pruning_and_adaptive_seeds(tmp_path):
+    options = {**SMALL, "data": tabular.dataset(200), "rounds": 4, "until": 100, "seeds": 2}
+    sweep = fs.Sweep(["centralized", "fedavg"], tune=5, name="tiny", **options)
+    flags = {"results": str(tmp_path), "address": "local", "workers": 0, "prune": "halving"}
+    crashed = plan_of(tmp_path, sweep.methods, 5, "halving", **options)
+    assert [each.study.next() for each in crashed.searches] == [0, 0]  # started, without a result
+    sweep.run(**flags)
+    trials, table = fs.load(tmp_path / "tiny-validation", "runs"), sweep.table()
+    assert len(trials) == 10 and {*trials["status"]} == {"completed", "pruned"}
+    assert {*trials["seed"]}.isdisjoint(sweep.runs["seed"])
+    assert {*trials["data.validation"]} == {0.2} and {*sweep.runs["data.validation"]} == {0}
+    finals = fs.load(tmp_path / "tiny-validation", where={"round": 4, "status": "completed"})
+    assert [*table["tuned.validation"]] == [*finals.groupby("method")["accuracy_mean"].max()]
+    assert table["runs"].min() > 2 and len(sweep.figure("trials").axes[0].lines) == 2
+    with pytest.raises(fs.ConfigError, match="holds a tuned comparison"):
+        fs.Sweep("fedavg", name="tiny").run(results=str(tmp_path), address="local")
