@@ -53,6 +53,7 @@ nav:
       - Client sampling and scaling: scaling.md
       - Topologies: topologies.md
       - Evaluation: evaluation.md
+      - Fair comparisons: tuning.md
       - Hyperparameter search: search.md
       - Checkpoints and resuming: resume.md
       - Clusters: clusters.md

@@ -14,9 +14,10 @@ from fedscale.sweep.plan import Plan
 from tests.support import records
 
 SCRIPTS = sorted((Path(__file__).parents[2] / "sweeps").glob("*.py"))
-EXCLUDED = "dolly", "joint", "language_prompts"
+EXCLUDED = "dolly", "flamby_heart", "joint", "language_prompts"
 """A search and sweeps that need downloads; other test files cover them."""
 SCRIPTS = [path for path in SCRIPTS if path.stem not in EXCLUDED]
+SCRIPTS = [path for path in SCRIPTS if not path.stem.endswith("_tuned")]  # see test_tuning.py
 
 
 def load(path) -> Sweep:
