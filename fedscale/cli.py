@@ -358,6 +358,19 @@ def doctor_() -> None:
     show_default=True,
     help="Figure format: PNG and SVG, or PDF at the width of a paper's page or column.",
 )
+@click.option(
+    "--last",
+    default=1,
+    metavar="K",
+    type=click.IntRange(1),
+    help="In the comparison table, average each run's last K evaluations.",
+)
+@click.option(
+    "--target",
+    type=float,
+    metavar="SCORE",
+    help="Add the rounds and bytes needed to reach SCORE, such as 80 for 80 % accuracy.",
+)
 @legend_options
 def report(
     results: str,
@@ -366,9 +379,11 @@ def report(
     form: str,
     label: Sequence[tuple[str, str]],
     color: Sequence[tuple[str, str]],
+    last: int = 1,
+    target: float | None = None,
 ) -> None:
     """Print each sweep's table and save its figures, or write the HTML report."""
-    from fedscale.report import canvas, dispatch, html_report, legends
+    from fedscale.report import canvas, dispatch, html_report, legends, tables
 
     if label or color:
         for sweep in dispatch.find_sweeps(results, name):
@@ -376,11 +391,12 @@ def report(
 
     if html and form != "png":
         raise ConfigError(f"--format {form}: cannot be combined with --html; use one of them")
-    if html:
-        print(display_path(html_report.write(results, dispatch.find_sweeps(results, name))))
-        return
-    with canvas.output_format(form):
-        dispatch.report_all(results, name)
+    with tables.summary_options(last, target):
+        if html:
+            print(display_path(html_report.write(results, dispatch.find_sweeps(results, name))))
+            return
+        with canvas.output_format(form):
+            dispatch.report_all(results, name)
 
 
 @cli.command("watch", help="Show live progress, best scores and failures of the sweeps in RESULTS.")

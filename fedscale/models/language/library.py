@@ -17,7 +17,7 @@ from typing import Any
 from fedscale.data import sources
 from fedscale.install import install_command
 from fedscale.models import hub
-from fedscale.models.checksums import digest
+from fedscale.models.checksums import file_sha256
 from fedscale.models.errors import WeightsUnavailableError
 from fedscale.models.hub import verify_checksum
 from fedscale.models.problem import ModelFiles
@@ -159,7 +159,7 @@ def fetch_files(source: LanguageModelSpec, sha256: str) -> ModelFiles:
     others = "config.json", hub.SHARD_INDEX, TOKENIZER, *OPTIONAL_FILES, *VOCABULARY_FILES
     files = [*shards, *(folder / name for name in others)]
     files = [file for file in files if file.is_file() and file.stat().st_size]
-    key = hashlib.sha256("".join(digest(str(file)) for file in files).encode()).hexdigest()
+    key = hashlib.sha256("".join(file_sha256(str(file)) for file in files).encode()).hexdigest()
     return ModelFiles(folder, tuple(file.name for file in files), key)
 
 
