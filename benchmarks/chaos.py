@@ -1,13 +1,14 @@
 """Check that a sweep gives identical results when its processes are killed at random.
 
-Command: python benchmarks/chaos.py [--search]
+Command: python benchmarks/chaos.py [--search | --sampled]
 
 A small sweep runs twice. The second time, SIGKILL hits its workers, its trial actors, its driver or
 its whole process tree at seeded random moments, and the driver is restarted. Half of the kills wait
 until a result or checkpoint file is being written; some hit processes that are still recovering.
 The tables must then be identical, apart from timings, and contain every round exactly once.
 
-Clients use a stateful custom component that imports a second file.
+Clients use a stateful custom component that imports a second file. With `--sampled` they run
+SCAFFOLD with client sampling, and their state is large enough for sharded checkpoints.
 """
 
 from __future__ import annotations
@@ -48,6 +49,19 @@ KEYS = [
     "merge.steps=5",
     "local.epochs=1",
 ]
+SAMPLED = [
+    *("-c", "from fedscale.cli import main; main()", "sweep", "scaffold"),
+    *("--name", SWEEP, "--seeds", "0"),
+    "eval_every=1",
+    "backbone.name=mlp",
+    "backbone.width=2500",
+    "data.name=synthetic",
+    "data.synthetic_samples=20",
+    "data.clients=100",
+    "regime.clients_per_round=10",
+    "local.steps=2",
+    "local.lr=0.001",
+]
 COMPONENT_FILES = {
     "blend.py": """
 import fedscale as fs
@@ -71,9 +85,9 @@ NAMES = {"worker": "ray::ClientWorker", "trial": "ray::ResourceTrainable"}
 
 
 def start(results: Path, log: Path, arguments: Sequence[str]) -> subprocess.Popen[bytes]:
-    """Start the sweep in a new process group, with extra command-line arguments."""
-    command = [sys.executable, str(ROOT / "sweeps" / f"{SWEEP}.py"), "--address", "local"]
-    command += ["--results", str(results), "--workers", "2", *arguments, *KEYS]
+    """Start the sweep in a new process group; `arguments` are passed to Python."""
+    command = [sys.executable, *arguments, "--address", "local"]
+    command += ["--results", str(results), "--workers", "2"]
     with log.open("ab") as sink:
         return subprocess.Popen(command, stdout=sink, stderr=sink, start_new_session=True)
 
@@ -197,20 +211,26 @@ def differences(a: Path, b: Path) -> list[str]:
 @click.option("--kills", default=30, show_default=True)
 @click.option("--rounds", default=20, show_default=True, help="Rounds per run.")
 @click.option("--search", is_flag=True, help="Run a search with pruning instead of a grid.")
+@click.option("--sampled", is_flag=True, help="Run SCAFFOLD with client sampling instead.")
 @click.option("--seed", default=0, show_default=True)
 @click.option("--minutes", default=20.0, show_default=True, help="Time limit per sweep.")
-def main(kills: int, rounds: int, search: bool, seed: int, minutes: float) -> None:
+def main(kills: int, rounds: int, search: bool, sampled: bool, seed: int, minutes: float) -> None:
     """Run both sweeps and exit with status 1 if they differ."""
+    if search and sampled:
+        raise click.UsageError("--search and --sampled cannot be combined")
     console = Console(soft_wrap=True, highlight=False)
     with tempfile.TemporaryDirectory(prefix="fedscale-chaos-") as folder:
         clean, killed, log = Path(folder, "clean"), Path(folder, "killed"), Path(folder, "log")
         for name, text in COMPONENT_FILES.items():
             Path(folder, name).write_text(text)
-        arguments = [f"rounds={rounds}", *(SEARCH if search else GRID)]
+        arguments = [str(ROOT / "sweeps" / f"{SWEEP}.py"), *KEYS, *(SEARCH if search else GRID)]
         arguments.append(f"local.name={folder}/blend.py:Blend")
+        arguments = [*(SAMPLED if sampled else arguments), f"rounds={rounds}"]
         if start(clean, log, arguments).wait(60 * minutes):
             raise SystemExit(f"the undisturbed sweep failed:\n{log.read_text()}")
         runs = fedscale.load(clean / SWEEP, "runs")
+        if sampled and not any(".shards/" in path for path in files(clean)):
+            raise SystemExit("the checkpoint has no shards; raise --rounds")
         began = time.monotonic()
         done, starts = disturb(killed, log, arguments, kills, seed, 60 * minutes, len(runs))
         kinds = ", ".join(f"{kind} {done[kind]}" for kind in KINDS)

@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 import click
-import pandas as pd
 import psutil
 from systems.lockstep import peak_gb
 
@@ -37,7 +36,8 @@ SETTINGS = {
     "data.synthetic_samples": 20,
     "data.partition": "iid",
     "data.test_size": 20,
-    "local.epochs": 1,
+    "data.eval_clients": 20,
+    "local.steps": 1,
     "graph.degree": 4,
 }
 
@@ -45,10 +45,10 @@ SETTINGS = {
 @contextmanager
 def cluster() -> Iterator[str]:
     """Start Ray nodes with one CPU each on the loopback interface and yield the address."""
-    sessions.load()
+    sessions.import_ray()
     from ray.cluster_utils import Cluster
 
-    with local.alone(), tempfile.TemporaryDirectory(dir="/tmp") as folder:
+    with local.loopback_only(), tempfile.TemporaryDirectory(dir="/tmp") as folder:
         nodes = Cluster(initialize_head=True, head_node_args={"temp_dir": folder, **NODE})
         try:
             for _ in range(NODES - 1):
@@ -79,16 +79,15 @@ def measure(address: str, clients: int, workers: int) -> dict[str, float]:
 
 
 @click.command(help=__doc__)
-@click.option("--clients", multiple=True, default=(400, 2000), show_default=True)
+@click.option("--clients", multiple=True, default=(400, 1600), show_default=True)
 def main(clients: tuple[int, ...]) -> None:
     """Print one row per population and worker count."""
-    rows = []
     with cluster() as address:
         for size in clients:
             for workers in (1, NODES):
-                click.echo(f"{size} clients, {workers} worker(s) ...", err=True)
-                rows.append({"clients": size, "workers": workers} | measure(address, size, workers))
-    print(pd.DataFrame(rows).to_string(index=False, float_format="{:.2f} GB".format))
+                peaks = measure(address, size, workers)
+                text = ", ".join(f"{name} {gb:.2f} GB" for name, gb in peaks.items())
+                print(f"{size} clients, {workers} worker(s): {text}", flush=True)
 
 
 if __name__ == "__main__":

@@ -52,22 +52,24 @@ def compared(case: Case, *baselines: str) -> list[Case]:
 
 SECTIONS: dict[str, list[list[Case]]] = {
     "mlp": [
-        compared(Case("mlp", clients, blocks=15, block_rounds=5), "loop", "pfl", "flower")
-        for clients in (100, 10_000, 100_000, 1_000_000)
+        compared(Case("mlp", clients, blocks=12, block_rounds=3), "loop", "pfl", "flower")
+        for clients in (100, 10_000, 1_000_000)
     ],
-    "resnet": [[*compared(Case("resnet18", 100, blocks=4), "loop"), Case("resnet18", 1000, 10, 4)]],
+    "resnet": [
+        [*compared(Case("resnet18", 100, blocks=2), "loop"), Case("resnet18", 1000, blocks=2)]
+    ],
     "logistic": [compared(Case("linear", 100_000, 1000), "loop", "pfl", "flower")],
     "scaffold": [
-        compared(
-            Case("mlp", 10_000, 10, 10, 50, method="scaffold", settings={"eval_every": 50}), "loop"
-        )
+        [
+            Case("mlp", 10_000, 10, 10, 50, method="scaffold", settings={"eval_every": 50}),
+            Case("mlp", 10_000, 10, 10, 10, system="loop"),
+        ]
     ],
     "gossip": [[Case("linear", size, 0, 3, method="dpsgd") for size in (1000, 10_000, 100_000)]],
     "custom": [
         [
-            Case("mlp", clients, block_rounds=2, settings={key: f"{COMPONENTS}/{name}"})
+            Case("mlp", 10_000, settings={key: f"{COMPONENTS}/{name}"})
             for key, name in (("merge.name", "trimmed.py:Trimmed"), ("local.name", "prox.py:Prox"))
-            for clients in (100, 10_000)
         ]
     ],
 }

@@ -31,3 +31,15 @@ def test_a_plain_loop_trains_the_same_model_as_fedscale(peers, tmp_path):
         for name, value in result.payload.items():
             np.testing.assert_allclose(loop.state[name], value[0], atol=1e-5)
             assert np.abs(value[0] - first[f"first.{name}"]).max() > 1e-3
+
+
+def test_population_benchmark_times_systems_that_learn_the_same_task(peers, tmp_path):
+    import population
+
+    case = population.Case("linear", clients=50, cohort=5, blocks=3, block_rounds=30)
+    ours, loop = rows = population.measure(population.compared(case, "loop"), tmp_path)
+    assert [len(row["seconds"]) for row in rows] == [3, 3]
+    assert loop["accuracy"] > 0.6 and ours["accuracy"] == pytest.approx(loop["accuracy"], abs=0.1)
+    assert ours["checkpoint_mb"] > 0
+    population.plot(rows, tmp_path / "figure.png")
+    assert (tmp_path / "figure.png").read_bytes().startswith(b"\x89PNG")
