@@ -34,6 +34,11 @@ def estimate(run: RunConfig, problem: Problem) -> MemoryEstimate:
     splits = problem.dataset.train, problem.dataset.test
     arrays = {id(array): array for split in splits for array in split.images}
     data = sum(array.nbytes for array in arrays.values() if not isinstance(array, np.memmap))
+    from fedscale.local.ondemand import MAX_CACHE_BYTES  # This imports torch.
+
+    raw = sum(array.nbytes for array in splits[0].images)
+    if "all clients" in run.regime.offers and raw <= MAX_CACHE_BYTES:
+        data += 3 * raw  # Workers gather, preprocess and cache all samples at once.
     data += 8 * (4 * len(splits[0]) + run.data.clients * problem.dataset.num_classes)
     weights = sum(array.nbytes for array in problem.weights.values())
     return footprint(run, _sizes[key], bool(dense_reason(run)), data + weights, weights)

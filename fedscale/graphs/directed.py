@@ -40,8 +40,9 @@ class Directed(Graph):
         return True
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Nothing is sampled."""
-        return dict.fromkeys(("resample", "connect"), f"{self.as_setting} is not random")
+        """Push-sum uses the arcs as they are; other protocols may bridge a symmetric graph."""
+        names = ("resample", "connect") if run.regime.key == "push_sum" else ()
+        return dict.fromkeys(names, f"{self.as_setting} is not random")
 
     def check(self, run: RunSettings) -> None:
         """Reject protocols that would treat one-way links as symmetric."""

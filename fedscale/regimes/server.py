@@ -80,9 +80,11 @@ class Server(SamplingRegime):
         """Yield one step per round, with the sampled cohort and its aggregation weights."""
         sampler = run.privacy if _samples_privately(run) else self
         for round in range(start, self.total(run) + 1):
-            yield self._step(run, facts, round, sampler.sample_cohort(run, round))
+            yield self._cohort_step(run, facts, round, sampler.sample_cohort(run, round))
 
-    def _step(self, run: RunSettings, facts: Facts, round: int, active: SparseVector) -> Step:
+    def _cohort_step(
+        self, run: RunSettings, facts: Facts, round: int, active: SparseVector
+    ) -> Step:
         """Return the step of a given cohort; a clock calls this after removing stragglers."""
         clients = run.data.clients
         restat = round > run.rounds

@@ -74,6 +74,7 @@ REPORTS: dict[str, Callable[[str, str], list[str]]] = {
     "ssdfl_size": partial(cycles_report, key="data.clients"),
     "ssdfl_taua": partial(cycles_report, key="regime.tau_a"),
     "ssdfl_taur": partial(cycles_report, key="regime.tau_r"),
+    "time_to_target": compare_report("case"),
 }
 """Shipped sweep → its report function, which takes (results, sweep) and returns written paths."""
 

@@ -30,7 +30,7 @@ class SamplingClock(SynchronousClock):
 
     def _with_cohort(self, step: Step, ids: np.ndarray) -> Step:
         cohort = SparseVector(step.cohort.size, ids, np.ones(len(ids), bool))
-        planned: Step = self.run.regime._step(self.run, self.facts, step.round, cohort)
+        planned: Step = self.run.regime._cohort_step(self.run, self.facts, step.round, cohort)
         return planned
 
     def _invite(self, step: Step, count: int) -> np.ndarray:

@@ -120,8 +120,7 @@ def test_one_shot_pays_for_cached_features_and_for_its_statistics():
     keys = {"devices.name": "uniform", "data.clients": 3, "data.partition": "iid"}
     session = finish(test_methods.run(test_methods.config("afl", **keys)))
     flops = session.clock.workload.forward_flops
-    head = sum(v[0].nbytes for k, v in session.payload().items() if k.startswith("head."))
-    transfer = (head + column(session, "bytes_sent")[0] / 3) * 8 / 10e6
+    transfer = column(session, "bytes_sent")[0] / 3 * 8 / 10e6
     assert flops > 1e5
     assert column(session) == approx(
         [0.04 + transfer + session.facts["samples"].max() * flops / 1e10]
