@@ -41,7 +41,8 @@ def estimate(run: RunConfig, problem: Problem) -> MemoryEstimate:
         data += 3 * raw  # Workers gather, preprocess and cache all samples at once.
     data += 8 * (4 * len(splits[0]) + run.data.clients * problem.dataset.num_classes)
     weights = sum(array.nbytes for array in problem.weights.values())
-    return footprint(run, _sizes[key], bool(dense_reason(run)), data + weights, weights)
+    per_worker = run.backbone.loaded_weight_bytes(run) or weights
+    return footprint(run, _sizes[key], bool(dense_reason(run)), data + weights, per_worker)
 
 
 @with_float32_default

@@ -13,12 +13,12 @@ from rich.table import Table
 
 from fedscale.records import files
 from fedscale.records.loading import load
-from fedscale.report import claims, scores, sequential
+from fedscale.report import claims, scores, tuning
 from fedscale.report.canvas import save
 from fedscale.report.escaping import csv_text
 from fedscale.report.figures import rounds_curve, sweep_curve
 from fedscale.report.layout import latex, render
-from fedscale.report.tables import sweep_table, varying_keys
+from fedscale.report.tables import varying_keys
 from fedscale.report.titles import describe
 
 ROWS = 60
@@ -53,24 +53,25 @@ def report(
         ValueError: A key is unknown.
     """
     folder = files.join(results, sweep)
-    rounds, runs = load(folder), load(folder, "runs")
+    rounds, runs = (tuning.as_grid(folder, load(folder, name)) for name in ("rounds", "runs"))
     requested = [key] if isinstance(key, str) else list(key)
     keys = [name for name in requested if name in runs.columns] or varying_keys(runs)
-    table = sweep_table(
-        rounds, keys, runs=runs, order=order, until=sequential.load_precision(folder)
-    )
+    table = tuning.comparison_table(folder, rounds, runs, keys, order)
     title = f"{sweep}: {describe(runs)}"
     rows, note = best_rows(table, sweep)
     title += note
     console = terminal()
     console.print(render(rows, title, console.width))
     written = save_table(results, sweep, table, render(rows, title, PAGE))
+    written += tuning.save_budget_curve(results, sweep)
     if not (runs["status"] == "completed").any():
         console.print("no figure: no run has completed yet")
         return written
     claimed = claims.compare(rounds, sweep)
     if len(claimed):
-        shown = claims.render(claimed, ", ".join(sorted(set(rounds["scale"]))))
+        shown = claims.render(
+            claimed, ", ".join(sorted(set(rounds["scale"]))), scores.split_name(rounds)
+        )
         written += show_table(results, f"{sweep}_claims", claimed, shown)
     if name := next(iter(requested), axis_of(runs, keys)):
         draw = partial(figure or sweep_curve, rounds, name, runs=runs, order=order)

@@ -174,10 +174,10 @@ def _claim_rows(
     return rows
 
 
-def render(table: pd.DataFrame, scale: str) -> Table:
+def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
     """Format the output of `compare` for the terminal. `scale` is named in the title."""
     shown = Table(
-        title=f"Published numbers, and accuracy % measured at scale {scale}",
+        title=f"Published numbers, and accuracy % measured at scale {scale} ({split} set)",
         caption="Except at scale paper, data and models differ from the papers', so compare "
         "differences and rankings, not values. Difference: measured method minus measured "
         "baseline. Verdict: whether the claim reproduces, and in which setting it was tested.",

@@ -135,7 +135,9 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
     keys = [key, *(name for name in varying_keys(rounds) if name != key)]
     table = threshold_table(finished_rounds(rounds, load(files.join(results, sweep), "runs")), keys)
     score = scores.primary_metrics(rounds)[0]
-    written += show_table(results, f"{sweep}_cycles", table, _render(table, keys, score))
+    written += show_table(
+        results, f"{sweep}_cycles", table, _render(table, keys, score, scores.split_name(rounds))
+    )
     for case in cases(rounds)[1:]:
         stem = files.join(
             results, "figures", f"{sweep}_{re.sub('[^a-z0-9]+', '_', case.lower()) or 'others'}"
@@ -145,10 +147,10 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
     return written + save(topology_figure(files.join(results, sweep)), stem)
 
 
-def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure) -> Table:
+def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure, split: str = "test") -> Table:
     methods = list(dict.fromkeys(table["method"]))
     shown = new_table(
-        "Cycles to reach a threshold",
+        f"Cycles to reach a threshold on the {split} set",
         "Mean over the seeds that reach the threshold, with their count in parentheses if some do "
         "not. The smallest value in each row is bold.",
         [*keys, scores.title(score), *methods],

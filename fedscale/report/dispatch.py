@@ -13,6 +13,7 @@ from fedscale.report.cycles import cycles_report
 from fedscale.report.figures import epsilon_curve, sweep_curve
 from fedscale.report.leads import lead_report
 from fedscale.report.networks import score_report
+from fedscale.report.perplexity import perplexity_by_bytes
 from fedscale.report.progress import progress_report
 from fedscale.report.simulated_time import has_clock, time_report
 from fedscale.report.tradeoffs import bytes_curve, rule_table
@@ -28,6 +29,8 @@ REPORTS: dict[str, Callable[[str, str], list[str]]] = {
     "dfrost_anneal": compare_report("merge.schedule"),
     "dfrost_apart": compare_report("merge.epsilon", epsilon_curve),
     "dfrost_backbones": compare_report("case"),
+    "dfrost_barycenter": compare_report("merge.name"),
+    "dfrost_barycenter_apart": compare_report("case"),
     "dfrost_baselines": compare_report("case", order=("alpha 0.5", "alpha 0.1", "extreme")),
     "dfrost_budget": compare_report("prompts.count"),
     "dfrost_byzantine": partial(
@@ -44,6 +47,7 @@ REPORTS: dict[str, Callable[[str, str], list[str]]] = {
         "graph.name", order=("ring", "grid", "erdos_renyi", "regular", "complete")
     ),
     "dfrost_why": compare_report("case"),
+    "dolly": compare_report(figure=perplexity_by_bytes),
     "fedopal_alpha": compare_report(
         "case",
         one_shot_curve,
@@ -65,7 +69,7 @@ REPORTS: dict[str, Callable[[str, str], list[str]]] = {
     "niid_bench": compare_report("case"),
     "pfpt_growth": compare_report(figure=prompts_curve),
     "precision": compare_report("precision", order=("float32", "bfloat16")),
-    "privacy_budget": compare_report("privacy.epsilon", partial(sweep_curve, beside="loss")),
+    "privacy_budget": compare_report("privacy.epsilon"),
     "ring_cifar": progress_report,
     "ssdfl_graphs": partial(cycles_report, key="graph.name"),
     "ssdfl_links": partial(cycles_report, key="graph.probability"),

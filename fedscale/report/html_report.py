@@ -16,12 +16,12 @@ from rich.table import Table
 from fedscale.config.recorded import restore_component
 from fedscale.records import files, provenance, reading, schemas
 from fedscale.records.loading import load
-from fedscale.report import legends, scores, searches, sequential
+from fedscale.report import legends, scores, searches, tuning
 from fedscale.report.answers import answers_html
 from fedscale.report.build import best_rows
 from fedscale.report.layout import render
 from fedscale.report.simulated_time import has_clock, render_times, time_to_target
-from fedscale.report.tables import extra_metrics, format_statuses, run_names, sweep_table
+from fedscale.report.tables import extra_metrics, format_statuses, run_names
 from fedscale.report.titles import describe
 
 TEMPLATE = Path(__file__).with_name("page.html")
@@ -64,6 +64,7 @@ def write(results: files.Place, names: Sequence[str]) -> str:
 def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     """Return the JSON-serializable data that the report shows for one sweep."""
     runs, rounds, clients = load(place, "runs"), load(place), load(place, "clients")
+    runs, rounds = tuning.current_winners(place, runs), tuning.current_winners(place, rounds)
     fixed = schemas.SCHEMAS["runs"].names
     settings = runs[[column for column in runs.columns if column not in fixed] + ["precision"]]
     constant = [
@@ -76,7 +77,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     curves = _by_run(evaluated[["run_id", *titles]])
     costs = _by_run(_cumulative_costs(rounds).loc[evaluated.index])
     client_scores = _client_scores(clients, score.name)
-    table = sweep_table(rounds, runs=runs, until=sequential.load_precision(place))
+    table = tuning.comparison_table(place, rounds, runs)
     networks = _topologies(place, runs)
     return {
         "name": name,

@@ -126,14 +126,14 @@ def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
         return written
     names = list(dict.fromkeys([*keys, *varying_keys(rounds)]))
     table = progress_table(finished_rounds(rounds, load(files.join(results, sweep), "runs")), names)
-    shown = _render(table, names, scores.primary_metrics(rounds)[0])
+    shown = _render(table, names, scores.primary_metrics(rounds)[0], scores.split_name(rounds))
     return written + show_table(results, f"{sweep}_progress", table, shown)
 
 
-def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure) -> Table:
+def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure, split: str = "test") -> Table:
     title = scores.title(score)
     shown = new_table(
-        "Communication efficiency",
+        f"Communication efficiency on the {split} set",
         f"Rounds and MB needed to reach the target {score.title}, averaged over the seeds that "
         f"reach it, and {score.title} at a budget equal to the smallest total that any run sent.",
         [*keys, "method", f"target {title}", "rounds", "MB", "budget MB", title],
