@@ -9,9 +9,9 @@ from fedscale.sweep import Sweep
 PROMPTS = {"backbone.train": "prompts", "prompts.count": 8, "local.prompt_lr": 0.02}
 
 SWEEP = Sweep(
+    ("fedavg", "dpsgd"),
     name="dolly",
     about="Compare LoRA and soft prompts for federated instruction tuning.",
-    methods=("fedavg", "dpsgd"),
     references={
         "base model": (
             "fedavg",
