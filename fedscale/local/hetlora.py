@@ -34,6 +34,10 @@ class HetLoRA(Local):
     def check(self, run: RunSettings) -> None:
         """Require the largest rank to be that of the aggregated adapter."""
         super().check(run)
+        if other := run.privacy or run.compression:  # They would treat truncation as an update.
+            raise ValueError(
+                f"{self.as_setting}: cannot be combined with {other.as_setting}; remove either"
+            )
         if max(self._ranks) != run.backbone.rank:
             raise ValueError(
                 f"local.ranks={self.ranks}: the largest rank must equal backbone.rank="

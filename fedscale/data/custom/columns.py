@@ -132,8 +132,13 @@ def find_optional_label(columns: pa.Table, label: str = "") -> tuple[str, str | 
     Raises:
         BadDataError: the table has neither labels nor texts.
     """
+    names = columns.column_names
+    if label and conversations.is_response(columns, find_column(names, [name_key(label)]) or ""):
+        raise BadDataError(
+            f"data.label={label}: this column holds the responses, which are used automatically; "
+            "remove the setting, or name a column to partition by"
+        )
     try:
-        names = columns.column_names
         if not label and conversations.is_response(columns, find_column(names, LABELS) or ""):
             names.remove(find_column(names, LABELS))
         return *find_label_and_client(names, label), ""

@@ -20,7 +20,7 @@ from fedscale.tasks.causal_lm import TOKEN_FLAG
 
 log = logging.getLogger(__name__)
 
-HEADINGS = {"system": "", "user": "### Instruction:\n", "assistant": "### Response:\n"}
+HEADINGS = {"system": "", "user": "User:\n", "assistant": "Assistant:\n"}
 """What precedes each role's text with `backbone.template=plain`."""
 PROGRESS_EVERY = 5000
 

@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
+from weakref import proxy
 
 import torch
 import torch.nn.functional as F
@@ -69,22 +70,56 @@ def weight_matrix(layer: Any) -> Tensor:
 def install_hooks(model: Any, adapted: Mapping[str, str]) -> None:
     """Make the `adapted` layers and the LM head follow the active `PassState`."""
     for path in adapted:
-        model.get_submodule(path).register_forward_hook(partial(_add_adapter, path))
+        layer = model.get_submodule(path)
+        # A weak reference lets the weights be freed without waiting for the garbage collector.
+        layer.forward = partial(_adapted_forward, path, proxy(layer), vars(layer).get("forward"))
     if (head := model.get_output_embeddings()) is not None:
         head.register_forward_pre_hook(_replace_head_input)
 
 
-def _add_adapter(path: str, _: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
+def _adapted_forward(
+    path: str, layer: Any, base: Callable[[Tensor], Tensor] | None, x: Tensor
+) -> Tensor:
+    base = base or partial(layer.__class__.forward, layer)
     if (adapter := _state.get().adapters.get(path)) is None:
+        return base(x)
+    plain = layer.__class__ is nn.Linear and not adapter.dropout and adapter.residual is None
+    if plain and x.dtype == torch.float32:
+        a = adapter.a.expand(len(adapter.b), -1, -1)
+        output: Tensor = _FusedLoRA.apply(x, a, adapter.b, layer, adapter.scale)
         return output
+    output = base(x)
     # Adapters compute in float32 even if the model does not, as in PEFT.
-    x = inputs[0].reshape(len(adapter.b), -1, inputs[0].shape[-1]).float()
+    x = x.reshape(len(adapter.b), -1, x.shape[-1]).float()
     hidden = (F.dropout(x, adapter.dropout) if adapter.dropout else x) @ adapter.a.mT
     result = output.reshape(len(x), -1, output.shape[-1]).float()
     result = torch.baddbmm(result, hidden, adapter.b.mT, alpha=adapter.scale)
     if adapter.residual is not None:
         result = torch.baddbmm(result, x, adapter.residual.mT, alpha=adapter.scale)
     return result.to(output.dtype).view(output.shape)
+
+
+class _FusedLoRA(torch.autograd.Function):
+    """x·Wᵀ + scale·(x·Aᵀ)·Bᵀ for a frozen W, accumulating in place in both directions."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, a: Tensor, b: Tensor, layer: Any, scale: float) -> Tensor:
+        rows, output = x.reshape(len(b), -1, x.shape[-1]), F.linear(x, layer.weight, layer.bias)
+        hidden = torch.bmm(rows, a.mT).mul_(scale)
+        output.view(len(b), -1, b.shape[1]).baddbmm_(hidden, b.mT)
+        ctx.save_for_backward(rows, hidden, a, b)
+        ctx.weight, ctx.scale = layer.weight, scale
+        return output.detach()  # Not a view, so that the model may modify it in place.
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        rows, hidden, a, b = ctx.saved_tensors
+        grad = grads[0].contiguous().view(len(b), -1, b.shape[1])
+        grad_hidden, grad_x = torch.bmm(grad, b).mul_(ctx.scale), None
+        if ctx.needs_input_grad[0]:
+            grad_x = (grad @ ctx.weight).baddbmm_(grad_hidden, a).view(*grads[0].shape[:-1], -1)
+        grad_a = torch.bmm(grad_hidden.mT, rows) if ctx.needs_input_grad[1] else None
+        return grad_x, grad_a, torch.bmm(hidden.mT, grad).mT, None, None
 
 
 def _replace_head_input(_: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor | None:

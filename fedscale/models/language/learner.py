@@ -31,9 +31,9 @@ from fedscale.part import RunSettings, has_custom_hook
 from fedscale.payload import BUFFERS, DRAWS, PROMPT_COUNTS, Outputs, Payload
 from fedscale.tasks.base import NO_LABEL
 
-PASS_VALUES = {"cpu": 5 * 2**20, "cuda": 2**26}
+PASS_VALUES = {"cpu": 3 * 2**20, "cuda": 2**26}
 """Maximum of tokens × width × layers per forward pass. Activations take about 70 bytes each."""
-MAX_LOGITS = {"cpu": 2**22, "cuda": 2**26}
+MAX_LOGITS = {"cpu": 2**23, "cuda": 2**26}
 """Maximum number of logits per chunk. A training step needs about 16 bytes for each."""
 MIN_CHUNK_TOKENS = 64
 

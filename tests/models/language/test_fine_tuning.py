@@ -87,7 +87,7 @@ def test_every_assistant_turn_has_a_loss(last_turn):
 def test_a_model_without_a_chat_template_needs_a_choice_only_for_chats():
     tokenizer = languages.tokenizer(True)
     text = ChatFormat.choose(tokenizer, "auto").render([{"role": "user", "content": "ba"}], True)
-    assert text == "### Instruction:\nba\n\n### Response:\n"
+    assert text == "User:\nba\n\nAssistant:\n"
     with pytest.raises(ValueError, match=r"no chat template; .* backbone\.template=plain"):
         ChatFormat.choose(tokenizer, "auto", is_chat=True)
 
@@ -173,6 +173,7 @@ def test_other_machines_get_the_model_files(configure, tmp_path, monkeypatch):
         ({"backbone.length": 4}, "no training example has a response within its first 4 tokens"),
         ({"backbone.train": "all", "lora.alpha": 2}, "needs backbone.train=lora"),
         ({"local.name": "hetlora", "local.ranks": "2-8"}, "set backbone.rank=8"),
+        ({"local.name": "hetlora", "compression.name": "topk"}, "cannot be combined"),
     ],
 )
 def test_invalid_settings_give_one_line(configure, options, message):
