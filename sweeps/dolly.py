@@ -1,11 +1,8 @@
-"""Instruction tuning of SmolLM2 on Dolly: response quality against the bytes that clients send.
-
-Compares FedAvg with LoRA, gossip with LoRA and D-FROST with soft prompts with the base model and
-with local training. Clients differ in their task categories. The defaults suit two CPU cores.
-"""
+"""Instruction tuning of SmolLM2 on Dolly: response quality against the bytes that clients send."""
 
 from fedscale.sweep import Sweep
 
+BASE = {"backbone.train": "prompts", "prompts.count": 0, "rounds": 1, "local.steps": 1}
 PROMPTS = {"backbone.train": "prompts", "prompts.count": 8, "local.prompt_lr": 0.02}
 
 SWEEP = Sweep(
@@ -13,10 +10,7 @@ SWEEP = Sweep(
     name="dolly",
     about="Compare LoRA and soft prompts for federated instruction tuning.",
     references={
-        "base model": (
-            "fedavg",
-            {"backbone.train": "prompts", "prompts.count": 0, "rounds": 1, "local.steps": 1},
-        ),
+        "base model": ("fedavg", BASE),
         "local only": ("fedavg", {"regime.average": "none"}),
         "D-FROST prompts": ("dfrost", PROMPTS),
     },

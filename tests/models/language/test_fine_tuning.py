@@ -193,7 +193,7 @@ def test_the_dolly_sweep_compares_five_configurations(configure):
     sweep = runpy.run_path(str(Path(__file__).parents[3] / "sweeps/dolly.py"))["SWEEP"]
     tiny = {key: config.flat()[key] for key in ("backbone.name", "backbone.length", "data.name")}
     tiny |= {"data.label": "label", "data.train_size": 0, "data.test_size": 0, "rounds": 1}
-    plan = Plan.make(sweep, Request(overrides=tiny, seeds=(0,), address="local"))
+    plan = Plan.make(sweep, Request(overrides=tiny, workers=0, seeds=(0,), address="local"))
     sent = {label or run.method: fs.run(run).rounds["bytes_sent"].sum() for run, label in plan.grid}
     assert sent["base model"] == sent["local only"] == 0
     assert 0 < sent["D-FROST prompts"] < sent["fedavg"] == sent["dpsgd"] / 2

@@ -114,7 +114,7 @@ def config(models, texts, method, causal=False, **more):
         ("dfrost", False, {}),
         ("dfrost", True, {}),
         ("fedprompt", False, {}),
-        ("scaffold", True, {"backbone.train": "lora", "regime.participation": 1}),
+        ("scaffold", True, {"backbone.train": "lora", "regime.participation": 1, "local.lr": 1}),
         ("dpsgd", False, {"backbone.train": "all"}),
     ],
 )
