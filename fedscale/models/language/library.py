@@ -171,7 +171,7 @@ def localize(source: LanguageModelSpec, files: ModelFiles | None) -> LanguageMod
         return source
     folder = files.folder
     if files.contents:
-        folder = sources.cache() / "models" / files.key[:32]
+        folder = sources.cache_directory() / "models" / files.key[:32]
         folder.mkdir(parents=True, exist_ok=True)
         with FileLock(folder / ".lock"):
             for name, content in files.contents.items():
