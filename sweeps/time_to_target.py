@@ -1,0 +1,67 @@
+"""Server, gossip, cluster and one-shot methods on one simulated time axis, on two networks.
+
+All methods tune prompts on the same frozen backbone and data. The multi-round methods share their
+local settings and get 64 local updates each.
+"""
+
+from fedscale.sweep import Point, Sweep
+
+LOCAL = {
+    "optimizer.name": "adam",
+    "optimizer.carry": True,
+    "local.lr": 0.01,
+    "local.prompt_lr": 0.03,
+    "local.decay": 1.0,
+    "local.batch_size": 4,
+    "local.steps": 8,
+    "rounds": 8,
+    "eval_every": 2,
+}
+GRAPH = {"graph.name": "regular", "graph.degree": 3, "graph.resample": False}
+SETTINGS = {
+    "fedavg": LOCAL | {"regime.participation": 1.0},
+    "fedbuff": LOCAL | {"regime.concurrency": 8, "regime.buffer": 4, "rounds": 16, "eval_every": 4},
+    "dfrost": LOCAL | GRAPH,
+    "adpsgd": LOCAL | GRAPH,
+    "ssdfl": LOCAL | GRAPH | {"regime.tau_a": 2, "rounds": 4, "eval_every": 1},
+    "fedopal": {},
+}
+
+
+class PerMethod(Sweep):
+    """A sweep in which every method has settings of its own."""
+
+    def points(self, scale: str) -> list[Point]:
+        """Add each method's settings to the points of the grid."""
+        points = super().points(scale)
+        return [Point(p.method, {**SETTINGS.get(p.method, {}), **p.overrides}) for p in points]
+
+
+SWEEP = PerMethod(
+    tuple(SETTINGS),
+    name="time_to_target",
+    about="Find out which protocol reaches a target accuracy first on a fast and a slow network.",
+    seeds=2,
+    cases={
+        "fast network": {"devices.bandwidth": 100.0, "devices.latency": 0.005},
+        "slow network": {"devices.bandwidth": 0.1, "devices.latency": 0.1},
+    },
+    overrides={
+        "devices.name": "lognormal",
+        "devices.speed": 2.0,
+        "backbone.name": "skills",
+        "prompts.count": 8,
+        "precision": "float32",
+        "data.name": "scenes",
+        "data.partition": "dirichlet",
+        "data.alpha": 0.5,
+        "data.clients": 8,
+        "data.train_size": 150,
+        "data.test_size": 50,
+        "data.eval_size": 0,
+        "data.eval_clients": 2,
+    },
+)
+
+if __name__ == "__main__":
+    SWEEP.main()
