@@ -52,6 +52,7 @@ nav:
       - Aggregation: aggregation.md
       - Client sampling and scaling: scaling.md
       - Topologies: topologies.md
+      - Simulated time: time.md
       - Evaluation: evaluation.md
       - Fair comparisons: tuning.md
       - Hyperparameter search: search.md
@@ -70,6 +71,7 @@ nav:
       - SSD-FL: results/ssdfl.md
       - FedOPAL: results/fedopal.md
       - Baselines and models: results/baselines.md
+      - Simulated time: results/time.md
       - Performance: benchmarks.md
   - Reference:
       - Settings: settings.md
