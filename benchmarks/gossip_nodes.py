@@ -13,6 +13,7 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import click
 import psutil
@@ -48,7 +49,13 @@ def cluster() -> Iterator[str]:
     sessions.import_ray()
     from ray.cluster_utils import Cluster
 
-    with local.loopback_only(), tempfile.TemporaryDirectory(dir="/tmp") as folder:
+    with (
+        local.loopback_only(),
+        tempfile.TemporaryDirectory(dir="/tmp") as folder,
+        # Otherwise Ray would replace the saved address of a cluster that is already running.
+        local.environment_variable("RAY_TMPDIR", folder),
+    ):
+        Path(folder, "ray").mkdir()
         nodes = Cluster(initialize_head=True, head_node_args={"temp_dir": folder, **NODE})
         try:
             for _ in range(NODES - 1):

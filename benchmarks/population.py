@@ -80,6 +80,8 @@ def measure(cases: list[Case], envs: Path) -> list[dict[str, Any]]:
     """Run the cases interleaved and return one row for each."""
     commands = [
         [
+            # fedscale configures its allocator itself, after it has loaded the data.
+            *(["env", "-u", "GLIBC_TUNABLES"] if case.system == "fedscale" else []),
             peers.environment(envs, peers.SYSTEMS[case.system].requirement),
             peers.SCRIPTS / SCRIPTS[case.system],
             json.dumps(asdict(case)),
@@ -107,7 +109,7 @@ def plot(rows: list[dict[str, Any]], path: Path) -> None:
     for (system, table), marker in zip(systems, "os^D", strict=False):
         time_axis.loglog(table.clients, 1000 * table.round_s, marker=marker, label=LABELS[system])
         memory_axis.semilogx(table.clients, table.peak_gb - table.data_gb, marker=marker)
-    time_axis.set(ylabel="CPU time per round (ms)")
+    time_axis.set(ylabel="CPU time per round (ms)", ylim=(min(10, time_axis.get_ylim()[0]), None))
     time_axis.yaxis.set_major_formatter("{x:,.0f}")
     memory_axis.set(ylabel="Peak memory without data (GB)", ylim=(0, None))
     for axis in (time_axis, memory_axis):
