@@ -19,6 +19,7 @@ from fedscale.engine.orchestrator import RUN_ERRORS, RoundOrchestrator, Sink
 from fedscale.engine.problems import check_data, check_partition, load_problem
 from fedscale.identity import fingerprint
 from fedscale.lazy import with_float32_default
+from fedscale.part import CORRECTION_PREFIX
 from fedscale.payload import Facts
 from fedscale.placement import capacity, sessions
 from fedscale.records import checkpoint, files, packs, provenance, reading, schemas
@@ -245,6 +246,7 @@ def _report_changed_code(
         part.slot: f"{part.slot}={part.display_name}"
         for part in config.own_parts
         if part.slot in slots
+        and not str(config.flat()[f"{part.slot}.code"]).startswith(CORRECTION_PREFIX)
     }
     names = " and ".join(changed_parts.values()) or "fedscale"
     text = f"{record['run_id']}: {names} changed since the run, so predictions may differ"

@@ -197,3 +197,12 @@ def test_the_dolly_sweep_compares_five_configurations(configure):
     sent = {label or run.method: fs.run(run).rounds["bytes_sent"].sum() for run, label in plan.grid}
     assert sent["base model"] == sent["local only"] == 0
     assert 0 < sent["D-FROST prompts"] < sent["fedavg"] == sent["dpsgd"] / 2
+
+
+def test_a_run_from_before_the_correction_opens_but_is_not_reused(configure, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("fedscale.models.language.component.Language.correction", "")
+        run_id = fs.run(configure(), results=str(tmp_path)).summary["run_id"]
+    assert configure().run_id != run_id
+    with pytest.warns(UserWarning, match="fedscale changed since the run"):
+        assert fs.load_run(tmp_path / "runs", run_id).summary["status"] == "completed"
