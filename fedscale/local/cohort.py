@@ -166,7 +166,7 @@ def train(
     if loss is not None:
         payload |= loss.beside()
         grad_fn = partial(custom_loss.gradients, learner, loss)
-    moments = memory or optimizer.init(start, me)
+    moments = Payload(memory or optimizer.init(start, me))
     if getattr(learner, "random", False):
         keys = [rng.integers(2**62) for rng in client_streams(seed, "dropout", round, clients)]
         payload[DRAWS] = torch.tensor(np.array(keys))
@@ -292,7 +292,9 @@ def _run_steps(
     device = next(iter(payload.values())).device
     steps = torch.from_numpy(schedule.steps)
     order = None if (np.diff(schedule.order) > 0).all() else torch.from_numpy(schedule.order)
-    state, moments = _select(payload, order), _select(moments, order)
+    state = _select(payload, order)
+    for name in moments:  # Replace them one by one, which frees the initial tensors.
+        moments[name] = _select(moments[name], order)
     aligned = {key: _select(value, order) for key, value in aligned.items()}
     previous_steps = moments.pop("steps", torch.zeros_like(steps)).cpu()
     continued = bool(previous_steps.any())
