@@ -98,7 +98,9 @@ def write(
         pending = {}
     facts = {f"{FACTS}{name}": value for name, value in saved.facts.items()}
     if _is_large(facts) and not shards.facts:
-        shards.facts.update(_write_shard(shard_folder, facts))
+        # Counts are small, and encoding copies them twice, so they are stored in narrow types.
+        narrow = {k: v.astype(np.min_scalar_type(v.max())) for k, v in facts.items()}
+        shards.facts.update(_write_shard(shard_folder, narrow))
     arrays = {f"shared.{name}": value for name, value in payload.shared.items()} | pending
     arrays |= {"round": np.array(saved.round)} | ({} if shards.facts else facts)
     arrays |= {f"{SIMULATION}{name}": value for name, value in saved.simulation.items()}
@@ -178,7 +180,7 @@ def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
     if listed and not listed.items() <= _file_sizes(shard_folder).items():
         return None
     for name in shards.facts:
-        arrays |= _read_shard(shard_folder, name)
+        arrays |= {k: v.astype(np.int64) for k, v in _read_shard(shard_folder, name).items()}
 
     def private_rows() -> Iterator[Rows]:
         for name in shards.rows:
