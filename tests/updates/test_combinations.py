@@ -34,6 +34,10 @@ NETWORKS = {
             "fedbn",
         )
     },
+    "fedbuff": {"privacy": "does not support"},
+    "fedasync": {name: "fedasync" for name in COMPONENTS if name != "compression"},
+    "adpsgd": {name: "does not support" for name in COMPONENTS if name != "robust"},
+    "sgp": dict.fromkeys(COMPONENTS, "push_sum"),
     "scaffold": {"privacy": "control variates"},
     "tracking": {"privacy": "control variates"},
     "feddyn": {"privacy": "after the noise"},
@@ -147,6 +151,19 @@ def test_the_dense_layout_gives_the_same_result(method):
     dense = train(method, merge=ReadsEveryone(), **keys)
     assert dense.past["dense"]
     np.testing.assert_allclose(models(dense), models(train(method, **keys)), atol=1e-5)
+
+
+def test_an_attack_can_be_limited_to_the_prompts():
+    config = configure("dfrost", "sign_flip").replace({"attack.on": "prompts"})
+    plain, attacked = result("dfrost"), tiny_run.finish(tiny_run.orchestrator(config)).payload()
+    assert [name for name in plain if (plain[name] != attacked[name]).any()] == ["prompts"]
+
+
+def test_batch_norm_statistics_keep_learning_in_robust_clusters():
+    keys = {"backbone.name": "mlp", "backbone.batch_norm": True, "data.partition": "iid"}
+    payload = train("sdfl", merge__name="median", rounds=1, **keys).payload()
+    means = [v for name, v in payload.items() if name.startswith("sent.buffers") and "mean" in name]
+    assert means and all(mean.any() for mean in means)
 
 
 class Truncating(fs.Compression):

@@ -139,6 +139,7 @@ def test_clipping_alone_claims_no_guarantee():
     [
         ({"privacy__epsilon": 2}, "only one of the two"),
         ({"merge__name": "median"}, "covers a sum.*privacy.mode=local"),
+        ({"devices__over_selection": 1.5, "regime__participation": 0.5}, "over_selection"),
         ({"attack__name": "alie"}, "reads honest updates"),
         ({"regime__average": "samples"}, "weight all clients equally"),
         ({"backbone__name": "mlp", "backbone__batch_norm": True}, "sent.buffers.*unprotected"),
