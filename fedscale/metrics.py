@@ -20,7 +20,10 @@ def preload_scipy() -> None:
 
 
 def _match_atoms(atoms: np.ndarray, prompts: np.ndarray) -> np.ndarray:
-    """Return each atom's prompt (n,) in the matching with the least total squared distance."""
+    """Match barycenter support points (`atoms`) one-to-one with a client's n prompts.
+
+    Returns each atom's prompt index (n,), minimizing the total squared distance.
+    """
     from scipy.optimize import linear_sum_assignment
     from scipy.spatial.distance import cdist
 
@@ -86,7 +89,7 @@ def disagreement(payload: Mapping[str, np.ndarray]) -> float:
     """Return the mean squared distance of the clients' parameters from the average model.
 
     Args:
-        payload: the (M, …) entries of all clients.
+        payload: parameter and state arrays by name, with one row per client.
     """
     variances = (
         np.square(v - v.mean(axis=0, dtype=np.float64)).sum() / len(v)
@@ -101,13 +104,13 @@ def disagreement(payload: Mapping[str, np.ndarray]) -> float:
 
 @dataclass(frozen=True)
 class Moments:
-    """The mean and variance of a group of clients' payloads, which can be combined across groups.
+    """The mean and variance of a group of clients' models, which can be combined across groups.
 
     Attributes:
         count: the number of clients.
-        sums: the float64 sum of each entry over the clients, (1, …).
-        dtypes: the original dtype of each entry.
-        disagreement: the mean squared distance of the trained entries from their mean.
+        sums: the float64 sum of each parameter or state array over the clients, (1, …).
+        dtypes: the original dtype of each array.
+        disagreement: the mean squared distance of the trainable parameters from their mean.
     """
 
     count: int
@@ -117,7 +120,10 @@ class Moments:
 
     @classmethod
     def of(cls, block: Mapping[str, np.ndarray], count: int) -> Moments:
-        """Summarize `count` clients; an entry with one row is shared by all of them."""
+        """Compute the sums and parameter variance of `count` clients' models.
+
+        `block` maps names to arrays with one row per client, or one row that all clients share.
+        """
         sums = {
             name: value.sum(axis=0, keepdims=True, dtype=np.float64) * (count // len(value))
             for name, value in block.items()
@@ -139,7 +145,7 @@ class Moments:
         return Moments(count, sums, self.dtypes | other.dtypes, variance)
 
     def mean(self) -> dict[str, np.ndarray]:
-        """Return the average payload, with a leading axis of 1."""
+        """Return each parameter and state array averaged over clients, with a leading axis of 1."""
         return {k: (total / self.count).astype(self.dtypes[k]) for k, total in self.sums.items()}
 
 
@@ -163,7 +169,7 @@ def consensus_metrics(payload: Mapping[str, np.ndarray]) -> dict[str, float | No
     """Compute the consensus metrics and prompt statistics of a group of clients.
 
     Args:
-        payload: the (M, …) entries of all clients.
+        payload: parameter and state arrays by name, with one row per client.
 
     Returns:
         `disagreement`, `consensus_error`, `prompt_norm` and `prompt_spread`. The last three are

@@ -61,7 +61,7 @@ class ConfigError(ValueError):
 class RunSettings(Protocol):
     """The run configuration as components see it: top-level settings and all components.
 
-    An unused slot is None; for example, a run with a server has no graph.
+    An unused component is None; for example, a run with a server has no graph.
     """
 
     seed: int
@@ -105,7 +105,7 @@ class RunSettings(Protocol):
         ...
 
     def code(self, slot: str) -> str:
-        """Return the code hash or correction of a slot's component, or "" if it has neither."""
+        """Return the source hash of the custom component in `slot`, such as "merge", or ""."""
         ...
 
 
@@ -199,7 +199,7 @@ class Clients(Protocol):
         ...
 
     def rng(self, client: int) -> np.random.Generator:
-        """Return a new generator seeded by the run's seed, the component, round and client."""
+        """Return a new random generator determined by the seed, component, round and client."""
         ...
 
     def note(self, column: str, values: torch.Tensor | np.ndarray) -> None:
@@ -211,14 +211,14 @@ class Clients(Protocol):
 
 
 class Near(Clients, Protocol):
-    """The `near` argument of hooks: C clients after training, with the messages of S senders.
+    """The `near` argument of hooks: C clients after training, and the tensors S clients sent.
 
     A component with `cohort_aware = True` gets only the senders that its chunk needs. For other
     custom components S = M, so positions are client IDs; see docs/scaling.md for the cost.
 
     Attributes:
-        before: (C, …), the clients' payload before training.
-        received: (S, …), the senders' entries. Ignore the rows whose weight is zero.
+        before: (C, …), the clients' parameters and state before training.
+        received: (S, …), the tensors that were sent. Ignore the rows whose weight is zero.
         weights: (C, S), the float64 weight that each client gives to each sender.
         senders: (S,), the sorted client IDs of the senders.
     """
@@ -321,7 +321,11 @@ class Part(BaseModel):
 
     @property
     def offers(self) -> Set[str]:
-        """The capabilities that this component provides to satisfy the `needs` of others."""
+        """Names of the capabilities that this component provides; none by default.
+
+        A configuration is valid only if each name in a component's `needs` is offered by a
+        component.
+        """
         return frozenset()
 
     @property
@@ -370,11 +374,14 @@ class Part(BaseModel):
         """Raise a one-line ValueError if the component is incompatible with the configuration."""
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Return the slots that this component leaves unused; `run` maps slots to components."""
+        """Return the kinds of component, such as "graph", that this one makes unnecessary.
+
+        `run` maps each kind to the chosen component. By default, none is unnecessary.
+        """
         return ()
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Return the settings that have no effect in this run, each with the reason."""
+        """Map this component's settings that have no effect in `run` to the reason; default: {}."""
         return {}
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
@@ -386,11 +393,11 @@ class Part(BaseModel):
         return {}
 
     def initial(self, me: Clients) -> Payload:
-        """Return the state entries that this component adds to the payload before round 1."""
+        """Return extra per-client state tensors to create before round 1; none by default."""
         return Payload()
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Return prefixes of the entry or layer names that clients do not send in this step.
+        """Return prefixes of the tensor or layer names that clients do not send in this step.
 
         A layer name matches at any depth and includes the layer's buffers. A prefix that matches
         nothing is an error.
@@ -398,18 +405,18 @@ class Part(BaseModel):
         return ()
 
     def deploy(self, me: Clients) -> Payload:
-        """Return entries to evaluate instead of the current ones, such as a personal model."""
+        """Return parameters to evaluate instead of the current ones, such as a personal model."""
         return Payload()
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
-        """Return each client's message size (C,) for an entry, or None if it is uncompressed."""
+        """Return the bytes that each client sends for the tensor `name`; None if uncompressed."""
         return None
 
     def check_labels(self, run: RunSettings, labels: np.ndarray) -> None:
-        """Raise a one-line ValueError if the clients' label counts (M, K) are unsuitable."""
+        """Raise a one-line ValueError if the label counts (clients, classes) are unsuitable."""
 
     def serve(self, everyone: Clients) -> Payload:
-        """Return one model (C = 1) that the server learns from the messages of all clients.
+        """Return a final model, with a leading axis of 1, learned from all clients' uploads.
 
         The hook is called once, after the last round, and every client adopts the result.
         """
@@ -430,7 +437,7 @@ class Part(BaseModel):
 
 
 def slot_base_class(kind: type[Part]) -> type[Part]:
-    """Return the base class of a component's slot, such as `Merge` for `OT`."""
+    """Return the base class for this kind of component, such as `Merge` for `OT`."""
     return next(each for each in kind.__mro__ if issubclass(each, Part) and "slot" in vars(each))
 
 
@@ -448,5 +455,5 @@ def has_custom_hook(part: Part, method: str) -> bool:
 
 
 def overrides_hook(part: Part, method: str) -> bool:
-    """Return whether a component overrides a hook of its slot's base class."""
+    """Return whether a component overrides `method` of its base class, such as `Merge`."""
     return getattr(type(part), method) is not getattr(slot_base_class(type(part)), method)

@@ -49,11 +49,11 @@ class Payload(dict[str, "torch.Tensor"]):
         return Payload({k: v for k, v in self.items() if not k.startswith((SENT, KEPT))})
 
     def under(self, prefix: str) -> Payload:
-        """Return a payload in which every NAME is renamed to `prefix.NAME`."""
+        """Return the same tensors with every key NAME changed to `prefix.NAME`."""
         return Payload({f"{prefix}.{name}": value for name, value in self.items()})
 
     def inside(self, prefix: str) -> Payload:
-        """Select the entries named `prefix.NAME` and remove the prefix.
+        """Select the tensors named `prefix.NAME` and remove the prefix.
 
         Raises:
             KeyError: no entry has the prefix.
@@ -122,7 +122,7 @@ class Payload(dict[str, "torch.Tensor"]):
 
 
 class Outputs(NamedTuple):
-    """A model's logits (C, B, K) and the features (C, B, d) that its last layer reads.
+    """A model's logits and the features that its last layer reads, each (clients, batch, …).
 
     A custom loss function receives them without the client axis.
     """
@@ -139,9 +139,9 @@ def per_client(value: float | torch.Tensor, entry: torch.Tensor) -> float | torc
 
 
 def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> torch.Tensor:
-    """Return W @ X over the leading client axis.
+    """Return each client's weighted average of the received tensors, `weights @ received`.
 
-    A row e_u returns X[u] bit for bit, so idle clients keep their state exactly.
+    A one-hot row copies its input bit for bit, so idle clients keep their state exactly.
 
     Args:
         weights: (C, M), rows summing to 1.
@@ -179,7 +179,11 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
 def find_distinct_models(
     payload: Mapping[str, torch.Tensor | np.ndarray],
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return the first client with each distinct model, and every client's index into those."""
+    """Find the clients whose parameters are identical.
+
+    Returns the position of the first client with each distinct model, and for every client the
+    index of its model in that array.
+    """
     seen: dict[bytes, int] = {}
     values = [np.asarray(value) for value in payload.values()]
     keys = [b"".join(value[c].tobytes() for value in values) for c in range(len(values[0]))]

@@ -68,7 +68,10 @@ def stream(seed: int, purpose: str, round: int = 0, client: int = 0) -> np.rando
 def initialization_streams(
     seed: int, purpose: str, clients: Sequence[int], init: Literal["shared", "per_client"]
 ) -> list[np.random.Generator]:
-    """Return each client's generator for initialization; with "shared" they are all identical."""
+    """Return one random generator per client for initializing its parameters.
+
+    With `init="shared"`, all generators produce the same numbers.
+    """
     return [stream(seed, purpose, 0, 0 if init == "shared" else client) for client in clients]
 
 

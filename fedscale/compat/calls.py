@@ -35,7 +35,9 @@ def preset(
     spare: list[str] | None = None,
     **more: Any,
 ) -> RunConfig:
-    """Accept old keys, and let programs share one set of overrides between methods.
+    """Call `preset` with old setting keys translated, dropping some that the method lacks.
+
+    This lets older programs share one set of overrides between methods.
 
     The command line and sweeps still reject a setting that the method does not have.
     """
@@ -79,7 +81,7 @@ def _is_legacy_key(key: str) -> bool:
 def replace(
     original: Any, run: RunConfig, overrides: Settings, spare: list[str] | None = None
 ) -> RunConfig:
-    """Accept old keys in `RunConfig.replace`."""
+    """Call `RunConfig.replace` with setting keys of older releases translated to current ones."""
     changes = _translate(overrides, run) if any(map(_is_legacy_key, overrides)) else overrides
     return original(run, changes, spare)
 
@@ -139,7 +141,10 @@ def _build_leniently(
     spare: list[str] | None,
     strict: bool,
 ) -> RunConfig:
-    """Build a configuration, dropping inapplicable settings that a9610d0 always accepted."""
+    """Call `make` to build a configuration, dropping some overrides that do not apply to it.
+
+    These are the settings that release a9610d0 accepted for every method.
+    """
     try:
         return make(changes, spare)
     except ConfigError as error:
@@ -164,7 +169,7 @@ def _build_leniently(
 
 
 def check_key(original: Any, key: str, value: Any = "") -> None:
-    """Accept renamed keys as valid."""
+    """Validate a setting key with `original`, unless it is the old name of a renamed setting."""
     if settings.current_key(key) == key:
         original(key, value)
 
@@ -179,7 +184,7 @@ def run_config(original: Any, run: RunConfig, **values: Any) -> None:
 
 
 def from_json(original: Any, text: str, **own: Any) -> RunConfig:
-    """Also read configurations stored by release a9610d0."""
+    """Parse a JSON configuration, converting it if it has the format of release a9610d0."""
     tree = settings.parse_config(text)
     return (
         original(text, **own)
@@ -211,7 +216,7 @@ def from_flat(values: Settings) -> RunConfig:
 
 
 def help_texts(original: Any, run: RunConfig) -> dict[str, str]:
-    """Add a note to the help if the method's name used to mean another method."""
+    """Return the help text of each setting, with a note if the method's name changed meaning."""
     texts = original(run)
     note = settings.METHOD_NOTES.get(run.method)
     return {**texts, "method": note} if note else texts
@@ -289,7 +294,11 @@ def run_command(original: Any, command: Any, arguments: Sequence[str] | None = N
 
 
 def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto") -> float:
-    """Accept a matrix or graph without a node order, and `method` (auto, exact or sweep)."""
+    """Return a graph's conductance, also for calls with the arguments of older releases.
+
+    These pass an adjacency matrix or graph, and a `method` (auto, exact or sweep) instead of a node
+    order.
+    """
     if not isinstance(order, str):
         return original(A, order)
     from fedscale.graphs import conductance as by
@@ -308,7 +317,7 @@ def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto"
 
 
 def cheeger_bound(A: Any) -> float:
-    """Return (1 − λ₂)/2, which is at most the conductance."""
+    """Return Cheeger's lower bound (1 − λ₂)/2 on conductance; λ₂ is the second eigenvalue."""
     from fedscale.graphs.fiedler import spectrum
 
     return (1 - spectrum(_matrix(A)).lambda2) / 2

@@ -27,7 +27,7 @@ EQUIVALENTS = {
 
 
 def to_old_settings(now: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the three current clustering settings to the four old ones."""
+    """Convert SSD-FL's clustering settings to the old form, which used `rule` and `accept`."""
     for pair, equivalent in sorted(EQUIVALENTS.items(), key=lambda each: each[1].count("by_rule")):
         named = dict(zip(CURRENT_SETTINGS, equivalent, strict=True))
         fixed = {name: value for name, value in named.items() if value != "by_rule"}
@@ -38,7 +38,7 @@ def to_old_settings(now: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def to_current_settings(before: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Convert the four old clustering settings to the current ones, or None if they are invalid."""
+    """Convert SSD-FL's old `rule` and `accept` settings to the current form; None if invalid."""
     equivalent = EQUIVALENTS.get((before["rule"], before["accept"]))
     if equivalent is None:
         return None
@@ -92,14 +92,17 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
 
 
 def part(original: Any, slot: str, written: Any, own: Any = None) -> Any:
-    """Translate the old clustering settings in a stored configuration."""
+    """Rebuild a component from stored settings, translating SSD-FL's old clustering keys."""
     if slot == "regime" and isinstance(written, Mapping) and {*OLD_SETTINGS} <= {*written}:
         written = translate_overrides(DEFAULT_CLUSTERING, written)
     return original(slot, written, own)
 
 
 def content(original: Any, run: Any) -> dict[str, Any]:
-    """Hash the clustering settings under their old keys, so that run IDs are unchanged."""
+    """Return the settings that the run ID hashes, with SSD-FL's clustering under its old keys.
+
+    This keeps the run IDs of older releases.
+    """
     from fedscale.regimes.ssdfl.cycles import SSDFL
 
     result: dict[str, Any] = original(run)
@@ -111,7 +114,10 @@ def content(original: Any, run: Any) -> dict[str, Any]:
 
 
 def attribute(part: Any, name: str) -> Any:
-    """Return a component's equivalent `rule` or `accept` value, or None if it has none."""
+    """Return the value of SSD-FL's removed setting `rule` or `accept`, as chosen by `name`.
+
+    It is derived from the current settings. Other names and components give None.
+    """
     current = {each: vars(part).get(each) for each in CURRENT_SETTINGS}
     return (
         to_old_settings(current)[name]

@@ -27,7 +27,10 @@ def parse_location(text: str) -> Location:
 
 @cache
 def successors() -> dict[Location, Location]:
-    """Return `RENAMED_NAMES` with current module paths on both sides."""
+    """Map the old (module, name) of each renamed definition to its new one.
+
+    Both sides use current module paths.
+    """
     return {parse_location(old): parse_location(new) for old, new in RENAMED_NAMES.items()}
 
 
@@ -50,14 +53,14 @@ def current_location(module: str, name: str) -> Location:
 
 
 def stable_module(module: str) -> str:
-    """Return the path under which a module is hashed. Other packages' paths are unchanged."""
+    """Return a module's path before any renaming, so that run IDs that hash it stay the same."""
     package, _, path = module.partition(".")
     is_renamed = package == PACKAGE and path in _RELEASED_MODULES
     return f"{PACKAGE}.{_RELEASED_MODULES[path]}" if is_renamed else module
 
 
 def stable_name(module: str, qualname: str) -> str:
-    """Return the full dotted name under which a class, function, method or constant is hashed."""
+    """Return a definition's dotted name before any renaming, which keeps run IDs stable."""
     package, _, path = module.partition(".")
     if package != PACKAGE or not path:
         return f"{module}.{qualname}"

@@ -86,7 +86,11 @@ def _has_source_hash(config: str) -> bool:
 
 
 def _older_ids(run: RunConfig, by_source: bool) -> Iterator[tuple[str, dict[str, Any], bool]]:
-    """Yield a run's possible old IDs as (ID, old defaults, whether it predates a correction)."""
+    """Yield the IDs that older releases may have given to this run.
+
+    Each item is (ID, the old default settings it assumes, whether it predates a fix to the
+    results).
+    """
     content = run.content()
     changes = [
         (key, old)
@@ -109,7 +113,10 @@ def _older_ids(run: RunConfig, by_source: bool) -> Iterator[tuple[str, dict[str,
 
 
 def _source_hashes(run: RunConfig) -> dict[str, str]:
-    """Return how ff312ef identified the custom components that are provably unchanged."""
+    """Return the names and source hashes of custom components as release ff312ef stored them.
+
+    A component is omitted if that hash does not cover all the code it uses.
+    """
     settings = {}
     for component in run.own_parts:
         with suppress(TypeError, ValueError, RuntimeError):  # ff312ef could not hash it either
@@ -120,7 +127,11 @@ def _source_hashes(run: RunConfig) -> dict[str, str]:
 
 
 def _is_equivalent(run: RunConfig, defaults: dict[str, Any]) -> bool:
-    """Return whether old defaults give the same results: a connected graph needs no bridges."""
+    """Return whether the run would give the same results with an older release's `defaults`.
+
+    This holds if there are none, or if only `graph.connect` differs and the fixed graph is
+    connected.
+    """
     if defaults.keys() != {"graph.connect"} or run.graph.resample:
         return not defaults
     old = run.replace(defaults)
@@ -128,7 +139,10 @@ def _is_equivalent(run: RunConfig, defaults: dict[str, Any]) -> bool:
 
 
 def _adopt(root: str, sweep: str, old_id: str, run: RunConfig) -> None:
-    """Copy a run's checkpoint and rows to its current ID. Only a completed original is kept."""
+    """Copy the checkpoint and results stored under `old_id` to the run's current ID.
+
+    The original is deleted unless it is a completed run.
+    """
     system, folder = folder_of(root, sweep)
     listing = list_results(system, folder)
     pack = next((name for name, ids in packs.members(listing).items() if old_id in ids), None)

@@ -84,7 +84,10 @@ def render_reference() -> str:
 
 
 def _slot_section(slot: str, components: dict[str, Any]) -> list[str]:
-    """Render a slot's components and settings, given the component that each method uses."""
+    """Render the Markdown reference for one kind of component, such as "merge".
+
+    `components` gives the component of that kind that each method uses by default.
+    """
     classes = documented_choices(BASES[slot])
     header = _row(f"`{slot}.{BASES[slot].selector}`", "Default for", "Description")
     lines = [f"\n## `{slot}`\n", header, "|---|---|---|"]
@@ -114,7 +117,7 @@ def _representatives(by_method: dict[str, Any]) -> list[str]:
 
 
 def _defaults(base: Any, by_method: dict[str, Any]) -> str:
-    """Format a setting's effective defaults, as in "0.25 (fedavg); base 1"."""
+    """Format a setting's per-method and class defaults, as in "0.25 (fedavg); base 1"."""
     methods: dict[Any, list[str]] = {}
     for method in _representatives(by_method):
         methods.setdefault(by_method[method], []).append(method)

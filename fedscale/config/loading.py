@@ -39,7 +39,7 @@ class _File:
 
     @property
     def changed(self) -> bool:
-        """Whether any of these files has been modified since it was loaded."""
+        """Whether the user's file or a sibling module it imports has changed since loading."""
         files = [vars(each) for each in (self.module, *self.beside.values())]
         return any(modules.digest(each.get("__file__")) != each[modules.HASH] for each in files)
 

@@ -1,4 +1,4 @@
-"""Build a run configuration from a method, a scale and overrides."""
+"""Build a run configuration from a method, a scale (dataset and model preset) and overrides."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fedscale.part import Part
 
 
 def scales(method: str = "dfrost") -> tuple[str, ...]:
-    """Return the scales available for a method. `dfrost` has all of them."""
+    """Return the names of a method's dataset and model presets, such as "offline" and "paper"."""
     return tuple(SCALES[METHODS[method].family])
 
 

@@ -96,7 +96,7 @@ def from_json(text: str, **own: Any) -> RunConfig:
 
 
 def changed_components(config: RunConfig, stored: str) -> list[str]:
-    """Return the slots whose code differs from the code with which a run was stored.
+    """Return the components, such as "merge", whose code has changed since a run was stored.
 
     Args:
         config: the configuration, rebuilt with the current code.

@@ -144,7 +144,10 @@ class RunConfig(PortableModel):
 
     @backward_compatible("calls.run_config")
     def __init__(self, **values: Any) -> None:
-        """Accept a component or a mapping of settings per slot. Omitted slots use defaults."""
+        """Validate the settings; each component may be an object or a mapping of its settings.
+
+        Omitted components use their defaults.
+        """
         super().__init__(**values)
 
     @model_validator(mode="before")
@@ -199,7 +202,7 @@ class RunConfig(PortableModel):
 
     @property
     def parts(self) -> tuple[Part, ...]:
-        """The components of all non-empty slots."""
+        """All components that the run uses: data partition, model, aggregation rule and so on."""
         return tuple(part for slot in BASES if (part := getattr(self, slot)) is not None)
 
     @property
@@ -209,12 +212,12 @@ class RunConfig(PortableModel):
 
     @property
     def ignored_settings(self) -> dict[str, str]:
-        """The keys that have no effect in this run, each with the reason."""
+        """A mapping from each dotted setting key that has no effect in this run to the reason."""
         by_slot = ((part.slot, part.ignored_settings(self)) for part in self.parts)
         return {f"{slot}.{name}": why for slot, reasons in by_slot for name, why in reasons.items()}
 
     def blocks(self) -> list[range]:
-        """Return the contiguous block of clients of each worker (one block when `workers=0`)."""
+        """Return the range of client IDs assigned to each worker (one range when `workers=0`)."""
         clients, per = self.data.clients, self.clients_per_worker
         count = self.workers
         if per != "auto":
@@ -315,7 +318,10 @@ class RunConfig(PortableModel):
         return {key: value for key, value in settings.items() if key not in omitted}
 
     def _may_omit(self, key: str) -> bool:
-        """Return whether a key of `LATER` is the built-in setting, not a custom namesake."""
+        """Return whether the run ID may omit a newer setting that is at its compatible default.
+
+        A custom component's field that merely has the same name may not be omitted.
+        """
         slot, _, name = key.partition(".")
         if not name or key in ALWAYS_OMITTED or not getattr(self, slot).origin:
             return True
@@ -346,7 +352,7 @@ def run_id_of(content: Mapping[str, Leaf]) -> str:
 
 @backward_compatible("calls.check_key")
 def check_key(key: str, value: Any = "") -> None:
-    """Reject a key that is neither a run setting nor of the form `slot.setting`.
+    """Reject a key that is neither a top-level setting nor a dotted key such as `merge.epsilon`.
 
     Raises:
         ConfigError: suggests the three closest keys.
@@ -429,7 +435,7 @@ def build(
 
 
 def _ignored_overrides(run: RunConfig, overrides: Mapping[str, Any]) -> list[str]:
-    """Return the overrides that have no effect.
+    """Return the keys of the overrides that have no effect on this run.
 
     An added setting at its neutral value is accepted, so that programs can pass `flat()` back in.
     """
@@ -438,7 +444,10 @@ def _ignored_overrides(run: RunConfig, overrides: Mapping[str, Any]) -> list[str
 
 
 def _override(component: Part, settings: Mapping[str, Any], spare: list[str] | None) -> Part:
-    """Apply one slot's overrides. Unknown settings are added to `spare`, if it is given."""
+    """Return a component with `settings` applied.
+
+    If `spare` is a list, unknown keys are appended to it instead of raising an error.
+    """
     base = BASES[component.slot]
     if spare is not None:
         known = {
@@ -453,7 +462,10 @@ def _override(component: Part, settings: Mapping[str, Any], spare: list[str] | N
 def _switch_optional_slots(
     values: Mapping[str, Any], overrides: Mapping[str, Any], spare: list[str] | None
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Empty the optional slots that are set to "none", and fill those that get other overrides."""
+    """Enable or disable optional components, such as the server optimizer, from the overrides.
+
+    The name "none" disables a component, and overriding one of its settings enables it.
+    """
     values, overrides = {**values}, {**overrides}
     for slot in OPTIONAL_SLOTS:
         selector = f"{slot}.{BASES[slot].selector}"
@@ -485,7 +497,7 @@ def _switch_optional_slots(
 
 
 def _is_supported(slot: str, parts: Mapping[str, Part]) -> bool:
-    """Return whether the other components offer what every component of a slot needs."""
+    """Return whether `parts` provide all capabilities that components of the kind `slot` need."""
     return {*BASES[slot].needs} <= {offer for part in parts.values() for offer in part.offers}
 
 

@@ -28,12 +28,12 @@ Leaf = int | float | str | bool
 
 
 def choices(base: type[Part]) -> dict[str, type[Part]]:
-    """Return the built-in subclasses of a slot's base class, by their stored names."""
+    """Return the built-in subclasses of a component base class, such as `Merge`, by stored name."""
     return dict(_choices(base))
 
 
 def documented_choices(base: type[Part]) -> dict[str, type[Part]]:
-    """Return a slot's built-in components under the names that docs and messages use."""
+    """Return the built-in subclasses of `base` under the names that docs and messages use."""
     spellings = SPELLINGS.get(f"{base.slot}.{base.selector}", {})
     documented = {stored: name for name, stored in spellings.items()}
     return {documented.get(name, name): cls for name, cls in _choices(base)}
@@ -138,7 +138,10 @@ def suggest_keys(key: str, known: Sequence[str]) -> str:
 
 
 def iter_settings(part: Part) -> Iterator[tuple[str, Any]]:
-    """Yield a component's settings as (name, value), plus its `correction` marker if any."""
+    """Yield a component's settings as (name, value).
+
+    If a bug fix changed a built-in component's results, also yield ("code", the label of that fix).
+    """
     for name in type(part).model_fields:
         if not uses_function_default(part, name):
             yield name, vars(part)[name]
@@ -164,7 +167,7 @@ def inherited_settings(old: Part, kind: type[Part], new: Mapping[str, Any]) -> d
 
 
 def combine(old: Part | None, new: Part) -> Part:
-    """Return `new`, with its unset settings taken from `old` where both share them."""
+    """Return the component `new`, with its unset settings taken from `old` where both have them."""
     if old is None:
         return new
     settings = {name: vars(new)[name] for name in new.model_fields_set}
@@ -172,7 +175,7 @@ def combine(old: Part | None, new: Part) -> Part:
 
 
 def apply_overrides(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Part:
-    """Return a copy of a slot's component with overrides applied.
+    """Return a copy of a component with overrides applied, which may select another class.
 
     Args:
         old: the current component.
@@ -211,7 +214,7 @@ def check_needs(parts: Sequence[Part]) -> None:
 
 
 def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
-    """Return the setting, or else the choice of components, that would provide a capability."""
+    """Return `key=value` advice that would provide a capability that some component requires."""
     for part in parts:
         if remedy := _setting_that_offers(part, capability):
             return remedy

@@ -1,4 +1,7 @@
-"""The component slots of a run: their base classes, defaults and accepted values."""
+"""The slots of a run: roles such as `data`, `graph` or `merge` that each hold one component.
+
+This module defines their base classes, defaults and accepted values.
+"""
 
 from __future__ import annotations
 
@@ -102,7 +105,7 @@ BASES: dict[str, type[Part]] = {
 
 
 def is_switched_off(slot: str, value: Any) -> bool:
-    """Return whether a value leaves an optional slot empty: None, or the name "none"."""
+    """Return whether `value` disables an optional component: it is None or the name "none"."""
     if slot not in OPTIONAL_SLOTS:
         return False
     name = value.get(BASES[slot].selector, "") if isinstance(value, Mapping) else value
@@ -110,13 +113,13 @@ def is_switched_off(slot: str, value: Any) -> bool:
 
 
 def with_defaults(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the value of every slot except the empty optional ones, filling in defaults."""
+    """Return the given or default component for each role, such as "merge", unless disabled."""
     slots = (slot for slot in BASES if not is_switched_off(slot, values.get(slot)))
     return {slot: values.get(slot, DEFAULTS[slot]) for slot in slots}
 
 
 def fill_slot(slot: str, value: Any) -> Part:
-    """Return a validated component for a slot, given a component or a mapping of settings.
+    """Return a validated component for a role such as "merge", from an object or its settings.
 
     Raises:
         ValueError: the value is not a component for this slot.
@@ -138,7 +141,7 @@ def fill_slot(slot: str, value: Any) -> Part:
 
 
 def requested_task(typed: Mapping[str, Any]) -> Task | None:
-    """Return the task that the overrides request, or None if they request none."""
+    """Return the task, such as regression, that the user's overrides select, or None."""
     value = typed.get("task", typed.get("task.name"))
     return None if value is None else resolve_component("task", DEFAULTS["task"], value)  # type: ignore[return-value]
 

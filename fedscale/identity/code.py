@@ -87,7 +87,7 @@ def normalize_bytecode(code: CodeType) -> Code:
 def _add(
     code: CodeType, lines: list[str], constants: list[Any], bodies: list[list[Instruction]]
 ) -> None:
-    """Append the instructions of a code object and of its nested functions and classes."""
+    """Append a code object's normalized bytecode, and that of nested code, to the output lists."""
     count = code.co_argcount + code.co_kwonlyargcount + bin(code.co_flags & 0x0C).count("1")
     shape = code.co_argcount, code.co_posonlyargcount, code.co_flags & SIGNATURE_FLAGS
     lines.append(f"code {shape} {code.co_varnames[:count]}")

@@ -86,7 +86,7 @@ def cache_fingerprints() -> Iterator[None]:
 
 @contextmanager
 def pin_fingerprints(parts: Iterable[Part]) -> Iterator[None]:
-    """Make custom components' modules importable and keep their fingerprints fixed during a run.
+    """Make custom components importable and keep their code hashes fixed during a run.
 
     Globals that the run itself modifies, such as a counter or a cache, do not change the run ID.
 

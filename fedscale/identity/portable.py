@@ -14,7 +14,7 @@ from fedscale.part import Part
 
 
 class PortableModel(BaseModel):
-    """A frozen pydantic model that fingerprints its custom components when it is created."""
+    """A frozen pydantic model that hashes the code of its custom components on creation."""
 
     _identities: dict[str, Identity] = PrivateAttr(default_factory=dict)
     """Fingerprints of the custom components, by slot."""
@@ -30,7 +30,7 @@ class PortableModel(BaseModel):
                 self._identities[part.slot] = identify(type(part))
 
     def code(self, slot: str) -> str:
-        """Return the fingerprint of a slot's custom component, or "" for a built-in one."""
+        """Return the code hash of the component in `slot`, such as "merge"; "" if built in."""
         return self._identities[slot].code if slot in self._identities else ""
 
     def __reduce_ex__(self, protocol: Any) -> Any:

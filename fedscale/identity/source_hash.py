@@ -24,7 +24,7 @@ from fedscale.records.keys import LATER
 
 
 class SourceHash(NamedTuple):
-    """A component's hash in ff312ef, and whether it covers all custom code the component uses."""
+    """A component's source hash in release ff312ef, and whether it covers all the code it uses."""
 
     code: str
     is_complete: bool
@@ -48,7 +48,7 @@ def source_hash(cls: type[Part]) -> SourceHash:
 
 
 class _Hasher:
-    """Computes one hash, and tracks which packages and values it covers."""
+    """Computes a custom component's source hash, and tracks the packages and values it covers."""
 
     def __init__(self) -> None:
         self.packages: set[str] = set()
@@ -144,7 +144,7 @@ def _fields(cls: Any) -> list[tuple[str, str]]:
 
 
 def _describe_model(model: Any) -> Iterator[Any]:
-    """Yield a model function or class, or a module's classes, attributes and weight hashes."""
+    """Yield the items to hash for a custom model: its code, attributes and weight hashes."""
     if isinstance(model, str | FunctionType | type):
         yield model
         yield from _bound_values(model) if isinstance(model, FunctionType) else ()
@@ -178,7 +178,7 @@ def _names(code: CodeType) -> Iterator[str]:
 
 
 def _bound_values(function: FunctionType) -> list[str]:
-    """Describe a function's default arguments and closure variables."""
+    """Return a function's default arguments and closure variables as `name=value` strings."""
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
     values = [
         *enumerate(function.__defaults__ or ()),

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def describe_tensor_like(value: Any) -> Description | None:
-    """Describe a PyTorch or pandas object, or return None for any other value."""
+    """Return the label and child values to hash for a PyTorch or pandas object; otherwise None."""
     kind = type(value)
     if kind.__module__ == "builtins" or "torch" not in sys.modules:
         return _of_table(value)
@@ -34,7 +34,7 @@ def describe_tensor_like(value: Any) -> Description | None:
 
 
 def _of_tensor(value: torch.Tensor) -> Description:
-    """Describe a tensor by dtype, shape, values and `requires_grad`, ignoring its device."""
+    """Return what to hash for a tensor: dtype, shape, values and `requires_grad`, not device."""
     import torch
 
     label = f"tensor {type(value).__name__} {value.dtype} {value.requires_grad}"
@@ -61,7 +61,7 @@ def _base_attributes() -> dict[str, Any]:
 
 
 def _of_module(value: nn.Module) -> Description:
-    """Describe a module by its class, attributes, tensors, hooks and training mode."""
+    """Return what to hash for an `nn.Module`: class, attributes, tensors, hooks and mode."""
     import torch
 
     if isinstance(value, torch.jit.ScriptModule):

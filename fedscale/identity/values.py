@@ -101,7 +101,9 @@ def _relative_to(text: str, folder: str) -> str:
 
 
 def describe_value(value: Any) -> Description:
-    """Describe a value that is not a scalar, module, function or class.
+    """Return the label and child values to hash for a container or other object.
+
+    Scalars, modules, functions and classes are handled by the caller.
 
     Raises:
         UnhashableValueError: the value cannot be hashed reproducibly.
@@ -202,7 +204,7 @@ def _of_number(value: np.generic) -> Description:
 
 
 def _pickled(value: Any) -> Description:
-    """Describe an object through one level of the pickle protocol."""
+    """Return the label and child values to hash for an object, taken from its `__reduce_ex__`."""
     kind = type(value)
     try:
         reduce = copyreg.dispatch_table.get(kind)

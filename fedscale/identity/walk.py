@@ -50,7 +50,7 @@ hashes_before_runs: dict[Variable, dict[bytes, bytes]] = {}
 
 @dataclass
 class Node:
-    """One reachable object in the graph."""
+    """A function, class or value in the reference graph that is hashed to identify custom code."""
 
     value: Any
     folder: str
@@ -66,7 +66,7 @@ class Node:
 
 @dataclass
 class Walk:
-    """A traversal of the objects reachable from a class or function."""
+    """Hashes a class or function by traversing all code and values that it refers to."""
 
     nodes: list[Node] = field(default_factory=list)
     strange: dict[str, str] = field(default_factory=dict)
@@ -100,7 +100,7 @@ class Walk:
         return _hash(self.nodes, self.seen)
 
     def _reach(self, node: Node, parts: Sequence[tuple[str, Any]]) -> None:
-        """Encode a node's scalar children and add the others to the graph."""
+        """Record the values an object refers to: scalars as bytes, others as nodes to visit."""
         value, folder, referrer, owner = node.value, node.folder, node.reader, 0
         is_code = isinstance(value, type | types.FunctionType)
         if is_code:

@@ -223,7 +223,7 @@ def admit_memory(
 
 
 def worker_bundle(cpus: int, share: float, memory: int = 0) -> dict[str, float]:
-    """Return the placement-group bundle of one worker."""
+    """Return one worker's Ray resource request: CPUs, GPUs (`share`) and memory, omitting zeros."""
     amounts = {"CPU": cpus, "GPU": share, "memory": memory}
     return {name: float(amount) for name, amount in amounts.items() if amount}
 

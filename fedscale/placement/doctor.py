@@ -34,7 +34,7 @@ def describe_gpus(devices: str = "/dev") -> str:
 
 
 def overview() -> Table:
-    """Return hardware, versions, data, weights and the cluster that would be used."""
+    """Return a table of hardware, versions, datasets, weights and the cluster to be used."""
     table = Table(box=None, pad_edge=False, show_header=False)
     table.add_column(style="bold")
     table.add_column(overflow="fold")

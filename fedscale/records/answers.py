@@ -1,4 +1,4 @@
-"""Stores a few generated answers of each run as JSON, in the `answers` folder of its sweep."""
+"""Store a few of a language model's generated answers per run, as JSON in the sweep's folder."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ FIELDS = ("prompt", "reference", "answer")
 
 
 def write_answers(root: str, sweep: str, run_id: str, reports: Sequence[dict[str, Any]]) -> None:
-    """Save the first evaluated client's answers from the workers' reports, if there are any."""
+    """Save the text that the first evaluated client's language model generated, if any, as JSON."""
     chunks = (chunk for report in reports for chunk in report["chunks"])
     if answers := next(chunks, {}).get("answers"):
         content = json.dumps(answers, ensure_ascii=False, indent=1).encode()
@@ -20,7 +20,7 @@ def write_answers(root: str, sweep: str, run_id: str, reports: Sequence[dict[str
 
 
 def read_answers(folder: files.Place, run_id: str) -> list[list[str]]:
-    """Return the `FIELDS` of a run's saved answers, or [] if they are missing or damaged."""
+    """Return a run's saved language-model answers as rows of text; [] if missing or damaged."""
     content = files.read_bytes(files.join(folder, "answers"), f"{run_id}.json")
     try:
         return [[str(row[name]) for name in FIELDS] for row in json.loads(content or b"[]")]

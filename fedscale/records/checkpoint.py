@@ -1,10 +1,11 @@
 """Checkpoints as safetensors files, which hold arrays and text but never code.
 
-`_state/RUN_ID.safetensors` has the shared entries (`shared.NAME`), and for a small run also the
-private rows (`rows.INDEX.NAME`, `ids.INDEX.NAME`) and the partition statistics (`facts.NAME`). A
-large run keeps the latter two in immutable files under `_state/RUN_ID.shards/`, which the main file
-lists. The main file is replaced atomically after the shards and the results of the same round, so a
-crash leaves a complete checkpoint. Formats 1 to 3 store every entry as `NAME` with M rows.
+`_state/RUN_ID.safetensors` has the arrays common to all clients (`shared.NAME`), and for a small
+run also the per-client state (`rows.INDEX.NAME`, `ids.INDEX.NAME`) and the clients' sample and
+label counts (`facts.NAME`). A large run keeps the latter two in immutable files under
+`_state/RUN_ID.shards/`, which the main file lists. The main file is replaced atomically after the
+shards and the results of the same round, so a crash leaves a complete checkpoint. Formats 1 to 3
+store every array as `NAME` with one row per client.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ FORMAT = 4
 
 @dataclass(frozen=True)
 class Shards:
-    """The shard files of a checkpoint, as file name → size in bytes, oldest first."""
+    """A large checkpoint's additional data files, as file name → size in bytes, oldest first."""
 
     rows: dict[str, int] = field(default_factory=dict)
     facts: dict[str, int] = field(default_factory=dict)
@@ -78,7 +79,7 @@ def write(
         root, sweep, run_id: identify the run.
         saved: the content.
         base: existing shard files to keep. If it lists rows, the payload needs to contain only the
-            private rows that changed since.
+            per-client state that changed since.
 
     Raises:
         StoreError: a file cannot be written.
@@ -157,7 +158,7 @@ def _file_sizes(place: str) -> dict[str, int]:
 def read(folder: files.Place, run_id: str) -> Checkpoint | None:
     """Return a run's checkpoint from a sweep's folder, or None if it is missing or damaged.
 
-    Shards with private rows are read only when the payload is used.
+    Files with per-client state are read only when that state is accessed.
 
     Raises:
         StoreError: the storage cannot be read at the moment.
@@ -202,7 +203,10 @@ def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
 
 
 def _rows_in(arrays: State) -> list[Rows]:
-    """Return the groups of private rows in a file, in the order in which they were written."""
+    """Extract the per-client state from a checkpoint file's arrays, in the order written.
+
+    Each item of the result maps tensor names to (client IDs, an array with one row per client).
+    """
     groups: dict[int, Rows] = {}
     for key, values in arrays.items():
         if key.startswith("rows."):

@@ -29,7 +29,8 @@ _RUN_FILE = re.compile(
 class RunFile(NamedTuple):
     """A result file and the range of rounds that it covers.
 
-    `run_id` is "" for a pack. `first` and `last` are 0 for tables with one file per run.
+    `run_id` is "" for a file of many runs. `first` and `last` are 0 for tables with one file per
+    run.
     """
 
     path: str
@@ -40,7 +41,7 @@ class RunFile(NamedTuple):
 
 @dataclass(frozen=True)
 class Listing:
-    """The committed files of a sweep."""
+    """The Parquet result files of a sweep, by table: multi-run files (packs) and per-run files."""
 
     system: fs.FileSystem
     folder: str
@@ -92,7 +93,7 @@ def list_results(system: fs.FileSystem, folder: str) -> Listing:
 
 
 def list_live_files(system: fs.FileSystem, folder: str, table: str) -> list[RunFile]:
-    """Return one table's files in the folder of an unpacked run."""
+    """Return one result table's files in a run's own folder, where they stay until compaction."""
     entries = [_run_file(path, folder.rpartition("/")[0]) for path in _paths(system, folder)]
     return [file for name, file in entries if name == table]
 
@@ -101,7 +102,7 @@ def without_overlaps(run_files: Iterable[RunFile], run_ids: Collection[str]) -> 
     """Return the files of the given runs, except those whose rounds another file covers.
 
     Raises:
-        DamagedFile: The rounds of two files overlap only partially.
+        DamagedFileError: The rounds of two files overlap only partially.
     """
     latest: dict[str, RunFile] = {}
     kept = []

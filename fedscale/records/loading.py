@@ -115,7 +115,7 @@ class RerunKey(NamedTuple):
 
     @staticmethod
     def of(config: str) -> RerunKey:
-        """Split a configuration, given as JSON."""
+        """Split a JSON run configuration into its settings, its seed and its code hashes."""
         tree = fill_added_settings(json.loads(config))
         kept = {key: value for key, value in tree.items() if key not in REPETITION_KEYS}
         code = {key: part.pop("code", "") for key, part in kept.items() if isinstance(part, dict)}

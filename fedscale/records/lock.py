@@ -141,7 +141,10 @@ def _holder_suffix(holder: bytes | None) -> str:
 def _hold_lease(
     system: fs.FileSystem, folder: str, shown: str, give_way: Callable[[], None]
 ) -> Iterator[None]:
-    """Hold a lease on a folder. `shown` is the folder's name in error messages."""
+    """Lock a folder with a periodically renewed lease file, for storage without file locks.
+
+    `shown` is the folder's name in errors. `give_way` is called if the lease is lost.
+    """
     lease = f"{folder}/_writer-{uuid.uuid4().hex}"
     files.put(system, lease, _holder_name())
     try:
@@ -164,14 +167,14 @@ def _hold_lease(
 
 
 def _lease_times(system: fs.FileSystem, folder: str) -> dict[str, datetime]:
-    """Return the last renewal time of each lease, by path."""
+    """Return when each writer last renewed its lease (an expiring lock file), by path."""
     with files.as_store_error(folder):
         infos = system.get_file_info(fs.FileSelector(folder, allow_not_found=True))
     return {info.path: info.mtime for info in infos if info.base_name.startswith("_writer-")}
 
 
 def _lease_ages(system: fs.FileSystem, folder: str, lease: str) -> dict[str, float]:
-    """Return the age in seconds of every other lease, relative to this process's lease."""
+    """Return the age in seconds of other writers' lock files, relative to our file `lease`."""
     times = _lease_times(system, folder)
     if lease not in times:
         raise files.MissingResultError(f"{lease}: removed by another process")

@@ -51,7 +51,7 @@ ORDER = tuple(reversed(SCHEMAS))
 def pack(
     root: Place, sweep: str, run_ids: Collection[str] | None = None, alone: bool = False
 ) -> int:
-    """Move finished runs into packs and return their number.
+    """Compact finished runs into packs (multi-run Parquet files); return the number of runs.
 
     A run with a damaged file is left unpacked, and `load` reports that file.
 
@@ -102,7 +102,7 @@ Rows = dict[str, list[pa.Table]]
 def write_pack(
     system: fs.FileSystem, folder: str, name: str, there: set[str], ended: dict[str, Rows]
 ) -> int:
-    """Add finished runs to a pack, keeping the runs listed in `there`.
+    """Add the `ended` runs to a pack (multi-run Parquet file), keeping the run IDs in `there`.
 
     Any other rows in the pack are leftovers of an interrupted write and are dropped.
     """
@@ -124,7 +124,7 @@ def write_pack(
 
 
 def _read_finished(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows]:
-    """Read the rows of the given runs, skipping those that are still running or damaged."""
+    """Read the result tables of the given runs, skipping runs that are in progress or damaged."""
     by_run: dict[str, dict[str, list[RunFile]]] = {name: {t: [] for t in ORDER} for name in run_ids}
     for table in ORDER:
         for file in listing.run_files[table]:
@@ -155,7 +155,7 @@ def _status(runs: pa.Table) -> str:
 
 
 def last_number(packs: Collection[str]) -> int:
-    """Return the highest pack number, or 0 if there are no packs."""
+    """Return the highest N among file names of the form `pack-N.parquet`, or 0 if there is none."""
     return max((int(name[5:10]) for name in packs if name.startswith("pack-")), default=0)
 
 
@@ -180,7 +180,10 @@ def clean_up(root: Place, sweep: str) -> set[str]:
 def remove_or_unpack(
     root: Place, sweep: str, *, anew: Collection[str] = (), reopen: Collection[str] = ()
 ) -> None:
-    """Delete the results of the runs in `anew`, and unpack those in `reopen` so they can resume."""
+    """Delete the results of the runs in `anew`, and make those in `reopen` resumable.
+
+    The latter are moved from the multi-run Parquet files back to per-run files.
+    """
     deleted, reopened = {*anew}, {*reopen}
     if not deleted | reopened:
         return
@@ -202,7 +205,7 @@ def remove_or_unpack(
 
 
 def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
-    """Return the run IDs in each pack of a table, by file name."""
+    """Return the run IDs in each multi-run Parquet file of a result table, by file name."""
     packs = listing.packs[table]
     rows = read(listing.system, table, [*packs.values()], ["run_id"])
     return {
@@ -212,7 +215,7 @@ def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
 
 
 def read_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
-    """Read every table of a pack."""
+    """Read the multi-run Parquet file called `name` of each result table; return them by table."""
     return {
         table: read_file(listing.system, table, listing.packs[table][name])
         for table in ORDER
@@ -223,7 +226,7 @@ def read_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
 def unpack_run(
     system: fs.FileSystem, folder: str, run_id: str, rows: dict[str, pa.Table], name: str = ""
 ) -> None:
-    """Write a packed run's rows back to per-run files, under the run ID `name` if given."""
+    """Write one run's rows of multi-run tables to its own files, under the ID `name` if given."""
     for table, packed_rows in rows.items():
         run_rows = select_runs(packed_rows, [run_id])
         if not len(run_rows):
@@ -237,7 +240,7 @@ def unpack_run(
 
 
 def _drop_runs(system: fs.FileSystem, path: str, rows: pa.Table, leaving: Collection[str]) -> None:
-    """Rewrite a pack without the given runs, deleting it if it becomes empty."""
+    """Rewrite a Parquet file without the runs in `leaving`, deleting it if it becomes empty."""
     rest = select_runs(rows, set(rows["run_id"].to_pylist()) - {*leaving})
     if len(rest):
         write(system, path, rest)

@@ -147,7 +147,7 @@ def _sort_runs(runs: pd.DataFrame) -> pd.DataFrame:
 
 @backward_compatible("records.runs")
 def _runs(listing: Listing, columns: Sequence[str] = ()) -> tuple[pa.Table, set[str]]:
-    """Return the `runs` table and the IDs of the packed runs."""
+    """Return the `runs` table and the IDs of the runs already compacted into multi-run files."""
     packs = read(listing.system, "runs", [*listing.packs["runs"].values()], columns)
     packed = {run_id for rows in packs for run_id in rows["run_id"].to_pylist()}
     run_files = listing.run_files["runs"]
@@ -163,7 +163,10 @@ def _rows(
     run_ids: Collection[str],
     columns: Sequence[str] = (),
 ) -> list[pa.Table]:
-    """Read a table's rows for the given runs, from packs or per-run files as appropriate."""
+    """Read a result table's rows for the given runs.
+
+    Runs in `packed` are read from multi-run Parquet files, and the others from their own files.
+    """
     wanted = {*packed} & {*run_ids}
     paths = [*listing.packs[table].values()] if wanted else []
     packs = read(listing.system, table, paths, columns)
@@ -196,7 +199,7 @@ def _completed(listing: Listing) -> frozenset[str]:
 
 
 def has_rounds(root: Place, sweep: str, run_id: str, last: int) -> bool:
-    """Return whether rounds 1 to `last` and the client rows of round `last` are stored."""
+    """Return whether a run has results for rounds 1 to `last`, and per-client ones for `last`."""
     system, folder = folder_of(root, sweep)
     run_folder = f"{folder}/{LIVE}/{run_id}"
     if not list_live_files(system, run_folder, "runs"):

@@ -22,7 +22,7 @@ from fedscale.records.tables import concatenate_tables, read_file, select_runs, 
 
 
 def rename(root: Place, sweep: str, names: Mapping[str, tuple[str, str]]) -> None:
-    """Change the case and label of stored runs. `names` maps run IDs to (case, label)."""
+    """Update the `case` and `label` columns of stored runs; `names` maps run IDs to both values."""
     system, folder = folder_of(root, sweep)
     listing = list_results(system, folder)
     for file in [*listing.packs["runs"].values(), *listing.run_files["runs"]]:
@@ -94,7 +94,7 @@ def copy(
 def _packs_containing(
     system: fs.FileSystem, folder: str, run_ids: Collection[str]
 ) -> Iterator[tuple[set[str], dict[str, pa.Table]]]:
-    """Yield the matching run IDs and the tables of each pack that holds any of the given runs.
+    """Yield the matching run IDs and tables of each pack (multi-run file) with any of `run_ids`.
 
     Damaged packs are skipped. Rows of other runs may be incomplete if that sweep is running.
     """
@@ -110,7 +110,7 @@ def _packs_containing(
 def branch(
     root: Place, sweep: str, starts: Mapping[str, str], configs: Mapping[str, str]
 ) -> set[str]:
-    """Start new runs from copies of packed runs' rows and return the IDs of the new runs.
+    """Copy finished runs' results to new run IDs that continue from them; return the new IDs.
 
     Args:
         root: The results folder or URI.

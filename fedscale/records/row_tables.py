@@ -1,4 +1,4 @@
-"""Storage for one payload entry's per-client rows, in memory or in a temporary file."""
+"""Store one tensor per client, such as a momentum buffer, in memory or in a temporary file."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ def pad_rows(values: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
 
 
 class RowTable(ABC):
-    """Rows of equal shape, addressed by position; `present` marks those that were written."""
+    """Storage for one state tensor of many clients, with one equally shaped row per client.
+
+    `present` marks the rows that were written.
+    """
 
     def __init__(self, size: int, example: np.ndarray) -> None:
         """Create an empty table for `size` rows with the shape and dtype of `example`'s rows."""
@@ -31,11 +34,11 @@ class RowTable(ABC):
 
     @property
     def row_bytes(self) -> int:
-        """The size of one row."""
+        """The size in bytes of one row, that is, of one client's tensor."""
         return math.prod(self.shape) * self.dtype.itemsize
 
     def write(self, positions: np.ndarray, values: np.ndarray) -> None:
-        """Store rows. If their shape differs from the table's, the smaller rows are padded."""
+        """Store one tensor per client at `positions`, zero-padding the smaller if shapes differ."""
         if values.shape[1:] != self.shape:
             others = np.setdiff1d(np.flatnonzero(self.present), positions)
             shape = values.shape[1:]
@@ -51,30 +54,30 @@ class RowTable(ABC):
 
     @abstractmethod
     def read(self, positions: np.ndarray) -> np.ndarray:
-        """Return a copy of rows that are present."""
+        """Return a copy of the clients' tensors at `positions`, which must have been written."""
 
     @abstractmethod
     def release(self) -> None:
-        """Discard all rows and free their storage."""
+        """Discard all clients' tensors and free their storage."""
 
     @abstractmethod
     def _store(self, positions: np.ndarray, values: np.ndarray) -> None:
-        """Store rows of the table's shape."""
+        """Write one tensor per client at `positions`; `values` has the table's row shape."""
 
 
 class MemoryTable(RowTable):
-    """Rows in one NumPy array."""
+    """Stores one tensor per client in memory, as the rows of a NumPy array."""
 
     @cached_property
     def _values(self) -> np.ndarray:
         return np.empty((len(self.present), *self.shape), self.dtype)
 
     def read(self, positions: np.ndarray) -> np.ndarray:
-        """Return a copy of rows that are present."""
+        """Return a copy of the clients' tensors at `positions`, which must have been written."""
         return self._values[positions]
 
     def release(self) -> None:
-        """Free the array."""
+        """Free the array that holds the clients' tensors, and mark every row as unwritten."""
         vars(self).pop("_values", None)
         self.present[:] = False
 
@@ -109,7 +112,7 @@ class SpillFile:
 
 
 class DiskTable(RowTable):
-    """Rows in a `SpillFile`; only rows that were written take space."""
+    """Stores one tensor per client in a temporary file; only those that were written take space."""
 
     def __init__(self, size: int, example: np.ndarray, file: SpillFile) -> None:
         super().__init__(size, example)
@@ -117,7 +120,7 @@ class DiskTable(RowTable):
         self._offsets: dict[int, int] = {}
 
     def read(self, positions: np.ndarray) -> np.ndarray:
-        """Read rows that are present from the file."""
+        """Read the clients' tensors at `positions` from the file; they must have been written."""
         values = np.empty((len(positions), *self.shape), self.dtype)
         for index, position in enumerate(positions.tolist()):
             self._file.handle.seek(self._offsets[position])
@@ -125,7 +128,7 @@ class DiskTable(RowTable):
         return values
 
     def release(self) -> None:
-        """Make the table's regions of the file available for reuse."""
+        """Discard all clients' tensors and make their space in the temporary file reusable."""
         self._file.free[self.row_bytes] += self._offsets.values()
         self._offsets = {}
         self.present[:] = False

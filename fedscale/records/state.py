@@ -1,4 +1,8 @@
-"""The state of a population: shared entries are stored once, private rows only where they exist."""
+"""Store the model parameters and optimizer state of all clients without duplication.
+
+A tensor that is equal for all clients is stored once ("shared"). A client with its own value has a
+"private row", which is one row of a per-client array.
+"""
 
 from __future__ import annotations
 
@@ -27,15 +31,15 @@ def assemble(
     sources: Sequence[Rows],
     names: Iterable[str] | None = None,
 ) -> Block:
-    """Build the payload of some clients from shared entries and private rows.
+    """Return the parameter and state arrays of the clients `ids`, with one row per client.
 
-    An entry without private rows keeps its leading axis of 1. Ragged entries are zero-padded.
+    An array that all clients share keeps its leading axis of 1. Smaller rows are zero-padded.
 
     Args:
-        shared: the values of clients without a private row; zeros for a missing entry.
+        shared: the values of clients that have none of their own; zeros for a missing name.
         ids: sorted client IDs.
-        sources: private rows. Rows of other clients are ignored, and later sources win.
-        names: the entries to build. None means all.
+        sources: dicts of name → (IDs, rows). Other clients are ignored, and later sources win.
+        names: the arrays to build. None means all.
     """
     if names is None:
         names = dict.fromkeys([*shared, *(name for rows in sources for name in rows)])
@@ -54,7 +58,10 @@ def assemble(
 def _scatter(
     default: np.ndarray | None, ids: np.ndarray, pieces: Sequence[tuple[np.ndarray, np.ndarray]]
 ) -> np.ndarray:
-    """Place private rows at the positions of their clients, and `default` everywhere else."""
+    """Build an array with one row per client in `ids` from (client IDs, rows) pairs.
+
+    Clients that appear in no pair get `default`.
+    """
     placed, missing = [], np.ones(len(ids), bool)
     for owners, values in pieces:
         positions = np.searchsorted(ids, owners).clip(max=len(ids) - 1)
@@ -72,7 +79,7 @@ def _scatter(
 
 
 def broadcast(block: Mapping[str, np.ndarray], count: int) -> Block:
-    """Give every entry `count` rows; shared entries become read-only views."""
+    """Expand each single-row array to `count` rows, one per client, as a read-only view."""
     return {
         name: value if len(value) == count else np.broadcast_to(value, (count, *value.shape[1:]))
         for name, value in block.items()
@@ -80,12 +87,12 @@ def broadcast(block: Mapping[str, np.ndarray], count: int) -> Block:
 
 
 def as_rows(block: Mapping[str, np.ndarray], ids: np.ndarray) -> Rows:
-    """Label the rows of a block with their client IDs."""
+    """Convert name → array to name → (`ids`, array), expanding each array to one row per client."""
     return {name: (ids, value) for name, value in broadcast(block, len(ids)).items()}
 
 
 def select(rows: Rows, clients: range) -> Rows:
-    """Return the rows that belong to a range of clients."""
+    """Restrict per-client state, given as name → (client IDs, rows), to a range of client IDs."""
     selected = {}
     for name, (ids, values) in rows.items():
         start, stop = np.searchsorted(ids, [clients.start, clients.stop])
@@ -95,16 +102,19 @@ def select(rows: Rows, clients: range) -> Rows:
 
 
 class ClientStore:
-    """The payload of a range of clients.
+    """The parameters and other state of a range of clients, with common values stored once.
 
     Attributes:
-        shared: every entry's value for the clients that have no private row, in payload order.
-        private: the private rows of the entries that have any.
-        dropped: whether private rows were discarded since `mark_saved`.
+        shared: each tensor's value for the clients that have none of their own, in model order.
+        private: the client-specific values, by tensor name.
+        dropped: whether client-specific values were discarded since `mark_saved`.
     """
 
     def __init__(self, clients: range, shared: Block | None = None, spill: bool = False) -> None:
-        """Create a store; with `spill`, entries beyond `MEMORY_BUDGET` go to a temporary file."""
+        """Create a store in which all clients start with the tensors in `shared`.
+
+        With `spill`, per-client state beyond `MEMORY_BUDGET` goes to a temporary file.
+        """
         self.clients = clients
         self.shared: Block = {}
         self.private: dict[str, RowTable] = {}
@@ -115,22 +125,22 @@ class ClientStore:
 
     @property
     def row_bytes(self) -> int:
-        """The size of one client's complete payload."""
+        """The size in bytes of all parameters and state of one client."""
         return sum(value.nbytes for value in self.shared.values())
 
     @property
     def private_row_bytes(self) -> int:
-        """The size of one client's private entries."""
+        """The bytes per client of the tensors that are stored separately for each client."""
         return sum(table.row_bytes for table in self.private.values())
 
     def share(self, block: Mapping[str, np.ndarray]) -> None:
-        """Give all clients the same value of these entries."""
+        """Set the tensors in `block` for all clients, discarding their client-specific values."""
         for name, value in block.items():
             self._discard_rows(name)
             self.shared[name] = np.require(value, requirements=["C", "W"])
 
     def remove(self, prefix: str) -> None:
-        """Remove the entries whose names start with `prefix`."""
+        """Remove the tensors whose names start with `prefix` from every client's state."""
         for name in [name for name in self.shared if name.startswith(prefix)]:
             self._discard_rows(name)
             del self.shared[name]
@@ -141,7 +151,10 @@ class ClientStore:
             self.dropped = True
 
     def write(self, rows: Rows) -> None:
-        """Store copies of private rows, ignoring clients outside this store's range."""
+        """Copy per-client state, given as name → (client IDs, rows), into the store.
+
+        Clients outside this store's range are ignored.
+        """
         for name, (ids, values) in select(rows, self.clients).items():
             if name not in self.shared:
                 self.shared[name] = np.zeros((1, *values.shape[1:]), values.dtype)
@@ -158,7 +171,7 @@ class ClientStore:
         return MemoryTable(size, values)
 
     def rows(self, ids: np.ndarray, names: Iterable[str] | None = None) -> Rows:
-        """Return copies of the private rows that this store has for the given clients."""
+        """Return copies of the client-specific tensors of `ids`, as name → (client IDs, rows)."""
         positions = (
             ids[(ids >= self.clients.start) & (ids < self.clients.stop)] - self.clients.start
         )
@@ -170,18 +183,21 @@ class ClientStore:
         return result
 
     def read(self, ids: np.ndarray, names: Sequence[str] | None = None) -> Block:
-        """Return the payload of the given clients; shared entries have one row."""
+        """Return the given clients' parameters and state by name, with one array row per client.
+
+        A tensor that all of them share has a single row.
+        """
         return assemble(self.shared, ids, [self.rows(ids, names)], names)
 
     def stateful_clients(self, names: Iterable[str] | None = None) -> np.ndarray:
-        """Return the IDs of the clients with a private row in any of the named entries."""
+        """Return the IDs of the clients that have their own value of any of the named tensors."""
         present = np.zeros(len(self.clients), bool)
         for name in self.private.keys() & (self.private if names is None else names):
             present |= self.private[name].present
         return np.flatnonzero(present) + self.clients.start
 
     def changed_clients(self) -> np.ndarray:
-        """Return the IDs of the clients whose rows were written since `mark_saved`."""
+        """Return the IDs of the clients whose state was written since the last checkpoint."""
         return np.flatnonzero(self._changed) + self.clients.start
 
     def mark_saved(self) -> None:
@@ -190,33 +206,37 @@ class ClientStore:
         self.dropped = False
 
     def shards(self) -> Iterator[Rows]:
-        """Yield all private rows in shards of bounded size."""
+        """Yield all client-specific state in size-limited dicts of name → (client IDs, rows)."""
         return map(self.rows, split_into_shards(self.stateful_clients(), self.private_row_bytes))
 
 
 def split_into_shards(ids: np.ndarray, row_bytes: int) -> list[np.ndarray]:
-    """Split client IDs into groups whose rows fit into `SHARD_BYTES`."""
+    """Split client IDs into groups whose state, at `row_bytes` each, fits into `SHARD_BYTES`."""
     size = max(1, SHARD_BYTES // max(1, row_bytes))
     return [ids[start : start + size] for start in range(0, len(ids), size)]
 
 
 class PopulationPayload(Mapping[str, np.ndarray]):
-    """The payload of all M clients as a mapping whose (M, …) arrays are built on access."""
+    """All clients' parameters and state by name; each (clients, …) array is built on access."""
 
     def __init__(self, clients: int, shared: Block, shards: Callable[[], Iterable[Rows]]) -> None:
-        """Take the shared entries and a function that yields the private rows, oldest first."""
+        """Describe the state of `clients` clients without loading it.
+
+        `shared` holds the tensors common to all clients. Calling `shards` yields the
+        client-specific values as name → (client IDs, rows), oldest first.
+        """
         self.clients, self.shared, self.shards = clients, shared, shards
 
     @classmethod
     def from_store(cls, store: ClientStore) -> PopulationPayload:
-        """Wrap a store that holds all clients."""
+        """Return a name → (clients, …) array view of a `ClientStore` that holds all clients."""
         payload = cls(len(store.clients), store.shared, store.shards)
         payload.store = store
         return payload
 
     @classmethod
     def of(cls, arrays: Mapping[str, np.ndarray]) -> PopulationPayload:
-        """Convert (M, …) arrays; an entry whose rows are all equal becomes shared."""
+        """Build from arrays with one row per client, storing one row where all rows are equal."""
         if isinstance(arrays, PopulationPayload):
             return arrays
         clients = len(next(iter(arrays.values()), ()))
@@ -226,14 +246,17 @@ class PopulationPayload(Mapping[str, np.ndarray]):
 
     @cached_property
     def store(self) -> ClientStore:
-        """The state loaded for random access by client."""
+        """A `ClientStore` with all clients' state, loaded on first use for access by client ID."""
         store = ClientStore(range(self.clients), self.shared, spill=True)
         for rows in self.shards():
             store.write(rows)
         return store
 
     def load(self) -> Mapping[str, np.ndarray]:
-        """Return a payload that no longer depends on its source: a plain dict if it is small."""
+        """Read all clients' state now, so that the result outlives its source files or workers.
+
+        The result maps names to arrays, and is a plain dict if it is small.
+        """
         store = self.store
         if store.row_bytes * self.clients <= MEMORY_BUDGET:
             return {

@@ -123,7 +123,7 @@ def write_rows(
 
 
 def set_status(root: Place, sweep: str, run_id: str, status: str, reason: str) -> None:
-    """Set the final status of an unpacked run on behalf of the process that ran it."""
+    """Update the status and reason in a run's `runs` row, before its files are compacted."""
     system, folder = _run_folder(root, sweep, run_id)
     (file,) = list_live_files(system, folder, "runs")
     (row,) = read_file(system, "runs", file).to_pylist()
@@ -131,7 +131,7 @@ def set_status(root: Place, sweep: str, run_id: str, status: str, reason: str) -
 
 
 def _run_folder(root: Place, sweep: str, run_id: str) -> tuple[fs.FileSystem, str]:
-    """Return the filesystem and folder of an unpacked run. Raise StoreError if it is missing."""
+    """Return the filesystem and a run's folder under `_live`; raise StoreError if it is missing."""
     system, folder = folder_of(root, sweep)
     run_folder = f"{folder}/{LIVE}/{run_id}"
     record = f"{run_folder}/{file_name('runs')}"
@@ -142,7 +142,7 @@ def _run_folder(root: Place, sweep: str, run_id: str) -> tuple[fs.FileSystem, st
 
 
 def delete_live_run(root: Place, sweep: str, run_id: str) -> None:
-    """Delete an unpacked run's files so that it can restart from scratch."""
+    """Delete a run's result files under `_live` so that it can restart from scratch."""
     check_names(sweep, run_id)
     system, folder = folder_of(root, sweep)
     files.remove_folder(system, f"{folder}/{LIVE}/{run_id}")

@@ -1,4 +1,4 @@
-"""The sample of client activity that the checkpoint of a run with simulated time keeps."""
+"""A log of a few clients' activity in simulated time, which is stored in the checkpoint."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ RECORDED_CLIENTS, RECORDED_ROUNDS, MAX_INTERVALS = 20, 8, 3000
 
 @dataclass
 class Timeline:
-    """What the first clients to take part did in the first rounds.
+    """A log of when the first few participating clients were busy during the first rounds.
 
     Attributes:
         intervals: rows of (client, index in `ACTIVITIES`, start, end), in simulated seconds.
@@ -26,7 +26,10 @@ class Timeline:
     recording: bool = True
 
     def add(self, client: int, activity: int, start: float, end: float) -> None:
-        """Record an interval, unless it lies outside the sample."""
+        """Log a client's activity from `start` to `end`, in simulated seconds.
+
+        Nothing is logged for clients or rounds beyond the recording limits.
+        """
         if not self.recording or end <= start:
             return
         if client not in self.clients and len(self.clients) < RECORDED_CLIENTS:
@@ -35,7 +38,7 @@ class Timeline:
             self.intervals.append((int(client), activity, float(start), float(end)))
 
     def end_round(self, now: float, horizon: float) -> None:
-        """Record the end of a round, and stop recording once the sample is full."""
+        """Log a round's simulated end time; stop recording at the round or interval limit."""
         if self.recording:
             self.round_ends.append(now)
             self.horizon = horizon

@@ -33,12 +33,12 @@ class Selection:
 
 
 def write(folder: files.Place, selections: Sequence[Selection]) -> None:
-    """Store a sweep's selections, replacing earlier ones."""
+    """Save the hyperparameters that tuning selected for a sweep, replacing earlier ones."""
     files.write_bytes(folder, NAME, json.dumps([*map(asdict, selections)]).encode())
 
 
 def read(folder: files.Place) -> list[Selection]:
-    """Return a sweep's selections, or an empty list if it was not tuned.
+    """Return the hyperparameters that tuning selected for a sweep, or [] if it was not tuned.
 
     Raises:
         StoreError: The file is damaged.

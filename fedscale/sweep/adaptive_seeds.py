@@ -1,4 +1,4 @@
-"""`--until`: add seeds to the points whose comparison is not yet statistically decided."""
+"""`--until`: add seeds to the configurations whose comparison is statistically inconclusive."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fedscale.sweep.plan import Plan
 
 
 class AdaptiveSeeds:
-    """Chooses further seeds for each point from the results so far."""
+    """Adds seeds to each configuration until its difference from its baseline is precise enough."""
 
     def __init__(self, plan: Plan, within: float) -> None:
         """Start from the plan's initial seeds.
@@ -33,7 +33,7 @@ class AdaptiveSeeds:
                 plan.labels |= dict.fromkeys(names, label)
 
     def next(self, at_once: int = 1) -> list[tuple[RunConfig, str]]:
-        """Return the next batch of (run, label) pairs; it is empty once every point is decided.
+        """Return the next (run, label) pairs to execute; [] once no comparison needs more seeds.
 
         Args:
             at_once: How many runs the cluster executes in parallel. A point gets several seeds in
@@ -47,7 +47,7 @@ class AdaptiveSeeds:
         return []
 
     def _choose(self, at_once: int) -> list[tuple[RunConfig, str]]:
-        """Return the next seeds' runs for each undecided point and for its baseline."""
+        """Return runs with new seeds for both sides of each comparison that is inconclusive."""
         from fedscale.records.loading import load
         from fedscale.report import sequential, tuning
         from fedscale.report.tables import compared_runs, setting_keys

@@ -96,7 +96,7 @@ class Axis:
 
     @property
     def choices(self) -> dict[Any, Any]:
-        """The grid values, keyed by their label in a search (see `label`)."""
+        """The grid values, keyed by the number or text that represents each one in Optuna."""
         return {label(value): value for value in self.values}
 
     def text(self, search: bool) -> str:
@@ -218,7 +218,7 @@ class Space:
         return by_key
 
     def size(self, most: int) -> int:
-        """Return the number of distinct points, capped at `most`."""
+        """Return the number of distinct hyperparameter combinations, capped at `most`."""
         from fedscale.sweep.suggestions import combinations
 
         if most > MAX_COUNTED_POINTS:
@@ -227,7 +227,7 @@ class Space:
         return len(points) if all(is_discrete for _, is_discrete in points) else most
 
     def applies(self, point: Mapping[str, Any], key: str) -> bool:
-        """Return whether `key` exists for the method and components chosen in `point`."""
+        """Return whether the setting `key` exists, given the values sampled so far in `point`."""
         known = {name: value for name, value in point.items() if _is_selector(name)}
         if key == "method":
             return True
@@ -248,7 +248,7 @@ class Space:
         return False
 
     def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:
-        """Return the run configuration of a point.
+        """Return the run configuration with the sampled hyperparameter values in `point`.
 
         Raises:
             ConfigError: The values are incompatible.

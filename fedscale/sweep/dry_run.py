@@ -69,7 +69,7 @@ def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -
 
 
 def _settings(plan: Plan) -> Iterator[str]:
-    """Yield a line for each setting, case and reference."""
+    """Yield a `--dry-run` line for each setting, named group of overrides and baseline."""
     sweep, search = plan.sweep, plan.space is not None
     for key, value in {**plan.base.flat(), **dict.fromkeys(sweep.axes, "")}.items():
         if key in sweep.axes and not search and not sweep.axes[key].values:

@@ -153,7 +153,10 @@ def _saved_durations(plan: Plan, kinds: set[str]) -> dict[str, float]:
 
 
 def _time_examples(examples: dict[str, RunConfig], seconds: dict[str, float]) -> str:
-    """Time as many examples as the budget allows, filling `seconds`; return the last error."""
+    """Estimate run durations from short trial runs, until the time limit is reached.
+
+    The estimates are added to `seconds`. Returns the last error message, or "".
+    """
     if not BUDGET:
         return ""
     from fedscale.engine import api, pools

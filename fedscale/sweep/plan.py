@@ -104,7 +104,7 @@ class Plan:
         return plan
 
     def set_grid(self, grid: list[tuple[RunConfig, str]]) -> None:
-        """Plan these (configuration, label) pairs instead of any earlier ones."""
+        """Replace the sweep's planned runs with these (configuration, label) pairs."""
         self.grid, self.full_grid = grid, tuple(grid)
         self.run_ids = {config.run_id for config, _ in grid}
         self.planned = len(self.run_ids)
@@ -186,12 +186,12 @@ class Plan:
 
     @cached_property
     def samples(self) -> int:
-        """Number of points that the search will try, limited by the size of its space."""
+        """Number of hyperparameter combinations to try, limited by the search space's size."""
         return self.space.size(self.request.num_samples) if self.space else 0
 
     @property
     def searched(self) -> int:
-        """Number of runs in the search: points times seeds."""
+        """Number of runs in the search: hyperparameter combinations times seeds."""
         return self.samples * len(self.request.seeds)
 
     @property
@@ -215,7 +215,7 @@ class Plan:
 
     @property
     def split_notes(self) -> list[str]:
-        """A warning if this is a search that selects its best point on the test set."""
+        """A list with a warning if the search selects hyperparameters on the test set, else []."""
         if not self.space or self.base.data.validation or "data.validation" in self.sweep.axes:
             return []
         note = (
@@ -248,7 +248,7 @@ class Plan:
             yield
 
     def _on_lock_lost(self) -> None:
-        """Stop the sweep gracefully because another process has taken over its lease."""
+        """Stop the sweep gracefully because another process has locked its results folder."""
         self.ledger.lost = True
         self.reasons["stopped"] = "another sweep has taken over the results folder"
         main = threading.main_thread().ident
@@ -305,7 +305,7 @@ class Plan:
         self.started |= {run.run_id for run in runs}
 
     def prepare(self, point: Mapping[str, Any]) -> list[RunConfig]:
-        """Prepare the runs of a search point to start, and return them.
+        """Return one run per seed for the hyperparameters in `point`, ready to start or resume.
 
         Repeating the call for a point is safe, even while its trial is running.
         """
@@ -320,13 +320,13 @@ class Plan:
         return runs
 
     def runs(self, point: Mapping[str, Any]) -> list[RunConfig]:
-        """Return the runs of a search point, one per seed."""
+        """Return one run configuration per seed for the hyperparameter values in `point`."""
         assert self.space is not None
         return [self.space.run(point, seed) for seed in self.request.seeds]
 
     @cached_property
     def study(self) -> Study:
-        """The sweep's search, resumed from its journal if there is one.
+        """The sweep's Optuna search, resumed from its saved event log if there is one.
 
         Raises:
             StoreError: The journal is damaged or was written by an incompatible Optuna version.
@@ -368,7 +368,7 @@ class Plan:
         return study
 
     def failed_points(self) -> set[int]:
-        """Return the indices of the search points that have a failed or diverged run."""
+        """Return the indices of the search trials that have a failed or diverged run."""
         runs = self.recorded()
         failed = {*runs.loc[runs["status"].isin(["failed", "diverged"]), "run_id"]}
         return {
@@ -383,7 +383,10 @@ class Plan:
         runs_of: Callable[[Mapping[str, Any]], list[RunConfig]],
         runs: pd.DataFrame,
     ) -> None:
-        """Add a resumed search's finished runs, and mark pruned runs that a crash left running."""
+        """Add the runs of a resumed search's finished trials to the plan.
+
+        Pruned runs that a crash left with the status "running" are marked as pruned.
+        """
         recorded, unfinished = {*runs["run_id"]}, {*runs.loc[runs["status"] == "running", "run_id"]}
         for number in study.told:
             seeds = 1 if number in study.pruned else None  # a pruned point ran only one seed

@@ -1,7 +1,7 @@
 """Stop unpromising search trials early with an Optuna pruner.
 
-Points are compared at the same round of their first seed. When a point is pruned, that run stops
-and its other seeds never start. A point that completes its first seed runs all of them.
+Trials are compared at the same round of their first seed. When a trial is pruned, that run stops
+and its other seeds never start. A trial that completes its first seed runs all of them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ class PrunableSearcher(Protocol):
     """A searcher that passes intermediate evaluations to a pruner."""
 
     def report(self, trial_id: str, step: int, value: float) -> Any:
-        """Record an evaluation; return the point's identifier if it is pruned, otherwise None."""
+        """Record a trial's score at round `step`; return its identifier if pruned, else None."""
 
 
 class Pruning(FIFOScheduler):
@@ -35,7 +35,7 @@ class Pruning(FIFOScheduler):
         self.search, self.pruned = search, pruned
 
     def __getstate__(self) -> dict[str, Any]:
-        """Save nothing in Tune's checkpoints; the search journal holds the state."""
+        """Return an empty state for Ray Tune to pickle; the search resumes from its own log."""
         return {}
 
     def on_trial_result(self, controller: Any, trial: Any, result: dict[str, Any]) -> str:

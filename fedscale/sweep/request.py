@@ -48,7 +48,7 @@ PRUNING_RULES = ("median", "hyperband", "halving")
 
 @dataclass(frozen=True)
 class Point:
-    """One configuration of a sweep, run once per seed. Only reference points have a label."""
+    """A method and its overrides, which a sweep runs once per seed. Only baselines have a label."""
 
     method: str
     overrides: Mapping[str, Any]

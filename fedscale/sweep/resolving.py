@@ -1,4 +1,4 @@
-"""Expand the points of a sweep into distinct run configurations and notes for the user."""
+"""Expand a sweep's methods, grid and seeds into distinct runs and notes for the user."""
 
 from __future__ import annotations
 
@@ -76,13 +76,16 @@ def resolve_runs(
 
 
 def _ignoring_party(config: RunConfig, key: str) -> str:
-    """Return the name of the component or method that has no use for `key`."""
+    """Return the name of the component or method that ignores the setting `key`, for messages."""
     part = getattr(config, key.partition(".")[0])
     return part.as_setting if part and key not in config.ignored_settings else config.method
 
 
 def _ignored_case_notes(sweep: SweepSpec, base: RunConfig, explicit: Collection[str]) -> list[str]:
-    """Return a note with the values that a search uses instead of the sweep's cases."""
+    """Return a note that a search ignores `cases` (named groups of overrides), or [].
+
+    The note lists the values that the search uses instead.
+    """
     cases, settings = sweep.cases_at(base.scale), base.flat()
     keys = dict.fromkeys(key for case in cases.values() for key in case if key in settings)
     defaults = ", ".join(f"{key}={settings[key]}" for key in keys if key not in explicit)

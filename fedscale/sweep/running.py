@@ -75,7 +75,7 @@ def run(plan: Plan) -> int:
 
 
 def _execute(plan: Plan, console: Console, stop: StopHandler) -> None:
-    """Run whatever is unfinished in a plan whose folder is locked."""
+    """Execute a sweep's unfinished runs and compact the results. The caller holds the lock."""
     from fedscale.sweep import tune_runner
 
     plan.ledger.pack(console)  # files left by a killed sweep

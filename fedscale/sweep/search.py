@@ -35,7 +35,7 @@ DEFAULT_STARTUP = 10
 
 
 def startup_trials(samples: int) -> int:
-    """Return how many of a search's `samples` points are random before TPE guides the rest."""
+    """Return how many of `samples` trials are random before Optuna's TPE sampler takes over."""
     return min(DEFAULT_STARTUP, max(2, samples // 2))
 
 
@@ -69,7 +69,10 @@ def _identity(search: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class Study:
-    """A sweep's Optuna study together with its journal, `<results>/<sweep>/_search.json`."""
+    """An Optuna study that logs its events to `<results>/<sweep>/_search.json` so it can resume.
+
+    A "point" is one trial's hyperparameter values, and the "journal" is that log.
+    """
 
     def __init__(
         self,
@@ -149,7 +152,7 @@ class Study:
         return saved[-1]["events"] if saved else []
 
     def forget(self) -> None:
-        """Remove the replaced search from the journal."""
+        """Delete this search's saved history, as `--fresh` requires, keeping other searches."""
         journal.write(self.place, self.others)
 
     def _replay(self, events: Sequence[Any]) -> None:
@@ -162,7 +165,7 @@ class Study:
         self.events = list(events)
 
     def _ask(self, before: Point | None = None) -> bool:
-        """Append an untried point; return False if none is left.
+        """Append untried hyperparameter values to `points`; return False if none are left.
 
         Optuna tends to repeat good points. Duplicates are rejected, and the last attempt enqueues a
         random untried point.
@@ -206,7 +209,7 @@ class Study:
         )
 
     def next(self, busy: Collection[int] = ()) -> int | None:
-        """Return the index of the next point to run, or None if there is none at the moment.
+        """Return the index of the next point (hyperparameter combination), or None if none now.
 
         Unfinished points come first. A new point is written to the journal before it is returned.
 
@@ -226,14 +229,14 @@ class Study:
         return number
 
     def tell(self, number: int, value: float) -> None:
-        """Record a point's result, once. NaN or infinity marks a failure, which ranks last."""
+        """Record the final score of trial `number`, once. NaN or infinity ranks last, as failed."""
         if number not in self.told:
             kind, result = ("tell", value) if math.isfinite(value) else ("fail", None)
             self._apply(kind, number, result)
             self._write(kind, number, result)
 
     def report(self, number: int, step: int, value: float) -> bool:
-        """Record an intermediate evaluation of a point; return whether it is now pruned."""
+        """Record the score of trial `number` at round `step`; return whether it is now pruned."""
         if number in self.told or (number, step) in self.reported or not math.isfinite(value):
             return False
         events: dict[str, Any] = {"report": [step, value]}
@@ -245,17 +248,17 @@ class Study:
         return "prune" in events
 
     def reached(self, number: int) -> int:
-        """Return the last round that a point has reported."""
+        """Return the last round for which trial `number` has reported a score."""
         return max(step for point, step in self.reported if point == number)
 
     def pruning_reason(self, number: int) -> str:
-        """Return a message that explains why a point was pruned."""
+        """Return a message that explains why trial `number` was stopped early."""
         value, metric = self.told[number], self.about["metric"]
         verdict = "worse than the median" if self.about["prune"] is True else "not among the best"
         return f"round {self.reached(number)}: {metric} {value:.4f} is {verdict}"
 
     def _apply(self, kind: str, number: int, value: Any) -> bool:
-        """Pass a journal event to Optuna; return whether the pruner would stop the point.
+        """Pass a trial's score, pruning or failure to Optuna; return whether to prune the trial.
 
         The pruner is queried during replay too, because it records which trials passed each rung.
         """
@@ -275,7 +278,7 @@ class Study:
         return False
 
     def _rank_last(self, number: int) -> None:
-        """Make the sampler treat a failed point as worse than any other, whatever the metric.
+        """Make the sampler treat a failed trial as worse than any other, whatever the metric.
 
         TPE ignores failed trials and would keep sampling near them. It ranks pruned trials without
         intermediate values last, and pruners ignore those, so the point is added again as one.
@@ -290,7 +293,7 @@ class Study:
         )
 
     def findings(self, failed: Collection[int] = ()) -> list[str]:
-        """Return summary lines with the best point and the hyperparameter importances.
+        """Return summary lines with the best hyperparameter values and their importances.
 
         Args:
             failed: Indices of points with a failed run. They cannot be the best, even if they were
@@ -321,12 +324,12 @@ class Study:
 
 
 class StudySearcher(Searcher):
-    """Tune searcher that takes its points from a `Study` and reports the results back."""
+    """Ray Tune searcher that gets hyperparameters from an Optuna `Study` and reports scores."""
 
     def __init__(
         self, study: Study, mode: str, prepare: Callable[[Point], list[RunConfig]]
     ) -> None:
-        """Wrap a study.
+        """Create a Ray Tune searcher that draws points (hyperparameter values) from `study`.
 
         Args:
             study: The study, which no other process may use.
@@ -339,15 +342,15 @@ class StudySearcher(Searcher):
         """Point index of each running trial, by trial ID."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """Save nothing in Tune's checkpoints; the journal holds the state."""
+        """Return an empty state for Ray Tune to pickle; the search resumes from its own log."""
         return {}
 
     def set_search_properties(self, *_: Any, **__: Any) -> bool:
-        """Accept Tune's metric and mode, which are those of the study."""
+        """Return True to accept Ray Tune's metric and mode, which the study already has."""
         return True
 
     def suggest(self, trial_id: str) -> Any:
-        """Return the runs of the next point, None to make Tune wait, or FINISHED."""
+        """Return the next trial's run configurations, None to make Ray Tune wait, or FINISHED."""
         running, finished, startup = len(self.numbers), len(self.study.told), self.study.startup
         # A small search waits for its start-up results; else all its points might start at random.
         if startup < DEFAULT_STARTUP and finished < startup <= finished + running:
@@ -360,7 +363,7 @@ class StudySearcher(Searcher):
         return {"runs": self.prepare(self.study.points[number])}
 
     def report(self, trial_id: str, step: int, value: float) -> int | None:
-        """Record an intermediate evaluation; return the point's index if it is pruned."""
+        """Record a trial's score at round `step`; return its index if it is pruned, else None."""
         number = self.numbers[trial_id]
         return number if self.study.report(number, step, value) else None
 
@@ -379,7 +382,7 @@ class StudySearcher(Searcher):
             self.study.tell(number, float(result["score"]))
 
     def save(self, checkpoint_path: str) -> None:
-        """Skip Tune's checkpoint; the journal is written after every event."""
+        """Do nothing when Ray Tune checkpoints; the search saves its own log after every event."""
 
     def restore(self, checkpoint_path: str) -> None:
-        """Ignore Tune's checkpoint; `Study` resumes from the journal."""
+        """Do nothing when Ray Tune restores; the search resumes from its own event log."""

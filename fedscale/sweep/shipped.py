@@ -33,7 +33,7 @@ def _summary(path: Path) -> str:
 
 
 def find(word: str) -> Path | None:
-    """Return the path of the built-in sweep named `word`, or None if it should name methods.
+    """Return the path of the built-in sweep script `word`, or None to read it as method names.
 
     Raises:
         ConfigError: `word` is a script path or a misspelled sweep name.

@@ -35,16 +35,16 @@ class SweepSpec(Protocol):
         """Validate the sweep together with the options of this invocation."""
 
     def changes(self, request: Request, point: Point) -> dict[str, Any]:
-        """Return all overrides that apply to a point."""
+        """Return the combined sweep, command-line and grid overrides for one grid combination."""
 
     def config(self, request: Request, point: Point, spare: list[str] | None = None) -> RunConfig:
-        """Return the run configuration of a point."""
+        """Return the run configuration for `point`, a method with one combination of settings."""
 
     def cases_at(self, scale: str) -> Mapping[str, Mapping[str, Any]]:
-        """Return the named groups of overrides that apply at `scale`."""
+        """Return the named groups of overrides to compare at a preset scale, such as "paper"."""
 
     def points(self, scale: str) -> list[Point]:
-        """Return all points of the grid."""
+        """Return every combination of method and swept settings in the grid."""
 
     def reference_points(self) -> list[Point]:
-        """Return the baselines that the swept points are compared with."""
+        """Return the method, overrides and label of each baseline that the sweep compares with."""

@@ -23,11 +23,11 @@ class BatchSearcher(Searcher):
         """IDs of the running trials."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """Save nothing in Tune's checkpoints; the saved results hold the state."""
+        """Return an empty state for Ray Tune to pickle; sweeps resume from their saved results."""
         return {}
 
     def set_search_properties(self, *_: Any, **__: Any) -> bool:
-        """Accept any metric and mode; this searcher uses neither."""
+        """Return True to accept any metric and mode from Ray Tune; this searcher uses neither."""
         return True
 
     def suggest(self, trial_id: str) -> Any:
@@ -47,7 +47,7 @@ class BatchSearcher(Searcher):
         self.trials.discard(trial_id)
 
     def save(self, checkpoint_path: str) -> None:
-        """Skip Tune's checkpoint; sweeps resume from their saved results."""
+        """Do nothing when Ray Tune checkpoints; sweeps resume from their saved results."""
 
     def restore(self, checkpoint_path: str) -> None:
         """Ignore Tune's checkpoint; sweeps resume from their saved results."""

@@ -1,4 +1,4 @@
-"""Sample, enumerate and compare the points of a search space."""
+"""Sample, enumerate and compare the hyperparameter combinations of a search space."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def _values(axis: optuna.distributions.BaseDistribution) -> Sequence[Any]:
 
 
 def points_equal(a: Any, b: Any) -> bool:
-    """Return whether two points are equal up to rounding differences between CPUs."""
+    """Return whether two sets of hyperparameter values are equal up to floating-point rounding."""
     if isinstance(a, dict):
         return a.keys() == b.keys() and all(points_equal(a[key], b[key]) for key in a)
     if isinstance(a, float) and isinstance(b, float):

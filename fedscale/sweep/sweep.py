@@ -224,7 +224,7 @@ class Sweep:
             )
 
     def config(self, request: Request, point: Point, spare: list[str] | None = None) -> RunConfig:
-        """Return the run configuration of a point.
+        """Return the run configuration for `point`, a method with one combination of settings.
 
         Args:
             request: The options of this invocation.
@@ -237,18 +237,22 @@ class Sweep:
         return preset(point.method, request.scale, changes, spare)
 
     def changes(self, request: Request, point: Point) -> dict[str, Any]:
-        """Return the overrides of the sweep, the scale, the command line and a point, combined."""
+        """Return all setting overrides for one grid combination, `point`.
+
+        In increasing priority, they come from the sweep, its scale preset, the command line and
+        `point`.
+        """
         changes: dict[str, Any] = {"workers": request.workers, **self.overrides}
         by_scale = {"offline": self.offline, "paper": self.paper, "pretrained": self.pretrained}
         changes |= by_scale.get(request.scale, {})
         return {**changes, **request.overrides, **point.overrides}
 
     def cases_at(self, scale: str) -> Mapping[str, Mapping[str, Any]]:
-        """Return the named groups of overrides that apply at `scale`."""
+        """Return the named groups of overrides to compare at a preset scale, such as "paper"."""
         return self.paper_cases if scale == "paper" and self.paper_cases else self.cases
 
     def points(self, scale: str) -> list[Point]:
-        """Return the grid: every method in every case at every combination of the axes' values."""
+        """Return every combination of method, named group of overrides (case) and grid values."""
         combined: list[dict[str, Any]] = [
             {"case": name, **overrides} for name, overrides in self.cases_at(scale).items()
         ] or [{}]
@@ -258,7 +262,7 @@ class Sweep:
         return [Point(method, point) for method in self.methods for point in combined]
 
     def reference_points(self) -> list[Point]:
-        """Return the baselines that the swept points are compared with."""
+        """Return the method, overrides and label of each baseline that the sweep compares with."""
         return [Point(*chosen, label) for label, chosen in self.references.items()]
 
     @backward_compatible("calls.run_sweep")
@@ -320,7 +324,7 @@ class Sweep:
             raise KeyboardInterrupt  # the rest of the script must not use partial results
 
     def table(self, *, last: int = 1, target: float | None = None) -> pd.DataFrame:
-        """Return one row per point, with its final scores averaged over seeds.
+        """Return one row per configuration, with its final scores averaged over seeds.
 
         Args:
             last: Average each run's last evaluations instead of taking only the final one.

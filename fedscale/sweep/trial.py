@@ -1,4 +1,4 @@
-"""The Ray Tune trainable that executes the runs of one sweep point.
+"""The Ray Tune trainable that executes one configuration of a sweep with each of its seeds.
 
 One Tune step trains up to the next evaluation. The workers are actors in the trial's placement
 group and are kept when Tune reuses the trial's actor. Checkpoints are stored with the sweep's
@@ -72,10 +72,10 @@ def resources(config: RunConfig, gpus: float, memory: int = 0) -> tune.Placement
 
 
 class Trial(tune.Trainable):
-    """Executes one sweep point by running its seeds one after another."""
+    """A Ray Tune trainable that runs one configuration with each of its seeds in turn."""
 
     def setup(self, config: dict[str, Any], shared: TrialContext | None = None) -> None:
-        """Initialize the trial's actor with the runs of its first point."""
+        """Initialize the Ray actor with the sweep's shared data and its first trial's runs."""
         assert shared is not None
         output.ignore_write_errors()
         self.shared = shared
@@ -86,7 +86,7 @@ class Trial(tune.Trainable):
         self._begin(config)
 
     def reset_config(self, new_config: dict[str, Any]) -> bool:
-        """Reuse this actor for the next point, keeping the workers if their layout is the same."""
+        """Reuse this actor for the next trial and return True; compatible workers are kept."""
         self._begin(new_config)
         return True
 

@@ -169,7 +169,7 @@ class TuneRunner:
         return self.memory_limit or max(1, workers // len(run.blocks()))
 
     def _broadcast(self, problems: dict[tuple[Any, ...], Problem]) -> TrialContext:
-        """Put the data into Ray's object store; return the context that all trials receive."""
+        """Put datasets and weights into Ray's object store; return the trials' shared context."""
         import ray
 
         from fedscale.sweep.trial import TrialContext
@@ -213,7 +213,7 @@ class TuneRunner:
         plan.reasons |= self.progress.reasons
 
     def _run_grid(self) -> None:
-        """Run the grid and the references, followed by any seeds that `--until` adds."""
+        """Run the grid and the baselines, followed by any seeds that `--until` adds."""
         from ray import tune
 
         from fedscale.sweep.stages import BatchSearcher
@@ -286,11 +286,14 @@ class TuneRunner:
             self.unpacked.clear()
 
     def _prepare_point(self, point: dict[str, Any]) -> list[RunConfig]:
-        """Prepare and return the runs of a suggested point."""
+        """Return one run per seed for Optuna's suggested values, ready to start or resume."""
         return self._prepare_runs(self.plan.runs(point), self.plan.base)
 
     def _prepare_runs(self, runs: list[RunConfig], assumed: RunConfig) -> list[RunConfig]:
-        """Prepare runs, and correct the progress total, which counted each one as `assumed`."""
+        """Prepare runs to start or resume, update the progress bar's total, and return them.
+
+        The total had counted each run with the number of rounds of the configuration `assumed`.
+        """
         plan = self.plan
         prepared = plan.done | plan.started
         plan.prepare_runs(runs)
@@ -300,7 +303,7 @@ class TuneRunner:
         return runs
 
     def _next_seeds(self) -> list[RunConfig]:
-        """Prepare and return the next batch of runs for comparisons that are still open."""
+        """Prepare and return runs with more seeds for comparisons that are still inconclusive."""
         assert self.adaptive_seeds
         self.plan.grid = self.adaptive_seeds.next(self.parallel_runs())
         self.plan.clear(self.console)
@@ -314,7 +317,7 @@ class TuneRunner:
         self._record_pruned(runs, study.pruning_reason(number), result)
 
     def _record_pruned(self, runs: list[RunConfig], reason: str, result: dict[str, Any]) -> None:
-        """Record a run as pruned and drop the remaining seeds of its point from the plan."""
+        """Record a run as pruned and drop the remaining seeds of its trial from the plan."""
         plan = self.plan
         store.set_status(plan.request.results, plan.sweep.name, result["run_id"], "pruned", reason)
         plan.run_ids -= {run.run_id for run in runs[1:]}

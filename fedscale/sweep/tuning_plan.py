@@ -36,7 +36,7 @@ FIRST_SEED = 1000
 
 @dataclass
 class Search:
-    """The tuning of one method at one grid point."""
+    """The hyperparameter search for one method at one combination of the sweep's grid values."""
 
     final: Plan
     """The plan of the test runs."""
@@ -48,14 +48,14 @@ class Search:
 
     @property
     def condition(self) -> str:
-        """The case and the grid values, as text."""
+        """The case name and grid values that this search holds fixed, such as "data.alpha=0.1"."""
         pairs = () if self.point.label else self.point.overrides.items()
         values = [f"{key}={label(value)}" for key, value in pairs if key in self.final.sweep.axes]
         return ", ".join(filter(None, [self.base.case, *values]))
 
     @property
     def title(self) -> str:
-        """The method or reference label, followed by the condition."""
+        """The search's display name: its method or baseline label, then its fixed grid values."""
         return ", ".join(filter(None, [self.point.label or self.point.method, self.condition]))
 
     @cached_property
@@ -66,7 +66,7 @@ class Search:
 
     @cached_property
     def trials(self) -> int:
-        """The number of trials: the budget, unless the space has fewer points."""
+        """The number of trials: the `--tune` budget, or the search space's size if smaller."""
         return self.space.size(self.final.request.tune)
 
     @property
@@ -76,12 +76,12 @@ class Search:
         return sum(number not in self.study.told for number in range(total))
 
     def runs(self, point: Mapping[str, Any]) -> list[RunConfig]:
-        """Return the validation runs of a trial."""
+        """Return one validation run per seed for the hyperparameter values in `point`."""
         return [self.space.run(point, seed) for seed in self.seeds]
 
     @cached_property
     def study(self) -> Study:
-        """The Optuna study, resumed from its own journal if there is one."""
+        """The Optuna study of this search, resumed from its saved event log if there is one."""
         from fedscale.sweep.search import Study, startup_trials
 
         plan, base = self.final, self.space.base
@@ -146,7 +146,7 @@ class TuningPlan(Plan):
 
     @staticmethod
     def of(final: Plan) -> TuningPlan:
-        """Plan the searches for the points of a grid, without starting or writing anything.
+        """Plan one search per configuration of the sweep `final`; nothing is started or written.
 
         Raises:
             ConfigError: There is nothing to tune, too little data, or a range is invalid.
@@ -174,12 +174,12 @@ class TuningPlan(Plan):
 
     @property
     def every(self) -> list[RunConfig]:
-        """The untuned validation runs, which represent the searches."""
+        """Each search's validation runs with untuned hyperparameters, for checks and estimates."""
         return [run for search in self.searches for run in search.runs({})]
 
     @cached_property
     def samples(self) -> int:
-        """The total number of trials."""
+        """The total number of trials over all hyperparameter searches."""
         return sum(search.trials for search in self.searches)
 
     def clear(self, console: Console) -> None:
@@ -191,7 +191,7 @@ class TuningPlan(Plan):
             self.started |= {run.run_id for run in runs}
 
     def describe(self) -> Iterator[str]:
-        """Yield lines that state the protocol and the ranges of each search."""
+        """Yield lines with the tuning budget, validation split, metric and search ranges."""
         seeds = ", ".join(map(str, self.request.seeds))
         yield (
             f"tuning: {self.request.tune} trials per method and grid point, {self.searched} "

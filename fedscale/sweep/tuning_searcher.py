@@ -31,11 +31,11 @@ class TuningSearcher(Searcher):
         """The search and trial index of each running trial, by trial ID."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """Save nothing in Tune's checkpoints; the journals hold the state."""
+        """Return an empty state for Ray Tune to pickle; the searches resume from their own logs."""
         return {}
 
     def set_search_properties(self, *_: Any, **__: Any) -> bool:
-        """Accept Tune's metric and mode, which are those of the searches."""
+        """Return True to accept Ray Tune's metric and mode, which the searches already have."""
         return True
 
     def suggest(self, trial_id: str) -> Any:
@@ -69,7 +69,7 @@ class TuningSearcher(Searcher):
             trial[0].study.tell(trial[1], float(result["score"]))
 
     def save(self, checkpoint_path: str) -> None:
-        """Skip Tune's checkpoint; the journals are written after every event."""
+        """Do nothing when Ray Tune checkpoints; each search saves its own log after every event."""
 
     def restore(self, checkpoint_path: str) -> None:
-        """Ignore Tune's checkpoint; the searches resume from their journals."""
+        """Do nothing when Ray Tune restores; each search resumes from its own event log."""

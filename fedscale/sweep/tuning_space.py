@@ -18,7 +18,7 @@ _EXPERIMENT_SLOTS = ("data", "task", "metric")
 
 
 class TuningSpace(Space):
-    """A search space around one configuration, whose points all get the same amount of training."""
+    """The hyperparameter ranges for tuning one configuration, at an equal training budget."""
 
     @staticmethod
     def around(
@@ -58,7 +58,7 @@ class TuningSpace(Space):
         return next(iter(self.bases.values()))
 
     def default_point(self) -> dict[str, Any]:
-        """Return the untuned values, each moved into its range if it lies outside."""
+        """Return the untuned hyperparameter values, each clipped to its search range."""
         point = {}
         for key, axis in self.axes.items():
             value = setting_value(self.base, key)
@@ -66,7 +66,11 @@ class TuningSpace(Space):
         return point
 
     def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:
-        """Return the configuration of a point. Longer cycles are compensated by fewer cycles."""
+        """Return the run configuration with the hyperparameter values in `point`.
+
+        If the cycle length `regime.tau_a` is tuned, `rounds` is adjusted to keep the training
+        budget.
+        """
         run = super().run(point, seed)
         if "regime.tau_a" not in point or not run.regime.cycles:
             return run

@@ -1,4 +1,4 @@
-"""Run the validation stage of `--tune`, and replace a sweep's grid with the winners."""
+"""Run the validation stage of `--tune`, then plan test runs with the best hyperparameters."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class ValidationRunner(TuneRunner):
 def tune(
     plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
 ) -> bool:
-    """Finish the searches and plan the winners' test runs; return whether testing can start.
+    """Finish tuning and plan test runs with the best values; return whether testing can start.
 
     Args:
         plan: The validation stage.
@@ -96,7 +96,7 @@ def tune(
 
 
 def adopt_winners(plan: TuningPlan, final: Plan) -> None:
-    """Store the selections of finished searches, and make their test runs the grid of `final`."""
+    """Save each search's best hyperparameters, and plan test runs with them in `final`."""
     selections, grid = [], {}
     for search in plan.searches:
         if (selected := search.select()) is None:

@@ -1,4 +1,4 @@
-"""AFL's message passing from `fedscale.server.analytic`, expressed as ridge regressions."""
+"""The former `fedscale.server.analytic`: analytic federated learning (AFL) by ridge regression."""
 
 from __future__ import annotations
 
@@ -13,26 +13,35 @@ from fedscale.local.statistics import packed_size
 
 
 class Message(NamedTuple):
-    """An AFL client's classifier (d, K) and regularized Gram matrix (d, d)."""
+    """A client's upload in analytic federated learning (AFL).
+
+    It holds a ridge classifier (features, classes) and the regularized Gram matrix of the features.
+    """
 
     weight: Tensor
     gram: Tensor
 
 
 def afl_message(R: Tensor, C: Tensor, rg: float) -> Message:
-    """Return a client's message from R = Σ h hᵀ, C = Σ h yᵀ and the regularization `rg`."""
+    """Return a client's ridge classifier and Gram matrix, both regularized by `rg`.
+
+    R = Σ h hᵀ and C = Σ h yᵀ are sums over its feature vectors h and one-hot labels y.
+    """
     return Message(ridge_solve(R, C, rg), R.double() + rg * _identity(R))
 
 
 def afl_join(u: Message, v: Message) -> Message:
-    """Combine two messages into the message for both clients' samples."""
+    """Combine two clients' ridge classifiers and Gram matrices into those of their pooled data."""
     return afl_message(u.gram + v.gram, u.gram @ u.weight + v.gram @ v.weight, 0.0)
 
 
 def afl_aggregate(
     messages: Iterable[tuple[Tensor, Tensor]], rg: float, lam: float | None = 0.0
 ) -> Tensor:
-    """Return the global classifier with regularization `lam`; None keeps each client's `rg`."""
+    """Combine the clients' (classifier, Gram matrix) pairs into one global ridge classifier.
+
+    `rg` is the regularization that each client used. `lam` replaces it, unless it is None.
+    """
     pairs = [(weight.double(), gram.double()) for weight, gram in messages]
     if not pairs or min(rg, lam or 0) < 0:
         raise ValueError("afl_aggregate needs at least one message and non-negative rg and lam")
@@ -45,12 +54,12 @@ def afl_aggregate(
 
 
 def message_bytes(width: int, num_classes: int, prompts: int = 0) -> int:
-    """Return the size of a client's float64 statistics and float32 prompts."""
+    """Return the bytes of a client's Gram matrix, per-class feature sums and prompts."""
     return 8 * (packed_size(width) + width * num_classes) + 4 * prompts * width
 
 
 def fedcgs_message_bytes(width: int, num_classes: int) -> int:
-    """Return the size of a FedCGS client's statistics, including its class counts."""
+    """Return the bytes of a FedCGS upload: Gram matrix, per-class feature sums and class counts."""
     return message_bytes(width, num_classes) + 8 * num_classes
 
 

@@ -1,4 +1,4 @@
-"""Functions on dense per-worker payloads, as offered by `fedscale.blocks`."""
+"""The former `fedscale.blocks`: functions on dicts of arrays that have one row per client."""
 
 from __future__ import annotations
 
@@ -11,14 +11,18 @@ from fedscale.records.state import Block, as_rows, assemble
 
 
 def sent(block: Mapping[str, np.ndarray], home: Sequence[str]) -> list[str]:
-    """Return the entries that clients send; `home` lists the prefixes of those they keep."""
+    """Return the names of the arrays that clients send; `home` lists name prefixes to exclude."""
     return [name for name in block if not name.startswith((KEPT, *home))]
 
 
 def join(
     layout: Sequence[range], parts: Sequence[Block | None], keys: Iterable[str] | None = None
 ) -> Block:
-    """Concatenate the workers' payloads, with zeros for missing workers and ragged entries."""
+    """Concatenate the workers' parameter and state arrays along the client axis.
+
+    `layout` gives each worker's range of clients. Missing workers and smaller arrays are
+    zero-filled.
+    """
     pairs = zip(layout, parts, strict=True)
     rows = [as_rows(block, np.asarray(clients)) for clients, block in pairs if block is not None]
     joined = assemble({}, np.arange(layout[-1].stop), rows, keys)
@@ -26,5 +30,5 @@ def join(
 
 
 def average(block: Mapping[str, np.ndarray]) -> Block:
-    """Return the mean over clients, with a leading axis of 1."""
+    """Average each named array over its leading client axis, keeping that axis with size 1."""
     return {name: v.mean(axis=0, keepdims=True, dtype=v.dtype) for name, v in block.items()}

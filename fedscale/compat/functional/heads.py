@@ -21,7 +21,10 @@ _CURRENT_KEYS["stats.mixtures"] = "sent.mixtures"
 def describe_data(
     config: Any, learner: Any, block: Arrays, data: Any, num_classes: int, clients: range
 ) -> Arrays:
-    """Return the feature statistics (`stats.*`) of each client's training data."""
+    """Return the feature sums (`stats.*`) of each client's data, such as the Gram matrix.
+
+    Closed-form classifiers are solved from these sums.
+    """
     cohort = _cohort(config, learner, block, labels=np.zeros((len(clients), num_classes)))
 
     def features(position: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
@@ -34,13 +37,19 @@ def describe_data(
 
 
 def deploy(config: Any, block: Arrays, clients: int) -> Arrays:
-    """Return `block` with the classifiers solved from its statistics, averaged over `clients`."""
+    """Return the arrays in `block` plus classifier weights solved in closed form.
+
+    `block` holds feature sums, such as the Gram matrix, averaged over `clients` clients.
+    """
     cohort = _cohort(config, None, block, samples=np.ones(clients))
     return {**block, **_arrays(config.head.deploy(cohort))}
 
 
 def head_error(deployed: Any, average: Any) -> float | None:
-    """Return the clients' mean relative distance to the exact classifier, if there is one."""
+    """Return the mean relative distance of the clients' ridge classifiers from the global one.
+
+    Returns None if `deployed` contains no Gram matrix.
+    """
     has_statistics = GRAM in deployed or _CURRENT_KEYS[GRAM] in deployed
     return Ridge().measure(deployed, average).get("head_error") if has_statistics else None
 
@@ -52,7 +61,10 @@ def learn(config: Any, learner: Any, block: Arrays, samples: Sequence[int]) -> A
 
 
 def _cohort(config: Any, learner: Any, block: Arrays, **facts: np.ndarray) -> SimpleNamespace:
-    """Present arrays to a component's hooks as a group of clients."""
+    """Build a minimal stand-in for `Clients`, the argument that component methods expect.
+
+    `block` holds the clients' parameters and state as NumPy arrays, which are converted to tensors.
+    """
     device = getattr(learner, "device", "cpu")
     payload = Payload(
         {_CURRENT_KEYS.get(k, k): torch.tensor(v, device=device) for k, v in block.items()}

@@ -14,7 +14,7 @@ from fedscale.graphs import mixing, topology
 
 @dataclass(frozen=True, eq=False)
 class ScheduledRound:
-    """One round of a schedule, with the attributes that `Step` had in release a9610d0."""
+    """One round of a communication schedule, with the attributes of `Step` in release a9610d0."""
 
     round: int
     phase: str

@@ -71,7 +71,10 @@ def small_world(n: int, neighbours: int, rewiring: float, *, seed: Seed) -> nx.G
 
 
 def connect(graph: nx.Graph, policy: str, seed: Seed, draw: Sampler | None = None) -> nx.Graph:
-    """Apply a `graph.connect` policy. With "resample", `draw` samples the replacement graphs."""
+    """Handle a disconnected graph: keep it ("allow"), add edges ("bridge") or "resample" it.
+
+    With "resample", `draw` samples the replacement graphs.
+    """
     if policy not in ("allow", "bridge", "resample"):
         raise ValueError(f"graph.connect={policy}: unknown policy; use allow, bridge or resample")
     if policy == "allow" or len(graph) < 2 or nx.is_connected(graph):
