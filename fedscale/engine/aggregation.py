@@ -27,18 +27,21 @@ SEQUENTIAL_SUM = 128
 
 @dataclass
 class Upload:
-    """What a worker's share of the cohort sends to the server.
+    """The data that one worker uploads to the server for the clients that it trained.
 
     Attributes:
-        sums: the weighted sum of the clients' entries, if the rule is the mean.
-        rows: the individual entries, if the rule needs all of them, and the training losses.
+        sums: the weighted sum of the clients' tensors, if the rule is the mean.
+        rows: the individual tensors, if the rule needs all of them, and the training losses.
     """
 
     sums: Block = field(default_factory=dict)
     rows: list[Rows] = field(default_factory=list)
 
     def accumulate(self, block: Mapping[str, np.ndarray], weights: np.ndarray) -> None:
-        """Add the weighted rows of a chunk to `sums`, in at least single precision."""
+        """Add the weighted sum over clients of each (clients, …) array in `block` to `sums`.
+
+        The sums use at least single precision.
+        """
         for name, values in blocks.views(block, "cpu", len(weights)).items():
             _check_averageable(name, values)
             values = values.to(torch.promote_types(values.dtype, torch.float32))
@@ -64,9 +67,9 @@ class Exchange:
     Attributes:
         receivers: the C clients that aggregate. A server is represented by client 0.
         senders: the sorted IDs of the S clients whose messages are available.
-        before, after: the receivers' payload before and after local training.
-        received: (S, …), the senders' entries and, after training, their losses.
-        means: on a server, the entries that the workers have already averaged; otherwise None.
+        before, after: the receivers' parameters and other state before and after local training.
+        received: (S, …), the senders' tensors and, after training, their losses.
+        means: on a server, the tensors that the workers have already averaged; otherwise None.
     """
 
     receivers: range | np.ndarray
@@ -77,7 +80,10 @@ class Exchange:
     means: Block | None = None
 
     def single(self, step: Step, place: int, all_senders: bool) -> Exchange:
-        """Return one receiver's exchange, by default with only the messages of its neighbours."""
+        """Return the aggregation inputs of the single receiver at index `place`.
+
+        It gets only its neighbours' models, unless `all_senders` is set.
+        """
         receiver = self.receivers[place : place + 1]
         before, after = (
             {k: v[place : place + 1] for k, v in broadcast(block, len(self.receivers)).items()}
@@ -92,7 +98,7 @@ def aggregate(context: RunContext, step: Step, exchange: Exchange, report: Stage
     """Apply the aggregation rule, the `receive` hook and the server optimizer, in this order.
 
     Returns:
-        The receivers' new entries. The statistics of the stage are added to `report`.
+        The receivers' new parameters and state, by name. Logged values are added to `report`.
     """
     run = context.run
     if run.privacy is not None and exchange.receivers[0] == 0:
@@ -118,7 +124,7 @@ def aggregate(context: RunContext, step: Step, exchange: Exchange, report: Stage
 
 
 def needs_all_messages(run: RunConfig) -> bool:
-    """Return whether a server needs the individual messages instead of their running sum."""
+    """Return whether the server needs every client's model instead of only their weighted sum."""
     return overrides_hook(run.merge, "merge") or (run.attack is not None and run.attack.omniscient)
 
 

@@ -173,7 +173,7 @@ def _run(
 
 
 def _with_saved_payload(result: Run, sink: Sink) -> Run:
-    """Read the final state from the checkpoint, so that the orchestrator never has to hold it."""
+    """Return `result` with the clients' final parameters and state loaded from the checkpoint."""
     if not result.config.total_steps:
         return result
     folder = files.join(sink.root or sink.scratch, sink.sweep)

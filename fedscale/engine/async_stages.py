@@ -1,4 +1,7 @@
-"""The worker's side of asynchronous waves, built from the training and aggregation stages."""
+"""Worker methods that train and aggregate clients in asynchronous protocols.
+
+Each call handles one wave: a batch of client updates that do not depend on each other.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +26,21 @@ def _per_row(values: np.ndarray, like: np.ndarray) -> np.ndarray:
 
 
 def _sends_difference(worker: Any, name: str) -> bool:
-    """Return False for FedAsync, and for buffers, whose variances could become negative."""
+    """Return whether clients upload the change in tensor `name` instead of its new value.
+
+    This is False for FedAsync, and for buffers, whose variances could become negative.
+    """
     return not isinstance(worker.context.run.regime, FedAsync) and not name.startswith(BUFFERS)
 
 
 def train_stale(
     worker: Any, wave: ServerWave, cohort: np.ndarray, numbers: list[int], *versions: Block
 ) -> tuple[list[Rows], StageReport]:
-    """Train a worker's clients from the numbered model versions; return their messages."""
+    """Train each client from the possibly outdated global model that it downloaded.
+
+    `versions` holds the older global models and `numbers` their version numbers. Return the
+    clients' uploads and a report of losses, bytes and durations.
+    """
     state, trainer, messages = worker.state, LocalTrainer(worker.context, wave.step), []
     models = {wave.version: state.shared, **dict(zip(numbers, versions, strict=True))}
     for ids in worker.context.chunks(cohort, state.row_bytes):
@@ -48,12 +58,12 @@ def train_stale(
 
 
 def apply_updates(worker: Any, wave: ServerWave, *messages: list[Rows]) -> tuple[Any, ...]:
-    """Act as the server for each buffer in turn.
+    """Apply buffered client updates to the global model, with one server update per buffer.
 
-    The aggregation rule sees each message as the current model plus the weighted update.
+    The aggregation rule sees each upload as the current model plus the weighted update.
 
     Returns:
-        The new shared entries, the statistics, and then each replaced version that is still in use.
+        The new global model, the `StageReport`, and each older model that clients still need.
     """
     run, state, cohort = worker.context.run, worker.state, wave.step.cohort.ids
     received = assemble({}, cohort, [rows for each in messages for rows in each])
@@ -85,12 +95,12 @@ def apply_updates(worker: Any, wave: ServerWave, *messages: list[Rows]) -> tuple
 
 
 def train_peers(worker: Any, step: Step, clients: np.ndarray) -> tuple[Rows, Rows, StageReport]:
-    """Train the active clients among a worker's participants in a gossip wave.
+    """Train the active clients among `clients` for one batch of asynchronous gossip exchanges.
 
     An update that started from an older model is added to the client's current model.
 
     Returns:
-        The participants' messages, their other changed entries, and the statistics.
+        The tensors that the clients send, their other changed state, and the `StageReport`.
     """
     context, trainer = worker.context, LocalTrainer(worker.context, step)
     messages, private = [], []
@@ -111,7 +121,10 @@ def train_peers(worker: Any, step: Step, clients: np.ndarray) -> tuple[Rows, Row
 def mix_peers(
     worker: Any, step: Step, receivers: np.ndarray, private: Rows, *messages: Rows
 ) -> StageReport:
-    """Aggregate a chunk of a worker's receivers; those that trained start their next update."""
+    """Aggregate the receivers' models with their neighbours' in asynchronous gossip.
+
+    For a client that trained, the result also becomes the start of its next local update.
+    """
     context, state, report = worker.context, worker.state, StageReport()
     ids, senders = receivers, step.mixing.neighbourhood(receivers)
     if context.dense:

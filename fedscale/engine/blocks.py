@@ -1,4 +1,7 @@
-"""Helpers for blocks, which are payloads stored as NumPy arrays for transfer between processes."""
+"""Helpers for blocks: dicts of NumPy arrays that carry client state between processes.
+
+Each array is a parameter, buffer or algorithm state, with a leading client axis.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,14 @@ LOSS = f"{KEPT}<loss>"
 
 
 def trained(block: Mapping[str, np.ndarray]) -> Block:
-    """Return the trainable parameters of a block."""
+    """Return the trainable parameters: all arrays not named `sent.*` or `kept.*`."""
     return {key: value for key, value in block.items() if not key.startswith((SENT, KEPT))}
 
 
 def message_bytes(
     block: Mapping[str, np.ndarray], keys: Iterable[str], parts: Sequence[Part]
 ) -> np.ndarray:
-    """Return each client's message size (C,) for the given entries, excluding padding."""
+    """Return the bytes that each client needs to send the arrays in `keys`, excluding padding."""
     total = np.zeros(len(next(iter(block.values()))))
     for key in keys:
         sizes = np.full(len(total), block[key].nbytes / len(total))
@@ -41,13 +44,16 @@ def message_bytes(
 
 
 def tensors(block: Mapping[str, np.ndarray], device: str, count: int = -1) -> Payload:
-    """Copy a block to a device, repeating shared entries for `count` clients."""
+    """Copy named NumPy arrays to tensors on `device`, repeating single rows for `count` clients."""
     pairs = views(block, device, count).items()
     return Payload({k: v.clone(memory_format=torch.contiguous_format) for k, v in pairs})
 
 
 def views(block: Mapping[str, np.ndarray], device: str = "cpu", count: int = -1) -> Payload:
-    """Return a block as tensors for reading only; shared entries are expanded without a copy."""
+    """Convert named NumPy arrays to tensors that may share memory and must not be modified.
+
+    An array with a single row is broadcast to `count` clients without a copy.
+    """
     payload = Payload()
     for key, value in block.items():
         # Arrays from Ray's object store are read-only, which torch does not support.
@@ -57,12 +63,12 @@ def views(block: Mapping[str, np.ndarray], device: str = "cpu", count: int = -1)
 
 
 def arrays(payload: Mapping[str, torch.Tensor]) -> Block:
-    """Convert a payload of tensors to NumPy arrays."""
+    """Convert a dict of tensors to a dict of NumPy arrays on the CPU."""
     return {key: value.detach().cpu().numpy() for key, value in payload.items()}
 
 
 def modified(payload: Mapping[str, torch.Tensor], block: Block) -> Block:
-    """Return the entries of a payload that differ from the block that it was copied from."""
+    """Return, as NumPy arrays, the tensors of `payload` that are new or differ from `block`."""
     return {
         name: value
         for name, value in arrays(payload).items()
@@ -73,9 +79,9 @@ def modified(payload: Mapping[str, torch.Tensor], block: Block) -> Block:
 def describe_shape_mismatch(
     current: Mapping[str, tuple[int, ...]], saved: Mapping[str, tuple[int, ...]]
 ) -> str:
-    """Describe the first model entry whose shape differs in a checkpoint, or return "".
+    """Describe the first parameter or buffer whose shape differs in a checkpoint, or return "".
 
-    Other entries are ignored, because components may add them or resize them during a run.
+    Other tensors are ignored, because components may add them or resize them during a run.
     """
     for key in sorted(current.keys() | saved.keys()):
         now, then = current.get(key), saved.get(key)
@@ -85,7 +91,7 @@ def describe_shape_mismatch(
 
 
 def is_ragged(block: Mapping[str, np.ndarray]) -> bool:
-    """Return whether a block has entries whose number of rows varies between clients."""
+    """Return whether any array is padded because its length, e.g. of prompts, varies by client."""
     return any(key.startswith(ROWS) for key in block)
 
 

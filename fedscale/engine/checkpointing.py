@@ -32,14 +32,14 @@ class Workers(Protocol):
 
 @dataclass(frozen=True)
 class Inventory:
-    """A description of one worker's state.
+    """A summary of the client state on one worker, used to decide what a checkpoint writes.
 
     Attributes:
-        names: all payload entries, in order.
-        stateful: the clients that have private rows.
-        changed: the clients whose rows changed since the last checkpoint.
-        row_bytes: the size of one client's private rows.
-        dropped: whether the last checkpoint has private rows that no longer exist.
+        names: the names of all parameter and state arrays, in order.
+        stateful: the clients that have their own values instead of the shared ones.
+        changed: the clients whose state changed since the last checkpoint.
+        row_bytes: the size of one client's own state.
+        dropped: whether the last checkpoint has per-client state that no longer exists.
     """
 
     names: list[str]
@@ -50,7 +50,7 @@ class Inventory:
 
     @classmethod
     def of(cls, store: ClientStore) -> Inventory:
-        """Describe a store."""
+        """List a store's array names and the clients that have their own or unsaved state."""
         clients = store.stateful_clients(), store.changed_clients()
         return cls(list(store.shared), *clients, store.private_row_bytes, store.dropped)
 
@@ -70,7 +70,7 @@ class Checkpointer:
         return [self.pool.get(answer) for answer in answers]
 
     def payload(self) -> PopulationPayload:
-        """Return the current state; its private rows are fetched when they are used."""
+        """Return all clients' parameters and state; per-client values are fetched lazily."""
         return self._payload(self._call_all("inventory", False), only_changed=False)
 
     def _payload(self, inventories: Sequence[Inventory], only_changed: bool) -> PopulationPayload:
@@ -96,7 +96,10 @@ class Checkpointer:
         facts: Block,
         simulation: Block | None = None,
     ) -> None:
-        """Append the changed clients to the checkpoint, or rewrite it if half would be outdated."""
+        """Save a checkpoint by appending the state of the clients that changed since the last.
+
+        The whole checkpoint is rewritten if half of the stored data would be outdated.
+        """
         inventories = self._call_all("inventory", True)
         live = sum(len(each.stateful) * each.row_bytes for each in inventories)
         changed = sum(len(each.changed) * each.row_bytes for each in inventories)

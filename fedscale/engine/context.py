@@ -1,4 +1,4 @@
-"""The model and data of a run on one worker, from which the clients given to hooks are built."""
+"""A worker's model, data and settings for one run, and the client objects that hooks receive."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class RunContext:
         return np.arange(self.clients.start, self.clients.stop)
 
     def chunks(self, ids: np.ndarray, row_bytes: int) -> list[np.ndarray]:
-        """Split clients with payloads of `row_bytes` each into the chunks that hooks get."""
+        """Split clients into groups that fit in memory, given `row_bytes` of state per client."""
         size = len(self.clients) if self.dense else scheduling.chunk_size(row_bytes, self.device)
         return scheduling.chunks(ids, size)
 
@@ -77,13 +77,16 @@ class RunContext:
         )
 
     def inputs(self, split: Split, rows: np.ndarray) -> torch.Tensor | OnDemand:
-        """Preprocess samples, as far as they fit into this worker's share of the device."""
+        """Return model inputs for the given samples: cached if they fit in memory, else lazy."""
         share = devices.reserved_share(self.device)
         return load_inputs(split, rows, self.learner.inputs, share, self.warnings.add)
 
     @cached_property
     def possible_neighbours(self) -> np.ndarray | None:
-        """(M,), how many peers may ever receive from each client; None if they never change."""
+        """For each client, the number of peers that may receive its model in any round.
+
+        The value is None if every round has the same neighbours.
+        """
         run, population = self.run, self.run.data.clients
         if run.graph is not None and not has_custom_hook(run.regime, "steps"):
             everyone, edges = "all clients" in run.regime.offers, round_edges(run).pairs
@@ -124,7 +127,9 @@ class RunContext:
     def view(
         self, ids: np.ndarray, payload: Payload, step: Step = NO_STEP, uses_data: bool = False
     ) -> Clients:
-        """Return the `me` argument of hooks for sorted client IDs.
+        """Bundle the state and data of clients `ids` into the `me` object that hooks receive.
+
+        The IDs must be sorted.
 
         Unless `uses_data` is set, samples that are not cached are preprocessed only on access.
         """

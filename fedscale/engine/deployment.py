@@ -19,7 +19,7 @@ from fedscale.updates.attacks import count_honest, is_faulty
 
 
 def model_entries(block: Block) -> Block:
-    """Return the entries that determine a client's predictions."""
+    """Select the arrays needed for inference: parameters, buffers and unpadded lengths."""
     untrained = {k: v for k, v in block.items() if k.startswith((ROWS, BUFFERS))}
     return untrained | blocks.trained(block)
 
@@ -28,7 +28,7 @@ class ModelReader:
     """Reads from a store the models that clients are evaluated with.
 
     Attributes:
-        names: the entries on which the models depend.
+        names: the names of the arrays on which the models depend.
         individual: whether a custom `deploy` hook may treat clients with equal state differently.
     """
 
@@ -44,7 +44,10 @@ class ModelReader:
         return not self.individual and self.store.private.keys().isdisjoint(self.names)
 
     def deploy(self, ids: np.ndarray, block: Block) -> Block:
-        """Return the entries that `deploy` hooks substitute for those of `block`."""
+        """Run the components' `deploy` hooks and return the tensors to evaluate clients with.
+
+        They replace the stored tensors in `block`, e.g. by a personal model or closed-form head.
+        """
         entries = Payload()
         if self.hooks:
             me = self.context.view(ids, blocks.tensors(block, "cpu", len(ids)))
@@ -54,12 +57,12 @@ class ModelReader:
         return blocks.arrays(entries)
 
     def models(self, ids: np.ndarray) -> Block:
-        """Return the models of the given clients, (C, …)."""
+        """Return the parameters and buffers used for evaluation, one row per client in `ids`."""
         block = self.store.read(ids, self.names)
         return broadcast(model_entries(block | self.deploy(ids, block)), len(ids))
 
     def moments(self) -> Moments:
-        """Return the mean and variance over honest clients, reading only private rows."""
+        """Return the mean and variance of the model tensors over non-Byzantine clients."""
         store = self.store
         stateful = store.stateful_clients(self.names)
         stateful = stateful[~is_faulty(self.context.run, stateful)]

@@ -24,7 +24,10 @@ class ClientFailedError(RuntimeError):
 
 
 class DenseLayoutError(ClientFailedError):
-    """A custom hook cannot run on a chunk of clients; the run can continue with all clients."""
+    """Raised when a custom hook needs all clients at once but was called on a subset.
+
+    The orchestrator catches it and retries without splitting the clients into chunks.
+    """
 
 
 WORKER_ERRORS = (DivergedError, ClientFailedError, ConfigError)
@@ -36,8 +39,8 @@ def error_context(activity: str, clients: Any) -> Iterator[None]:
     """Add the activity and the IDs of the clients to any exception raised in the block.
 
     Raises:
-        Diverged: a built-in component found non-finite values.
-        ClientFailed: any other exception was raised.
+        DivergedError: a built-in component found non-finite values.
+        ClientFailedError: any other exception was raised.
     """
     try:
         yield

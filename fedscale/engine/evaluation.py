@@ -69,7 +69,7 @@ class Evaluator:
     def __init__(
         self, reader: ModelReader, inputs: Tensor | OnDemand, labels: Tensor, round: int
     ) -> None:
-        """Take the whole test set; all rounds but the last use `data.eval_size` samples of it."""
+        """Select the round's test samples: `data.eval_size` of them, or all in the final round."""
         self.reader, self.context, self.all_labels = reader, reader.context, labels
         self.run, self.dataset = self.context.run, self.context.problem.dataset
         clients, classes = self.dataset.test.clients, self.dataset.test.labels

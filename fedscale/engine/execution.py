@@ -1,4 +1,4 @@
-"""Translate a step into calls on the workers, passing references instead of client state."""
+"""Execute a round by calling the workers, passing Ray references instead of client state."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class PendingStep:
     """References to the results of a submitted step.
 
     Attributes:
-        reports: the statistics of each call, in the order of submission.
+        reports: the losses, bytes and durations of each call, in the order of submission.
         diagnostics, survey: the inputs of the protocol's observer, if the run has one.
     """
 
@@ -36,7 +36,7 @@ class PendingStep:
 
 @dataclass
 class StepExecutor:
-    """Submits the steps of a run.
+    """Submits each round's training and aggregation calls to the workers and collects results.
 
     Attributes:
         samples: (M,), the number of training samples of every client.
@@ -59,7 +59,7 @@ class StepExecutor:
         return [self.pool.call(index, method, *args) for index in range(len(self.layout))]
 
     def submit(self, step: Step) -> PendingStep:
-        """Start a step without waiting for it."""
+        """Submit one round's training and aggregation to the workers, without waiting for them."""
         pending, before = PendingStep(step), []
         if self.observer is not None:
             before = self._call_all("snapshot")
@@ -79,7 +79,7 @@ class StepExecutor:
         return self.run.serves and step.round == self.run.total_steps
 
     def _has_one_receiver(self, step: Step) -> bool:
-        """Return whether one aggregation of the cohort gives the result of every client."""
+        """Return whether all clients get the same aggregate, so it can be computed only once."""
         run, cohort = self.run, len(step.cohort.ids)
         if self.dense or step.mixing.row is None or step.order != "adapt" or self._serves(step):
             return False
@@ -131,7 +131,10 @@ class StepExecutor:
         return [served]
 
     def _fetch(self, method: str, ids: np.ndarray, recipient: int) -> list[Any]:
-        """Request the rows of `ids` from every worker but `recipient` that stores some of them."""
+        """Call `method` on the workers that store clients `ids`, and return result references.
+
+        The worker `recipient` is skipped, because it already has its own clients' state.
+        """
         return [
             self.pool.call(index, method, owned)
             for index, owned in enumerate(scheduling.by_owner(ids, self.layout))
@@ -150,7 +153,7 @@ class StepExecutor:
         return row
 
     def survey(self, submitted: list[Any] | None = None) -> dict[str, np.ndarray]:
-        """Return the result of the protocol's `survey` hook for all M clients."""
+        """Gather the per-client measurements of the protocol's `survey` hook, such as losses."""
         answers = submitted or self._call_all("survey")
         chunks = [chunk for answer in answers for chunk in self.pool.get(answer)]
         return {key: np.concatenate([chunk[key] for chunk in chunks]) for key in chunks[0]}

@@ -24,11 +24,11 @@ CHUNK_COPIES = 4
 
 @dataclass(frozen=True)
 class PayloadSizes:
-    """The size of one client's payload.
+    """The memory size of one client's parameters, buffers and algorithm state.
 
     Attributes:
-        shapes: the shape of every initial entry, without the client axis.
-        total: the bytes of all entries.
+        shapes: the shape of every initial tensor, without the client axis.
+        total: the bytes of all tensors.
         sent: the bytes that the client sends.
         private: the bytes that a server's client keeps for itself between rounds.
     """
@@ -40,7 +40,10 @@ class PayloadSizes:
 
     @classmethod
     def of(cls, run: RunConfig, initial: Block, sent: Sequence[str], learner: Any) -> PayloadSizes:
-        """Measure a client's initial payload and add the entries that appear during the run."""
+        """Compute one client's state size in bytes from its initial tensors.
+
+        The total includes the optimizer state and feature statistics that are created later.
+        """
         sizes = {name: value.nbytes for name, value in initial.items()}
         statistics = 4 * getattr(learner, "width", 0) ** 2 if run.head.from_statistics else 0
         carried = run.trains and (run.optimizer.carry or run.regime.cycles)
@@ -97,7 +100,7 @@ def dense_reason(run: RunConfig) -> str:
 
 
 def spills(run: RunConfig, dense: bool) -> bool:
-    """Return whether a round touches only its cohort, so that private state can stay on disk."""
+    """Return whether per-client state may be kept on disk, as rounds read only sampled clients."""
     isolated = getattr(run.regime, "average", "") == "none"
     return run.regime.server and not (dense or isolated or run.serves)
 
@@ -105,7 +108,11 @@ def spills(run: RunConfig, dense: bool) -> bool:
 def footprint(
     run: RunConfig, sizes: PayloadSizes, dense: bool, data: int = 0, weights: int = 0
 ) -> MemoryEstimate:
-    """Estimate a run's needs from its payload and the bytes of its data and frozen weights."""
+    """Estimate a run's peak memory and temporary disk space.
+
+    `sizes` describes one client's state; `data` and `weights` are the bytes of the dataset and the
+    frozen weights. `dense` means that a worker processes all its clients at once.
+    """
     population, workers = run.data.clients, len(run.blocks())
     owned, cohort = -(-population // workers), cohort_size(run)
     chunk, disk = min(scheduling.chunk_size(sizes.total), owned), 0

@@ -37,7 +37,10 @@ class _Guard:
 
 
 class AnonymousClients(_Guard):
-    """Clients without identity or data: what a hook computes from them holds for every client."""
+    """A proxy for a hook's `me` argument that hides the clients' IDs, data and random generators.
+
+    If a hook succeeds with it, its result does not depend on which clients it was given.
+    """
 
     def __init__(self, me: Clients) -> None:
         super().__init__(me, _CLIENT_DATA | {"rng", "facts"})
@@ -55,7 +58,11 @@ class _Count:
 
 
 class GuardedNear(_Guard):
-    """`near` for a chunk of receivers, accepting and returning tensors with one row per client."""
+    """A proxy for the `near` argument of a custom aggregation hook that runs on a client subset.
+
+    It translates tensors indexed by client ID, and raises DenseLayoutError on any access that needs
+    the whole population.
+    """
 
     def __init__(self, near: Near) -> None:
         hidden = _CLIENT_DATA | _CLIENT_STATE if near.on_server else {"loss"}
@@ -70,7 +77,10 @@ class GuardedNear(_Guard):
         return losses
 
     def mean(self, values: Payload | None = None, by: torch.Tensor | None = None) -> Payload:
-        """Return the weighted mean, selecting the senders' rows of `values` and `by`."""
+        """Return each receiver's weighted mean of `values`, by default the received parameters.
+
+        `values` and the extra weight factors `by` are indexed by client ID.
+        """
         senders, population = self._clients.senders, self.run.data.clients
         if values is not None:
             if any(len(value) != population for value in values.values()):

@@ -60,18 +60,18 @@ def call_hook(
     adds: NewEntries = "nothing",
     guard: Guard = None,
 ) -> Payload:
-    """Call a hook that returns payload entries, and validate them.
+    """Call a component's hook method, and validate and return the named tensors that it returns.
 
     Args:
         part: the component.
         method: the name of the hook.
         me: the clients.
-        arguments: further payloads of the same clients.
-        adds: which new entries the hook may return.
+        arguments: further dicts of tensors of the same clients.
+        adds: which new tensor names the hook may return.
         guard: wraps `me` in a restricted view.
 
     Raises:
-        PartFailed: the hook raised, or returned an unknown entry, a wrong shape or NaN.
+        ComponentError: the hook raised, or returned an unknown entry, a wrong shape or NaN.
         DenseLayoutError: custom code failed on a chunk, or its result depends on the chunk.
     """
     call = _call_batched if part.batched else _call_per_client
@@ -92,7 +92,7 @@ def call_hook(
 
 
 def _chunk_unaware(part: Part, method: str, me: Clients) -> list[Part]:
-    """Return the custom components that a hook runs on a chunk and that may expect all clients."""
+    """Return the custom components in this hook call that may assume they see all clients."""
     involved = [part, me.run.optimizer] if method == "train" else [part]
     return [each for each in involved if me.chunked and each.origin and not type(each).cohort_aware]
 
@@ -127,7 +127,7 @@ def attribute_errors(part: Part, method: str, me: Clients | None = None) -> Iter
     """Attribute an exception raised in the block to a custom component's hook.
 
     Raises:
-        PartFailed: names the component, the hook and, if known, the client.
+        ComponentError: names the component, the hook and, if known, the client.
     """
     try:
         yield

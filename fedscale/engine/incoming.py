@@ -1,4 +1,4 @@
-"""The receiver's stages around aggregation: omniscient attacks, CHOCO's step and server noise."""
+"""Operations on received models: omniscient attacks, CHOCO-SGD's consensus step and DP noise."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from fedscale.updates.vectors import checked_vector, flatten, unflatten
 
 
 def craft_messages(near: Near) -> Payload:
-    """Replace the faulty messages of a single receiver, and return the attack's new state.
+    """Overwrite the models that one receiver gets from Byzantine clients with crafted ones.
+
+    Return the attack's updated state.
 
     Faulty clients do not attack each other, and need at least one honest message to work from.
     """
@@ -44,7 +46,11 @@ def craft_messages(near: Near) -> Payload:
 
 
 def choco_step(near: Near, merged: Payload) -> Payload:
-    """Return x + γ (merge(x̂) − x̂), given the aggregated estimates."""
+    """Return the parameters after CHOCO-SGD's consensus step, x + γ (merge(x̂) − x̂).
+
+    x is a client's model, x̂ its compressed estimate, and γ the consensus step size. `merged` holds
+    the aggregate of the neighbourhood's estimates.
+    """
     compression, result = near.run.compression, Payload()
     gamma = compression.gamma or compression.default_gamma
     models = near.payload if near.step.order == "adapt" else near.before
@@ -58,7 +64,10 @@ def choco_step(near: Near, merged: Payload) -> Payload:
 
 
 def add_server_noise(near: Near, means: Payload) -> Payload:
-    """Turn the cohort's means into (sum of updates + noise) / expected cohort size."""
+    """Apply central differential privacy to the averaged parameters and feature statistics.
+
+    The mean update becomes (sum of updates + noise) / expected number of sampled clients.
+    """
     run, step, privacy, result = near.run, near.step, near.run.privacy, Payload()
     expected, rng = privacy.sampling_rate(run) * run.data.clients, run.rng(privacy, step.round)
     releases = (

@@ -1,4 +1,4 @@
-"""Compute the state before round 1, storing entries that all clients share only once."""
+"""Initialize the clients' parameters and state, storing tensors that all share only once."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from fedscale.records.state import Block, ClientStore, as_rows
 
 @dataclass(frozen=True)
 class InitialState:
-    """A recipe for the payload of any number of clients.
+    """The initial tensors that clients share, and the hooks that create the per-client ones.
 
     Attributes:
-        shared: the payload of client 0.
+        shared: the initial parameters and state of client 0.
         individual: the components whose `initial` hook must be called for every client.
-        private: the entries that those hooks return.
+        private: the names of the tensors that those hooks return.
     """
 
     shared: Block
@@ -66,7 +66,7 @@ class InitialState:
         return cls(shared, individual, private)
 
     def fill(self, context: RunContext, store: ClientStore) -> None:
-        """Write the initial payload of the worker's clients into an empty store."""
+        """Write the initial parameters and state of the worker's clients into an empty store."""
         store.share(self.shared)
         if not self.individual:
             return
@@ -89,7 +89,7 @@ def _call_initial(part: Part, me: Clients, guard: Guard = None) -> Payload:
 
 
 def _shared_entries(part: Part, me: Clients) -> Payload | None:
-    """Return a component's initial entries, or None if they may differ between clients."""
+    """Return the tensors of a component's `initial` hook, or None if they may differ by client."""
     if part.slot == "backbone" and not has_custom_hook(part, "initial"):
         entries = _call_initial(part, me)
     else:

@@ -17,7 +17,7 @@ _sizes: dict[tuple[Any, ...], PayloadSizes] = {}
 
 
 def estimate(run: RunConfig, problem: Problem) -> MemoryEstimate:
-    """Return the peak memory of a run. The model is built once for runs with equal payloads.
+    """Estimate a run's peak memory, building its model once per architecture to measure it.
 
     Raises:
         ConfigError: a `not_sent` name matches no entry of the model.

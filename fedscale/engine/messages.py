@@ -1,4 +1,4 @@
-"""Decide which payload entries clients send, from the names that `not_sent` hooks return."""
+"""Decide which tensors clients send and which stay local, from `not_sent` hooks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fedscale.steps.step import Step
 
 
 def sent_entries(run: RunConfig, learner: Any, step: Step, entries: Iterable[str]) -> list[str]:
-    """Return the entries that clients send in a step.
+    """Return the names of the tensors that clients send in a round, leaving out personal ones.
 
     A layer whose parameters are all personal also keeps its buffers.
 
@@ -42,7 +42,7 @@ def sent_entries(run: RunConfig, learner: Any, step: Step, entries: Iterable[str
 
 
 def _module_paths(learner: Any, names: Sequence[str]) -> dict[str, str]:
-    """Map the model's entries to their names in its `state_dict`."""
+    """Map fedscale's parameter and buffer names to the model's `state_dict` keys."""
     known = getattr(getattr(learner, "network", None), "entries", {})
     return {
         name: known.get(name, name.removeprefix(f"{BUFFERS}."))
@@ -52,7 +52,10 @@ def _module_paths(learner: Any, names: Sequence[str]) -> dict[str, str]:
 
 
 def _must_match(run: RunConfig, part: Part, step: Step, pattern: str) -> bool:
-    """Return whether the user wrote a name, and it cannot refer to an entry that appears later."""
+    """Return whether it is an error for this `not_sent` pattern to match no tensor.
+
+    That holds for user-written patterns, unless they may refer to state that is created later.
+    """
     if not has_custom_hook(part, "not_sent") or pattern.startswith(KEPT):
         return False
     if run.head.from_statistics and pattern.startswith(SENT):
@@ -62,7 +65,11 @@ def _must_match(run: RunConfig, part: Part, step: Step, pattern: str) -> bool:
 
 
 def _layer_entries(part: Part, pattern: str, paths: dict[str, str]) -> list[str]:
-    """Match a name from the model's root if it is a complete path there, otherwise at any depth."""
+    """Return the names of the tensors whose module path matches a `not_sent` pattern.
+
+    A full path such as "layer1.0" matches from the model's root; other patterns match at any depth.
+    Raise a ConfigError if nothing matches.
+    """
     exact = [
         name for name, path in paths.items() if f"{path}.".startswith(f"{pattern.rstrip('.')}.")
     ]

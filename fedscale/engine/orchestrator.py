@@ -96,7 +96,7 @@ class RoundOrchestrator:
 
         Raises:
             ConfigError: the run does not fit into the workers' memory.
-            Diverged, ClientFailed: as in `advance`.
+            DivergedError, ClientFailedError: as in `advance`.
         """
         self.config, self.pool, self.sink, self.layout = run, pool, sink, run.blocks()
         self.machine: dict[str, Any] = dict.fromkeys(("device", "threads", "precision"))
@@ -157,7 +157,7 @@ class RoundOrchestrator:
         self.warnings += [text for text in texts if text not in self.warnings]
 
     def _with_recovery(self, work: Callable[[], Any], retry: Callable[[], Any]) -> Any:
-        """Call `work`, and `retry` after a lost worker or a switch to the dense layout."""
+        """Return `work()`, or `retry()` if a worker is lost or a hook needs all clients at once."""
         try:
             return self.workers.guarded(work, retry)
         except DenseLayoutError as error:
@@ -175,7 +175,7 @@ class RoundOrchestrator:
         self._restore(saved)
 
     def _choose_layout(self) -> None:
-        """Measure a client's payload, check that the run fits, and derive the chunk size."""
+        """Check that the run fits in memory, and choose how many clients to process at a time."""
         run, reason = self.config, self.past["dense"]
         self.sizes = self.workers.all("probe", [(bool(reason),)] * len(self.layout))[0]
         needs = footprint(run, self.sizes, bool(reason))
@@ -190,7 +190,9 @@ class RoundOrchestrator:
         self.executor = kind(run, self.pool, self.shares["samples"], chunk, bool(reason))
 
     def _accept(self, saved: checkpoint.Checkpoint) -> checkpoint.Checkpoint | None:
-        """Adopt the history of a checkpoint, or discard it if it does not fit this process.
+        """Restore the run's progress from a checkpoint and return the checkpoint.
+
+        If its precision or model shapes differ, delete the partial results and return None.
 
         Installed packages and files that custom code reads are not part of the run ID.
         """
@@ -220,7 +222,7 @@ class RoundOrchestrator:
         return saved
 
     def _form_clusters(self) -> None:
-        """Let the protocol survey the clients' initial state and group the clients."""
+        """Let the protocol cluster the clients, first measuring e.g. their gradients if needed."""
         run, regime, facts = self.config, self.config.regime, dict(self.shares)
         if regime.needs_survey(run):
             self.checkpoints.restore(None)
@@ -257,15 +259,15 @@ class RoundOrchestrator:
 
     @property
     def done(self) -> bool:
-        """Whether the last round has been committed."""
+        """Whether the final round has been evaluated and its results recorded."""
         return self.committed >= self.last_round
 
     def advance(self) -> dict[str, Any]:
-        """Run up to the next evaluation, commit it and return its row of the `rounds` table.
+        """Train until the next evaluation, save the results and return that round's metrics.
 
         Raises:
-            Diverged: a client's loss or payload is not finite; the status becomes `diverged`.
-            ClientFailed: a stage raised an exception; the status becomes `failed`.
+            DivergedError: a client's loss or model is not finite; the status becomes `diverged`.
+            ClientFailedError: a stage raised an exception; the status becomes `failed`.
         """
         self.since = time.perf_counter()
         with self._record_failure():
@@ -326,7 +328,10 @@ class RoundOrchestrator:
 
     @contextmanager
     def _record_failure(self) -> Iterator[None]:
-        """Store the status of a run that ends with an error. A run without workers stays open."""
+        """Record the status `diverged` or `failed` if the `with` block raises, and re-raise.
+
+        If workers could not start, the status is left unchanged.
+        """
         try:
             yield
         except WorkerStartError:
@@ -349,7 +354,7 @@ class RoundOrchestrator:
         return dict(table.iloc[-1])
 
     def payload(self) -> Mapping[str, np.ndarray]:
-        """Return a copy of the current state, as arrays with a leading axis of M clients."""
+        """Return a copy of all clients' parameters and state, with one array row per client."""
         return self.checkpoints.payload().load()
 
     def _record(self, status: str, reason: str = "") -> None:

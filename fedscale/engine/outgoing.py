@@ -25,17 +25,17 @@ from fedscale.updates.vectors import checked_vector, flatten, unflatten
 
 
 def parameters(sent: Sequence[str]) -> list[str]:
-    """Return the trained entries of a message, in an order that survives checkpoints."""
+    """Return the sorted names of the trainable parameters among the tensors that clients send."""
     return sorted(name for name in sent if not name.startswith(SENT))
 
 
 def statistics(sent: Sequence[str]) -> list[str]:
-    """Return the feature statistics of a message, in an order that survives checkpoints."""
+    """Return the sorted names of the feature statistics, e.g. Gram matrices, that clients send."""
     return sorted(name for name in sent if name.startswith(f"{STATS}."))
 
 
 def has_server(run: RunConfig, step: Step) -> bool:
-    """Return whether a step's messages go to a server, as some of TT-HF's do."""
+    """Return whether clients upload to a server in this step, instead of to their peers."""
     return run.regime.server or step.phase == "server"
 
 
@@ -51,7 +51,11 @@ def compresses(run: RunConfig, step: Step) -> bool:
 
 
 def check_message(run: RunConfig, sent: Sequence[str]) -> None:
-    """Raise a ConfigError if a message has nothing to transform, or entries that would leak."""
+    """Check the names of the sent tensors against the privacy, attack and compression settings.
+
+    Raise a ConfigError if these have nothing to act on, or if a tensor would be sent without
+    privacy protection.
+    """
     for part in (run.privacy, run.attack, run.compression):
         if part is not None and not parameters(sent) and not run.head.from_statistics:
             raise ConfigError(
@@ -70,18 +74,21 @@ def check_message(run: RunConfig, sent: Sequence[str]) -> None:
 
 
 def call_on_vector(part: Part, method: str, vector: torch.Tensor, argument: Any) -> torch.Tensor:
-    """Call a hook that maps a (P,) vector to another. Custom hooks get a copy."""
+    """Call a component's method on a flattened update, and check that it keeps the shape.
+
+    Custom components get a copy of the vector.
+    """
     with attribute_errors(part, method):
         result = getattr(part, method)(vector.clone() if part.origin else vector, argument)
         return checked_vector(result, vector)
 
 
 class Outgoing:
-    """Transforms the results of local training for one chunk of clients.
+    """Applies differential privacy, attacks and compression to a group of clients' updates.
 
     Attributes:
-        before, after: the clients' payload at the start of the step and after the latest stage.
-        changed: the entries that the stages have replaced.
+        before, after: the clients' tensors at the start of the step and after the latest stage.
+        changed: the tensors that the stages have replaced.
     """
 
     def __init__(
@@ -93,7 +100,7 @@ class Outgoing:
         self.changed = Payload()
 
     def transform(self, sent: Sequence[str]) -> Block:
-        """Apply all stages to the entries that are sent, and return what they changed."""
+        """Apply privacy, attacks and compression to the `sent` tensors; return changed arrays."""
         run, step, names, active = self.run, self.step, parameters(sent), self.me.active
         privacy, attack = run.privacy, run.attack
         if privacy is not None:
@@ -128,7 +135,10 @@ class Outgoing:
         selected: np.ndarray,
         stage: Callable[[torch.Tensor, int], torch.Tensor],
     ) -> None:
-        """Replace the selected clients' updates. Statistics count as updates from zero."""
+        """Replace each selected client's flattened update by `stage(update, client)`.
+
+        The update is the change in the tensors `names`; for feature statistics, it is their value.
+        """
         if not names or not selected.any():
             return
         values = flatten(self.after, names)
@@ -168,7 +178,7 @@ class Outgoing:
     def _mechanism(
         self, bound: float, rngs: dict[int, np.random.Generator]
     ) -> Callable[[torch.Tensor, int], torch.Tensor]:
-        """Return the stage that clips, and adds noise for the clients that have a generator."""
+        """Return a function that clips updates to `bound` and adds noise for clients in `rngs`."""
         privacy = self.run.privacy
         assert privacy is not None
         scale = bound * privacy.multiplier(self.run)
@@ -184,7 +194,10 @@ class Outgoing:
     def _approximate(
         self, values: torch.Tensor, known: Payload, names: list[str], selected: np.ndarray
     ) -> torch.Tensor:
-        """Compress the selected rows' differences from `known` in place; return what was lost."""
+        """Set each selected client's row of `values` to known + compress(row − known), in place.
+
+        Return the compression errors.
+        """
         compression, errors = self.run.compression, torch.zeros_like(values)
         assert compression is not None
         compress = self._hook(compression, "compress")
@@ -196,7 +209,10 @@ class Outgoing:
         return errors
 
     def _compress_upload(self, names: list[str]) -> None:
-        """Send Q(Δ + e) and keep e ← Δ + e − Q(Δ + e)."""
+        """Compress each active client's update to the server.
+
+        With error feedback, add the previous compression error first and store the new one.
+        """
         values, active = flatten(self.after, names), self.me.active
         residuals = [f"{RESIDUAL}.{name}" for name in names]
         feedback = residuals[0] in self.before
@@ -208,7 +224,7 @@ class Outgoing:
             self._store_rows(errors, residuals, active)
 
     def _update_estimates(self, names: list[str]) -> None:
-        """Apply CHOCO's x̂ ← x̂ + Q(x − x̂) to the clients that send."""
+        """Update CHOCO-SGD's public estimate x̂ of each sender's model x: x̂ += compress(x − x̂)."""
         values = flatten(self.after if self.step.order == "adapt" else self.before, names)
         sending = self.step.message_counts.at(self.ids) > 0
         self._approximate(values, self.before.inside(ESTIMATE), names, sending)

@@ -57,7 +57,7 @@ class InlinePool:
         """Return immediately, because the in-process worker is always ready."""
 
     def replace(self) -> list[int]:
-        """Return an empty list, because an in-process worker cannot be lost."""
+        """Return the indices of replaced workers: none, as an in-process worker cannot be lost."""
         return []
 
     def close(self) -> None:

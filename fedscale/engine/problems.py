@@ -74,7 +74,7 @@ def problem_key(run: RunConfig) -> tuple[Any, ...]:
 
 
 def learner_key(run: RunConfig, precision: str) -> tuple[Any, ...]:
-    """Return a key that is equal for runs that can share a learner."""
+    """Return a cache key that is equal for runs that can reuse the same built model."""
     codes = run.code("backbone"), run.code("task")
     return problem_key(run), run.backbone.learner_key(run), run.task, *codes, precision
 

@@ -28,7 +28,7 @@ RHO_EVERY_ROUND = 512
 
 @dataclass
 class StageReport:
-    """The statistics of one call on a worker.
+    """The training losses, bytes sent and durations that one call on a worker reports.
 
     Attributes:
         losses: the clients' mean training losses, one array per chunk.
@@ -50,7 +50,7 @@ class StageReport:
 
     @contextmanager
     def merging(self) -> Iterator[None]:
-        """Count the duration of the block as aggregation time."""
+        """Add the duration of the `with` block to `merge_seconds`, the aggregation time."""
         started = time.perf_counter()
         yield
         self.merge_seconds += time.perf_counter() - started
@@ -86,7 +86,7 @@ def step_row(
 
 
 def extra_scalars(step: Step, reports: Sequence[StageReport]) -> int:
-    """Return the number of scalars beside the payload in a message, such as a push-sum weight."""
+    """Return how many scalars a client sends besides its model, e.g. its loss."""
     return max(report.extra_scalars for report in reports) + (step.update_scales is not None)
 
 

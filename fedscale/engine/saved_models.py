@@ -60,7 +60,7 @@ class Model(nn.Module):
     def __init__(
         self, learner: Any, payload: Payload, samples: Mapping[str, Any], run: RunConfig
     ) -> None:
-        """Wrap a single client's payload; `samples` describes the training data's format."""
+        """Build the model from one client's tensors; `samples` describes the input format."""
         super().__init__()
         self.backbone, self.task = run.backbone.display_name, run.task
         self.part = run.backbone
@@ -173,7 +173,7 @@ def load_model(
 def _load_client(
     source: Run | str | Path, client: int, backbone: Any, device: str
 ) -> tuple[Any, Payload, dict[str, Any], RunConfig]:
-    """Return the learner, one client's payload, the sample description and the configuration."""
+    """Load a client's model as (model runner, trained tensors, dataset metadata, configuration)."""
     if isinstance(source, Run):
         run, (tensors, metadata) = source.config, pack_models(source, client)
     else:

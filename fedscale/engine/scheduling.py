@@ -20,7 +20,7 @@ Ids = TypeVar("Ids", range, np.ndarray)
 
 
 def chunk_size(row_bytes: int, device: str = "cpu") -> int:
-    """Return the number of clients per chunk.
+    """Return how many clients to process at once, given `row_bytes` of state per client.
 
     It does not depend on free memory or on the thread count, so results do not either.
     """

@@ -1,4 +1,4 @@
-"""Execute a run against its virtual clock, including the waves of asynchronous protocols."""
+"""Execute a run's rounds while simulating the time they would take on the clients' devices."""
 
 from __future__ import annotations
 
@@ -48,7 +48,9 @@ def timing_warnings(run: RunConfig) -> list[str]:
 
 @dataclass
 class TimedExecutor(StepExecutor):
-    """Submits the steps of a run with devices. Each must be collected before the next is planned.
+    """A step executor that also tracks simulated time and runs asynchronous protocols.
+
+    Each step must be collected before the next is planned.
 
     Attributes:
         versions: references to the past global models from which running updates started.
@@ -89,7 +91,7 @@ class TimedExecutor(StepExecutor):
         return arrays
 
     def submit(self, step: Step) -> PendingStep:
-        """Start a step, wave by wave if it is asynchronous."""
+        """Submit a round to the workers; an asynchronous one runs as batches of client updates."""
         if not step.waves:
             return super().submit(step)
         pending = PendingStep(step)

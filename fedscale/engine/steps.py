@@ -44,7 +44,7 @@ def steps(
 
     Args:
         run, facts, start: see `Regime.steps`.
-        look: returns up-to-date client statistics; it is called before every step.
+        look: returns up-to-date per-client measurements; it is called before every step.
         clock: in runs with devices, the clock that adapts or generates the steps.
 
     Raises:

@@ -33,7 +33,7 @@ class Traffic:
     def of(
         cls, context: RunContext, step: Step, ids: np.ndarray, block: Block, sent: Sequence[str]
     ) -> Traffic:
-        """Measure the entries `sent` of a payload that has one row per client."""
+        """Count the bytes that clients `ids` upload and download for the tensors in `sent`."""
         run, parts, copies = context.run, context.run.parts, step.message_counts.at(ids)
         message = full = blocks.message_bytes(block, sent, parts)
         prompts = blocks.message_bytes(block, {"prompts"} & {*sent}, parts)

@@ -1,4 +1,4 @@
-"""The local stage of a round: train one chunk of clients and build their messages."""
+"""Train a group of clients locally and prepare the updates that they send."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ from fedscale.updates.attacks import is_faulty
 
 @dataclass
 class LocalResult:
-    """The outcome of the local stage for a chunk of C clients.
+    """The result of local training for a group of C clients.
 
     Attributes:
-        changed: the entries that training changed or added, (C, …).
+        changed: the tensors that training changed or added, (C, …).
         loss: (C,), the mean training loss; NaN for a client that took no step.
         notes: the values that components recorded, by result column.
-        sent: the names of the entries that the clients send.
+        sent: the names of the tensors that the clients send.
         fits: the number of training loops.
     """
 
@@ -52,17 +52,17 @@ class LocalResult:
 
 
 class LocalTrainer:
-    """Runs the local stage of one step chunk by chunk, and collects its statistics in `report`."""
+    """Runs a round's local training group by group, collecting losses and traffic in `report`."""
 
     def __init__(self, context: RunContext, step: Step) -> None:
         self.context, self.step, self.report = context, step, StageReport()
 
     def run(self, ids: np.ndarray, block: Block) -> LocalResult:
-        """Train the active clients among `ids`, starting from their payload `block`.
+        """Train the active clients among `ids`, starting from the parameters and state in `block`.
 
         Raises:
-            Diverged: a client's loss or payload is not finite.
-            ClientFailed: training raised an exception.
+            DivergedError: a client's loss or parameters are not finite.
+            ClientFailedError: training raised an exception.
         """
         context, step, started = self.context, self.step, time.perf_counter()
         result = LocalResult({}, np.full(len(ids), np.nan, np.float32))
@@ -151,7 +151,7 @@ class LocalTrainer:
 
 
 def _modified_in_place(me: Clients, block: Block, returned: Payload) -> Block:
-    """Return the entries that a hook changed in `me.payload` without returning them.
+    """Return the client tensors that the `train` hook modified in place without returning them.
 
     Raises:
         DenseLayoutError: the write to private state would also reach clients outside the cohort.

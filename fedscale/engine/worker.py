@@ -48,8 +48,8 @@ class ClientWorker:
     must arrive in the order in which `StepExecutor` makes them.
 
     Attributes:
-        state: the current payload of the worker's clients.
-        outbox: during a peer-to-peer step, the version of the payload that the clients send.
+        state: the current parameters and algorithm state of the worker's clients.
+        outbox: during a peer-to-peer step, the version of that state that the clients send.
     """
 
     context: RunContext
@@ -127,7 +127,10 @@ class ClientWorker:
         }
 
     def probe(self, dense: bool) -> PayloadSizes:
-        """Choose the layout and return the size of a client's payload, without allocating state."""
+        """Prepare the initial model and return the size in bytes of one client's state.
+
+        With `dense`, hooks get all of the worker's clients at once instead of in chunks.
+        """
         context = self.context
         with error_context("before round 1", context.clients):
             context.dense = dense
@@ -139,7 +142,7 @@ class ClientWorker:
             return PayloadSizes.of(context.run, shared, sent, self.learner)
 
     def reset(self, shared: Block | None) -> None:
-        """Start from the initial state, or from the shared entries of a checkpoint."""
+        """Reset all clients to a checkpoint's shared tensors, or to the initial state if None."""
         context = self.context
         with error_context("before round 1", context.clients):
             self.outbox = ClientStore(range(0))
@@ -153,26 +156,29 @@ class ClientWorker:
                 (self.initial or InitialState.probe(context)).fill(context, self.state)
 
     def read(self, ids: np.ndarray) -> Rows:
-        """Return the private rows of the given clients."""
+        """Return the state stored individually for clients `ids`, with one array row per client."""
         return self.state.rows(ids)
 
     def write(self, rows: Rows) -> None:
-        """Store private rows from a checkpoint."""
+        """Store per-client parameters and state that were read from a checkpoint."""
         self.state.write(rows)
 
     def shared(self, names: Sequence[str]) -> Block:
-        """Return the shared value of the named entries."""
+        """Return the named arrays' shared values, which apply to clients without their own copy."""
         return {name: self.state.shared[name] for name in names}
 
     def inventory(self, saving: bool) -> Inventory:
-        """Describe the stored state; with `saving`, start tracking changes from here."""
+        """Return the stored array names and the clients that have their own or unsaved state.
+
+        With `saving`, mark all state as saved afterwards.
+        """
         inventory = Inventory.of(self.state)
         if saving:
             self.state.mark_saved()
         return inventory
 
     def survey(self) -> list[Block]:
-        """Return the result of the protocol's `survey` hook for each chunk of clients."""
+        """Run the protocol's `survey` hook, which measures e.g. losses, on the stored clients."""
         context, results = self.context, []
         for ids in context.chunks(context.ids, self.state.row_bytes):
             with error_context("survey", ids):
@@ -191,15 +197,15 @@ class ClientWorker:
     def train_cohort(
         self, step: Step, cohort: np.ndarray, *borrowed: Rows
     ) -> tuple[Upload, list[Rows], StageReport]:
-        """Train this worker's share of a server's cohort.
+        """Train the sampled clients that were assigned to this worker in a round with a server.
 
         Args:
             step: a step whose weights are a broadcast.
             cohort: the sorted IDs of the clients to train, which may belong to other workers.
-            borrowed: the private rows of the clients that belong to other workers.
+            borrowed: the per-client state of the clients that belong to other workers.
 
         Returns:
-            The upload to the server, the borrowed clients' new private rows, and the statistics.
+            The upload to the server, the borrowed clients' new state, and the `StageReport`.
         """
         context, state, weights = self.context, self.state, step.mixing.row
         assert weights is not None
@@ -226,7 +232,7 @@ class ClientWorker:
         return upload, returned, trainer.report
 
     def aggregate(self, step: Step, *uploads: Upload) -> tuple[Block, StageReport]:
-        """Act as the server: return the new shared entries and the statistics."""
+        """Aggregate the workers' uploads; return the new global tensors and a `StageReport`."""
         senders, report = step.cohort.ids, StageReport()
         with error_context(f"round {step.round}, aggregation", senders), report.merging():
             before = self.state.read(np.arange(1))
@@ -245,7 +251,7 @@ class ClientWorker:
             return aggregate(self.context, step, exchange, report), report
 
     def train_all(self, step: Step) -> StageReport:
-        """Begin a peer-to-peer step: train the active clients and fill the outbox."""
+        """Train the active clients of a gossip round and store what they will send in `outbox`."""
         trainer = LocalTrainer(self.context, step)
         self.step, self.outbox = step, ClientStore(self.context.clients)
         for ids in self._chunks(step, self.context.ids):
@@ -263,7 +269,7 @@ class ClientWorker:
         return trainer.report
 
     def send(self, ids: np.ndarray) -> Rows:
-        """Return the messages of those of the given clients that belong to this worker."""
+        """Return the tensors that this worker's clients among `ids` send to their neighbours."""
         names = {name: name for name in [*self.sent, blocks.LOSS]}
         if uses_choco(self.context.run, self.step):
             names |= {name: f"{ESTIMATE}.{name}" for name in parameters(self.sent)}
@@ -271,7 +277,10 @@ class ClientWorker:
         return {name: rows[source] for name, source in names.items() if source in rows}
 
     def mix(self, receivers: range, senders: np.ndarray, *messages: Rows) -> StageReport:
-        """Aggregate a chunk of clients with their neighbours, given other workers' messages."""
+        """Aggregate each receiver's model with its neighbours' and store the result.
+
+        `messages` holds the models of the senders that belong to other workers.
+        """
         step, ids, report = self.step, np.asarray(receivers), StageReport()
         with error_context(f"round {step.round}, aggregation", ids), report.merging():
             before, after = self.state.read(ids), self.outbox.read(ids)
@@ -284,7 +293,10 @@ class ClientWorker:
         return report
 
     def finish_step(self, drop_moments: bool, shared: Block, *returned: list[Rows]) -> None:
-        """Adopt the server's broadcast and the rows of clients that trained on other workers."""
+        """End a round: store the new global tensors and the state of clients trained elsewhere.
+
+        With `drop_moments`, also discard the clients' optimizer state.
+        """
         self.step, self.outbox = NO_STEP, ClientStore(range(0))
         for rows in (rows for each in returned for rows in each):
             self.state.write(rows)
@@ -293,7 +305,7 @@ class ClientWorker:
             self.state.remove(f"{MOMENTS}.")
 
     def snapshot(self) -> Rows:
-        """Return the payload of all of the worker's clients, after any training in this step."""
+        """Return the parameters and state of this worker's clients, after this step's training."""
         store = self.outbox if self.outbox.shared and self.step.order == "adapt" else self.state
         return as_rows(store.read(self.context.ids), self.context.ids)
 
@@ -303,13 +315,16 @@ class ClientWorker:
     def watch(
         self, measure: Callable[..., dict[str, Any]], step: Step, *snapshots: Rows
     ) -> dict[str, Any]:
-        """Compute diagnostics from all workers' snapshots before a step, then those after it."""
+        """Return `measure(step, before, after)` for all clients' parameters around a step.
+
+        `snapshots` holds every worker's state before the step, followed by those after it.
+        """
         half = len(snapshots) // 2
         before, after = self._join(snapshots[:half]), self._join(snapshots[half:])
         return measure(step, blocks.trained(before), blocks.trained(after))
 
     def serve(self, *snapshots: Rows) -> Block:
-        """Return the model that `serve` hooks learn from all clients after the last round."""
+        """Build the global model from all clients with `serve` hooks, e.g. by distillation."""
         ids, served = np.arange(self.context.run.data.clients), Payload()
         with error_context(f"round {self.step.round}, server", ids):
             me = self.context.view(ids, blocks.tensors(self._join(snapshots), self.device))

@@ -35,7 +35,7 @@ class WorkerGroup:
         Every random draw is seeded by round and client, so retries do not change the result.
 
         Raises:
-            WorkerLost: too many workers were lost in a row.
+            WorkerLostError: too many workers were lost in a row.
         """
         while True:
             try:
@@ -61,7 +61,7 @@ class WorkerGroup:
                 self._count(error)
 
     def _count(self, error: WorkerLostError) -> None:
-        """Count a worker loss, and raise WorkerLost if it exceeds the limit."""
+        """Count a worker loss, and raise WorkerLostError if it exceeds the limit."""
         self.losses += 1
         if self.losses > MAX_WORKER_LOSSES:
             raise WorkerLostError(

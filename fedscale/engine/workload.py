@@ -30,7 +30,7 @@ PROBE_SAMPLES = 64
 
 
 class _FlopCounter(TorchDispatchMode):
-    """Applies PyTorch's formulas; its FlopCounterMode does not support `autograd.grad`."""
+    """Counts FLOPs with PyTorch's formulas; unlike FlopCounterMode, it supports `autograd.grad`."""
 
     total = 0
 
@@ -48,7 +48,7 @@ class _FlopCounter(TorchDispatchMode):
 
 
 def count_flops(work: Callable[[], Any]) -> int:
-    """Return the operations of the matrix products and convolutions in a call on this thread."""
+    """Return the FLOPs of matrix products and convolutions that `work()` runs on this thread."""
     work()  # The first call may trace the model or fill caches.
     backends: list[Any] = [torch.backends.mkldnn, torch.backends.cudnn]
     enabled = [backend.enabled for backend in backends]
@@ -64,7 +64,7 @@ def count_flops(work: Callable[[], Any]) -> int:
 
 
 def _flops_per_sample(context: RunContext, block: Block) -> tuple[float, float]:
-    """Return the operations of a gradient and of feature extraction, including frozen layers."""
+    """Return the FLOPs per sample of a gradient and of feature extraction, with frozen layers."""
     run, learner, dataset = context.run, context.learner, context.problem.dataset
     size = min(PROBE_SAMPLES, len(dataset.train), run.local.batch_size if run.trains else 4)
     rows = np.linspace(0, len(dataset.train) - 1, size).astype(np.int64)
@@ -96,7 +96,7 @@ def _flops_per_sample(context: RunContext, block: Block) -> tuple[float, float]:
 
 
 def measure(worker: Any, rehearse: bool) -> Workload:
-    """Return the workload of the initial model, without changing the worker's state.
+    """Measure the FLOPs per sample of the initial model, without changing the worker's state.
 
     Args:
         worker: the worker of client 0.

@@ -44,7 +44,10 @@ class Graph(Part):
 
     @property
     def offers(self) -> Set[str]:
-        """The capabilities of this component: "one graph" if the topology is static."""
+        """The capability tags that other components can require of this one through `needs`.
+
+        The only one is "one graph", if the topology is the same in every round.
+        """
         return frozenset() if self.resample or self.link_drop else {"one graph"}
 
     def draw(self, clients: int, rng: np.random.Generator) -> nx.Graph | np.ndarray:
@@ -59,7 +62,7 @@ class Graph(Part):
 
     @classmethod
     def settings_for(cls, value: Any) -> Mapping[str, Any]:
-        """Accept a NetworkX `Graph` or `DiGraph` on the client IDs as a fixed topology."""
+        """Convert a NetworkX graph on the client IDs to the settings of an `edge_list` topology."""
         if not isinstance(value, nx.Graph):
             return super().settings_for(value)
         weighted = any(weight != 1 for *_, weight in value.edges(data="weight", default=1))
@@ -256,7 +259,10 @@ class Regular(_Degree):
         return self.degree
 
     def among(self, clients: int) -> Graph:
-        """Cap the degree at clients − 1, and add 1 if degree × clients is odd."""
+        """Return a copy of this topology with a degree that is valid for `clients` participants.
+
+        The degree is capped at clients − 1, and raised by 1 if degree × clients is odd.
+        """
         degree = min(self.degree, clients - 1)
         return self.model_copy(update={"degree": degree + degree * clients % 2})
 
@@ -273,7 +279,7 @@ class ErdosRenyi(_Degree):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Drop an inherited edge probability when a degree is set explicitly."""
+        """Return the settings to keep from the old topology; a new degree drops `probability`."""
         return {k: v for k, v in found.items() if k != "probability" or "degree" not in new}
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
@@ -294,7 +300,10 @@ class ErdosRenyi(_Degree):
         return self.probability * (clients - 1) or self.degree
 
     def among(self, clients: int) -> Graph | None:
-        """Keep the expected degree, unless a probability is given."""
+        """Return the topology to sample on a round's participants, keeping the expected degree.
+
+        With a fixed edge probability or one client, return None to restrict the full graph instead.
+        """
         return None if self.probability or clients < 2 else self
 
 

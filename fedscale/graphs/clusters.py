@@ -153,7 +153,7 @@ def form_clusters(
 def _candidates(
     partitions: Partitions, inputs: ScoreInputs, options: dict[str, str]
 ) -> list[dict[str, Any]]:
-    """Run Algorithm 1 and return one table row per candidate partition."""
+    """Split clusters by Algorithm 1 of the SSD-FL paper; return a row per candidate partition."""
     current, isolated = partitions.start()
     counted = sum(len(part.devices) for part in current)
     singletons = [partitions.part((device,)) for device in isolated]
@@ -202,7 +202,7 @@ def _algorithm2(
     ascending: list[Subgraph],
     counted: int,
 ) -> tuple[Subgraph, tuple[Subgraph, Subgraph]]:
-    """Choose the next cluster to split (Algorithm 2) and return it with its two halves.
+    """Return the next cluster to split and its halves, by Algorithm 2 of the SSD-FL paper.
 
     This is the first cluster whose halves both reach the conductance threshold, or else the first
     cluster. The threshold uses the current S, or each half's size if `threshold_size="cluster"`.
@@ -219,7 +219,7 @@ def _algorithm2(
 
 
 def _meets_threshold(part: Subgraph, limit: float, scale: float) -> bool:
-    """Return whether a cluster meets the conductance threshold of equations (35) and (37)."""
+    """Return whether a cluster meets the conductance threshold (SSD-FL paper, Eqs. 35 and 37)."""
     if scale * part.phi < limit - TIE_TOLERANCE:
         return False
     # A swept conductance is an upper bound and does not certify (35).

@@ -25,7 +25,7 @@ NOISE = 1e-12
 
 @backward_compatible("calls.conductance")
 def conductance(A: Matrix, order: np.ndarray) -> float:
-    """Return the conductance Φ = min_V cut(V) / min(vol V, vol V̄), equations (2) and (3).
+    """Return the conductance Φ = min_V cut(V) / min(vol V, vol V̄) (SSD-FL paper, Eqs. 2–3).
 
     Volumes are row sums, self-loops included; with mixing weights all rows sum to 1, and Φ is the
     smallest cut per node of the smaller side. A single node and a disconnected graph have Φ = 0.
@@ -68,7 +68,7 @@ def sweep_conductance(A: Matrix, order: np.ndarray) -> float:
 
 
 def cuts(A: Matrix, order: np.ndarray) -> np.ndarray:
-    """Return the cut ratio (equation 3) of each proper prefix of a node order, in O(edges)."""
+    """Return cut weight / smaller side's volume for each proper prefix of `order`, in O(edges)."""
     n = len(order)
     volume, loops = np.asarray(A.sum(axis=1)).ravel(), A.diagonal()
     rank = np.empty(n, dtype=int)

@@ -28,7 +28,7 @@ class Directed(Graph):
     """The base of built-in topologies whose arcs are given rather than sampled."""
 
     def arcs(self, clients: int, round: int) -> np.ndarray:
-        """Return the (E, 2) arcs of a round, the first of which is 1."""
+        """Return the directed edges of a round as (sender, receiver) rows; rounds count from 1."""
         raise NotImplementedError
 
     def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
@@ -36,11 +36,11 @@ class Directed(Graph):
 
     @property
     def readable(self) -> bool:
-        """Whether the arcs are available, which the file of a stored run need not be."""
+        """Whether the edges can be loaded; False if their file is missing or has changed."""
         return True
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Push-sum uses the arcs as they are; other protocols may bridge a symmetric graph."""
+        """Return {setting: reason} for `resample` and `connect` if push-sum ignores them."""
         names = ("resample", "connect") if run.regime.key == "push_sum" else ()
         return dict.fromkeys(names, f"{self.as_setting} is not random")
 
@@ -58,7 +58,7 @@ class DirectedRing(Directed):
     key: ClassVar[str] = "directed_ring"
 
     def arcs(self, clients: int, round: int) -> np.ndarray:
-        """Return one arc per client."""
+        """Return the (sender, receiver) pairs that link each client to the next on the ring."""
         return _hops(clients, [1])
 
 
@@ -72,11 +72,14 @@ class Exponential(Directed):
 
     @property
     def offers(self) -> Set[str]:
-        """With one peer per round, the graph varies over time."""
+        """The capability tags that other components can require of this one through `needs`.
+
+        With `one_peer` there are none, because the graph changes from round to round.
+        """
         return frozenset() if self.one_peer else super().offers
 
     def arcs(self, clients: int, round: int) -> np.ndarray:
-        """Return the arcs at the round's distances."""
+        """Return a round's (sender, receiver) pairs, whose IDs differ by powers of two."""
         hops = [2**power for power in range(max(1, (clients - 1).bit_length()))]
         return _hops(clients, [hops[(round - 1) % len(hops)]] if self.one_peer else hops)
 
@@ -167,7 +170,10 @@ def _directed_arcs(run: RunSettings, round: int) -> np.ndarray | None:
 
 
 def push_matrix(run: RunSettings, round: int) -> csr_array:
-    """Return a round's column-stochastic matrix; senders know which of their links failed."""
+    """Return a round's column-stochastic push-sum matrix.
+
+    Each client splits its weight equally between itself and its links that have not failed.
+    """
     arcs = _directed_arcs(run, round)
     if arcs is None:
         pairs = round_edges(run, round).pairs

@@ -88,7 +88,10 @@ def _shuffle(values: np.ndarray, rng: np.random.Generator) -> None:
 
 
 def _is_stuck(unpaired: list[int], keys: np.ndarray, nodes: int) -> bool:
-    """Return whether to restart the pairing; examines the same node pairs as NetworkX."""
+    """Return whether sampling a regular graph must restart because no new edge can be added.
+
+    It examines the same pairs of `unpaired` nodes as NetworkX.
+    """
     for low in unpaired:
         for other in unpaired:
             if low == other:

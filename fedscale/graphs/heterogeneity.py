@@ -19,7 +19,7 @@ Optimizer = tuple[str, float, float]
 
 
 def optimizer_score(optimizers: Sequence[Optimizer]) -> float:
-    """Return a cluster's optimizer heterogeneity α^o, equations (38) and (39) with ζ = 1.
+    """Return how much a cluster's optimizers differ (SSD-FL paper, Eqs. 38–39 with ζ = 1).
 
     Raises:
         ValueError: μ or ρ that are not finite.
@@ -38,7 +38,7 @@ def link_divergences(
     labels: Sequence[np.ndarray] | None,
     samples: Sequence[np.ndarray] | None,
 ) -> np.ndarray:
-    """Return the data divergence across each link, the summand of equation (40).
+    """Return the data divergence across each link, the summand of Eq. 40 of the SSD-FL paper.
 
     It is the Jensen–Shannon divergence of the label distributions plus the squared energy distance
     2E‖x − y‖ − E‖x − x'‖ − E‖y − y'‖ divided by the number of features.
@@ -94,7 +94,7 @@ def jensen_shannon(p: np.ndarray, q: np.ndarray) -> np.ndarray:
 
 
 def data_score(divergences: np.ndarray) -> float:
-    """Return a cluster's data heterogeneity α^d (equation 41), or 0 if it has no links.
+    """Return a cluster's data heterogeneity (SSD-FL paper, Eq. 41), or 0 if it has no links.
 
     NaN entries are left out.
     """

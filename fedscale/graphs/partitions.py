@@ -102,9 +102,9 @@ class Partitions:
 
         Args:
             part: the cluster.
-            how: "maxmin": the prefix with the largest min(Φ of the two parts), as Algorithm 2
+            how: "maxmin": the prefix with the largest min(Φ of the two parts), as SSD-FL
                 has it; above 64 devices only the 16 smallest cuts with connected parts of at
-                least 2 are tried. "cut": the smallest cut ratio (3) among prefixes with both
+                least 2 are tried. "cut": the smallest cut ratio among prefixes with both
                 parts connected and of at least 2 devices (all prefixes if there is none); ties
                 go to the most balanced, then to the smallest prefix.
         """

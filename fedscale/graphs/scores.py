@@ -93,7 +93,10 @@ def make_score_inputs(
 
 
 def threshold(inputs: ScoreInputs, size: int, devices: int, clusters: int) -> float:
-    """Return the conductance threshold sqrt(2η + 4ηB·sqrt(⌊N/S⌋)/Δtol), equation (37).
+    """Return the minimum conductance that a cluster must have (Eq. 37 of the SSD-FL paper).
+
+    It is sqrt(2η + 4ηB·sqrt(⌊N/S⌋)/Δtol), for learning rate η, gradient norm bound B and tolerated
+    consensus gap Δtol.
 
     Args:
         inputs: η, B, Δtol and the variants: `with_tau_a` restores the factor τ_a that the paper
@@ -109,7 +112,10 @@ def threshold(inputs: ScoreInputs, size: int, devices: int, clusters: int) -> fl
 
 
 def amplification(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float:
-    """Return a cluster's noise amplification α̂_s = 1 + α_s^o + α_s^d, equations (38)–(41)."""
+    """Return a cluster's gradient noise factor: 1 + optimizer heterogeneity + data heterogeneity.
+
+    See Eqs. 38–41 of the SSD-FL paper.
+    """
 
     def compute() -> float:
         factor = 1.0
@@ -127,15 +133,15 @@ def amplification(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -
 def stationarity_score(
     inputs: ScoreInputs, partitions: Partitions, parts: Sequence[Subgraph]
 ) -> float:
-    """Return the stationarity bound (28) averaged over clusters, or +inf if it does not apply.
+    """Return the clusters' mean gradient norm bound (SSD-FL paper, Eq. 28), or +inf if invalid.
 
-    L̃_s is the sum of the devices' losses: at the common initial point all other terms are 0.
+    A cluster's loss is the sum of its devices' losses at the shared initial model.
     """
     return sum(_stationarity(inputs, partitions, part) for part in parts) / len(parts)
 
 
 def cycle_score(inputs: ScoreInputs, partitions: Partitions, parts: Sequence[Subgraph]) -> float:
-    """Return the convergence bound (33) for a full cycle, summed over connected components.
+    """Return a cycle's convergence bound (SSD-FL paper, Eq. 33), summed over graph components.
 
     It uses τ_r in place of τ_r − 1, and γ^eff from the intra-cluster matrix Ã (26). Isolated
     devices are omitted because they contribute equally to all candidates. The consensus gap before
@@ -185,7 +191,9 @@ def gram_matrix(gradients: np.ndarray, groups: Sequence[Sequence[int]]) -> np.nd
 def stationarity_bound(
     inputs: ScoreInputs, partitions: Partitions, part: Subgraph, loss: float, instances: int
 ) -> float:
-    """Return a cluster's stationarity bound (28), or +inf if its denominator is not positive.
+    """Bound a cluster's summed squared gradient norms by Eq. 28 of the SSD-FL paper.
+
+    Return +inf if the bound's denominator is not positive.
 
     Args:
         inputs: the constants of the bound.
@@ -202,7 +210,7 @@ def stationarity_bound(
 
 
 def smoothness(inputs: ScoreInputs, part: Subgraph) -> float:
-    """Return a cluster's smoothness constant Γ_s = γ_s^eff + τ_a·B·√N_s, equation (29)."""
+    """Return the smoothness constant of a cluster's objective, Eq. 29 of the SSD-FL paper."""
     size = math.sqrt(len(part.devices))
     return _effective(inputs, part.devices, part.lambda_min) + inputs.tau_a * inputs.B * size
 
@@ -216,12 +224,20 @@ def _stationarity(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -
 
 
 def _effective(inputs: ScoreInputs, devices: Sequence[int], lambda_min: float) -> float:
-    """Return the effective smoothness max γ_i + 1 + (1 − λ_min)/η, equations (24) and (26)."""
+    """Return the effective smoothness constant of Eqs. 24 and 26 of the SSD-FL paper.
+
+    It is the devices' largest smoothness + 1 + (1 − `lambda_min`) / learning rate, where
+    `lambda_min` is the mixing matrix's smallest eigenvalue.
+    """
     return float(inputs.gamma[list(devices)].max()) + 1 + (1 - lambda_min) / inputs.eta
 
 
 def _drift(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float:
-    """Return a cluster's drift ‖Σ_{q<τ_a} Ã_s^q (g − ḡ)‖²; ḡ is its component's mean gradient."""
+    """Estimate how far a cluster's models drift from the mean during τ_a training steps.
+
+    The result is ‖Σ_{q<τ_a} Ã^q (g − ḡ)‖², for the cluster's mixing matrix Ã, its initial gradients
+    g, and the mean gradient ḡ of its connected component.
+    """
     assert inputs.gram is not None, "checked by form_clusters"
     gram, members = inputs.gram, list(part.devices)
 

@@ -28,11 +28,14 @@ class Head(Part):
 
     @property
     def from_statistics(self) -> bool:
-        """Whether the classifier comes from statistics of the clients' data."""
+        """Whether the classifier is computed from feature statistics instead of trained locally."""
         return type(self).describe is not Head.describe
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Disable local training for a closed-form head on a frozen backbone without prompts."""
+        """Return the unused components: the local update and optimizer if nothing is trained.
+
+        That is the case for a closed-form head on a frozen backbone without prompts.
+        """
         backbone, prompts = run["backbone"], run["prompts"]
         prompted = prompts.count and "prompts" not in backbone.unused_slots(run)
         untrained = self.from_statistics and backbone.frozen and not prompted
@@ -53,11 +56,14 @@ class Head(Part):
             )
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Exclude the classifier's weights from communication when statistics replace them."""
+        """Return the name prefixes of tensors that are not sent: the head's, if closed-form."""
         return ("head.",) if self.from_statistics else ()
 
     def describe(self, me: Clients) -> Payload:
-        """Return each client's feature statistics as `sent.*` entries, using its own prompts."""
+        """Return the feature statistics, e.g. Gram matrices, from which the head is computed.
+
+        The tensors are named `sent.*` and have one row per client. The default returns none.
+        """
         return Payload()
 
     def measure(self, deployed: Payload, average: Payload) -> dict[str, float]:

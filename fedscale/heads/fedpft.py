@@ -33,7 +33,10 @@ class FedPFT(Head):
             )
 
     def describe(self, me: Clients) -> Payload:
-        """Fit each client's Gaussian mixtures and return them as (C, K, J, 2d + 1) float64."""
+        """Fit each client's Gaussian mixtures and return them as (C, K, J, 2d + 1) float64.
+
+        The axes are clients, classes, mixture components, and a mass with d means and d variances.
+        """
         from fedscale.heads import mixtures
 
         classes, sent = me.facts["labels"].shape[1], []

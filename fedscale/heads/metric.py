@@ -44,7 +44,7 @@ class Metric(Part):
     direction from the column name."""
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Leave the slot empty when no metric was chosen."""
+        """Return `("metric",)` to mark this component as unused if no metric was chosen."""
         return ("metric",) if type(self) is Metric else ()
 
     def check(self, run: RunSettings) -> None:

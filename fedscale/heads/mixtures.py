@@ -160,6 +160,6 @@ def learn(sent: NDArray[np.floating], *, seed: int) -> tuple[Tensor, Tensor]:
 
 
 def message_bytes(message: NDArray[np.floating]) -> int:
-    """Return a client's upload size: J(2d + 1) numbers and a label for each fitted class."""
+    """Return a client's upload in bytes: the mixture parameters and label of each fitted class."""
     classes = int((message[..., 0].sum(axis=1) > 0).sum())
     return classes * (message[0].size + 1) * message.itemsize

@@ -55,7 +55,10 @@ class Sums(Head):
         return Payload({"head.weight": weight, "head.bias": bias})
 
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return W (d, K) and b (K,) float64 from the sums of all clients together."""
+        """Return the classifier's float64 weight (features, classes) and bias (classes,).
+
+        `sums` holds the Gram matrix and per-class feature sums, added over all clients.
+        """
         raise NotImplementedError(f"{type(self).__name__} must implement solve()")
 
     def measure(self, deployed: Payload, average: Payload) -> dict[str, float]:
@@ -93,7 +96,7 @@ class Ridge(Sums):
     """Ridge regularization weight λ in W = (Σ h hᵀ + λI)⁻¹ Σ h yᵀ."""
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune the regularization weight."""
+        """Return the search range for the regularization weight `lam`."""
         return {"lam": "1e-6..1e5:log"}
 
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:
@@ -115,7 +118,7 @@ class FedCGS(Sums):
     """Regularization weight γ, added to the diagonal of the covariance."""
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune the regularization weight."""
+        """Return the search range for the regularization weight `lam`."""
         return {"lam": "1e-6..100:log"}
 
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:

@@ -58,7 +58,10 @@ class Augmenter:
         ]
 
     def __call__(self, positions: np.ndarray, counts: Sequence[int]) -> Tensor:
-        """Return the model inputs of one step, in which the first clients have `counts` samples."""
+        """Return randomly cropped and flipped model inputs for the samples at `positions`.
+
+        The clients' mini-batches are concatenated; `counts` gives their sizes.
+        """
         local, pairs = self.me.run.local, zip(self.generators, counts, strict=False)
         draws = np.concatenate([rng.random((count, 3)) for rng, count in pairs])
         shifts = (draws[:, :2] * (2 * local.random_crop + 1)).astype(np.int64) - local.random_crop

@@ -63,7 +63,7 @@ class Local(Part):
         return start * self.decay ** (round - 1)
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Report the learning rate settings that have no effect in this run."""
+        """Return the learning rate settings that have no effect in this run, each with a reason."""
         ignored = (
             {} if run.prompts and run.prompts.held else {"prompt_lr": "no prompts are trained"}
         )
@@ -79,16 +79,22 @@ class Local(Part):
         return ignored
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune the learning rates within a factor of 30 of their defaults."""
+        """Return search ranges for the learning rates, from 1/30 to 30 times their values."""
         rates = {"lr": self.lr, "prompt_lr": self.prompt_lr}
         return {name: f"{lr / 30:.3g}..{lr * 30:.3g}:log" for name, lr in rates.items() if lr}
 
     def train(self, me: Clients) -> Payload:
-        """Train and return the changed entries; rows of inactive clients are ignored."""
+        """Train the clients locally and return their new parameters and state, by name.
+
+        Each tensor has one row per client; the rows of inactive clients are ignored.
+        """
         return me.fit(me.trained).params
 
     def receive(self, near: Near, merged: Payload) -> Payload:
-        """Return entries that replace or extend the aggregate, also for inactive clients."""
+        """Post-process the aggregated model `merged`; return the tensors to overwrite, if any.
+
+        This hook also runs for clients that did not train.
+        """
         return Payload()
 
 

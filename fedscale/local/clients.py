@@ -24,7 +24,9 @@ MOMENTS = f"{KEPT}moments"
 
 @dataclass
 class Clients(protocols.Clients):
-    """A chunk of C clients; `part.Clients` documents the public interface.
+    """The models and data of a group of C clients, which hooks receive as `me`.
+
+    `part.Clients` documents the public interface.
 
     Attributes:
         part: the component whose hook is running, which seeds `rng`.
@@ -56,7 +58,7 @@ class Clients(protocols.Clients):
     buffers: Payload = field(default_factory=Payload)
 
     def one(self, place: int) -> Clients:
-        """Return a chunk that contains only the client `ids[place]`."""
+        """Return a copy of this client group that contains only the client `ids[place]`."""
         selected = slice(place, place + 1)
         data = cohort.CohortData(self.data.inputs, self.data.labels, self.data.rows[selected])
         return replace(
@@ -81,7 +83,10 @@ class Clients(protocols.Clients):
 
     @property
     def share(self) -> Tensor:
-        """(C,), the reciprocal of each client's column sum in the mixing matrix."""
+        """(C,), the reciprocal of each client's column sum in the mixing matrix.
+
+        With a server and equal weights, this is the fraction of the clients that were sampled.
+        """
         sums = self.step.mixing.column_sums.at(self.ids)
         return torch.from_numpy(np.divide(1, sums, out=np.zeros(len(sums)), where=sums > 0))
 
@@ -208,7 +213,7 @@ class Clients(protocols.Clients):
 
     @property
     def moments(self) -> Payload:
-        """The optimizer state after this step's training, as payload entries."""
+        """The optimizer state after this step's training, as tensors named `kept.moments.*`."""
         moments = Payload()
         for number, fit in enumerate(self.fits):
             moments |= fit.moments.under(f"{MOMENTS}.{number}")
@@ -236,7 +241,10 @@ class Clients(protocols.Clients):
 
 @dataclass
 class Near(Clients, protocols.Near):
-    """A chunk of clients with their received messages; `part.Near` documents the interface."""
+    """A group of clients and the models they received, which aggregation hooks get as `near`.
+
+    `part.Near` documents the public interface.
+    """
 
     before: Payload = field(default_factory=Payload)
     received: Payload = field(default_factory=Payload)
@@ -262,14 +270,14 @@ class Near(Clients, protocols.Near):
         return self.reported.double().nan_to_num(nan=0.0)
 
     def one(self, place: int) -> Near:
-        """Return a chunk that contains only the receiver `ids[place]`."""
+        """Return a copy of this client group that contains only the receiver `ids[place]`."""
         selected = slice(place, place + 1)
         client = super().one(place)
         assert isinstance(client, Near)
         return replace(client, before=self.before.at(selected), weights=self.weights[selected])
 
     def heard(self, place: int) -> Tensor:
-        """Return the rows of `received` that have a non-zero weight for the client `ids[place]`."""
+        """Return the indices into `received` of the senders that client `ids[place]` aggregates."""
         row = self.weights[place].nonzero()[:, 0]
         if self.step.alike:
             return row

@@ -138,8 +138,7 @@ def train(
     Args:
         learner: computes the gradients.
         payload: the state of C clients on the learner's device; it is not modified.
-        data: the clients' training samples.
-        local: learning rates, epochs and batch size.
+        data, local: the training samples, and the learning rates, epochs and batch size.
         optimizer: the update rule.
         seed, round: together with the client ID, these determine shuffling and dropout.
         clients: the C client IDs.
@@ -211,7 +210,10 @@ def _plan_batches(
 
 
 def _pool_data(me: Clients, active: np.ndarray) -> tuple[CohortData, list[np.ndarray]]:
-    """Give the active client all clients' samples; also return its rows of the training split."""
+    """Pool all clients' samples on the active client, for the centralized baseline.
+
+    Return the pooled data and each client's indices into the training split.
+    """
     split = me.dataset.train
     pooled = np.sort(me.run.data.partition_of(split, me.run.seed).indices)
     samples = [pooled if trains else pooled[:0] for trains in active]
@@ -288,7 +290,10 @@ def _run_steps(
     correct: GradientCorrection | None,
     aligned: Mapping[str, Payload | Tensor],
 ) -> tuple[Payload, Tensor, Tensor, Payload, Payload]:
-    """Run all steps on a copy of the payload; return the first five fields of `Fit`."""
+    """Run all mini-batch steps on a copy of the clients' parameters.
+
+    Return the parameters, mean losses, step counts, optimizer state and buffers.
+    """
     device = next(iter(payload.values())).device
     steps = torch.from_numpy(schedule.steps)
     order = None if (np.diff(schedule.order) > 0).all() else torch.from_numpy(schedule.order)

@@ -28,7 +28,7 @@ class CustomLoss:
     models: Mapping[str, Payload]
 
     def beside(self) -> Payload:
-        """Return the reference models' tensors as payload entries, `kept.models.NAME.*`."""
+        """Return the reference models' tensors in one dict, named `kept.models.NAME.*`."""
         entries = Payload()
         for name, model in self.models.items():
             entries |= model.under(f"{MODELS}.{name}")

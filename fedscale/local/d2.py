@@ -13,6 +13,8 @@ from fedscale.payload import Payload
 class D2(Local):
     """The D² update x⁺ = W (2x − x₋ − η (g − g₋)), where ₋ marks the previous round.
 
+    Here x is the model, g its gradient, η the learning rate and W the mixing matrix.
+
     With the locally trained model p = x − ηg, it is computed as x⁺ = W (x + p − p₋).
     """
 
@@ -20,7 +22,7 @@ class D2(Local):
     needs: ClassVar[Set[str]] = {"gossip", "lazy mixing", "all clients", "one graph"}
 
     def initial(self, me: Clients) -> Payload:
-        """Initialize the previous trained model to x, so that round 1 is plain gossip."""
+        """Store the initial model as the previous round's result, so round 1 is plain gossip."""
         return me.trained.under("kept.last")
 
     def train(self, me: Clients) -> Payload:

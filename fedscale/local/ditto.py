@@ -22,7 +22,7 @@ class Ditto(Local):
         return me.trained.under("kept.own")
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune λ and the learning rates."""
+        """Return search ranges for the regularization strength `lam` and the learning rates."""
         return {**super().search_space(run), "lam": "0.01..2:log"}
 
     def train(self, me: Clients) -> Payload:
@@ -32,5 +32,5 @@ class Ditto(Local):
         return me.fit(shared).params | personal.under("kept.own")
 
     def deploy(self, me: Clients) -> Payload:
-        """Evaluate the personal model."""
+        """Return the personal model's parameters, evaluated instead of the global ones."""
         return me.payload.inside("kept.own")

@@ -29,7 +29,7 @@ class FedDyn(Local):
         return zero.under("kept.slope") | zero.under("kept.h")
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune α and the learning rates."""
+        """Return search ranges for the regularization strength `alpha` and the learning rates."""
         return {**super().search_space(run), "alpha": "0.001..1:log"}
 
     def train(self, me: Clients) -> Payload:

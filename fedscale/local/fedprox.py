@@ -32,7 +32,7 @@ class FedProx(Local):
             )
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune μ and the learning rates."""
+        """Return search ranges for the proximal strength `mu` and the learning rates."""
         return {**super().search_space(run), "mu": "0.001..1:log"}
 
     def train(self, me: Clients) -> Payload:

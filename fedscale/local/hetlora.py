@@ -32,7 +32,7 @@ class HetLoRA(Local):
         return [int(rank) for rank in self.ranks.split("-")]
 
     def check(self, run: RunSettings) -> None:
-        """Require the largest rank to be that of the aggregated adapter."""
+        """Reject privacy, compression, and a largest client rank other than `backbone.rank`."""
         super().check(run)
         if other := run.privacy or run.compression:  # They would treat truncation as an update.
             raise ValueError(
@@ -54,7 +54,7 @@ class HetLoRA(Local):
         ).params
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
-        """Count a factor up to its last non-zero component, because padding is not sent."""
+        """Return each client's bytes for a LoRA factor without zero padding, otherwise None."""
         if not name.startswith("lora."):
             return None
         components = values.movedim(_rank_axis(name), 1).flatten(2)

@@ -91,7 +91,10 @@ class Optimizer(Part):
         return None
 
     def reach(self, steps: torch.Tensor) -> torch.Tensor:
-        """Return the distance that `steps` (C,) cover with a gradient and learning rate of 1."""
+        """Return each client's effective number of steps, which is `steps` without momentum.
+
+        It is the distance that a parameter moves if its gradient and learning rate are both 1.
+        """
         return steps
 
 
@@ -113,7 +116,7 @@ class Adam(Optimizer):
     def update(
         self, params: Tensors, grads: Tensors, moments: Payload, rates: Rates, step: Steps
     ) -> None:
-        """Take a step in the direction −m̂ / (√v̂ + ε)."""
+        """Take one Adam step, updating the parameters and both moment estimates in place."""
         beta1, beta2 = self.beta1, self.beta2
         for name, p in params.items():
             m, v, g = moments[f"m.{name}"], moments[f"v.{name}"], grads[name]
@@ -154,7 +157,11 @@ class SGD(Optimizer):
 
     @property
     def offers(self) -> Set[str]:
-        """Capabilities: "plain steps" (no momentum) and "mean gradients" (valid `Fit.slope`)."""
+        """The capability tags that other components can require of this one through `needs`.
+
+        "plain steps" means no momentum. "mean gradients" means that a round's mean gradient can be
+        recovered from the parameter change, as SCAFFOLD requires.
+        """
         if not self.momentum:
             return {"plain steps", "mean gradients"}
         return frozenset() if self.carry else {"mean gradients"}
@@ -195,11 +202,14 @@ class SAM(SGD):
 
     @property
     def offers(self) -> Set[str]:
-        """No capabilities, because gradients are computed at perturbed weights."""
+        """The capability tags that other components can require of this one through `needs`.
+
+        SAM has none, because it computes gradients at perturbed weights.
+        """
         return frozenset()
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune the radius ρ."""
+        """Return the search range for the perturbation radius `rho`."""
         return {"rho": "0.001..1:log"}
 
     def perturb(self, params: Payload, grads: Payload) -> Payload:
@@ -229,7 +239,7 @@ class Mixed(Optimizer):
             )
 
     def init(self, params: Tensors, me: Clients | None = None) -> Payload:
-        """Return each client's momentum buffer, ρ, μ and starting parameters."""
+        """Return each client's momentum buffer and factor, proximal weight and start parameters."""
         assert me is not None, "the mixed optimizer is for clients only"
         assigned = assign_optimizers(me.run.seed, me.ids)
         moments = Payload({f"b.{name}": torch.zeros_like(p) for name, p in params.items()})
@@ -248,7 +258,7 @@ class Mixed(Optimizer):
 
 
 def assign_optimizers(seed: int, clients: Sequence[int]) -> list[tuple[str, float, float]]:
-    """Return the (optimizer name, μ, ρ) that `Mixed` assigns to each client."""
+    """Return each client's randomly assigned (optimizer name, proximal weight, momentum)."""
     devices = []
     for client in clients:
         rng = seeds.stream(seed, "devices", 0, client)

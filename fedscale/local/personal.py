@@ -20,7 +20,10 @@ TRAINED = f"{PERSONAL}.trained"
 
 
 def is_personal(params: Mapping[str, Tensor], entries: Mapping[str, Tensor]) -> bool:
-    """Return whether `entries` holds the body of a model under `kept.*` and nowhere else."""
+    """Return whether `params` is a personal model, which the client never sends.
+
+    That holds if its tensors, apart from the head, appear in `entries` only under `kept.*`.
+    """
     body = {id(value) for name, value in params.items() if not name.startswith("head.")}
     names = [name for name, value in entries.items() if id(value) in body]
     return bool(names) and all(name.startswith(KEPT) for name in names)
@@ -43,10 +46,10 @@ def current_buffers(payload: Payload) -> Payload:
 def personal_buffers(
     payload: Payload, fits: Sequence[Fit], returned: Mapping[str, Tensor], personalizes: bool
 ) -> Payload:
-    """Return the buffer entries after training; each model takes those of its last `fit`.
+    """Return the shared and personal models' buffers, each from that model's last `fit` call.
 
     Args:
-        payload: the clients' entries before training.
+        payload: the clients' parameters and state before training.
         fits: the calls of `fit`, in order.
         returned: the result of the `train` hook.
         personalizes: whether the local update evaluates a personal model.

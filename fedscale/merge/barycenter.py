@@ -35,7 +35,10 @@ class Barycenter(Merge):
         require_prompts(self, run, server=True)
 
     def merge(self, near: Near) -> Payload:
-        """Compute each barycenter from the client's own prompts, or a server's first sender's."""
+        """Return the Wasserstein barycenter of the prompt sets that each receiver gets.
+
+        The iteration starts from the client's own prompts or, on a server, the first sender's.
+        """
         if near.run.regime.server and not near.step.train:
             return Payload(prompts=near.before["prompts"])  # They are already aggregated.
         prompts, merged = near.received["prompts"], []

@@ -11,7 +11,7 @@ from fedscale.payload import Payload
 class Merge(Part):
     """An aggregation rule, which combines the models that a server or a client receives.
 
-    Subclasses override `merge`. Entries that it does not return get the weighted mean.
+    Subclasses override `merge`. Tensors that it does not return get the weighted mean.
 
     Examples:
         >>> import fedscale as fs
@@ -32,11 +32,14 @@ class Merge(Part):
     """Whether classifier heads are aggregated (`mixed`) or personalized (`local`)."""
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Exclude personalized classifier heads from communication."""
+        """Return the name prefixes of tensors that stay local: the head's, if personalized."""
         return ("head.",) if self.head == "local" else ()
 
     def merge(self, near: Near) -> Payload:
-        """Return the aggregated entries, (C, …); all others get the weighted mean."""
+        """Aggregate the models in `near.received`; return named tensors with a row per receiver.
+
+        Tensors that are not returned get the weighted mean.
+        """
         return Payload()
 
 

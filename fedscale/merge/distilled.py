@@ -30,7 +30,7 @@ class Distilled(Merge):
     """Maximum student steps per server epoch; 0 makes one pass over all generated images."""
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune the learning rate of the distillation."""
+        """Return the search range for the student's learning rate."""
         return {"lr": f"{self.lr / 30:.3g}..{self.lr * 30:.3g}:log"}
 
     def check(self, run: RunSettings) -> None:

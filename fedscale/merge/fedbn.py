@@ -15,5 +15,5 @@ class FedBN(Merge):
     key: ClassVar[str] = "fedbn"
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Exclude all BatchNorm layers from communication."""
+        """Return the name patterns of tensors that stay local, including all BatchNorm layers."""
         return (*super().not_sent(step), BATCH_NORM)

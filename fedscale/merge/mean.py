@@ -48,7 +48,7 @@ class Products(Merge):
         return changes
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Exclude the residuals that all clients share from communication."""
+        """Return name prefixes of tensors that are not sent, including shared LoRA residuals."""
         return (*super().not_sent(step), SHARED_RESIDUAL)
 
     def merge(self, near: Near) -> Payload:

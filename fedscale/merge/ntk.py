@@ -60,7 +60,7 @@ class NTK(Merge):
     """Number of candidate integration times: `time`, `time`/2, `time`/4 and so on."""
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """NTK-DFL takes no local steps, so it needs no local update or optimizer."""
+        """Return the components that NTK-DFL does not use: the local update and the optimizer."""
         return ("local", "optimizer")
 
     def check(self, run: RunSettings) -> None:
@@ -69,7 +69,7 @@ class NTK(Merge):
             raise ValueError("merge.head=local: must be mixed when merge.name=ntk")
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune the integration time, which takes the place of a learning rate."""
+        """Return the search range for the integration time, which acts as the learning rate."""
         return {"time": "0.3..300:log"}
 
     def initial(self, me: Clients) -> Payload:
@@ -80,7 +80,7 @@ class NTK(Merge):
         return Payload({SENT: 4 * (weights + counts * (classes * weights + classes + 1))})
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
-        """Report the simulated message size that `initial` computed."""
+        """Return each client's bytes for its simulated Jacobian, or None for any other tensor."""
         return values.numpy().astype(np.float64) if name == SENT else None
 
     def merge(self, near: Near) -> Payload:

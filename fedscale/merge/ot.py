@@ -24,6 +24,8 @@ CHUNK_ELEMENTS = 2**23
 class OT(Merge):
     """Aggregate prompts by entropic optimal transport, and heads by the weighted mean.
 
+    Equation numbers refer to the D-FROST paper; φ are the aggregated prompts.
+
     C_ai = ‖z_a − φ_i‖² / (2σ²) (6), P_ai = softmax_i(−C_ai/ε)/N (8),
     φ_i = Σ_a P_ai z_a / (Σ_a P_ai + λ) (9). The steps alternate over the neighbourhood's prompts z.
     """
@@ -71,12 +73,12 @@ class OT(Merge):
             )
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune ε, up to where annealing starts, and λ."""
+        """Return search ranges for the entropic (`epsilon`) and L2 (`lam`) regularization."""
         high = self.epsilon_init if self.schedule == "anneal" else 1.0
         return {"epsilon": f"{high / 1000:g}..{high}:log", "lam": "1e-5..0.1:log"}
 
     def merge(self, near: Near) -> Payload:
-        """Aggregate the prompts; with `diagnostics`, log the convergence bound of Theorem 1."""
+        """Aggregate prompts by optimal transport; `diagnostics` logs D-FROST's Theorem 1 bound."""
         server = near.run.regime.server
         if server and not near.step.train:
             return Payload(prompts=near.before["prompts"])  # They are already aggregated.

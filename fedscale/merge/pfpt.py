@@ -51,7 +51,10 @@ class PFPT(Merge):
 
     @property
     def correction(self) -> str:
-        """Invalidate old results that took one joint Adam step instead of one per client."""
+        """A bug-fix tag that changes the run ID, so that results from before it are not reused.
+
+        Those results took one joint Adam step instead of one per client.
+        """
         return "a step for each client"
 
     def check(self, run: RunSettings) -> None:
@@ -66,7 +69,7 @@ class PFPT(Merge):
             )
 
     def initial(self, me: Clients) -> Payload:
-        """Add each client's prompt count to the payload."""
+        """Return each client's initial number of prompts, which is stored as client state."""
         return Payload({PROMPT_COUNTS: torch.full((len(me.ids),), me.run.prompts.count)})
 
     def merge(self, near: Near) -> Payload:

@@ -43,15 +43,22 @@ class RobustMerge(Merge):
 
     @property
     def offers(self) -> Set[str]:
-        """The rule tolerates non-finite messages and ignores sample counts."""
+        """The capability tags that other components can require of this one through `needs`.
+
+        "robust aggregation" means that the rule discards non-finite updates and ignores sample
+        counts.
+        """
         return {"robust aggregation"}
 
     def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
-        """Combine (n, P) updates or bucket means, which came from `senders` clients, into (P,)."""
+        """Combine n flattened updates (n, P) into one (P,).
+
+        `senders` is the number of clients, which exceeds n if updates were averaged in buckets.
+        """
         raise NotImplementedError
 
     def check(self, run: RunSettings) -> None:
-        """Reject runs in which the rule would not decide the result."""
+        """Reject missing `aggregate`, closed-form heads, lazy mixing and unsupported protocols."""
         require_communication(self, run)
         conflicts = {
             "the class is incomplete; implement aggregate()": (
@@ -65,11 +72,11 @@ class RobustMerge(Merge):
         refuse(self, conflicts)
 
     def server_origin(self, near: Near) -> Payload:
-        """Return the model from which a server measures updates."""
+        """Return the model that the server subtracts from client models to get their updates."""
         return near.before
 
     def merge(self, near: Near) -> Payload:
-        """Apply the rule to the finite messages of each receiver."""
+        """Return each receiver's robustly aggregated model, ignoring non-finite updates."""
         names, server = list(near.received.trained), near.run.regime.server
         if not names or (server and not near.step.train):
             return Payload()
@@ -145,7 +152,7 @@ class BoundedFaults(RobustMerge):
     """Share of a receiver's senders that the rule assumes to be faulty, rounded up."""
 
     def tolerated(self, updates: torch.Tensor, senders: int) -> int:
-        """Return f, limited to a minority of the updates."""
+        """Return how many updates to assume faulty: `fraction` of the senders, but under half."""
         return min(math.ceil(round(self.fraction * senders, 9)), (len(updates) - 1) // 2)
 
 
@@ -155,7 +162,7 @@ class TrimmedMean(BoundedFaults):
     key: ClassVar[str] = "trimmed_mean"
 
     def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
-        """Drop the f smallest and f largest values of each coordinate and average the rest."""
+        """Average each coordinate without its f lowest and f highest values, for f attackers."""
         return trimmed_mean(updates, self.tolerated(updates, senders))
 
 
@@ -182,7 +189,7 @@ class MultiKrum(BoundedFaults):
     key: ClassVar[str] = "multi_krum"
 
     def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
-        """Average the best n − f updates."""
+        """Average the n − f updates with the best Krum scores, assuming f of n are faulty."""
         faulty = self.tolerated(updates, senders)
         return updates[_krum_ranking(updates, faulty)[: len(updates) - faulty]].mean(0)
 
@@ -198,7 +205,7 @@ class GeometricMedian(RobustMerge):
     """Lower bound ν on the distances that the weights are divided by."""
 
     def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
-        """Repeat z ← Σ β x / Σ β with β = 1 / max(ν, ‖x − z‖), starting from zero."""
+        """Approximate the geometric median of the updates by smoothed Weiszfeld iterations."""
         # The iteration stalls at an input, and a gossip client's own model is at zero.
         stalls = updates.norm(dim=1).min() <= self.smoothing
         center = median(updates) if stalls else torch.zeros_like(updates[0])
@@ -222,7 +229,10 @@ class CenteredClip(RobustMerge):
     """Number of clipping iterations."""
 
     def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
-        """Repeat v ← v + mean((x − v) · min(1, τ / ‖x − v‖))."""
+        """Return a center that is repeatedly moved by the mean clipped offset to the updates.
+
+        The center starts at zero, and each offset is clipped to the norm `tau`.
+        """
         center = torch.zeros_like(updates[0])
         for _ in range(self.iterations):
             offsets = updates - center
@@ -230,7 +240,7 @@ class CenteredClip(RobustMerge):
         return center
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune the clipping radius."""
+        """Return the search range for the clipping radius `tau`."""
         return {"tau": "0.001..10:log"}
 
     def initial(self, me: Clients) -> Payload:

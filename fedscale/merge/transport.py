@@ -50,7 +50,9 @@ def ot_merge(
     tolerance: float = 0.0,
     objective: bool = False,
 ) -> OTMerge:
-    """Alternate transport and barycenter steps from phi0.
+    """Reduce the prompts `omega` to n representatives by optimal transport, starting at `phi0`.
+
+    Transport and barycenter steps alternate; equation numbers refer to the D-FROST paper.
 
         C_ai = ‖z_a − φ_i‖² / (2 sigma2)                        (6)
         P_ai = (1/N) softmax_i(−C_ai / epsilon)                 (8)

@@ -46,15 +46,18 @@ class AsyncServer(Asynchronous):
 
     @property
     def offers(self) -> Set[str]:
-        """There is a server, but there are no rounds in which all clients take part."""
+        """The capability tags that other components can require of this one through `needs`.
+
+        They include "server" but not "all clients", because no round waits for every client.
+        """
         return {"server", "training in every round"}
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Clients communicate only with the server."""
+        """Return the components that this protocol does not use: the peer-to-peer graph."""
         return ("graph",)
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Report the parameters that the staleness function does not have."""
+        """Return the settings that the chosen staleness function ignores, each with a reason."""
         unused = {"polynomial": "b", "hinge": "", "constant": "ab"}[self.staleness]
         return {f"staleness_{name}": f"regime.staleness={self.staleness}" for name in unused}
 
@@ -80,7 +83,7 @@ class AsyncServer(Asynchronous):
         return min(10, -(-self.concurrent_clients(run) // 2))
 
     def check(self, run: RunSettings) -> None:
-        """Also require enough clients and one global model of fixed shape."""
+        """Reject too few clients, per-client initial models and unsupported aggregation rules."""
         super().check(run)
         for name, count in (
             ("concurrency", self.concurrency),
@@ -113,7 +116,7 @@ class FedBuff(AsyncServer):
     """Client updates per server update and round; 0 uses half the concurrency, but at most 10."""
 
     def round_shape(self, run: RunSettings) -> tuple[int, int]:
-        """A round is one server update."""
+        """Return (server updates per round, client updates in each): 1 and the buffer size."""
         return 1, self.buffer or self._default_updates(run)
 
 
@@ -132,11 +135,11 @@ class FedAsync(AsyncServer):
         return self.alpha * super().weight(staleness)
 
     def round_shape(self, run: RunSettings) -> tuple[int, int]:
-        """Every arrival is a server update."""
+        """Return (server updates per round, client updates in each); the latter is always 1."""
         return self.updates or self._default_updates(run), 1
 
     def check(self, run: RunSettings) -> None:
-        """Also reject components that need several updates at once."""
+        """Reject server optimizers and aggregation rules that replace the weighted mean."""
         super().check(run)
         if part := run.merge if overrides_hook(run.merge, "merge") else run.server:
             raise ValueError(
@@ -164,11 +167,14 @@ class AsyncGossip(Asynchronous):
         return plain if self.exchange == "auto" else self.exchange == "pair"
 
     def initial(self, me: Clients) -> Payload:
-        """Keep each update's starting point, because partners change the model in the meantime."""
+        """Return state that records the model from which each client's local update started.
+
+        Only pairwise gossip needs it, because partners change a client's model while it trains.
+        """
         return me.trained.under(START) if self.in_pairs(me.run) else Payload()
 
     def check(self, run: RunSettings) -> None:
-        """Also require an undirected graph, and parameters that keep their positions in pairs."""
+        """Reject directed graphs, and pairwise exchanges with a rule that reorders prompts."""
         super().check(run)
         require_undirected(run)
         if self.in_pairs(run) and _reorders(run):

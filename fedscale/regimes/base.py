@@ -77,7 +77,10 @@ class Regime(Part):
 
     @property
     def offers(self) -> Set[str]:
-        """The protocol's capabilities; by default, all clients train in every round."""
+        """The capability tags that other components can require of this one through `needs`.
+
+        By default, they state that all clients train in every round, and how they communicate.
+        """
         always = {"all clients", "training in every round"}
         if self.server:
             return always | {"server", "equal weights"}
@@ -102,11 +105,14 @@ class Regime(Part):
         return int(run.data.clients)
 
     def needs_survey(self, run: RunSettings) -> bool:
-        """Return whether the `survey` hook must be called before round 1."""
+        """Return whether clients must be measured by the `survey` hook before round 1."""
         return type(self).survey is not Regime.survey
 
     def survey(self, me: Clients) -> Payload:
-        """Return named per-client statistics (C, …), which `steps` receives in `facts`."""
+        """Measure per-client values that the protocol needs, such as losses for client selection.
+
+        Return named tensors with one row per client; `steps` receives them in `facts`.
+        """
         return Payload()
 
     def groups(self, run: RunSettings, facts: Facts) -> Groups | None:
@@ -134,7 +140,7 @@ class SamplingRegime(Regime):
         return self.participation < 1 or self.clients_per_round > 0
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """A fixed cohort size overrides the participation rate."""
+        """Return {setting: reason} for `participation` if `clients_per_round` overrides it."""
         reason = f"regime.clients_per_round={self.clients_per_round} sets the cohort size"
         return {"participation": reason} if self.clients_per_round else {}
 

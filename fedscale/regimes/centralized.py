@@ -24,11 +24,14 @@ class Centralized(Regime):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability "pooled data" makes the training client use every client's samples."""
+        """The capability tags that other components can require of this one through `needs`.
+
+        "pooled data" makes the one client that trains use every client's samples.
+        """
         return {"pooled data", "training in every round"}
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Without communication, there is no topology and nothing that acts on messages."""
+        """Return the names of the components that are unused because nothing is communicated."""
         return ("graph", "server", "privacy", "attack", "compression", "devices")
 
     def check(self, run: RunSettings) -> None:

@@ -33,7 +33,10 @@ class Gossip(SamplingRegime):
 
     @property
     def offers(self) -> Set[str]:
-        """The protocol's capabilities, which depend on sampling, `train_rounds` and `lazy`."""
+        """The capability tags that other components can require of this one through `needs`.
+
+        Examples are "all clients" without client sampling, and "lazy mixing" with `lazy`.
+        """
         lacks = {
             "all clients": self.samples_clients,
             "training in every round": self.train_rounds > 0,
@@ -43,7 +46,10 @@ class Gossip(SamplingRegime):
 
     @property
     def correction(self) -> str:
-        """Invalidate old results in which sampled clients lost their links to inactive ones."""
+        """A bug-fix tag that changes the run ID under partial participation; otherwise "".
+
+        It prevents reuse of old results in which sampled clients lost their links to inactive ones.
+        """
         return "graph of those who take part" if self.participation < 1 else ""
 
     def check(self, run: RunSettings) -> None:

@@ -30,7 +30,10 @@ class PushSum(Regime):
 
     @property
     def offers(self) -> Set[str]:
-        """All clients take part, but the weights are not symmetric as in gossip."""
+        """The capability tags that other components can require of this one through `needs`.
+
+        They include "all clients" but not "gossip", because the mixing weights are not symmetric.
+        """
         return {"all clients"} | (set() if self.train_rounds else {"training in every round"})
 
     def check(self, run: RunSettings) -> None:
@@ -44,7 +47,10 @@ class PushSum(Regime):
         require_strongly_connected(run)
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield the rounds. A resumed run recomputes w, which depends only on the graphs."""
+        """Yield one step per round from `start`, with the de-biased push-sum mixing matrix.
+
+        A resumed run recomputes the push-sum weights, which depend only on the graphs.
+        """
         mass = np.ones(run.data.clients)
         for round in range(1, self.total(run) + 1):
             push = push_matrix(run, round)

@@ -18,7 +18,7 @@ class Server(SamplingRegime):
     """A server broadcasts the average of the sampled clients' models (McMahan et al. 2017).
 
     Every client holds the global model, whether it was sampled or not. Each sampled client sends
-    one message per round; the broadcast is not counted as traffic.
+    one message per round; the broadcast is not counted in `bytes_sent`.
     """
 
     key: ClassVar[str] = "server"
@@ -36,16 +36,22 @@ class Server(SamplingRegime):
 
     @property
     def offers(self) -> Set[str]:
-        """The protocol's capabilities, which depend on client sampling and the weighting."""
+        """The capability tags that other components can require of this one through `needs`.
+
+        Examples are "all clients" without sampling, and "equal weights" with uniform averaging.
+        """
         lacks = {"all clients": self.samples_clients, "equal weights": self.average != "uniform"}
         return super().offers - {word for word, is_lacking in lacks.items() if is_lacking}
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """A run with a server needs no graph."""
+        """Return the components that this protocol does not use: the peer-to-peer graph."""
         return ("graph",)
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Privacy and robust aggregation do not weight clients by their sample counts."""
+        """Return the settings that have no effect in this run, each with a reason.
+
+        They include `average=samples` under privacy or robust aggregation, which use equal weights.
+        """
         ignored = super().ignored_settings(run)
         if self.average == "samples" and (run.privacy or "robust aggregation" in run.merge.offers):
             ignored["average"] = "privacy and robust aggregation weight all clients equally"
@@ -69,7 +75,7 @@ class Server(SamplingRegime):
             raise ValueError(f"{setting} with {reason}")
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Send the head's statistics only in the steps that compute them."""
+        """Return the name prefixes not to send: feature statistics, unless just recomputed."""
         return () if step.describe else (STATS,)
 
     def total(self, run: RunSettings) -> int:
@@ -85,7 +91,7 @@ class Server(SamplingRegime):
     def _cohort_step(
         self, run: RunSettings, facts: Facts, round: int, active: SparseVector
     ) -> Step:
-        """Return the step of a given cohort; a clock calls this after removing stragglers."""
+        """Build the `Step` in which the `active` clients train and the server averages them."""
         clients = run.data.clients
         restat = round > run.rounds
         evaluated = round >= run.rounds or round % run.eval_every == 0

@@ -21,7 +21,7 @@ class TTHF(SSDFL):
 
     The paper assumes given clusters and adapts the number of consensus steps to the disagreement.
     This implementation uses SSD-FL's clusters and one consensus step. Each sampled device sends one
-    message; as in `Server`, the broadcast is not counted.
+    message; as in `Server`, the broadcast is not counted in `bytes_sent`.
     """
 
     key: ClassVar[str] = "tthf"
@@ -44,7 +44,7 @@ class TTHF(SSDFL):
             )
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune only τ_a, because the server averages once per cycle."""
+        """Return the search range for `tau_a`, the training steps between server aggregations."""
         return {name: axis for name, axis in super().search_space(run).items() if name != "tau_r"}
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:

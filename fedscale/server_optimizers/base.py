@@ -35,7 +35,7 @@ class ServerOptimizer(Part):
     """Server learning rate."""
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune the server learning rate within a factor of 30 of its default."""
+        """Return the search range for the server learning rate, from 1/30 to 30 times its value."""
         return {"lr": f"{self.lr / 30:.3g}..{self.lr * 30:.3g}:log"}
 
     def init(self, params: Payload) -> Payload:
@@ -56,11 +56,11 @@ class ServerOptimizer(Part):
         return params + self.lr * delta, state
 
     def initial(self, me: Clients) -> Payload:
-        """Add the optimizer's state to the payload, so that checkpoints include it."""
+        """Return the initial optimizer state, named `kept.server.*` so that it is checkpointed."""
         return Payload(self.init(me.trained)).under(SERVER_STATE)
 
     def apply(self, me: Clients, before: Payload, merged: Payload) -> Payload:
-        """Call `update` on the aggregated parameters and return the changed payload entries."""
+        """Take a server step along `merged` − `before`; return new parameters and state."""
         params = Payload({name: before[name].clone() for name in merged.trained})
         personal = {name for name in before.trained if name not in params}
         state = Payload()

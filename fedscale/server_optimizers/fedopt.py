@@ -37,7 +37,10 @@ class ServerSGD(ServerOptimizer):
 
 
 class AdaptiveServer(ServerOptimizer):
-    """The shared rule of the adaptive optimizers: m ← β₁ m + (1 − β₁) Δ, x ← x + η m / (√v + τ)."""
+    """The shared rule of the adaptive optimizers: m ← β₁ m + (1 − β₁) Δ, x ← x + η m / (√v + τ).
+
+    Δ is the aggregated client update, m and v are its moments, and x is the global model.
+    """
 
     lr: Positive = 0.01
     """Server learning rate."""
@@ -74,7 +77,7 @@ class ServerAdagrad(AdaptiveServer):
     """Decay rate β₁ of the first moment."""
 
     def second_moment(self, v: torch.Tensor, squared: torch.Tensor) -> torch.Tensor:
-        """Return the accumulated second moment v + Δ²."""
+        """Return Adagrad's new second moment: the old one plus the squared update."""
         return v + squared
 
 
@@ -87,7 +90,7 @@ class ServerAdam(AdaptiveServer):
     """Decay rate β₂ of the second moment."""
 
     def second_moment(self, v: torch.Tensor, squared: torch.Tensor) -> torch.Tensor:
-        """Return the moving average β₂ v + (1 − β₂) Δ²."""
+        """Return Adam's new second moment, an exponential moving average of the squared update."""
         return self.beta2 * v + (1 - self.beta2) * squared
 
 
@@ -97,5 +100,5 @@ class ServerYogi(ServerAdam):
     key: ClassVar[str] = "yogi"
 
     def second_moment(self, v: torch.Tensor, squared: torch.Tensor) -> torch.Tensor:
-        """Return Yogi's additive update v − (1 − β₂) Δ² sign(v − Δ²)."""
+        """Return Yogi's new second moment v − (1 − β₂) Δ² sign(v − Δ²), where Δ² is `squared`."""
         return v - (1 - self.beta2) * squared * (v - squared).sign()

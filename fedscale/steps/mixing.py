@@ -1,4 +1,4 @@
-"""Mixing weights whose size follows the number of links instead of the population."""
+"""Sparse mixing matrices and per-client vectors, which store only their non-zero values."""
 
 from __future__ import annotations
 
@@ -138,7 +138,10 @@ class Mixing:
         return np.union1d(self.matrix.indices[self._links(receivers)[1]], receivers)
 
     def _links(self, receivers: range | np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return, for each weight of the receivers, its row among them and its CSR position."""
+        """Locate the non-zero mixing weights in the receivers' rows.
+
+        Return each weight's index into `receivers` and its index into the CSR data array.
+        """
         ids = np.asarray(receivers)
         starts, stops = self.matrix.indptr[ids], self.matrix.indptr[ids + 1]
         rows = np.repeat(np.arange(len(ids)), stops - starts)

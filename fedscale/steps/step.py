@@ -101,7 +101,7 @@ class Step:
 
     @property
     def seed_round(self) -> int:
-        """The key of the step's random draws: the round, made distinct for each further wave."""
+        """The round number used for seeding, distinct for each batch of asynchronous updates."""
         return self.round + (self.wave << 17) % 2**32
 
     @cached_property

@@ -12,7 +12,7 @@ from fedscale.steps.step import Step
 
 @dataclass(frozen=True)
 class ServerWave:
-    """Client updates whose starting models all exist, and the server updates that use them.
+    """A batch of asynchronous client updates that can train together, and their server updates.
 
     Attributes:
         step: the training step; its cohort has C clients.
@@ -33,7 +33,7 @@ class ServerWave:
 
 @dataclass(frozen=True)
 class GossipWave:
-    """Exchanges in which no client's new model is an input of another exchange.
+    """A batch of asynchronous gossip exchanges that are independent and can run together.
 
     Attributes:
         step: its cohort trains, and its mixing matrix has the rows of the receivers.

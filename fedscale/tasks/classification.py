@@ -28,7 +28,10 @@ class Classes(Task):
 
     @property
     def offers(self) -> Set[str]:
-        """Declare class labels to components that need them."""
+        """The capability tags that other components can require of this one through `needs`.
+
+        "classes" means that the labels are class indices.
+        """
         return {"classes"}
 
     def losses(self, outputs: Tensor, labels: Tensor) -> Tensor:

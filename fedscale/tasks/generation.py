@@ -52,7 +52,7 @@ class Generation(Tokens):
     def score_answers(
         self, learner: Any, payload: Payload
     ) -> tuple[dict[str, np.ndarray], list[list[dict[str, str]]]]:
-        """Generate with each of U models; return the metrics (U,) and each model's first answers."""
+        """Generate test answers with each model; return their metrics and a few example answers."""
         questions, scores, examples = learner.questions, [], []
         for model in range(len(next(iter(payload.values())))):
             answers = learner.answer(payload, model, self.max_new_tokens)

@@ -24,7 +24,9 @@ class Meeting(NamedTuple):
 
 
 class AsyncGossipClock(EventClock):
-    """Every client alternates between training and an exchange, which takes effect as it ends.
+    """Simulates asynchronous gossip: each client alternates training and model exchanges.
+
+    An exchange takes effect when it ends.
 
     Neighbours answer in the background without interrupting their own training.
     """
@@ -79,7 +81,10 @@ class AsyncGossipClock(EventClock):
         self._push(end, ARRIVED, client, [[*online], [*online.values()]])
 
     def _independent(self, meetings: list[Meeting]) -> list[list[Meeting]]:
-        """Put each meeting into the first wave after all earlier ones that it conflicts with."""
+        """Group gossip exchanges into consecutive batches that can each run in parallel.
+
+        An exchange joins the first batch after all earlier exchanges that it conflicts with.
+        """
         waves: list[list[Meeting]] = []
         written, read = [0] * self.clients, [0] * self.clients
         for meeting in meetings:

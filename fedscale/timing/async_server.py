@@ -14,7 +14,7 @@ from fedscale.timing.events import ARRIVED, COMPUTED, STARTED, EventClock
 
 
 class Arrival(NamedTuple):
-    """A client update, the model version from which it started, and the one that it changes."""
+    """An update's client, the global model version it trained from, and the version on arrival."""
 
     client: int
     base: int
@@ -22,7 +22,7 @@ class Arrival(NamedTuple):
 
 
 class AsyncServerClock(EventClock):
-    """Replaces every client that reports with a random client that is online and idle.
+    """Simulates an asynchronous server that starts a random idle client when an update arrives.
 
     A client whose update waits in the buffer is not idle, so a buffer has each client at most once.
 
@@ -101,7 +101,10 @@ class AsyncServerClock(EventClock):
         return arrival
 
     def _waves(self, round: int, buffers: list[list[Arrival]]) -> list[ServerWave]:
-        """Start a new wave whenever a client needs a version that the current wave produces."""
+        """Group a round's buffers of client updates into batches that can train together.
+
+        A new batch starts when a client needs a global model that the current batch produces.
+        """
         groups: list[list[list[Arrival]]] = []
         for buffer in buffers:
             if not groups or max(each.base for each in buffer) > groups[-1][0][0].version:

@@ -41,7 +41,7 @@ class Clock:
         yield from self.run.regime.steps(self.run, facts, start)
 
     def finish(self, step: Step, ids: np.ndarray, measured: Workload) -> dict[str, Any]:
-        """Account for an executed step and return its columns of the `rounds` table.
+        """Advance simulated time past an executed step and return its timing result columns.
 
         Args:
             step: the step.

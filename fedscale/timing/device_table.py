@@ -44,7 +44,7 @@ class DeviceTable(Devices):
         return with_file_hash(values, "devices")
 
     def device(self, client: int, rng: np.random.Generator) -> Device:
-        """Return the client's row."""
+        """Return the client's device from the CSV file: row `client`, or a randomly sampled row."""
         rows = read_devices(self.file, self.sha256)
         return rows[client if self.assign == "order" else int(rng.integers(len(rows)))]
 

@@ -98,7 +98,7 @@ class Devices(Part):
         return self.deadline > 0 or self.over_selection > 1
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Report the settings that this protocol cannot use."""
+        """Return the device settings that have no effect in this run, each with a reason."""
         ignored, regime = {}, run.regime
         if not self.deadline:
             ignored["late"] = "there is no devices.deadline"

@@ -52,7 +52,7 @@ class Rates(NamedTuple):
 
 
 class Fleet:
-    """Answers how fast clients are and when they are online, without visiting all of them."""
+    """The clients' simulated devices, whose speed and availability are sampled on first use."""
 
     def __init__(self, run: RunSettings, samples: np.ndarray) -> None:
         """Take the run and the number of training samples of every client."""
@@ -125,7 +125,10 @@ class Fleet:
             moved[position] = moved.get(last, last)
 
     def processed(self, ids: Any, limits: Any = None) -> Any:
-        """Return the samples in the clients' training loops, or in their first `limits` steps."""
+        """Return how many samples each client processes in one local update, over all epochs.
+
+        `limits` caps each client's number of mini-batches.
+        """
         local, sizes = self.run.local, self.samples[ids]
         if limits is None and not local.steps:
             return sizes * local.epochs

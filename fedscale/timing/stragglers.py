@@ -22,7 +22,7 @@ class SamplingClock(SynchronousClock):
     """A server that samples its cohort among the clients that are online."""
 
     def steps(self, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield the protocol's steps with the cohorts that the devices allow."""
+        """Yield the server's steps with offline or late clients replaced or removed."""
         return (self._plan(s) if len(s.cohort.ids) else s for s in super().steps(facts, start))
 
     def _plan(self, step: Step) -> Step:
@@ -104,7 +104,10 @@ class DeadlineClock(SamplingClock):
         return self._with_cohort(step, ids[accepted]).replace(step_limits=step.step_limits)
 
     def _affordable_steps(self, step: Step, ids: np.ndarray, seconds: np.ndarray) -> SparseVector:
-        """Return the local steps, at least 1, that leave time to upload even if all do at once."""
+        """Return how many local steps each client can take and still upload within `seconds`.
+
+        The result is at least 1, and assumes that all clients upload at the same time.
+        """
         fleet, work, devices = self.fleet, self.workload, self.fleet.devices(ids)
         upload = work.message_bytes / np.minimum(devices.upload, fleet.server_rate / len(ids))
         flops = (seconds - upload - devices.latency) * self._speeds(step, ids)

@@ -13,7 +13,7 @@ from fedscale.timing.fleet import Workload, queue_ends
 
 
 class RoundTrip(NamedTuple):
-    """When each client starts, has the model, has trained, and has reached the server."""
+    """Per-client times at which a round starts and its download, training and upload end."""
 
     start: np.ndarray
     received: np.ndarray
@@ -22,7 +22,10 @@ class RoundTrip(NamedTuple):
 
 
 class SynchronousClock(Clock):
-    """A server waits for its cohort, a peer for its neighbours, and a cluster for its members.
+    """Simulates the duration of synchronous rounds.
+
+    A server waits for its sampled clients, a peer for its neighbours, and a cluster for its
+    members.
 
     Attributes:
         ready: when each client can start its next step; empty if all can start at `now`.
@@ -103,7 +106,7 @@ class SynchronousClock(Clock):
     def _relay(
         self, step: Step, ids: np.ndarray, starts: np.ndarray, work: Workload, ready: np.ndarray
     ) -> None:
-        """Delay `ready` until an occasional server has collected and broadcast the models."""
+        """Advance the clients' `ready` times past an upload to a server and its broadcast."""
         arrived = self._upload(step, ids, starts, work)
         collected = np.full(len(ready), arrived[step.message_counts.at(ids) > 0].max(initial=0))
         everyone = np.arange(len(ready))
@@ -115,7 +118,7 @@ class SynchronousClock(Clock):
     def _exchange(
         self, step: Step, ids: np.ndarray, starts: np.ndarray, work: Workload, ready: np.ndarray
     ) -> None:
-        """Delay `ready` until every client has sent its messages and has its neighbours'."""
+        """Advance each client's `ready` time until it has exchanged models with its neighbours."""
         devices = self.fleet.devices(ids)
         sent = starts + step.message_counts.at(ids) * work.message_bytes / devices.upload
         self._record(ids, SENDING, starts, sent)

@@ -46,7 +46,7 @@ class Attack(Part):
         return labels
 
     def corrupt(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
-        """Return what a faulty client sends in place of its own (P,) update."""
+        """Return what a faulty client sends in place of its own flattened model update."""
         return update
 
     def craft(
@@ -72,11 +72,11 @@ class Attack(Part):
         return _faulty_mask(run.seed, run.data.clients, self._count(run), self.placement)
 
     def attacked(self, names: list[str]) -> list[str]:
-        """Return the parameters of a message that are falsified."""
+        """Return the parameter names that the attack falsifies: all, or only the prompts."""
         return [name for name in names if self.on in ("all", name)]
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Wrong labels affect every parameter."""
+        """Return {setting: reason} for `on`, which has no effect if only labels are attacked."""
         changes_updates = self.omniscient or overrides_hook(self, "corrupt")
         return {} if changes_updates else {"on": "the attack changes labels"}
 
@@ -175,7 +175,7 @@ class ALIE(Attack):
     def craft(
         self, honest: torch.Tensor, senders: list[int], state: Payload, rng: np.random.Generator
     ) -> torch.Tensor:
-        """Return μ + z σ, coordinate by coordinate."""
+        """Return the honest updates' mean plus `scale` standard deviations, per coordinate."""
         return honest.mean(0) + self.scale * honest.std(0, correction=int(len(honest) > 1))
 
 
@@ -190,7 +190,7 @@ class IPM(Attack):
     def craft(
         self, honest: torch.Tensor, senders: list[int], state: Payload, rng: np.random.Generator
     ) -> torch.Tensor:
-        """Return −scale · μ."""
+        """Return the mean of the honest updates multiplied by −`scale`."""
         return -self.scale * honest.mean(0)
 
 
@@ -204,13 +204,13 @@ class Mimic(Attack):
     most extreme client along a direction of high variance and keeps it while it keeps sending."""
 
     def initial(self, me: Clients) -> Payload:
-        """Start without a chosen client."""
+        """Return the initial attack state: a target of −1, as no client to copy is chosen yet."""
         return Payload(target=torch.full((len(me.ids),), -1)).under(ATTACK_STATE)
 
     def craft(
         self, honest: torch.Tensor, senders: list[int], state: Payload, rng: np.random.Generator
     ) -> torch.Tensor:
-        """Return the target's update, choosing a target by one power iteration if necessary."""
+        """Return the update of the honest client to copy, choosing one first if necessary."""
         if self.target >= 0:
             return honest[self.target % len(honest)]
         chosen = state[f"{ATTACK_STATE}.target"]

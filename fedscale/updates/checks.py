@@ -23,7 +23,7 @@ def refuse(part: Part, conflicts: Mapping[str, object]) -> None:
 
 
 def require_communication(part: Part, run: RunSettings) -> None:
-    """Reject runs in which clients do not learn from each other through their messages."""
+    """Reject runs whose clients send no model updates that the component `part` can act on."""
     isolated = getattr(run.regime, "average", "") == "none"
     supported = part.slot in SUPPORTED_SLOTS.get(run.regime.key, (part.slot,))
     conflicts = {
@@ -37,7 +37,7 @@ def require_communication(part: Part, run: RunSettings) -> None:
 
 
 def require_updates(part: Part, run: RunSettings, trained: bool = True) -> None:
-    """Reject runs whose messages are not fixed-size updates of a model that receivers know."""
+    """Reject runs in which clients do not send fixed-size model updates for `part` to transform."""
     require_communication(part, run)
     initializer = run.prompts or run.backbone
     individual = getattr(initializer, "init", "") == "per_client"

@@ -46,7 +46,7 @@ class Compression(Part):
     """CHOCO's consensus step size γ, for runs without a server; 0 uses the compressor's default."""
 
     def compress(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
-        """Return what the receiver decodes from one client's (P,) update."""
+        """Compress one client's flattened update and return it as the receiver would decode it."""
         raise NotImplementedError
 
     def size(self, count: int) -> int:
@@ -59,17 +59,21 @@ class Compression(Part):
         return 1.0
 
     def initial(self, me: Clients) -> Payload:
-        """Start with no residual, or with the initial model, which follows from the seed."""
+        """Return the clients' initial compression state.
+
+        With a server, this is a zero error-feedback residual. In gossip, it is CHOCO-SGD's estimate
+        of each model, which starts at the initial model.
+        """
         if not me.run.regime.server:
             return me.trained.under(ESTIMATE)
         return (0 * me.trained).under(RESIDUAL) if self.error_feedback else Payload()
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """A server has no consensus step."""
+        """Return {setting: reason} for the gossip step size `gamma` if a server makes it unused."""
         return {"gamma": "the run has a server"} if run.regime.server else {}
 
     def check(self, run: RunSettings) -> None:
-        """Reject incomplete subclasses and runs that CHOCO cannot serve."""
+        """Reject incomplete subclasses and settings that compression cannot support."""
         require_updates(self, run)
         complete, peers = (
             overrides_hook(self, "compress") and overrides_hook(self, "size"),
@@ -98,7 +102,7 @@ class Sparsifier(Compression):
         return max(1, round(self.ratio * count))
 
     def size(self, count: int) -> int:
-        """Count float32 values with ⌈log₂ P⌉-bit indices, or the dense vector if it is smaller."""
+        """Return the bytes of the kept float32 values and indices, at most the dense size."""
         return min(4 * count, math.ceil(self.kept(count) * (32 + (count - 1).bit_length()) / 8))
 
 
@@ -115,11 +119,11 @@ class TopK(Sparsifier):
 
     @property
     def default_gamma(self) -> float:
-        """About twice the ratio, and 1 if everything is sent."""
+        """CHOCO-SGD's default consensus step size: about twice `ratio`, and 1 at `ratio=1`."""
         return 2 * self.ratio / (1 + self.ratio)
 
     def compress(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
-        """Keep the k largest values; among equal ones, the first."""
+        """Zero all but the k values of largest magnitude; ties go to the lower index."""
         k, sizes = self.kept(len(update)), update.abs().numpy()
         threshold = np.partition(sizes, -k)[-k]
         larger = np.flatnonzero(sizes > threshold)
@@ -133,11 +137,11 @@ class RandK(Sparsifier):
 
     @property
     def default_gamma(self) -> float:
-        """About half the ratio, and 1 if everything is sent."""
+        """CHOCO-SGD's default consensus step size: about half of `ratio`, and 1 at `ratio=1`."""
         return self.ratio / (2 - self.ratio)
 
     def compress(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
-        """Keep k values. Without error feedback, scale them by P / k to remove the bias."""
+        """Zero all but k random values; without error feedback, rescale them to be unbiased."""
         count, k = len(update), self.kept(len(update))
         sparse = _keep(update, rng.choice(count, k, replace=False, shuffle=False))
         return sparse if self.error_feedback else sparse * (count / k)
@@ -153,11 +157,11 @@ class Quantize(Compression):
 
     @property
     def default_gamma(self) -> float:
-        """1 from four bits upwards."""
+        """CHOCO-SGD's default consensus step size: 1 from four bits upwards, smaller below."""
         return {1: 0.05, 2: 0.25, 3: 0.5}.get(self.bits, 1.0)
 
     def compress(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
-        """Round each block without bias to 2^bits levels within ± its largest magnitude."""
+        """Round the update stochastically to 2^bits levels, with one scale per 512 values."""
         if self.bits == 32:
             return update
         padding, half = -len(update) % QUANTIZATION_BLOCK, (2**self.bits - 1) / 2
@@ -172,6 +176,6 @@ class Quantize(Compression):
         return levels.mul_(scale).view(-1)[: len(update)]
 
     def size(self, count: int) -> int:
-        """Count the packed levels and one float32 scale per block."""
+        """Return the bytes of `count` quantized values, with one float32 scale per 512 values."""
         scales = math.ceil(count / QUANTIZATION_BLOCK) if self.bits < 32 else 0
         return math.ceil(count * self.bits / 8) + 4 * scales

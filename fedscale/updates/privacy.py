@@ -78,14 +78,14 @@ class Privacy(Part):
         return float(run.regime.clients_per_round / run.data.clients or run.regime.participation)
 
     def sample_cohort(self, run: RunSettings, round: int) -> SparseVector:
-        """Sample each client independently, at a cost that follows the cohort. It may be empty."""
+        """Return the mask of a round's Poisson-sampled clients, which may be empty."""
         rng, clients = run.stream("participation", round), run.data.clients
         count = rng.binomial(clients, self.sampling_rate(run))
         ids = np.sort(rng.choice(clients, count, replace=False))
         return SparseVector(clients, ids, np.ones(count, bool))
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Each clip norm needs something to clip."""
+        """Return {setting: reason} for a clip norm that has nothing to clip."""
         if not run.head.from_statistics:
             return {"statistics_clip": "clients send no feature statistics"}
         only_statistics = self.statistics_clip and not run.trains
@@ -149,7 +149,7 @@ class GaussianPrivacy(Privacy):
 
 
 def _central_conflicts(run: RunSettings) -> dict[str, object]:
-    """Return what would invalidate the sampling or the sensitivity that the server assumes."""
+    """Map each reason that would invalidate central differential privacy to whether it applies."""
     conflicts: dict[str, object] = {
         f"{run.regime.as_setting} does not use Poisson sampling": (
             run.regime.key != "server" or has_custom_hook(run.regime, "steps")

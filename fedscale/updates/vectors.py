@@ -1,4 +1,4 @@
-"""Convert between payloads and one flat vector per client."""
+"""Convert between dicts of named tensors and one flat vector per client."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fedscale.payload import Payload
 
 
 def flatten(payload: Mapping[str, torch.Tensor], names: Iterable[str]) -> torch.Tensor:
-    """Copy the named (C, …) entries into a (C, P) matrix of at least single precision."""
+    """Concatenate the named tensors into a (clients, values) matrix of at least float32."""
     matrix = torch.cat([payload[name].reshape(len(payload[name]), -1) for name in names], dim=1)
     return matrix.to(torch.promote_types(matrix.dtype, torch.float32))
 
@@ -17,7 +17,7 @@ def flatten(payload: Mapping[str, torch.Tensor], names: Iterable[str]) -> torch.
 def unflatten(
     matrix: torch.Tensor, like: Mapping[str, torch.Tensor], names: Iterable[str]
 ) -> Payload:
-    """Split a (C, P) matrix into the named entries, with the shapes and dtypes of `like`."""
+    """Split a (clients, values) matrix into named tensors with the shapes and dtypes of `like`."""
     shapes = {name: like[name].shape[1:] for name in names}
     pieces = matrix.split([shape.numel() for shape in shapes.values()], dim=1)
     return Payload(

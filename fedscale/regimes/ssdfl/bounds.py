@@ -41,6 +41,8 @@ def measure_step(
 ) -> dict[str, Any]:
     """Compute the consensus gaps and stationarity terms of one step.
 
+    Equation numbers refer to the SSD-FL paper.
+
     Args:
         clusters: S groups of devices.
         eta: learning rate η.
@@ -75,7 +77,7 @@ def _gap(theta: np.ndarray) -> float:
 
 
 class Bounds:
-    """Tracks the measured quantities and their bounds over the consecutive steps of a cycle."""
+    """Tracks consensus gaps and gradient norms, and their bounds from the SSD-FL paper."""
 
     def __init__(self, run: RunSettings, clusters: Sequence[Sequence[int]], facts: Facts) -> None:
         """Precompute the constants of the bounds for a run with the given clusters."""
@@ -98,7 +100,10 @@ class Bounds:
 
     @property
     def watch(self) -> Any:
-        """A small, serializable function of (step, before, after) for a worker to evaluate."""
+        """A serializable function (step, before, after) with which a worker measures the gaps.
+
+        It is `measure_step` with this run's clusters and learning rate bound to it.
+        """
         return partial(measure_step, self.clusters, self.eta)
 
     def surveys(self, step: Step) -> bool:
@@ -150,7 +155,7 @@ class Bounds:
         return row
 
     def _gap(self, part: Subgraph, start: float) -> float:
-        """Return the bound (31) on a cluster's current consensus gap, or inf if η ≥ 1 − λ₂.
+        """Bound a cluster's consensus gap by Eq. 31 of the SSD-FL paper; inf if η ≥ 1 − λ₂.
 
         The paper assumes one gradient per round, which may affect all q rounds. With several local
         steps, each accumulates earlier gradients through momentum ρ, by a factor of at most 1/(1 −

@@ -91,7 +91,10 @@ class Cycles(Regime):
         )
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Tune τ_a and τ_r. Tuning adjusts `rounds` so that the training steps do not increase."""
+        """Return search ranges for the training (`tau_a`) and mixing (`tau_r`) steps per cycle.
+
+        Tuning adjusts `rounds` so that the number of training steps does not increase.
+        """
         longest = min(10, run.rounds * self.tau_a)
         return {"tau_r": "1..5", **({"tau_a": f"1..{longest}"} if longest > 1 else {})}
 
@@ -116,14 +119,17 @@ class Cycles(Regime):
         return formation.build_groups(run, self.clusters(run))
 
     def observer(self, run: RunSettings, facts: Facts, groups: Groups | None) -> Any:
-        """Return the tracker that compares the run with the paper's bounds (28), (31), (32)."""
+        """Return a tracker that compares the run with Eqs. 28, 31 and 32 of the SSD-FL paper."""
         from fedscale.regimes.ssdfl.bounds import Bounds
 
         assert groups is not None
         return Bounds(run, groups.members, facts)
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield the steps from `start` on; each step's randomness depends only on its number."""
+        """Yield each cycle's intra-cluster training steps and global mixing steps, from `start`.
+
+        Each step's randomness depends only on its number.
+        """
         network, length = round_edges(run), self.tau_a + self.tau_r
         inside = _intra_cluster_edges(network, facts["cluster"])
         intra, inter = (
@@ -184,7 +190,7 @@ class SSDFL(Cycles):
             raise ValueError("regime.tau_r=0: must be at least 1 when regime.clustering=cycle")
 
     def groups(self, run: RunSettings, facts: Facts) -> Groups:
-        """Form the clusters with the paper's Algorithm 1."""
+        """Cluster the clients with Algorithm 1 of the SSD-FL paper."""
         return formation.form_groups(run, facts)
 
 
@@ -222,7 +228,7 @@ class CSTC(Cycles):
     half_links: ClassVar[bool] = True
 
     def clusters(self, run: RunSettings) -> list[list[int]]:
-        """Assign clients at random to S clusters, S uniform in 1 … N; omit empty clusters."""
+        """Assign the clients at random to a random number of clusters, omitting empty ones."""
         n, rng = run.data.clients, run.stream("clusters")
         count = int(rng.integers(1, n + 1))
         group = rng.integers(0, count, size=n)

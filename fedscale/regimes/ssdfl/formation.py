@@ -126,7 +126,7 @@ def describe_optimizers(run: RunSettings) -> list[tuple[str, float, float]]:
 
 
 def form_groups(run: RunSettings, facts: Facts) -> Groups:
-    """Form the clusters by Algorithm 1.
+    """Cluster the clients with Algorithm 1 of the SSD-FL paper.
 
     Raises:
         ValueError: as `graphs.clusters.form_clusters`.
