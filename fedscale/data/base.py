@@ -39,7 +39,10 @@ class _MayBeEmpty(Data):
         return 0 if self.allow_empty else self.least
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
-        """Check that there are enough samples, taking `allow_empty` into account."""
+        """Raise a ValueError if there are too few training samples for the number of clients.
+
+        `sizes` has the sample count of each domain. With `allow_empty`, some clients may get none.
+        """
         super().check_sizes(domains, [10**12] * len(sizes) if self.allow_empty else sizes)
         self._check_mostly_empty(sum(sizes))
 
@@ -228,7 +231,10 @@ class IID(_MayBeEmpty):
         return partitioning.sort_rows(Partition.from_sizes(rng.permutation(len(labels)), sizes))
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
-        """Check that there are enough samples, taking `allow_empty` into account."""
+        """Raise a ValueError if there are too few training samples for the number of clients.
+
+        `sizes` has the sample count of each domain. With `allow_empty`, some clients may get none.
+        """
         if self.clients > sum(sizes) and not self.allow_empty:
             raise ValueError(
                 f"data.clients={self.clients}: more clients than the {sum(sizes)} training "
@@ -270,7 +276,7 @@ class Natural(Data):
 
     @model_validator(mode="after")
     def _count(self) -> Natural:
-        """Take the number of clients from the data."""
+        """Set `clients` to the number of client IDs in the data, unless the user has set it."""
         facts = self.facts
         if facts and not self._synthetic and self.clients in (0, facts.clients):
             self.__dict__["clients"] = facts.clients
@@ -279,7 +285,10 @@ class Natural(Data):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Keep the number of clients unless the dataset changes."""
+        """Return the settings carried over when the overrides `new` replace the settings `old`.
+
+        A natural partition of custom data keeps its client count unless the dataset changes.
+        """
         found = super().inherit(old, found, new)
         if "name" not in new and isinstance(old, Natural) and not old._synthetic:
             found = {**found, "clients": old.clients}

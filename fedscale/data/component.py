@@ -130,7 +130,10 @@ class Data(Part):
         return self._resolve_scale(facts)
 
     def _resolve_scale(self, facts: loading.DatasetMetadata | None) -> Data:
-        """Resolve `scale="auto"` for this dataset, without marking it as set by the user."""
+        """Replace `scale="auto"` by "standard" if the features need standardizing, else "none".
+
+        The result does not count as set by the user.
+        """
         if self.scale == "auto":
             self.__dict__["scale"] = "standard" if facts and not facts.in_scale else "none"
             self.model_fields_set.discard("scale")
@@ -151,7 +154,7 @@ class Data(Part):
         return spec if self.sha256 in ("", spec.sha256) else None
 
     def implied_settings(self, new: Mapping[str, Any]) -> dict[str, Any]:
-        """Return defaults implied by overrides: synthetic data uses its natural partition."""
+        """Return {"partition": "natural"} if the overrides switch to synthetic data, else {}."""
         selected = new.get("name") == synthetic.NAME != self.name
         if selected and not self.origin and not loading.exists(synthetic.NAME):
             return {"partition": "natural"}
@@ -167,8 +170,11 @@ class Data(Part):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Keep the hash if the data is unchanged; drop subset sizes when switching to custom
-        data."""
+        """Return the settings carried over when the overrides `new` replace the settings `old`.
+
+        The content hash is kept if the dataset is unchanged. `train_size` and `test_size` are
+        dropped when switching to a custom dataset.
+        """
         assert isinstance(old, Data)
         if "amounts" not in old._subclass_fields:
             found = {"amounts": old.amounts, **found}
@@ -207,7 +213,10 @@ class Data(Part):
 
     @property
     def labels_are(self) -> str | None:
-        """The label type (see `Task.takes`), or None if the data is unavailable on this machine."""
+        """The label type: "classes", "numbers" (regression) or "several" (multi-label).
+
+        It is None if the dataset is unavailable on this machine.
+        """
         if self.name in catalogue.CATALOGUE:
             return "classes"
         return self.facts.labels_are if self.facts else None
@@ -274,7 +283,10 @@ class Data(Part):
         return list(self._partition_samples(labels, domains, seed))
 
     def deal(self, labels: np.ndarray, clients: int, seed: int, domain: int) -> Rows:
-        """Partition one domain; by default, call `share` and validate its result."""
+        """Split the samples of one domain (source dataset); return an index array per client.
+
+        By default, this calls `share` and validates its result.
+        """
         return list(self._partition_domain(labels, clients, seed, domain))
 
     def _partition_split(self, train: catalogue.Split, seed: int) -> Partition:

@@ -97,7 +97,10 @@ def _ranges(starts: Indices, sizes: Indices) -> Indices:
 
 
 def _chunks(parts: Partition, width: int = 1) -> Iterator[tuple[slice, Partition]]:
-    """Yield consecutive groups of clients with few samples and a small (clients, width) table."""
+    """Yield (client slice, those clients' sample indices) in chunks that bound memory use.
+
+    `width` is the number of values that the caller allocates per client.
+    """
     start = 0
     while start < len(parts):
         stop = int(np.searchsorted(parts.offsets, parts.offsets[start] + _CHUNK, "right")) - 1
@@ -185,7 +188,11 @@ def stratified_holdout(
 def dirichlet_counts(
     sizes: NDArray[np.int64], num_clients: int, alpha: float, rng: np.random.Generator
 ) -> Table:
-    """Return a count table (M, K) that divides each class in proportion to p_u ~ Dir(alpha)."""
+    """Return sample counts (clients, classes) for a Dirichlet label-skew partition.
+
+    Each client draws class weights from Dir(alpha). The `sizes[k]` samples of class k are divided
+    in proportion to the clients' weights for it.
+    """
     # Gamma draws with a small shape underflow to 0, so work in log space, using
     # Gamma(a) = Gamma(a + 1) · U^(1/a) with U uniform in (0, 1].
     shape = (num_clients, len(sizes))
@@ -221,7 +228,7 @@ def count_deficit(table: Table, floor: int) -> int:
 
 
 def top_up(table: Table, floor: int) -> Table:
-    """Return a count table in which every client has at least `floor` samples.
+    """Rebalance sample counts (clients, classes) so that every client has at least `floor`.
 
     The result equals repeatedly moving one sample of the largest client's most frequent class to
     the smallest client. The table must hold at least `floor` samples per client on average.
@@ -245,7 +252,7 @@ def top_up(table: Table, floor: int) -> Table:
 
 
 def assign_samples(table: Table, samples: list[Indices]) -> Partition:
-    """Assign each class's shuffled sample indices to clients according to a count table."""
+    """Return a partition that gives client c `table[c, k]` of class k's indices, `samples[k]`."""
     sizes = table.sum(axis=1)
     parts = Partition.from_sizes(np.empty(sizes.sum(), np.int64), sizes)
     cursor = parts.offsets[:-1].copy()

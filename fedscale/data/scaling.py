@@ -30,7 +30,7 @@ class Scale:
         return np.clip(scaled, -CLIP_LIMIT, CLIP_LIMIT, out=scaled).astype(np.float32, copy=False)
 
     def written(self) -> dict[str, Any]:
-        """Return the statistics as a JSON-serializable dictionary."""
+        """Return the feature means and standard deviations as a JSON-serializable dictionary."""
         return {
             "shape": list(self.mean.shape),
             "mean": self.mean.ravel().tolist(),
@@ -39,7 +39,7 @@ class Scale:
 
     @staticmethod
     def read(saved: dict[str, Any]) -> Scale:
-        """Restore the statistics from the dictionary returned by `written`."""
+        """Restore feature means and standard deviations from the dictionary made by `written`."""
         return Scale(*(np.array(saved[key]).reshape(saved["shape"]) for key in ("mean", "std")))
 
 
@@ -63,7 +63,7 @@ class FeatureStatistics:
 
     @staticmethod
     def of(items: np.ndarray, rows: np.ndarray) -> FeatureStatistics:
-        """Compute the statistics over the given rows of a sample array (N, …)."""
+        """Compute each feature's mean, std, largest magnitude and binary flag on `items[rows]`."""
         axes = (0, *(axis + 1 for axis in _pooled_axes(items.shape[1:])))
 
         def total(of: Callable[[np.ndarray], np.ndarray]) -> Any:
@@ -95,7 +95,7 @@ class FeatureStatistics:
 
 
 def _pooled_axes(shape: tuple[int, ...]) -> tuple[int, ...]:
-    """Return the axes of a sample over which statistics are pooled."""
+    """Return the axes of a sample that share one mean and std, such as height and width."""
     if len(shape) < 2:
         return ()
     every = tuple(range(len(shape)))

@@ -54,7 +54,11 @@ def file_hash(path: str) -> str:
 
 
 def with_file_hash(values: Any, slot: str) -> Any:
-    """Make a component's `file` setting absolute and add its `sha256`, unless it has one."""
+    """Return settings with the `file` path made absolute and the file's `sha256` added.
+
+    Settings without a file, or with a hash already, are unchanged. `slot` is the configuration
+    section named in errors.
+    """
     if not isinstance(values, Mapping) or not values.get("file") or values.get("sha256"):
         return values
     path = os.path.abspath(os.path.expanduser(str(values["file"])))

@@ -47,7 +47,10 @@ def load(name: str, train: bool, size: int = 0) -> tuple[Images, Labels]:
 
 
 def read(name: str, train: bool, size: int = 0) -> RawSplit:
-    """Like `load`, but also return the total number of images in the split."""
+    """Read a public dataset's training or test images, downloading them if necessary.
+
+    Return images, labels and the split's full size. `size` is the number needed (0 = all).
+    """
     folder = find(name) or fetch(name)
     reader = SOURCES[name].read
     assert reader is not None, name

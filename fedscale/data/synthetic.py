@@ -60,7 +60,7 @@ class Synthetic(NamedTuple):
 
     @property
     def reduced(self) -> bool:
-        """Whether clients are smaller than in the paper because there are many of them."""
+        """Whether samples per client are reduced from FedProx's default, as for many clients."""
         return not self.samples and self.clients > MAX_FULL_SIZE_CLIENTS
 
     def sizes(self) -> tuple[np.ndarray, np.ndarray]:
@@ -75,7 +75,7 @@ class Synthetic(NamedTuple):
         """Generate the dataset; a size other than 0 selects a class-balanced subset of a split.
 
         Raises:
-            DataUnavailable: the dataset does not fit in this machine's memory.
+            DataUnavailableError: the dataset does not fit in this machine's memory.
         """
         facts = describe(self)
         needed = (facts.train + facts.test) * _BYTES_PER_SAMPLE
@@ -97,7 +97,11 @@ class Synthetic(NamedTuple):
         return Dataset(NAME, (NAME,), (CLASSES,), *splits)
 
     def _distributions(self) -> Iterator[tuple[int, np.ndarray, np.ndarray]]:
-        """Yield batches of clients: the first ID, weights with a last row of biases, and means."""
+        """Yield the data-generating parameters for successive batches of clients.
+
+        Each item has the first client ID, the linear labelling models (biases in the last row) and
+        the feature means.
+        """
         from rich.console import Console
         from rich.progress import track
 

@@ -72,7 +72,10 @@ class Backbone(Part):
         return False
 
     def fetch_model_files(self, run: RunSettings) -> ModelFiles | None:
-        """Download and verify the files that workers load instead of `arrays`, if there are any."""
+        """Download and verify the model files that workers load from disk themselves.
+
+        The default returns None, which means that workers receive the weights as arrays.
+        """
         return None
 
     def loaded_weight_bytes(self, run: RunSettings) -> int:
@@ -80,7 +83,10 @@ class Backbone(Part):
         return 0
 
     def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return a cache key: runs with equal keys share the dataset that `read` returns."""
+        """Return the settings that affect tokenization or other conversion of the dataset.
+
+        Runs with equal values share one converted dataset. The default is an empty tuple.
+        """
         return ()
 
     def read(self, run: RunSettings, data: Dataset) -> tuple[Dataset, str]:
@@ -112,7 +118,10 @@ class Backbone(Part):
         raise BadDataError(f"{self.display_name} cannot generate text; use a causal language model")
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return a cache key: runs with equal keys share a learner and its preprocessed inputs."""
+        """Return the key under which a worker caches the model and its preprocessed inputs.
+
+        Runs with equal keys reuse them. By default, all backbone settings must be equal.
+        """
         return (self,)
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
@@ -152,7 +161,7 @@ class Prompts(Part):
 
     @property
     def offers(self) -> Set[str]:
-        """Provides the `prompts` capability to other components, unless `count` is 0."""
+        """The capabilities that other components can require: {"prompts"} if `count` > 0."""
         return {"prompts"} if self.count else frozenset()
 
     @property
@@ -161,7 +170,10 @@ class Prompts(Part):
         return self.count
 
     def suited(self, backbone: Backbone) -> Prompts:
-        """Return these settings with `start` defaulting to the backbone's preferred value."""
+        """Return a copy whose prompt initialization (`start`) is the backbone's default.
+
+        If the user has set `start`, return these settings unchanged.
+        """
         if "start" in self.model_fields_set:
             return self
         prompts = self.model_copy()
@@ -174,7 +186,7 @@ class Prompts(Part):
         return 0, 0.0
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the prompt settings that must be equal for two runs to share a learner."""
+        """Return the prompt settings that must match for two runs to reuse a cached model."""
         return *self.selects, run.code("prompts")
 
     def learner(
@@ -287,13 +299,13 @@ class Frozen(Stored):
 
     @property
     def model(self) -> ModelSpec:
-        """The model's description from the registry; reading it loads no weights."""
+        """The `ModelSpec`, which says how to build the model and where its weights are."""
         (source,) = self.source
         return registry.find(source) if isinstance(source, str) else source
 
     @property
     def network(self) -> VisionModelSpec:
-        """The vision model's description, named as in `backbone.name`."""
+        """The vision model's constructor, input normalization and weights location."""
         spec = self.model
         assert isinstance(spec, VisionModelSpec), "only vision models have this description"
         return replace(spec, name=self.display_name)
@@ -323,7 +335,7 @@ class Frozen(Stored):
         return weights.load(self.network, self.weights, self.sha256)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the learner's cache key, including the prompt settings that affect its inputs."""
+        """Return the model cache key: name, weights, prompt settings and feature normalization."""
         return (
             self.display_name,
             self.sha256 or self.weights,
@@ -408,15 +420,15 @@ class CNN(Backbone):
 
     @property
     def offers(self) -> Set[str]:
-        """Provides the `cnn` capability, which the ensemble distillation methods require."""
+        """The capabilities that other components can require: {"cnn"}, for distillation."""
         return {"cnn"}
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Disable the `prompts` component, which needs a frozen transformer."""
+        """Return ("prompts",): this model does not use the run's prompt-tuning settings."""
         return ("prompts",)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the learner's cache key, which depends only on the architecture."""
+        """Return the key under which workers cache the model: its name and layer widths."""
         return self.key, self.channels
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:

@@ -217,7 +217,7 @@ def _warn_assumed_absent(repo: str, names: str, reason: str) -> None:
 
 
 def _with_fallback(action: Callable[[str, str], _Result], repo: str, name: str) -> _Result:
-    """Apply `action` to a file, or to its entry in `FALLBACKS` if the file is missing."""
+    """Return `action(repo, name)`, retrying with the file's alternative name if it is missing."""
     try:
         return action(repo, name)
     except (MissingFileError, OfflineError) as error:

@@ -14,7 +14,9 @@ from fedscale.tasks.base import Task
 
 
 class Learner:
-    """Computes gradients and scores for C clients at once; payloads have a leading dimension C.
+    """The interface for computing gradients and evaluation metrics of C clients at once.
+
+    Methods take a payload: parameters and buffers by name, stacked along a leading client axis.
 
     Attributes:
         task: defines the loss and the score.
@@ -78,7 +80,7 @@ class Learner:
         return None
 
     def normalization_entries(self) -> tuple[str, ...]:
-        """Return the payload names of the parameters and buffers of all BatchNorm layers."""
+        """Return the keys under which clients store BatchNorm parameters and buffers."""
         return ()
 
     def fixed(self) -> dict[str, Tensor]:

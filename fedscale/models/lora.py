@@ -33,18 +33,20 @@ class LoRA(Part):
     """FFA-LoRA (Sun et al. 2024): keep the random matrix A fixed, and train and send only B."""
 
     def check(self, run: RunSettings) -> None:
-        """Reject the aggregation of products when only one factor is trained."""
+        """Reject `lora.freeze_a` with `merge.name=products`: plain averaging is then exact."""
         if self.freeze_a and run.merge is not None and run.merge.key == "products":
             raise ValueError(
                 "lora.freeze_a=True: with a fixed A the mean is already exact; use merge.name=mean"
             )
 
     def scale(self, rank: int) -> float:
-        """Return the factor on the adapter's output."""
+        """Return the LoRA scaling factor alpha / rank, which is 1 if alpha is unset."""
         return (self.alpha or rank) / rank
 
     def select(self, layers: Collection[str]) -> list[str]:
-        """Return the module paths that equal a target or end in `.TARGET`.
+        """Return the module paths in `layers` that match `target_modules` (all if it is empty).
+
+        A path matches if it equals a target name or ends in `.TARGET`.
 
         Raises:
             ValueError: a target matches no layer.

@@ -41,12 +41,16 @@ class Published(Frozen, Own):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Default to `train=prompts` when this model replaces a frozen backbone."""
+        """Return the settings carried over when this backbone replaces the backbone `old`.
+
+        These are `found`, with `train` defaulting to "prompts" if `old` was a prompt-tuning
+        backbone.
+        """
         prompted = isinstance(old, Frozen) and not isinstance(old, Own)
         return {"train": "prompts", **found} if prompted else found
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Disable the `prompts` component unless `train=prompts`."""
+        """Return the configuration sections to ignore: ("prompts",) unless `train=prompts`."""
         return self._kind.unused_slots(self, run)
 
     def check_data(self, run: RunSettings, problem: Problem) -> None:
@@ -68,7 +72,7 @@ class Named(Published):
 
     @property
     def side(self) -> int:
-        """The configured `image_size`."""
+        """The input height and width in pixels (`image_size`); 0 means the default size."""
         return self.image_size
 
     def check(self, run: RunSettings) -> None:
@@ -78,11 +82,14 @@ class Named(Published):
             sizes.check_image_size(self.network, self.image_size)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the learner's cache key, including the image preprocessing."""
+        """Return the key under which workers cache the model and its preprocessed images."""
         return *self._kind.learner_key(self, run), self.image_size, self.correction
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
-        """Create the learner; warn if the image size was chosen automatically or is very small."""
+        """Create the `Learner`, which trains and evaluates this model for many clients at once.
+
+        It carries a warning if the image size was chosen automatically or is very small.
+        """
         part = self.sized(problem)
         sized_run = run.model_copy(update={"backbone": part})
         learner = part._kind.learner(part, sized_run, problem, precision, device)
@@ -152,11 +159,17 @@ class OfHubForPictures(OfHub, Named):
 
     @property
     def correction(self) -> str:
-        """Changes the run ID of models whose stored runs used the wrong image normalization."""
+        """A tag hashed into the run ID so that wrongly normalized results are not reused.
+
+        It is "" for models that earlier releases already normalized correctly.
+        """
         return "image processor's normalization" if self.network.legacy_normalization else ""
 
     def without_correction(self) -> OfHubForPictures:
-        """Return this backbone with the normalization that its uncorrected runs were trained on."""
+        """Return this backbone with the wrong image mean and std that earlier releases used.
+
+        Models saved by those releases need the normalization that they were trained with.
+        """
         spec = self.network
         if spec.legacy_normalization is None:
             return self

@@ -30,7 +30,7 @@ _threads = 1
 
 
 def use_threads(count: int) -> None:
-    """Set how many passes this process runs in parallel, each on one thread."""
+    """Run up to `count` forward or backward passes in parallel, each single-threaded."""
     global _threads
     torch.set_num_threads(1)
     _threads = count
@@ -189,7 +189,7 @@ class BatchSlice(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The number of rows."""
+        """The number of samples in this part of a client's batch."""
         return self.stop - self.start
 
 

@@ -1,4 +1,4 @@
-"""Detects state that custom code keeps between calls outside parameters, buffers and payloads.
+"""Detects hidden state, such as counters or globals, that custom code keeps between calls.
 
 Each worker has its own copy of such state and checkpoints omit it, so results would depend on the
 number of workers and on resuming. Values that are computed once and cached are not reported.

@@ -59,7 +59,7 @@ _PANELS = {
 
 
 def score_label(score: Measure, on: str = "on the test set") -> str:
-    """Return the axis label of a primary metric."""
+    """Return a metric's axis label, such as "accuracy on the test set (%)"."""
     return f"{score.title} {on}{' (%)' * score.percent}"
 
 

@@ -86,7 +86,10 @@ def report(
 
 
 def best_rows(table: pd.DataFrame, sweep: str) -> tuple[pd.DataFrame, str]:
-    """Limit a summary table to its best rows and references. Also return a note for its title."""
+    """Shorten a long summary table to its best-scoring rows and its baseline rows.
+
+    Also return a title suffix that says so, or "" if no row was dropped.
+    """
     if len(table) <= ROWS:
         return table, ""
     best = table[table.attrs["scores"][0]].nlargest(ROWS).index
@@ -95,7 +98,10 @@ def best_rows(table: pd.DataFrame, sweep: str) -> tuple[pd.DataFrame, str]:
 
 
 def axis_of(runs: pd.DataFrame, keys: Sequence[str]) -> str:
-    """Choose the x axis: the first numeric key, else the first key, else "method" or ""."""
+    """Choose the swept setting for the x axis, preferring the first numeric one in `keys`.
+
+    Without keys, return "method" if there are several methods, and otherwise "".
+    """
     numbers = [name for name in keys if runs[name].dtype.kind in "if"]
     methods = ["method"] if runs["method"].nunique() > 1 else []
     return next(iter([*numbers, *keys, *methods]), "")
@@ -107,7 +113,7 @@ def terminal() -> Console:
 
 
 def show_table(results: files.Place, name: str, table: pd.DataFrame, shown: Table) -> list[str]:
-    """Print a table and save it with `save_table`."""
+    """Print a table, save it as CSV and LaTeX under `<results>/figures`, and return the paths."""
     terminal().print(shown)
     return save_table(results, name, table, shown)
 
@@ -139,5 +145,8 @@ def compare_report(
     figure: Callable[..., Figure] | None = None,
     order: Sequence[object] = (),
 ) -> Callable[[str, str], list[str]]:
-    """Return a `(results, sweep)` report function that compares the values of a key."""
+    """Return a function `(results, sweep)` that writes a sweep's summary table and figures.
+
+    They compare the values of the setting `key`.
+    """
     return lambda results, sweep: report(results, sweep, key, figure, order)

@@ -104,7 +104,7 @@ QUERIES |= {
 
 
 def load() -> pd.DataFrame:
-    """Return the claims: id, paper, where, setting, method, claimed, unit, against, …, verdict."""
+    """Read `claims.csv`, which has one row per result reported in a paper, as strings."""
     return pd.read_csv(FILE, dtype=str, keep_default_na=False)
 
 
@@ -138,7 +138,10 @@ def compare(rounds: pd.DataFrame, sweep: str) -> pd.DataFrame:
 def _claim_rows(
     queries: Mapping[str, Query], finals: pd.DataFrame, suffix: str
 ) -> list[dict[str, Any]]:
-    """Build the comparison row of each claim, appending `suffix` to its setting."""
+    """Return one row per published claim, with the paper's number and the measured accuracy.
+
+    `finals` has each run's last evaluation; `suffix` is appended to the setting's description.
+    """
     rows = []
     for claim in load().to_dict("records"):
         query = queries.get(claim["id"])
@@ -175,7 +178,10 @@ def _claim_rows(
 
 
 def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
-    """Format the output of `compare` for the terminal. `scale` is named in the title."""
+    """Format published and measured accuracies side by side as a terminal table.
+
+    `table` comes from `compare`. The title names the experiment `scale` and the `split`.
+    """
     shown = Table(
         title=f"Published numbers, and accuracy % measured at scale {scale} ({split} set)",
         caption="Except at scale paper, data and models differ from the papers', so compare "
@@ -224,7 +230,10 @@ def _by_seed(finals: pd.DataFrame, method: str, where: Mapping[str, Any]) -> pd.
 
 
 def _paired_means(selected: pd.Series, other: pd.Series) -> tuple[float, float] | None:
-    """Return both means, over shared seeds if there are any, or None if `other` is empty."""
+    """Return the mean accuracies of a method and its baseline, given series indexed by seed.
+
+    Only shared seeds count if there are any. Return None if the baseline `other` is empty.
+    """
     if other.empty:
         return None
     seeds = selected.index.intersection(other.index)

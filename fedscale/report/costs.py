@@ -118,7 +118,7 @@ def head_error_curve(
     key: str = "graph.name",
     **_: object,
 ) -> Figure:
-    """Draw the error of gossiped heads, and the score, against the round.
+    """Plot the error of gossiped classifier heads, and the primary metric, against the round.
 
     Dashed lines decay by ρ per round, the rate of the mixing matrix's slowest mode. The legend
     compares ρ with the decay factor fitted over the second half of the rounds.

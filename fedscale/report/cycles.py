@@ -1,4 +1,4 @@
-"""The score over cycles, and cycles to a threshold (SSD-FL's figures and tables)."""
+"""Figures and tables of convergence over SSD-FL's cycles of intra- and inter-cluster rounds."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ THRESHOLD_FRACTIONS = (0.8, 0.95)
 
 
 def cycles_to(rounds: pd.DataFrame, threshold: float) -> pd.Series:
-    """Return the first cycle in which each run's score reaches a threshold.
+    """Return the first SSD-FL training cycle in which each run's metric reaches a threshold.
 
     The result is NaN for runs that never reach it or did not complete.
 
@@ -51,7 +51,7 @@ def cycles_to(rounds: pd.DataFrame, threshold: float) -> pd.Series:
 
 
 def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
-    """Compare methods by the number of cycles they need to reach score thresholds.
+    """Compare methods by the SSD-FL training cycles they need to reach metric thresholds.
 
     Args:
         rounds: Rounds of finished runs, from `tables.finished_rounds`.
@@ -88,7 +88,7 @@ def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
 
 
 def cases(rounds: pd.DataFrame) -> list[str]:
-    """Return the cases of the completed runs, `extreme` first."""
+    """Return the sweep's scenario names (`case` column) with completed runs, "extreme" first."""
     cases = rounds.loc[rounds["status"] == "completed", "case"].unique()
     return sorted(map(str, cases), key=lambda case: case != "extreme")
 
@@ -100,7 +100,9 @@ def cycles_curve(
     case: str | None = None,
     **_: object,
 ) -> Figure:
-    """Plot each method's score against the cycle, for the first and last value of a key.
+    """Plot each method's primary metric against the SSD-FL training cycle.
+
+    The two panels show the first and the last value of the swept setting `key`.
 
     Args:
         rounds: `fedscale.load(folder)`.

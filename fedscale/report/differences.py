@@ -59,7 +59,7 @@ def _comparisons(
 
 
 def _condition_keys(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
-    """Return the keys that describe experimental conditions.
+    """Return the settings in `keys` that define the experiment (such as data), not the method.
 
     A top-level setting that is constant within each method, such as the single round of a one-shot
     method, counts as part of the method.
@@ -76,7 +76,7 @@ def _methods_overlap(runs: pd.DataFrame, keys: Sequence[str]) -> bool:
 
 
 def _matching_keys(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
-    """Return the keys whose values must be equal for runs to be compared.
+    """Return the settings that must be equal for a run to be compared with a baseline.
 
     These are the conditions, plus any key for which several methods were run at every value. If no
     two methods share their conditions, only the data settings must be equal.
@@ -101,7 +101,7 @@ def unpaired(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
 
 
 def describe_baseline(runs: pd.DataFrame, keys: Sequence[str]) -> str:
-    """Describe the baseline of `differences` for a table caption."""
+    """Return caption text naming what runs are compared with, such as "the best method"."""
     if runs["reference"].any():
         return str(runs.loc[runs["reference"], "name"].min())
     same = _matching_keys(runs, keys)

@@ -49,7 +49,10 @@ def epsilon_curve(
     runs: pd.DataFrame | None = None,
     order: Sequence[Any] = (),
 ) -> Figure:
-    """Plot the score and the prompt spread against ε. The arguments are those of `sweep_curve`."""
+    """Plot the final primary metric and the prompt spread against the setting `merge.epsilon`.
+
+    The arguments are those of `sweep_curve`.
+    """
     return sweep_curve(rounds, key, runs=runs, order=order, beside="prompt_spread")
 
 
@@ -61,7 +64,7 @@ def sweep_curve(
     order: Sequence[Any] = (),
     beside: str = "consensus_error",
 ) -> Figure:
-    """Plot the final score and a second metric against a swept key.
+    """Plot the final primary metric (such as accuracy) and a second one against a swept setting.
 
     Lines show mean ± standard deviation over seeds, faint dots show single runs, and references are
     horizontal bands. Every value of another varying key gets a separate line; with too many lines,
@@ -104,7 +107,7 @@ def sweep_curve(
 
 
 class _Curve:
-    """A panel's lines over a swept key, a line for each method and value of the other keys."""
+    """Plots a metric against a swept setting, with one line per method and other settings."""
 
     def __init__(
         self, table: pd.DataFrame, finals: pd.DataFrame, key: str, others: Sequence[str]
@@ -170,7 +173,7 @@ def _faint_dots(axes: Axes, x: Sequence[float], y: pd.Series, color: str) -> Non
 
 
 def configuration_scatter(table: pd.DataFrame, keys: Sequence[str], title: str) -> Figure:
-    """Scatter-plot each configuration's score against the first two keys, for large searches.
+    """Scatter-plot each configuration's primary metric against the first two swept settings.
 
     Args:
         table: The output of `sweep_table`.

@@ -119,7 +119,10 @@ def _comparison(table: pd.DataFrame, name: str) -> dict[str, Any]:
 
 
 def _times(rounds: pd.DataFrame, runs: pd.DataFrame) -> dict[str, Any] | None:
-    """Return the cells of the time-to-target table, if any run has simulated time."""
+    """Return the HTML report's table of simulated times to reach target scores.
+
+    Return None if no run simulated device speeds.
+    """
     if not has_clock(runs):
         return None
     rendered = render_times(time_to_target(rounds, runs=runs), runs)

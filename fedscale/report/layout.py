@@ -97,7 +97,10 @@ def _tuning_cells(table: pd.DataFrame) -> dict[str, list[str]]:
 
 
 def _target_cells(table: pd.DataFrame) -> dict[str, list[str]]:
-    """Return the costs of reaching the target score, if there is one, by column heading."""
+    """Return table columns with the rounds and bytes needed to reach the target score.
+
+    They map headings to formatted cells. Without a target, the result is empty.
+    """
     if "target.rounds" not in table:
         return {}
     rows = table[["target.rounds", "target.reached", "runs"]].itertuples(index=False)

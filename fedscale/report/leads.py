@@ -20,7 +20,7 @@ from fedscale.report.titles import describe
 
 
 def leads(table: pd.DataFrame, key: str, method: str) -> pd.DataFrame:
-    """Return one method's score minus the other's at each value of a key.
+    """Return the difference in primary metric between two methods at each swept value.
 
     Args:
         table: The `sweep_table` of exactly two methods.
@@ -101,6 +101,9 @@ def lead_curve(
 
 
 def lead_report(results: str, sweep: str, key: str, method: str) -> list[str]:
-    """Write the standard report for a two-method sweep, with `lead_curve` as its figure."""
+    """Write a two-method sweep's summary table and plots, and return the file paths.
+
+    The main figure shows the advantage of `method` over the other against the setting `key`.
+    """
     until = sequential.load_precision(store.join(results, sweep))
     return report(results, sweep, key, partial(lead_curve, method=method, until=until))

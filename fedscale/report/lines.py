@@ -22,7 +22,9 @@ COLORS_AND_STYLES = tuple((color, style) for style in STYLES for color in COLORS
 
 
 def lines(records: pd.DataFrame, key: str, apart: str = "") -> list[tuple[str, str, pd.DataFrame]]:
-    """Return (colour, name, rows) for each line. Runs with different settings are never averaged.
+    """Group result rows into plot lines; return (colour, legend name, rows) for each.
+
+    Runs with different settings never share a line.
 
     Args:
         records: Any table that `fedscale.load` returns.
@@ -72,7 +74,11 @@ def _shades(count: int) -> Sequence[Any]:
 def records_of(
     records: pd.DataFrame, reference: bool, names: Sequence[str], values: Sequence[Any]
 ) -> pd.DataFrame:
-    """Select the rows of one plot line. The key "name" means reference label or method."""
+    """Select the result rows of one plot line: those whose columns `names` equal `values`.
+
+    `reference` selects labelled baseline runs instead of swept runs. The column "name" stands for
+    the baseline's label or the method.
+    """
     chosen = (records["label"] != "") == reference
     for name, value in zip(names, values, strict=True):
         column = records[name if name != "name" else "label" if reference else "method"]

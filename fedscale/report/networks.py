@@ -153,7 +153,7 @@ def _pairs(rows: pd.DataFrame) -> list[tuple[Sequence[float], Sequence[float]]]:
 
 
 def score_table(clusters: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
-    """Compare the selected number of clusters with the number that minimizes the score.
+    """Compare the cluster count that SSD-FL selected with the one minimizing its objective.
 
     Args:
         clusters: `fedscale.load(folder, "clusters")`.
@@ -184,10 +184,10 @@ def score_table(clusters: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
 
 
 def score_curve(clusters: pd.DataFrame, key: str = "regime.tau_a") -> Figure:
-    """Plot the clustering score against the number of clusters, with one panel per bound.
+    """Plot SSD-FL's clustering objective against the cluster count, with one panel per bound.
 
     Finite scores are divided by each run's minimum and averaged over the runs of one case ("mild"
-    if present, as in the paper's figure 13A).
+    if present, as in Fig. 13A of the SSD-FL paper).
 
     Args:
         clusters: `fedscale.load(folder, "clusters")`.
@@ -219,7 +219,7 @@ def score_curve(clusters: pd.DataFrame, key: str = "regime.tau_a") -> Figure:
 
 
 def score_report(results: str, sweep: str, key: str = "regime.tau_a") -> list[str]:
-    """Write the report of a sweep that forms clusters without training."""
+    """Write tables and figures for a sweep that only runs SSD-FL's clustering; return the paths."""
     place = store.join(results, sweep)
     clusters = load(place, "clusters")
     clusters = clusters[clusters["status"] == "completed"]

@@ -20,7 +20,7 @@ def metric_names(records: pd.DataFrame) -> pd.Series:
 
 
 def primary_metrics(records: pd.DataFrame) -> list[Measure]:
-    """Return the distinct primary metrics of the runs."""
+    """Return the distinct main evaluation metrics of the runs, such as accuracy or R²."""
     names = metric_names(records).unique() if len(records) else [measures.score({}).name]
     return [measures.score({"task.measures": name}) for name in names]
 
@@ -59,7 +59,7 @@ def is_percent(column: str) -> bool:
 
 
 def columns_of(score: Measure) -> list[str]:
-    """Return the columns of `rounds` and `clients` that belong to a primary metric."""
+    """Return a metric's result column names, such as `accuracy`, `accuracy_mean` and so on."""
     suffixes = ("", "_own", "_mean", "_min", "_max", "_std", "_own_mean", "_averaged", "_ci")
     return [score.name + suffix for suffix in suffixes]
 

@@ -116,7 +116,7 @@ def judge(
 
 @dataclass(frozen=True)
 class Standing:
-    """A configuration's runs, its baseline's runs (`others`) and the current verdict."""
+    """A configuration's runs, its baseline's runs (`others`) and their significance test result."""
 
     runs: pd.DataFrame
     others: pd.DataFrame
@@ -155,7 +155,7 @@ def standings(runs: pd.DataFrame, keys: Sequence[str], within: float) -> list[St
 
 
 def _resolution(runs: pd.DataFrame, baseline: pd.DataFrame) -> float:
-    """Return the score of one test sample, or 0 if scores are continuous or ignore the seed.
+    """Return the smallest accuracy step, 1/N; 0 if scores are continuous or ignore the seed.
 
     Results do not store the number of test samples, N. One client's accuracy is a fraction k/N, so
     the common denominator of the observed accuracies is N or, conservatively, a divisor of N.
@@ -171,7 +171,11 @@ def _resolution(runs: pd.DataFrame, baseline: pd.DataFrame) -> float:
 
 
 def verdicts_by_run(runs: pd.DataFrame, keys: Sequence[str], within: float) -> pd.DataFrame:
-    """Return the verdict and interval half-width of each run's configuration."""
+    """Return, per run, how its configuration compares with the baseline over all seeds.
+
+    The columns are `verdict` (such as "better" or "worse") and the confidence interval's
+    `half_width`. `within` is the target half-width.
+    """
     verdicts = pd.DataFrame({"verdict": "", "half_width": math.nan}, index=runs.index)
     for standing in standings(runs, keys, within):
         verdict = standing.verdict
@@ -183,11 +187,14 @@ def verdicts_by_run(runs: pd.DataFrame, keys: Sequence[str], within: float) -> p
 
 
 def save_precision(folder: str, within: float) -> None:
-    """Record in a sweep's folder that its seeds are adaptive, with this target half-width."""
+    """Save the confidence interval half-width at which a sweep stops adding seeds."""
     files.write_bytes(folder, MARKER_FILE, json.dumps({"within": within}).encode())
 
 
 def load_precision(folder: files.Place) -> float | None:
-    """Return a sweep's target half-width, or None if its seeds were fixed in advance."""
+    """Return the confidence interval half-width at which a sweep stops adding seeds.
+
+    Return None if the sweep's seeds were fixed in advance.
+    """
     content = files.read_bytes(folder, MARKER_FILE)
     return None if content is None else float(json.loads(content)["within"])

@@ -49,7 +49,10 @@ def has_clock(runs: pd.DataFrame) -> bool:
 
 
 def _timed(rounds: pd.DataFrame) -> tuple[pd.DataFrame, list[str]]:
-    """Return the timed runs' rounds with `name` and `score`, and the keys that tell them apart."""
+    """Return the per-round results of runs with simulated time, and the settings that vary.
+
+    The results gain the columns `name` (display name) and `score` (primary metric).
+    """
     if not has_clock(rounds):
         raise ValueError("no completed run has simulated time; rerun with devices.name=lognormal")
     timed = rounds[rounds["devices.name"].notna()]
@@ -160,7 +163,10 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
 
 
 def load_timeline(folder: files.Place, run_id: str) -> Timeline | None:
-    """Read a run's recorded client activity; return None if it has no checkpoint with a clock."""
+    """Read from a run's checkpoint when clients computed and communicated in simulated time.
+
+    Return None if there is no checkpoint or the run did not simulate time.
+    """
     saved = checkpoint.read(folder, run_id)
     if saved is None or "clock" not in saved.simulation:
         return None
@@ -209,7 +215,10 @@ def _draw_timeline(axes: Axes, timeline: Timeline) -> None:
 
 
 def time_report(results: files.Place, sweep: str) -> list[str]:
-    """Write the time-to-target table and both figures of a sweep; return the paths."""
+    """Write a sweep's simulated-time report and return the file paths.
+
+    It has a table of times to reach target scores, learning curves and a client activity chart.
+    """
     folder = files.join(results, sweep)
     rounds, runs = load(folder), load(folder, "runs")
     table = time_to_target(rounds, runs=runs)

@@ -61,7 +61,10 @@ def summary_options(last: int = 1, target: float | None = None) -> Iterator[None
 
 
 def columns(tasks: Sequence[Measure]) -> list[str]:
-    """Return the statistics columns of `sweep_table` for the given primary metrics."""
+    """Return the names of the summary table's metric, cost and run count columns.
+
+    `tasks` lists the runs' primary metrics, such as accuracy.
+    """
     measures = [f"{score.name}{extra}" for extra in ("", "_own") for score in tasks]
     measures += ["consensus_error", "prompt_spread"]
     names = [name for measure in measures for name in (measure, f"{measure}_std")]
@@ -211,7 +214,10 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
 
 
 def _summarize_runs(rounds: pd.DataFrame) -> pd.DataFrame:
-    """Return `final_rounds`, with metrics averaged over the evaluations of `summary_options`."""
+    """Return one row per completed run, with metrics averaged over its last evaluations.
+
+    `summary_options` sets how many evaluations count; the default is one.
+    """
     finals, last = final_rounds(rounds), _summary.get()[0]
     if last == 1 or finals.empty:
         return finals
@@ -223,7 +229,10 @@ def _summarize_runs(rounds: pd.DataFrame) -> pd.DataFrame:
 
 
 def _costs_to_target(rounds: pd.DataFrame, target: float) -> pd.DataFrame:
-    """Return the `TO_TARGET` columns of the completed runs that reach a score, by run ID."""
+    """Return the rounds and bytes that each completed run needed to reach `target`, by run ID.
+
+    Runs that never reach it are omitted.
+    """
     done = rounds[rounds["status"] == "completed"].sort_values("round", kind="stable")
     thresholds = {score.name: target / score.factor for score in scores.primary_metrics(done)}
     margin = scores.round_scores(done) - scores.metric_names(done).map(thresholds)
@@ -299,7 +308,9 @@ def sweep_table(
 def compared_runs(
     rounds: pd.DataFrame, key: str | Sequence[str] = (), runs: pd.DataFrame | None = None
 ) -> tuple[pd.DataFrame, list[str]]:
-    """Return each run's final metrics and paired difference, and the keys that vary.
+    """Return a table with one row per run, and the names of the settings that vary.
+
+    Each row has the final metrics and the difference from the baseline run with the same seed.
 
     The arguments are those of `sweep_table`.
     """
@@ -315,7 +326,7 @@ def compared_runs(
 
 
 def setting_keys(keys: Sequence[str]) -> list[str]:
-    """Return the keys without "method"."""
+    """Return the names of the swept settings, excluding "method"."""
     return [name for name in keys if name != "method"]
 
 
@@ -395,14 +406,17 @@ def finished_rounds(rounds: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def run_names(runs: pd.DataFrame) -> pd.Series:
-    """Name each run by its method or reference label, or by both if methods share a label."""
+    """Return each run's display name: its label if it is a labelled baseline, else its method.
+
+    A label that several methods share becomes `label (method)`.
+    """
     several = runs.groupby("label")["method"].transform("nunique") > 1
     labels = runs["label"].where(~several, with_method(runs))
     return labels.where(runs["label"] != "", runs["method"])
 
 
 def with_method(records: pd.DataFrame) -> pd.Series:
-    """Return references as `label (method)`."""
+    """Return the display name `label (method)` for each row of labelled baseline runs."""
     return records["label"] + " (" + records["method"] + ")"
 
 

@@ -52,7 +52,7 @@ def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
 
 @cache
 def _defaults(slot: str, name: str) -> list[Any]:
-    """Return a setting's default values across a slot's built-in components."""
+    """Return the defaults of setting `name` in all built-in components of one kind (`slot`)."""
     defaults, pending = [], [BASES[slot]]
     while pending:
         kind = pending.pop()

@@ -39,7 +39,7 @@ def bytes_curve(rounds: pd.DataFrame, key: str = "case", **_: object) -> Figure:
 def rule_table(
     rounds: pd.DataFrame, key: str = "case", order: Sequence[object] = (), **_: object
 ) -> Figure:
-    """Draw the mean final score as a heat map, with a column for each value of `key`."""
+    """Draw a heat map of the mean final score by aggregation rule (rows) and `key` (columns)."""
     final = final_rounds(rounds)
     score = scores.primary_metrics(final)[0]
     names = ["merge.name"]

@@ -25,7 +25,10 @@ def _by_run_id(selections: Sequence[Selection], records: pd.DataFrame) -> dict[s
 
 
 def current_winners(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
-    """Drop the rows of a tuned sweep that belong to the winners of earlier budgets or ranges."""
+    """Keep only the result rows of runs that use the currently selected hyperparameters.
+
+    This drops runs selected by earlier tuning budgets or ranges. Untuned sweeps are unchanged.
+    """
     if not (selections := tuning.read(folder)):
         return records
     is_current = records["run_id"].isin([*_by_run_id(selections, records)])
@@ -53,7 +56,9 @@ def comparison_table(
     keys: Sequence[str] = (),
     order: Sequence[Any] = (),
 ) -> pd.DataFrame:
-    """Return the `sweep_table` of a folder, accounting for adaptive seeds and tuning.
+    """Summarize a sweep over seeds, with one row per configuration; see `sweep_table`.
+
+    Sweeps that add seeds adaptively get sequential confidence intervals.
 
     A tuned sweep has further columns: `tuned.KEY` for each chosen value, `tuned.at_edge`,
     `tuned.trials` and `tuned.validation`, the winner's validation score.
@@ -105,7 +110,10 @@ def budget_curve(selections: Sequence[Selection]) -> Figure:
 
 
 def save_budget_curve(results: files.Place, sweep: str) -> list[str]:
-    """Save `budget_curve` as `figures/<sweep>_tuning` if the sweep was tuned; return the paths."""
+    """Save the plot of best validation score against tuning trials; return the file paths.
+
+    It goes to `figures/<sweep>_tuning`. For a sweep without tuning, return [].
+    """
     if selections := tuning.read(files.join(results, sweep)):
         return save(budget_curve(selections), files.join(results, "figures", f"{sweep}_tuning"))
     return []

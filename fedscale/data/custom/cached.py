@@ -41,7 +41,7 @@ def root() -> Path:
 
 
 def entry_path(sha: str, options: ReadOptions) -> Path:
-    """Return the cache entry for a dataset hash and its read options."""
+    """Return the cache folder for the dataset with this content hash and these read options."""
     columns = "\n".join([options.label, *filter(None, [options.text])])
     suffix = hashing.hash_text(columns)[:8] if columns else ""
     kind = "amounts" * options.amounts
@@ -163,12 +163,12 @@ def _decode_to_file(file: Path, name: str, decoder: Decoder) -> np.ndarray:
 
 
 def read_metadata(folder: Path) -> DatasetMetadata:
-    """Read the metadata of a cache entry."""
+    """Read a cached dataset's metadata, such as its classes and split sizes, from its folder."""
     return DatasetMetadata.of(json.loads((folder / "facts.json").read_text("utf-8")))
 
 
 def read(folder: Path) -> UserData:
-    """Open a cache entry, memory-mapping its samples."""
+    """Load a decoded dataset from its cache folder, memory-mapping the samples."""
     with np.load(folder / "rows.npz", allow_pickle=False) as file:
         rows = dict(file)
     items = map_array(folder / "items.npy")

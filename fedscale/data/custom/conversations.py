@@ -56,7 +56,10 @@ ROLES = {
 
 
 def find_layout(table: pa.Table, generic: bool = True) -> list[str]:
-    """Return the columns that form an example, in order, or [] if none are recognized."""
+    """Return the columns that hold a chat, an instruction and its response, or a sentence pair.
+
+    They are recognized by name and returned in reading order; [] means that there are none.
+    """
     names = {name_key(name): name for name in table.column_names}
     system = [names[key] for key in ("system", "system_prompt") if key in names][:1]
     for key in CHAT_COLUMNS:
@@ -73,7 +76,7 @@ def find_layout(table: pa.Table, generic: bool = True) -> list[str]:
 
 
 def has_conversations(table: pa.Table) -> bool:
-    """Return whether a table has a recognized layout, or any column of messages."""
+    """Return whether a table's columns hold chats, instruction data or sentence pairs."""
     return bool(find_layout(table)) or any(map(_holds_messages, table.columns))
 
 
@@ -85,7 +88,7 @@ def is_response(table: pa.Table, name: str) -> bool:
 
 
 def choose_columns(frame: Frame, requested: str, labelled: bool) -> list[str]:
-    """Return the columns of a multi-part example, or [] for single texts and tabular data.
+    """Return the columns that form a conversation or sentence pair, or [] for other data.
 
     Args:
         frame: the table's input columns.
@@ -121,7 +124,7 @@ def choose_columns(frame: Frame, requested: str, labelled: bool) -> list[str]:
 
 
 def encode_examples(table: pa.Table) -> list[str]:
-    """Return each row as a JSON list of messages; the columns are in the order of a layout.
+    """Return each row as a JSON list of chat messages, reading the columns from left to right.
 
     Raises:
         BadDataError: a message has an unknown role or is not text.
@@ -141,7 +144,7 @@ def example_columns(preprocessing: str) -> list[str]:
 
 
 def as_pair(example: str) -> tuple[str, str]:
-    """Return an encoded example as an encoder's two segments: its last message is the second."""
+    """Split a JSON conversation into a sentence pair: (all earlier messages, the last message)."""
     *first, second = [message["content"] for message in json.loads(example)] or [""]
     return "\n\n".join(first), second
 

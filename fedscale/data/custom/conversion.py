@@ -81,7 +81,10 @@ def convert_samples(
 
 
 def _conversations(frame: Frame, parts: list[str], source: dict[str, Any]) -> Samples:
-    """Pack examples with several parts, with notes on ignored columns and missing responses."""
+    """Encode the columns `parts` of each row as one JSON conversation.
+
+    The result includes warnings about ignored columns and missing responses.
+    """
     texts, notes = conversations.encode_examples(frame.columns.select(parts)), list[str]()
     if unused := [name for name in frame.columns.column_names if name not in parts]:
         notes.append(
@@ -94,7 +97,7 @@ def _conversations(frame: Frame, parts: list[str], source: dict[str, Any]) -> Sa
 
 
 def _texts(texts: list[str | None], column: str = "", columns: Sequence[str] = ()) -> Samples:
-    """Pack text samples, with notes on ignored columns and empty texts."""
+    """Store strings as `Samples`, with warnings about ignored columns and empty texts."""
     notes = []
     if unused := [name for name in columns if name != column]:
         notes.append(f"only column {column} is used as input; ignored: {join_first(unused, 8)}")
@@ -122,7 +125,10 @@ def _join_images(train: EncodedImages, test: Any) -> EncodedImages:
 
 
 def _join_arrays(train: RawSplit, test: RawSplit) -> Samples:
-    """Concatenate the splits. Arrays of similar type and range are interpreted together."""
+    """Convert training and test arrays to images, tokens or features, and concatenate them.
+
+    Arrays of similar dtype and value range get the same conversion.
+    """
     splits = [np.asarray(train.items), np.asarray(test.items)]
     if train.tokens and all(split.ndim == 2 for split in splits):
         longest = max(split.shape[1] for split in splits)
@@ -187,7 +193,10 @@ def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
 
 
 def _store(samples: Samples, store: StoreSamples, side: int) -> Samples:
-    """Store the samples, decoding them first if they are image files."""
+    """Pass the samples to `store` (memory or disk cache) and return the stored version.
+
+    Image files are decoded first, and resized to `side` pixels unless that is 0.
+    """
     if not isinstance(samples.items, EncodedImages):
         return replace(samples, items=store(samples.items))
     decoder = Decoder(samples.items, side)
@@ -204,7 +213,10 @@ def convert_splits(
     amounts: bool = False,
     side: int = 0,
 ) -> tuple[UserData, bool]:
-    """Validate and join raw splits. Return the dataset and its `RawSplit.anew` flag.
+    """Validate raw training and test splits and convert them to one model-ready dataset.
+
+    Also return whether the earliest releases read this data differently, in which case their
+    results must not be reused.
 
     Args:
         train, test: the raw splits.

@@ -69,7 +69,7 @@ def _is_grey16(image: Any) -> bool:
 
 
 def _colour16(image: Any) -> re.Match[str] | None:
-    """Match the raw mode of a 16-bit colour file whose pixels have not been loaded yet."""
+    """Return a regex match of Pillow's raw mode for an unloaded 16-bit colour image, else None."""
     tiles = getattr(image, "tile", None)
     if not tiles or image.format not in ("PNG", "TIFF"):
         return None
@@ -186,7 +186,7 @@ class Decoder:
             )
 
     def __iter__(self) -> Iterator[np.ndarray]:
-        """Yield blocks of decoded images as uint8 (n, H, W, 3).
+        """Yield batches of decoded images as uint8 (n, H, W, 3).
 
         Raises:
             BadDataError: some files are truncated.

@@ -250,7 +250,10 @@ def _is_value(name: str, place: int, below: Sequence[Sequence[str]]) -> bool:
 
 
 def _is_header(names: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
-    """Return whether a row contains a known column name that is not a value, like y for yes."""
+    """Return whether the row `names` is a CSV header, judging by the `known` column names.
+
+    A name does not count if it also occurs as a value below, like "y" in a yes/no column.
+    """
     if not any(map(_NUMBER.fullmatch, names)):
         below = [row for row in below if row != names]  # the header may be repeated
     return any(

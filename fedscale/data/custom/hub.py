@@ -144,7 +144,7 @@ def to_arrow(split: Any) -> Any:
 
 
 def _table(rows: Any, classes: Mapping[str, tuple[str, ...]], label: str) -> RawSplit:
-    """Convert one split, attaching the class names of its label column."""
+    """Convert an Arrow table to a `RawSplit` with the class names of its label column."""
     table = columns.to_split(rows, label)
     if table.labels.dtype.kind in "iu" and table.labels.min(initial=0) >= 0:
         table = replace(table, classes=classes.get(table.label, ()))

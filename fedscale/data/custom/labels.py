@@ -50,7 +50,7 @@ class EncodedLabels:
 
     @property
     def labels_are(self) -> str:
-        """The label type, matching `Task.takes`: "classes", "numbers" or "several"."""
+        """The label type: "classes", "numbers" (regression) or "several" (multi-label)."""
         if self.targets is None:
             return "classes"
         return "numbers" if self.targets.ndim == 1 else "several"
@@ -177,7 +177,9 @@ def match_classes(
 
 
 def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.ndarray:
-    """Apply the indices from `match_classes` to labels, or to an indicator matrix.
+    """Map each class index i to `codes[i]`, or reorder a multi-label matrix's columns likewise.
+
+    `count` is the new number of classes. If `codes` is None, the labels are unchanged.
 
     Raises:
         BadDataError: a label has no class name.

@@ -72,7 +72,7 @@ def resolve_path(name: str) -> str:
 
 
 def exists(name: str) -> bool:
-    """Return whether `data.name` refers to a dataset that this package loads."""
+    """Return whether a name is a Hub dataset, in-memory data, built-in plays or a local path."""
     return (
         name.startswith((HUB_PREFIX, ARRAYS_PREFIX))
         or name in plays.NAMES
@@ -192,7 +192,7 @@ def load(
         train_size, test_size: sizes of class-balanced subsets; 0 uses all samples.
 
     Raises:
-        DataUnavailable: the dataset is missing or has changed.
+        DataUnavailableError: the dataset is missing or has changed.
     """
     if sha not in held and cached_metadata(sha, options) is None:
         try:
@@ -235,7 +235,11 @@ def _in_memory(sha: str, options: ReadOptions) -> UserData:
 
 
 def _open_files(path: str, options: ReadOptions) -> tuple[float, str, Callable[[], readers.Tables]]:
-    """Return the time needed to check for changes, the content hash and a reader function."""
+    """List and hash a dataset's files without parsing them.
+
+    Return the seconds needed to check for changes, the content hash, and a function that reads the
+    splits.
+    """
     started = time.monotonic()
     if not os.path.exists(path):
         raise BadDataError("no such file or folder")
@@ -249,7 +253,11 @@ def _open_files(path: str, options: ReadOptions) -> tuple[float, str, Callable[[
 
 
 def _open_plays(name: str, options: ReadOptions) -> tuple[float, str, Callable[[], readers.Tables]]:
-    """Open a built-in dataset of plays like `_open_files`, downloading it if necessary."""
+    """Locate or download a built-in corpus of plays, such as Shakespeare's.
+
+    Return the seconds needed to check for changes, the content hash, and a function that reads the
+    speeches.
+    """
     try:
         folder = sources.find(name) or sources.fetch(name)
     except sources.DataUnavailableError as error:

@@ -89,7 +89,7 @@ class DatasetMetadata:
         return len(self.classes) > 1
 
     def domain(self, name: str) -> Domain:
-        """Describe the dataset as a single catalogue domain."""
+        """Return the dataset's name, class count and split sizes as a `Domain` record."""
         return Domain(short_name(name), len(self.classes), self.train, self.test, "your own")
 
     @staticmethod

@@ -187,7 +187,9 @@ def colliding_labels(column: pa.ChunkedArray) -> list[str]:
 
 
 def parse_clients(column: pa.ChunkedArray) -> tuple[pa.ChunkedArray, int]:
-    """Parse client IDs without ever merging two of them. Return them and their `RawSplit.revision`.
+    """Parse a string column of client IDs without merging distinct IDs such as 1 and 01.
+
+    Return the IDs and a revision number: 1 if earlier releases parsed them differently, else 0.
 
     Integer IDs become numbers, so that they sort numerically. All others stay strings.
     """

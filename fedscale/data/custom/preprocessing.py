@@ -58,7 +58,10 @@ class Preprocessor:
     """
 
     def __init__(self, description: Mapping[str, Any]) -> None:
-        """Read a sample description. Models from older releases have no `preprocessing` entry."""
+        """Restore the training data's dtype, shape and column encodings from saved metadata.
+
+        The metadata of models from older releases has no `preprocessing` key.
+        """
         dtype, shape = description["kinds"][0]
         self.dtype, self.shape = np.dtype(dtype), tuple(shape)
         self.pixel_range = tuple(description.get("black_white", (0.0, 1.0)))
@@ -105,7 +108,7 @@ class Preprocessor:
         return array
 
     def _read(self, path: str) -> Any:
-        """Return the table, the named arrays or the image paths at a path."""
+        """Read prediction inputs from a path, as a table, named arrays or a list of image paths."""
         if not os.path.exists(path):
             raise BadDataError(f"{path[:200]}: no such file or folder")
         extension = delimited.file_extension(path)
@@ -198,7 +201,10 @@ class Preprocessor:
             ) from None
 
     def _decimal_mark(self, table: pa.Table) -> str:
-        """Return the training file's decimal mark, unless this file has another delimiter."""
+        """Return the decimal mark ("." or ",") for parsing a table of prediction inputs.
+
+        It is the training file's, unless the delimiter differs; then it is detected again.
+        """
         separator = parsing.FileFormat.of(table).separator
         if separator in ("", self.file_format.separator):
             return self.file_format.decimal
@@ -229,7 +235,7 @@ class Preprocessor:
         return self._from_array(array) if 1 < white < values.DARK > array.max() else array
 
     def _from_array(self, array: np.ndarray) -> np.ndarray:
-        """Convert an array's dtype, layout, pixel range and image size."""
+        """Convert an array to the training data's dtype, layout, pixel range and image size."""
         if not array.size:
             raise BadDataError("no samples were given")
         images, single = self.dtype == np.uint8, array.ndim == len(self.shape)

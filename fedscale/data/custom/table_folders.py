@@ -70,7 +70,10 @@ def read_folder(files: Sequence[File], label: str) -> tuple[RawSplit, RawSplit |
 
 
 def _locate(file: File) -> _Shard:
-    """Parse CLIENT.csv, CLIENT/train.csv, train/CLIENT.csv, CLIENT_train.csv or train-0.csv."""
+    """Infer the split and the client of a table file from its path.
+
+    The forms are CLIENT.csv, CLIENT/train.csv, train/CLIENT.csv, CLIENT_train.csv and train-0.csv.
+    """
     *folders, name = file.name.split("/")
     stem = name[: name.lower().rindex(delimited.file_extension(name))]
     splits = [folder for folder in folders if folder.lower() in (*TRAINS, *TESTS)]
@@ -104,7 +107,10 @@ def _assign_splits(files: Sequence[File]) -> list[_Shard]:
 
 
 def _read_shards(shards: Sequence[_Shard], label: str) -> tuple[list[_Shard], list[str]]:
-    """Read the files, skipping unusable test files with a note."""
+    """Read each table file; return the loaded files and warnings about how they were read.
+
+    Unusable test files are skipped with a warning.
+    """
     usable, notes, labelled = list[_Shard](), [], True
     spellings: dict[str, str] = {}
     for shard in shards:
@@ -140,7 +146,7 @@ def _check_has_columns(test: pa.Table, train: pa.Table) -> None:
 
 
 def _unify_types(shards: Sequence[_Shard], label: str) -> None:
-    """Restore the original text of columns that other files could read only as strings."""
+    """Re-read a column as strings, in place, if another file has it as a string column."""
     import pyarrow as pa
 
     strings = (pa.string(), pa.large_string())

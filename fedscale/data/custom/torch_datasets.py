@@ -260,7 +260,10 @@ def _keeps_labels(dataset: Any, count: int) -> bool:
 
 
 def _align_classes(splits: Sequence[_Items]) -> tuple[str, ...]:
-    """Renumber the labels in place so that an index has one class name. Return the names."""
+    """Renumber labels in place so that all splits use the same index for a class name.
+
+    Return the shared class names, or () if they are unknown.
+    """
     shared: tuple[str, ...] = ()
     uncertain = invalid = False
     for split in splits:

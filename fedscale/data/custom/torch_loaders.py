@@ -122,7 +122,7 @@ def finite(values: Iterable[Any], name: str) -> Iterator[Any]:
 
 
 def _draw(sampler: Any) -> Epoch:
-    """Run a sampler or a batch sampler once."""
+    """Iterate over a PyTorch sampler for one epoch and return its batches of dataset indices."""
     batches = []
     for drawn in finite(sampler, "DataLoader's sampler"):
         batch = drawn if isinstance(drawn, list) or np.ndim(drawn) else [drawn]

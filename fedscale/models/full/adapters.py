@@ -17,7 +17,7 @@ _CONVOLUTIONS: dict[Any, Any] = {
 
 
 class Adapter(NamedTuple):
-    """One client's adapter of one layer.
+    """One client's LoRA adapter for one layer.
 
     Attributes:
         a, b: the factors, (r, in, …) and (out, r).
@@ -33,7 +33,7 @@ class Adapter(NamedTuple):
     dropout: float
 
     def merge_into(self, weight: Tensor) -> Tensor:
-        """Return the weight of an equivalent layer without an adapter."""
+        """Return a layer's weight with the LoRA update added: W + scale·(b·a + residual)."""
         if self.residual is not None:
             weight = weight + self.scale * self.residual
         return weight + (self.scale * self.b @ self.a.flatten(1)).view(weight.shape)

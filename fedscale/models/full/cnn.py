@@ -36,7 +36,9 @@ The CPU value was tuned with benchmarks/cnn_cohort.py; the CUDA value limits a p
 
 @dataclass(frozen=True)
 class Cnn(Learner):
-    """The learner of the built-in CNN. It is stateless: parameters are passed in as a payload.
+    """Computes outputs and gradients of the built-in CNN for C clients at once.
+
+    It stores no weights. Methods take a payload: the parameters by name, stacked over clients.
 
     Payload: conv1.weight (C, w₁, c, 3, 3), conv1.bias (C, w₁), conv2.weight (C, w₂, w₁, 3, 3), …,
     head.weight (C, K, f), head.bias (C, K), with f = last width · side², channels first. No part
@@ -72,7 +74,7 @@ class Cnn(Learner):
 
     @property
     def shapes(self) -> dict[str, tuple[int, ...]]:
-        """Shape of every parameter of one client, in the payload's order."""
+        """The shape of each weight and bias of one client's CNN, by name, in layer order."""
         shapes: dict[str, tuple[int, ...]] = {}
         in_channels = self.channels
         for layer, width in enumerate(self.widths, 1):
@@ -128,7 +130,10 @@ class Cnn(Learner):
         return draw
 
     def logits(self, payload: Mapping[str, Tensor], images: Tensor) -> Tensor:
-        """Return every client's logits (C, B, K); see `outputs` for the arguments."""
+        """Return logits (clients, batch, classes) from the stacked parameters in `payload`.
+
+        `images` has one batch per client, or a single batch that all clients share.
+        """
         return self.outputs(payload, images).logits
 
     def outputs(
@@ -199,7 +204,7 @@ class Cnn(Learner):
         return grads, losses
 
     def total(self, logits: Tensor, labels: Tensor) -> Tensor:
-        """Return the sum of each client's losses, (C,); see `Learner`."""
+        """Return each client's loss summed over its batch, as a float64 tensor (clients,)."""
         return self.task.losses(logits, labels).double().sum(1)
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:

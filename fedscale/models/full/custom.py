@@ -57,11 +57,11 @@ class Own(Backbone):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability "lora" if LoRA adapters are trained."""
+        """The capabilities that other components can require: {"lora"} with LoRA, else none."""
         return {"lora"} if self.train == "lora" else frozenset()
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Exclude the prompts component, which needs a frozen transformer."""
+        """Return ("prompts",): this model does not use the run's prompt-tuning settings."""
         return ("prompts",)
 
     def check(self, run: RunSettings) -> None:
@@ -109,12 +109,15 @@ class Own(Backbone):
         return {}
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the learner's cache key; it includes the seed, which determines frozen weights."""
+        """Return the key under which a worker caches the built model for later runs.
+
+        It includes the model's settings and the seed, which determines the frozen weights.
+        """
         needs = run.merge.head, run.head.from_statistics, run.lora
         return self.origin, tuple(self.model_dump().items()), run.seed, *needs
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
-        """Build the `Stacked` learner that trains this model for many clients."""
+        """Build the `Stacked` learner, which trains many clients' copies of the model with vmap."""
         from fedscale.models.full.stacked import Stacked
 
         half = precision == "bfloat16"

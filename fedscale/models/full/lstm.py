@@ -47,7 +47,10 @@ class LSTM(Made):
 
     @property
     def correction(self) -> str:
-        """Changes the run ID, because stored runs averaged their metrics per sequence."""
+        """A tag hashed into the run ID so that outdated LSTM results are not reused.
+
+        Runs stored without it averaged their metrics per sequence instead of per token.
+        """
         return "per-token metrics, whole examples"
 
     def check(self, run: RunSettings) -> None:

@@ -24,7 +24,11 @@ class MLP(Made):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability "perceptron" (a closed-form tangent kernel) of a plain, unfrozen MLP."""
+        """The capabilities that other components can require of this model.
+
+        A fully trained MLP without BatchNorm has "perceptron": its neural tangent kernel has a
+        closed form.
+        """
         return {"perceptron"} if self.train == "all" and not self.batch_norm else super().offers
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:

@@ -174,7 +174,10 @@ class Network:
         self.buffers = self._mutable_buffers(x, classes)
 
     def configure_lora(self, options: LoRA, seed: int, x: Tensor) -> None:
-        """Apply the LoRA options, and find the layers that do not need W + b·a.
+        """Select the LoRA target layers and decide how each one applies its adapter.
+
+        Where possible, a layer applies the two low-rank factors in turn instead of merging them
+        into its weight.
 
         Raises:
             UnsupportedModelError: a target is unknown or does not support dropout.
@@ -200,7 +203,11 @@ class Network:
 
     @torch.no_grad()
     def _find_factored_layers(self, params: Tensors, x: Tensor) -> None:
-        """Set `factored`, checking that the model uses these weights only through their layers."""
+        """Find the layers whose LoRA factors can be applied without merging them into weights.
+
+        Their weights' names go into `self.factored`, which is left empty if the logits for `x`
+        would change.
+        """
         names, called = [*self.shared.values()], set[str]()
         for low in self.low.values():
             b = params[f"{low}.b"]
@@ -304,7 +311,10 @@ class Network:
         self.mode = training, update_stats
 
     def held(self, module: nn.Module, rng: np.random.Generator) -> dict[str, np.ndarray]:
-        """Return a client's initial payload from a module of the same architecture."""
+        """Return a client's initial trainable parameters and mutable buffers as named arrays.
+
+        Values come from `module`, which has the same architecture; `rng` initializes LoRA factors.
+        """
         parameters = dict(module.named_parameters())
         entries = {}
         for weight, low in self.low.items():
@@ -469,7 +479,7 @@ class Network:
         return torch.stack([loss.mean() * n for loss, n in zip(losses, sizes, strict=True)])
 
     def state(self, payload: Payload) -> Tensors:
-        """Return the module's state dict for a payload that contains a single client."""
+        """Return a complete state dict: the frozen tensors plus one client's from `payload`."""
         entries = {name: value[0] for name, value in payload.items()}
         state = dict(self.module.state_dict())
         state |= {k: entries[name] for name, k in self.entries.items()}

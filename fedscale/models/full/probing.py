@@ -19,7 +19,11 @@ _close = partial(torch.allclose, rtol=1e-3, atol=1e-4)
 
 
 def probe_model(learner: Any, kept: Tensor, x: Tensor) -> None:
-    """Probe a learner's model; shorthand for `ModelProbe(learner, kept, x).run()`."""
+    """Run a custom model on a few samples to decide how to batch clients and to find mistakes.
+
+    This sets flags and warnings on `learner`. `kept` and `x` are the same samples before and after
+    preprocessing.
+    """
     ModelProbe(learner, kept, x).run()
 
 
@@ -44,7 +48,9 @@ class ModelProbe:
             self.payload[name] = torch.stack([value, value * 0.99])
 
     def run(self) -> None:
-        """Set the learner's execution flags, such as `one_by_one`, and add its warnings.
+        """Run trial steps to decide whether vmap can batch clients and batches can be split.
+
+        The decisions and any warnings about the model are stored on the learner.
 
         Raises:
             UnsupportedModelError: the model cannot be trained.
@@ -151,7 +157,10 @@ class ModelProbe:
             )
 
     def _final_activation(self) -> str:
-        """Describe how the outputs are bounded when the head's weights are huge; "" if not."""
+        """Detect a final softmax, sigmoid or ReLU by scaling up the output layer's weights.
+
+        Return a description of the outputs' bounds for a warning, or "" if they are unbounded.
+        """
         params = self._params()
         head = [name for name in params if name.startswith("head.")] or [*params]
         outputs = []

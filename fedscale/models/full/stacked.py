@@ -54,7 +54,7 @@ SMALL_COHORT = 64
 
 
 class ModelSource(Protocol):
-    """The members of a backbone component (`custom.Own`) that `Stacked` uses."""
+    """The interface through which `Stacked` builds a user's model and reads its settings."""
 
     # ruff: noqa: D102
     @property
@@ -74,7 +74,10 @@ class ModelSource(Protocol):
 
 
 class Stacked(Learner):
-    """The `Learner` for any torch.nn.Module; `full.network` describes its payload entries.
+    """Trains and evaluates many clients' copies of any torch.nn.Module at once.
+
+    Methods take a payload: parameters and buffers by name, stacked over clients. See `full.network`
+    for the names.
 
     Attributes:
         task: defines the loss and the score.
@@ -163,7 +166,10 @@ class Stacked(Learner):
         return x if self.network.deep else self.view.ready(x)
 
     def initial(self, clients: Sequence[int], *, init: Literal["shared", "per_client"]) -> Payload:
-        """Return the clients' initial payload; `per_client` gives each its own random weights."""
+        """Return the clients' initial parameters and buffers, stacked along a client axis.
+
+        With `init="per_client"`, each client gets different random weights.
+        """
         keys = [0 if init == "shared" else client for client in clients]
         held = {}
         for key in dict.fromkeys(keys):
@@ -177,7 +183,7 @@ class Stacked(Learner):
         )
 
     def normalization_entries(self) -> tuple[str, ...]:
-        """Return the payload names of the parameters and buffers of all BatchNorm layers."""
+        """Return the keys under which clients store BatchNorm parameters and buffers."""
         network, module = self.network, self.network.module
         return tuple(
             name
@@ -208,7 +214,7 @@ class Stacked(Learner):
             state[name].copy_(value)
 
     def one(self, payload: Payload) -> torch.nn.Module:
-        """Return a copy of the module with the weights of the payload's single client."""
+        """Return an eval-mode copy of the model with one client's weights from `payload`."""
         module = copy.deepcopy(self.network.module)
         module.load_state_dict(self.network.state(payload))
         return module.eval()
@@ -283,7 +289,7 @@ class Stacked(Learner):
         return index, params, sums / to_device([counts[c] for c in clients], self.device)
 
     def total(self, logits: Tensor, labels: Tensor) -> Tensor:
-        """Return each client's summed loss (C,)."""
+        """Return each client's loss summed over its batch, as a float64 tensor (clients,)."""
         return self.network.losses(logits, labels).double()
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
@@ -309,7 +315,11 @@ class Stacked(Learner):
         return self._outputs(payload.trained, buffers, x, [], shared=True).logits
 
     def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
-        """Return every client's logits and features; see `Learner`."""
+        """Run each client's model on its own batch; return logits and output-layer inputs.
+
+        `payload` has the clients' stacked parameters and buffers, and `inputs` is (clients, batch,
+        …).
+        """
         self.network.set_mode(training, inputs.shape[1])
         buffers = self.buffers(payload, torch.arange(len(inputs), device=self.device))
         keys = payload[DRAWS].tolist() if training and self.random else []

@@ -34,7 +34,10 @@ class ChatFormat:
 
     @staticmethod
     def choose(tokenizer: Any, template: str, is_chat: bool = False) -> ChatFormat:
-        """Resolve `backbone.template` for a tokenizer and a kind of data.
+        """Return the conversation format for a `template` setting.
+
+        "auto" selects "chat" if the tokenizer has a chat template or the data are chats, and
+        otherwise "plain".
 
         Raises:
             ValueError: a chat template is needed, but the tokenizer has none.
@@ -76,7 +79,10 @@ class ChatFormat:
         return [*self.tokenizer(self.render(messages, True), add_special_tokens=False).input_ids]
 
     def encode(self, messages: Sequence[Message]) -> np.ndarray:
-        """Return a conversation's token IDs, with `TOKEN_FLAG` on all but the responses."""
+        """Tokenize a conversation, adding `TOKEN_FLAG` to the IDs that the loss ignores.
+
+        Only the assistant's responses contribute to the loss.
+        """
         if not messages:
             return np.zeros(0, np.int64)
         text = self.render(messages)

@@ -54,7 +54,10 @@ class Language(OfHub):
 
     @property
     def correction(self) -> str:
-        """Changes the run ID where stored runs had wrong metrics, sequences or byte counts."""
+        """A tag hashed into the run ID so that results from before a bug fix are not reused.
+
+        It names the fix that affects this model and training mode, or is "" if none does.
+        """
         if self.model.causal:
             return "per-token metrics, BOS, whole examples"
         if self.train == "prompts" and any("rope_" in key for key in self.model.settings):
@@ -63,11 +66,17 @@ class Language(OfHub):
 
     @property
     def shares_weights(self) -> bool:
-        """Whether a worker loads one frozen model; other encoders train like custom models."""
+        """Whether all clients on a worker use one loaded copy of the pretrained model.
+
+        This is False only for encoders with full or head-only fine-tuning.
+        """
         return self.model.causal or self.train in ("lora", "prompts")
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Report that `template` needs a causal model and instruction data."""
+        """Return {"template": reason} if the chat template setting has no effect, else {}.
+
+        It applies only to causal models trained on instruction data.
+        """
         facts = run.data.facts
         if self.model.causal and (not facts or example_columns(facts.preprocessing)):
             return {}
@@ -194,7 +203,10 @@ class Language(OfHub):
         return inference.generate_text(self.model, network.model, prompts, text, **how)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the learner's cache key."""
+        """Return the key under which a worker caches the loaded model for later runs.
+
+        It includes the sequence length and whether gradient checkpointing is on.
+        """
         return *self._kind.learner_key(self, run), self.length, self.gradient_checkpointing
 
     def loaded_weight_bytes(self, run: RunSettings) -> int:

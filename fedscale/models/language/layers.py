@@ -24,7 +24,7 @@ from fedscale.models.prompted.fast import has_native_bfloat16
 
 @dataclass(frozen=True)
 class PassState:
-    """What the hooks of a shared model do during one forward pass.
+    """The LoRA adapters and LM head override that a shared model uses in one forward pass.
 
     Attributes:
         adapters: by module path. Their tensors have a leading axis with one row per sample, or a
@@ -37,7 +37,7 @@ class PassState:
 
     @contextmanager
     def activate(self) -> Iterator[None]:
-        """Apply this state to the forward passes of the current thread."""
+        """Use these LoRA adapters and this LM head override in the current thread's context."""
         token = _state.set(self)
         try:
             yield
@@ -68,7 +68,10 @@ def weight_matrix(layer: Any) -> Tensor:
 
 
 def install_hooks(model: Any, adapted: Mapping[str, str]) -> None:
-    """Make the `adapted` layers and the LM head follow the active `PassState`."""
+    """Hook the `adapted` layers and the LM head so that each forward pass can customize them.
+
+    The hooks read the LoRA adapters and the head's replacement input from the active `PassState`.
+    """
     for path in adapted:
         layer = model.get_submodule(path)
         # A weak reference lets the weights be freed without waiting for the garbage collector.

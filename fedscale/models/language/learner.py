@@ -47,7 +47,7 @@ class ForwardPass(NamedTuple):
 
 
 class LanguageLearner(Learner):
-    """The `Learner` of causal language models, and of text encoders with LoRA.
+    """Computes per-client gradients and metrics for causal LMs and LoRA-tuned text encoders.
 
     The frozen weights are loaded on first use, so planning a run does not need them.
     """
@@ -229,7 +229,10 @@ class LanguageLearner(Learner):
             return [*self._call(entries, generate)]
 
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
-        """Validate a saved client; the files of older releases also contain the frozen weights."""
+        """Check and prepare one client's saved parameters (`payload`) for use with this model.
+
+        `fixed` has the frozen weights, which only the files of older releases contain.
+        """
         if self.lora:
             self.lora.upgrade(payload)
             expected = self.lora.initial
@@ -261,7 +264,7 @@ class LanguageLearner(Learner):
         return torch.ones(len(labels), device=labels.device) if weights is None else weights.float()
 
     def _seed(self, payload: Payload, client: int, offset: int = 0) -> None:
-        """Seed dropout from the client's key and the pass's position in the client's batch."""
+        """Seed PyTorch's dropout from the client's stored seed and an offset into its batch."""
         if self.shared_model.training:
             key = int(payload[DRAWS][client]) if DRAWS in payload else 0
             torch.manual_seed(int(np.random.SeedSequence([key, offset]).generate_state(1)[0]))
@@ -274,7 +277,10 @@ class LanguageLearner(Learner):
         chunk: int | None,
         separate: bool = False,
     ) -> Iterator[ForwardPass]:
-        """Group samples of similar length; with `separate`, clients do not share a pass."""
+        """Yield forward passes that group sequences of similar length, to reduce padding.
+
+        `owners` gives each sequence's client. With `separate`, each pass contains only one client.
+        """
         separate |= bool(self.entries) or self.shared_model.mixes_samples
         separate |= any(name.startswith((BUFFERS, PROMPT_COUNTS)) for name in payload)
         lengths = (inputs >= 0).sum(1).cpu().numpy()
@@ -290,7 +296,7 @@ class LanguageLearner(Learner):
             order = order[len(rows) :]
 
     def _select(self, payload: Payload, clients: np.ndarray) -> Payload:
-        """Return the given clients' model entries; a single client's are not copied."""
+        """Index the stacked parameters by `clients`; for a single client, return views."""
         payload = Payload(payload)
         if len(clients) == 1:
             return payload.at(slice(int(clients[0]), int(clients[0]) + 1))
@@ -298,7 +304,7 @@ class LanguageLearner(Learner):
         return Payload({k: value.index_select(0, index) for k, value in payload.trained.items()})
 
     def _call(self, entries: Payload, work: Callable[[], Any]) -> Any:
-        """Call `work`; in full fine-tuning, the model has a single client's weights meanwhile."""
+        """Return `work()`; in full fine-tuning, the model uses the weights `entries` for it."""
         if not self.entries:
             return work()
         weights = {path: entries[name].squeeze(0) for name, path in self.entries.items()}

@@ -164,7 +164,10 @@ def fetch_files(source: LanguageModelSpec, sha256: str) -> ModelFiles:
 
 
 def localize(source: LanguageModelSpec, files: ModelFiles | None) -> LanguageModelSpec:
-    """Point a model's description to a folder on this machine, unpacking shipped files once."""
+    """Return the model spec with `repo` set to a local folder that holds the model's files.
+
+    File contents received from another machine are first written to the local cache.
+    """
     from filelock import FileLock
 
     if files is None:

@@ -26,7 +26,7 @@ class LanguageNetwork(nn.Module):
     """
 
     def __init__(self, model: Any, causal: bool, adapted: Mapping[str, str]) -> None:
-        """Install the hooks and inspect the model on a few tokens."""
+        """Install the LoRA hooks, then run a few tokens to detect dropout and logit rescaling."""
         super().__init__()
         self.model, self.causal = model, causal
         self.mixes_samples = any("expert" in path for path in adapted)

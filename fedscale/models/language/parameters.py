@@ -17,7 +17,7 @@ from fedscale.payload import BUFFERS, Payload
 
 
 class LoRAParameters:
-    """The LoRA entries of a language model: `PREFIX.a` (r, in) and `PREFIX.b` (out, r).
+    """The LoRA matrices of a language model, named `PREFIX.a` (r, in) and `PREFIX.b` (out, r).
 
     Attributes:
         prefixes: the payload prefix of each adapted module: `lora.model.PATH.weight`, followed by
@@ -51,7 +51,7 @@ class LoRAParameters:
             self.initial["head.bias"] = torch.zeros(1, classes, device=device)
 
     def adapters(self, entries: Mapping[str, Tensor], training: bool = False) -> dict[str, Adapter]:
-        """Return the adapters in payload entries by module path, keeping their leading axis."""
+        """Group named LoRA tensors into one `Adapter` per module path, keeping the client axis."""
         entries = {**self.frozen, **entries}
         return {
             path: Adapter(
@@ -72,7 +72,10 @@ class LoRAParameters:
             weight.copy_(adapter.merge_into(weight))
 
     def upgrade(self, payload: Payload) -> None:
-        """Convert the entries of older releases, which factored transposed weights as stored."""
+        """Rename and transpose, in place, LoRA matrices saved by older releases.
+
+        This affects only layers that store their weight transposed, such as GPT-2's.
+        """
         for prefix in self.prefixes.values():
             if (old := prefix.removesuffix(".T")) == prefix:
                 continue
@@ -83,7 +86,7 @@ class LoRAParameters:
 
 
 def full_model_entries(skeleton: Any) -> dict[str, str]:
-    """Map payload names to the parameter names of a `LanguageNetwork`, for full fine-tuning."""
+    """Map the keys of a client's weights (`head.*`, `body.*`) to the model's parameter names."""
     entries, head = {}, skeleton.get_output_embeddings()
     for name, _ in skeleton.named_parameters():
         path, _, attribute = name.rpartition(".")

@@ -67,7 +67,10 @@ class SequenceSplit(Split):
     def of(
         examples: Split, sequences: Sequence[np.ndarray], sources: Sequence[int], length: int
     ) -> SequenceSplit:
-        """Pad the sequences; `sources` has the example of each, in ascending order."""
+        """Build a split of padded token sequences that records which example each came from.
+
+        `sources` gives each sequence's index in `examples`, in ascending order.
+        """
         index = np.array(sources, np.int64)
         split = _split_from_sequences(examples.at(index), sequences, length)
         sizes = np.bincount(index, minlength=len(examples))
@@ -75,7 +78,7 @@ class SequenceSplit(Split):
         return SequenceSplit(**vars(split), examples=replace(examples, images=()), sequences=groups)
 
     def expand(self, partition: Partition) -> Partition:
-        """Convert a partition of the examples to one of their sequences."""
+        """Convert each client's example indices to the indices of those examples' sequences."""
         groups = self.sequences[partition.indices]
         return Partition(groups.indices, groups.offsets[partition.offsets])
 

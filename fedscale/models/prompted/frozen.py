@@ -98,7 +98,7 @@ class FrozenNorm:
     width: int
 
     def forward(self, x: Tensor) -> tuple[Tensor, Tape]:
-        """Normalise x (..., d)."""
+        """Apply LayerNorm to x (..., d); return the output and the tensors saved for `backward`."""
         y, mean, rstd = torch.native_layer_norm(x, (self.width,), self.weight, self.bias, self.eps)
         return y, (x, mean, rstd)
 
@@ -230,7 +230,11 @@ class FrozenBlock:
     def mix_backward(
         self, tape: Tape, g: Tensor, rows: slice = slice(None)
     ) -> tuple[Tensor, Tensor]:
-        """Backpropagate through `mix`: return the gradients of x and of qkv at positions `rows`."""
+        """Backpropagate the output gradient `g` through the block's MLP and attention.
+
+        Return the gradient of the residual input, and that of the queries, keys and values at token
+        positions `rows`. `tape` has the tensors that `mix` saved.
+        """
         attend, mlp = tape
         gx = self.mlp.backward(mlp, g)
         return gx, attention_backward(attend, self.proj.backward(gx), rows)

@@ -247,7 +247,10 @@ class PromptLearner(Learner):
     def _features(
         self, inputs: Tensor, prompts: Tensor, counts: list[int], prompt_counts: list[int] | None
     ) -> tuple[Tensor, Tensor | None]:
-        """Return the features (B, d) and, for a pool, the summed similarity of selected prompts."""
+        """Return prompted features (B, d) and each image's similarity to its selected prompts.
+
+        The similarity is a sum of cosines, or None if there is no prompt pool.
+        """
         if self.selected:
             query = inputs[:, -1, : self.model.width]
             chosen, similarity = self._select(query, prompts, counts)

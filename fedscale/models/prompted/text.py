@@ -57,7 +57,7 @@ class Text(Prompts):
             raise ValueError(f"merge.head={run.merge.head}: must be mixed when {name}")
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the learner's cache key, including the seed that initializes the text encoder."""
+        """Return the model cache key: the prompt settings and the text encoder's random seed."""
         return self.key, *self.model_dump().values(), run.seed
 
     def learner(
@@ -85,7 +85,7 @@ class Aligned(Text):
     """Entropic regularization ε of the optimal transport problem."""
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Exclude the personalized prompts from communication."""
+        """Return the name prefix of the personalized prompts, which clients never send."""
         return (f"{PERSONAL_PROMPT_PREFIX}.",)
 
     def learner(

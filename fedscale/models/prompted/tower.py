@@ -131,7 +131,7 @@ class TextLearner(Learner):
     def of(
         cls, run: RunSettings, problem: Problem, module: Any, precision: str, device: str
     ) -> Self:
-        """Create the learner from a run's settings."""
+        """Create a text-prompt learner from image encoder `module` and a random text encoder."""
         if module.cls_token is None:
             raise ValueError(
                 f"{run.prompts.as_setting}: text prompts need a CLS token, which "
@@ -174,7 +174,7 @@ class TextLearner(Learner):
         return Payload(zip(self.names, prompts, strict=True))
 
     def vectors(self, payload: Payload) -> Tensor:
-        """Return the embeddings (C, i, K, d) of K classes for each client's i prompts."""
+        """Encode text prompts as class embeddings of shape (clients, prompt sets, classes, d)."""
         return torch.stack([self.tower(payload[name]) for name in self.names], 1)
 
     def scores(self, vectors: Tensor, inputs: Tensor) -> Tensor:

@@ -89,7 +89,10 @@ def describe_model(name: str, repo: str, config: Mapping[str, Any]) -> ModelSpec
 def _normalization(
     repo: str, kind: str
 ) -> tuple[tuple[Channels, Channels], tuple[Channels, Channels] | None]:
-    """Return the mean and std of a model's image processor, and its `legacy_normalization`."""
+    """Return the (mean, std) of a model's image processor, and the pair older releases used.
+
+    The second item is None if the two are equal.
+    """
     names = "preprocessor_config.json", "processor_config.json"
     files = hub.fetch_optional(repo, *names)
     standalone, combined = (hub.read_config(repo, name) if name in files else {} for name in names)

@@ -62,7 +62,7 @@ def probe(
     """Evaluate a linear probe for every model on every domain of the `offline` dataset.
 
     Args:
-        name: the models' backbone, a key of `KNOWN`.
+        name: the models' backbone, a key of `FROZEN_BACKBONES`.
         models: frozen models by the name they have in the table.
         domains: names of the domains to probe; () for all.
         train_size: training images per domain, a balanced subset; 0 for all.

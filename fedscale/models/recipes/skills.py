@@ -105,7 +105,11 @@ class Student(nn.Module):
     def tokens(
         self, known: scenes.Scenes, n: int, level: float, rng: np.random.Generator
     ) -> Tensor:
-        """Return prompts (B, n, d): a token per relevant attribute, then repeats or noise."""
+        """Return prompts (B, n, d) that tell the model which object of each scene to classify.
+
+        There is one learned token per attribute that selects the target, with noise scaled by
+        `level`. The other positions hold repeats or pure noise.
+        """
         slot, count = np.arange(n), known.count[:, None]
         again = (rng.random((len(count), n)) * count).astype(int)
         mark = np.take_along_axis(known.relevant, np.where(slot < count, slot, again), 1)
