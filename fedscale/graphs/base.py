@@ -70,7 +70,7 @@ class Graph(Part):
             raise ValueError(
                 f"graph={value}: use the nodes 0 to {len(value) - 1} and unweighted edges"
             )
-        order = tuple if value.is_directed() else sorted
+        order: Any = tuple if value.is_directed() else sorted
         edges = " ".join(f"{u}-{v}" for u, v in sorted(map(order, value.edges())))
         return {"name": "edge_list", "file": "", "edges": edges, "directed": value.is_directed()}
 

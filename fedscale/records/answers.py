@@ -14,7 +14,7 @@ FIELDS = ("prompt", "reference", "answer")
 def write_answers(root: str, sweep: str, run_id: str, reports: Sequence[dict[str, Any]]) -> None:
     """Save the text that the first evaluated client's language model generated, if any, as JSON."""
     chunks = (chunk for report in reports for chunk in report["chunks"])
-    if answers := next(chunks, {}).get("answers"):
+    if answers := next((chunk.get("answers") for chunk in chunks), None):
         content = json.dumps(answers, ensure_ascii=False, indent=1).encode()
         files.write_bytes(files.join(root, sweep, "answers"), f"{run_id}.json", content)
 

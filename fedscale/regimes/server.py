@@ -64,7 +64,8 @@ class Server(SamplingRegime):
             raise ValueError("regime.restat=True: needs a closed-form head (ridge, fedcgs, fedpft)")
         if run.head.from_statistics and self.average == "samples":
             raise ValueError(
-                "regime.average=samples: statistics count every sample already; must be uniform "
+                "regime.average=samples: a closed-form head already weights clients by size; "
+                "the setting must be uniform "
                 f"when {run.head.as_setting}"
             )
         if self.samples_clients and (self.average == "none" or run.head.from_statistics):

@@ -236,7 +236,8 @@ def _costs_to_target(rounds: pd.DataFrame, target: float) -> pd.DataFrame:
     done = rounds[rounds["status"] == "completed"].sort_values("round", kind="stable")
     thresholds = {score.name: target / score.factor for score in scores.primary_metrics(done)}
     margin = scores.round_scores(done) - scores.metric_names(done).map(thresholds)
-    values = done["round"], done.groupby("run_id")["bytes_sent"].cumsum(), 1
+    sent = done.groupby("run_id")["bytes_sent"].cumsum()
+    values: list[pd.Series | int] = [done["round"], sent, 1]
     costs = done[["run_id"]].assign(**dict(zip(TO_TARGET, values, strict=True)))
     reached = costs[margin >= -1e-7]  # Scores may have been rounded to float32.
     return reached.drop_duplicates("run_id").set_index("run_id")

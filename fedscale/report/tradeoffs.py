@@ -53,7 +53,7 @@ def rule_table(
     image = axes.imshow(score.factor * table.to_numpy(float), cmap="Blues", aspect="auto")
     for (row, column), value in np.ndenumerate(table.to_numpy(float)):
         text = "no result" if np.isnan(value) else scores.format_score(score, value)
-        color = "white" if image.norm(score.factor * value) > 0.6 else "black"
+        color = "white" if np.asarray(image.norm(score.factor * value)) > 0.6 else "black"
         axes.text(column, row, text, ha="center", va="center", color=color)
     axes.set_xticks(range(table.shape[1]), [plot_text(str(name)) for name in table.columns])
     axes.set_yticks(range(len(table)), [plot_text(name) for name in table.index])

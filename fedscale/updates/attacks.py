@@ -124,7 +124,7 @@ def count_honest(run: RunSettings, clients: range) -> int:
     """Return the number of honest clients in a range."""
     if run.attack is None:
         return len(clients)
-    return len(clients) - np.count_nonzero(run.attack.faulty(run)[clients.start : clients.stop])
+    return len(clients) - int(run.attack.faulty(run)[clients.start : clients.stop].sum())
 
 
 class SignFlip(Attack):

@@ -44,7 +44,7 @@ def find_problems(
     train, test = items[rows].astype(np.float64), items[subsample(testing, limit)]
     what = "label" if labels.dtype.kind == "f" else "class"
     if leaks := [features[i] for i in np.flatnonzero(_leaks_label(train, labels[rows])).tolist()]:
-        yield f"{join_first(leaks)} alone determines the {what}; remove it if it is a copy of the label"
+        yield f"{join_first(leaks)} alone determines the {what}; remove it if it copies the label"
     mean, std = train.mean(0), train.std(0)
     shifted = np.abs(test.mean(0) - mean) > 5 * std
     if (std > 0).any() and shifted[std > 0].mean() > 0.5:
