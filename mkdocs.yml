@@ -53,6 +53,9 @@ nav:
       - Client sampling and scaling: scaling.md
       - Topologies: topologies.md
       - Simulated time: time.md
+      - Differential privacy: privacy.md
+      - Compression: compression.md
+      - Byzantine clients: byzantine.md
       - Evaluation: evaluation.md
       - Fair comparisons: tuning.md
       - Hyperparameter search: search.md
@@ -72,6 +75,7 @@ nav:
       - FedOPAL: results/fedopal.md
       - Baselines and models: results/baselines.md
       - Simulated time: results/time.md
+      - Privacy, compression, robustness: results/robustness.md
       - Performance: benchmarks.md
   - Reference:
       - Settings: settings.md
