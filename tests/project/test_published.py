@@ -4,6 +4,7 @@ import json
 import re
 import sys
 
+import numpy as np
 import pytest
 
 import fedscale
@@ -14,7 +15,7 @@ from tests.support import records
 
 NAMES = sorted(path.stem for path in published.SUMMARIES.glob("*.json"))
 PAGES = {path.name: path.read_text() for path in sorted(published.PAGES.glob("*.md"))}
-CUSTOM_CODE = {"niid_bench", "ring_cifar"}
+CUSTOM_CODE = {"flamby_heart", "niid_bench", "ring_cifar"}
 """Their run IDs hash the bytecode of a custom model, and were recorded with Python 3.11."""
 ON_SHAKESPEARE = {"language_prompts", "leaf_lstm"}
 SHAKESPEARE_SHA256 = "5a0e9a7350b7b6e1a0e998d28a423198b09b0fb2e05c5b0a923ed2de1eec5d4b"
@@ -35,12 +36,32 @@ def shakespeare(cache, tmp_path, monkeypatch):
     monkeypatch.setattr(fedscale.RunConfig, "content", with_real_hash)
 
 
+@pytest.fixture
+def hospitals(cache, monkeypatch):
+    """Plan with four made-up hospitals, then insert the real files' hashes."""
+    hashes = {
+        "heart_pooled.npz": "ae8f012e1128ca40c33cc373bb91bb626e8f822ce485902a76306c84e605a2b3",
+        "heart.npz": "a4aa1aa51037829858880b8a13c5b3b0f0aaec6c4be0e636791f9b41f860ee95",
+    }
+    rng, content = np.random.default_rng(0), fedscale.RunConfig.content
+    for name in hashes:
+        x = rng.standard_normal((200, 13), np.float32)
+        np.savez(name, x=x, y=np.arange(200) % 2, client=np.arange(200) // 50)
+
+    def with_real_hash(config):
+        return content(config) | {"data.sha256": hashes[config.data.name]}
+
+    monkeypatch.setattr(fedscale.RunConfig, "content", with_real_hash)
+
+
 def run_ids(cells):
     return {(cell.row, cell.column): cell.run_ids for cell in cells}
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_commands_resolve_to_the_recorded_run_ids(name, request):
+    if name == "flamby_heart":
+        request.getfixturevalue("hospitals")
     if name in ON_SHAKESPEARE:
         request.getfixturevalue("shakespeare")
     summary = published.load_summary(name)
