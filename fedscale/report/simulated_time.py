@@ -10,13 +10,14 @@ import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.ticker import LogFormatter
 from rich.table import Table
 
 from fedscale.records import checkpoint, files
 from fedscale.records.loading import load
 from fedscale.records.timeline import ACTIVITIES, Timeline
 from fedscale.report import legends, scores
-from fedscale.report.axes import split_label
+from fedscale.report.axes import is_wide, split_label
 from fedscale.report.build import draw_figure, show_table
 from fedscale.report.canvas import COLORS, canvas, finish
 from fedscale.report.escaping import plot_text
@@ -33,9 +34,9 @@ from fedscale.report.tables import (
 )
 from fedscale.report.titles import describe
 
-TARGET_SHARES = (0.7, 0.85, 0.95)
+TARGET_SHARES = (0.5, 0.75, 0.95)
 """The default targets, as fractions of the best configuration's final score."""
-MAX_TIMELINES = 8
+MAX_TIMELINES = 12
 MAX_ROWS = 60
 
 
@@ -72,7 +73,7 @@ def time_to_target(
 
     Args:
         rounds: `fedscale.load(folder)`.
-        targets: Scores as they are stored, such as 0.8 for 80 % accuracy. The default is 70, 85
+        targets: Scores as they are stored, such as 0.8 for 80 % accuracy. The default is 50, 75
             and 95 % of the best configuration's final score.
         runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
 
@@ -157,7 +158,10 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
             drawn.set(color=legends.color([label, str(values[0])], color), marker="o")
             drawn.set_markevery(slice(-1, None))
         axes.set(xlabel="simulated seconds", ylabel=split_label(score, rounds))
-        axes.set_xscale("log" if split or index else "linear")
+        if is_wide(timed.loc[timed[split] == value, "sim_seconds"]) if split else index:
+            axes.set_xscale("log")
+            axes.xaxis.set_major_formatter("{x:g}")
+            axes.xaxis.set_minor_formatter(LogFormatter())
         axes.set_title(plot_text(_label([split], [value])), fontsize="medium")
     return finish(figure, panels[0], f"mean over seeds; a dot marks the end of the runs{note}", "")
 

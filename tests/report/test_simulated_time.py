@@ -7,6 +7,7 @@ import pytest
 import fedscale as fs
 from fedscale.report import html_report, simulated_time
 from fedscale.report.dispatch import report_of
+from tests.report.test_browser import browser, open_tab  # noqa: F401
 from tests.support.tabular import start
 from tests.support.tiny_run import finish
 from tests.timing.support import three
@@ -44,3 +45,11 @@ def test_reports_show_simulated_time(results):
     intervals = simulated_time.load_timeline(results / "tiny", run["id"]).intervals
     ends = [end for client, _, _, end in intervals if client == 2]
     assert ends == pytest.approx([1.5, 9.5, 11, 12.5, 20.5, 22])
+
+
+@pytest.mark.slow
+def test_browser_draws_the_time_axis(browser, results):  # noqa: F811
+    with open_tab(browser, Path(html_report.write(results, ["tiny"])).as_uri()) as tab:
+        tab.get_by_label("learning curves by").select_option("sim_seconds")
+        assert "simulated seconds" in tab.locator("svg text").all_text_contents()
+        assert "Simulated seconds to a target" in tab.locator("#comparison").text_content()
