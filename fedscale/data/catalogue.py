@@ -19,7 +19,7 @@ from fedscale.data import offline, scenes, sources
 from fedscale.data.custom.values import UINT8_RANGE, PixelRange, resize_to_square
 from fedscale.data.formats import RawSplit
 from fedscale.data.layouts import SOURCES
-from fedscale.data.partitioning import balanced_subset, stratified_holdout
+from fedscale.data.partitioning import Partition, balanced_subset, stratified_holdout
 from fedscale.data.scaling import FeatureStatistics, Scale
 from fedscale.data.sources import DataUnavailableError
 
@@ -126,6 +126,10 @@ class Split:
     def given(self, images: NDArray[Any]) -> NDArray[Any]:
         """Apply this split's standardization, if any, to a batch of samples."""
         return images if self.scale is None else self.scale(images)
+
+    def partition(self, scheme: Callable[[Split], Partition]) -> Partition:
+        """Divide the samples among the clients; subclasses can keep related samples together."""
+        return scheme(self)
 
     def groups(
         self, indices: NDArray[np.integer]

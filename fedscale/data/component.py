@@ -265,7 +265,7 @@ class Data(Part):
             ValueError: the settings cannot be satisfied with these samples.
         """
         method = self._partition_split if type(self).of is Data.of else self.of
-        return Partition.of(method(split, seed))
+        return split.partition(lambda units: Partition.of(method(units, seed)))
 
     def of(self, train: catalogue.Split, seed: int) -> Rows:
         """Partition a training split and return a list with each client's sample indices."""

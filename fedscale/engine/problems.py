@@ -12,7 +12,6 @@ from fedscale.data import catalogue, partitioning
 from fedscale.data.catalogue import Dataset
 from fedscale.data.custom import loading
 from fedscale.lazy import with_float32_default
-from fedscale.models.language.tokenization import SequenceSplit
 from fedscale.models.problem import Problem
 from fedscale.payload import Facts
 from fedscale.records import files
@@ -105,10 +104,7 @@ def partition_data(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Parti
     if id(train) not in _partitions:
         weakref.finalize(train, _partitions.pop, id(train), None)
     if _partitions.get(id(train), (None,))[0] != key:
-        if isinstance(train, SequenceSplit):
-            rows = train.expand(run.data.partition_of(train.examples, run.seed))
-        else:
-            rows = run.data.partition_of(train, run.seed)
+        rows = run.data.partition_of(train, run.seed)
         labels = partitioning.count_labels(train.labels, rows, dataset.num_classes)
         _partitions[id(train)] = key, rows, labels
     _, rows, labels = _partitions[id(train)]

@@ -8,6 +8,7 @@ from typing import Any
 import pandas as pd
 
 from fedscale.config import BASES, ConfigError, preset
+from fedscale.records.keys import LATER
 from fedscale.report.tables import format_value
 
 MAX_SETTINGS = 4
@@ -45,7 +46,7 @@ def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
                 and key not in selectors
                 and value in _defaults(slot, name)
             )
-            if defaults.get(key) == value or is_default:
+            if defaults.get(key, LATER.get(key)) == value or is_default:
                 del common[key]
     return common
 

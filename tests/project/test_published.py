@@ -17,23 +17,6 @@ NAMES = sorted(path.stem for path in published.SUMMARIES.glob("*.json"))
 PAGES = {path.name: path.read_text() for path in sorted(published.PAGES.glob("*.md"))}
 CUSTOM_CODE = {"flamby_heart", "niid_bench", "ring_cifar"}
 """Their run IDs hash the bytecode of a custom model, and were recorded with Python 3.11."""
-ON_SHAKESPEARE = {"language_prompts", "leaf_lstm"}
-SHAKESPEARE_SHA256 = "5a0e9a7350b7b6e1a0e998d28a423198b09b0fb2e05c5b0a923ed2de1eec5d4b"
-
-
-@pytest.fixture
-def shakespeare(cache, tmp_path, monkeypatch):
-    """Avoid the download: plan with 99 made-up speakers, then insert the real dataset's hash."""
-    (tmp_path / "data/shakespeare").mkdir(parents=True)
-    speeches = (f"Speaker {n % 99}:\n{n} {'To be, or not to be. ' * 20}" for n in range(990))
-    (tmp_path / "data/shakespeare/input.txt").write_text("\n\n".join(speeches))
-    monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path / "data"))
-    content = fedscale.RunConfig.content
-
-    def with_real_hash(config):
-        return content(config) | {"data.sha256": SHAKESPEARE_SHA256}
-
-    monkeypatch.setattr(fedscale.RunConfig, "content", with_real_hash)
 
 
 @pytest.fixture
@@ -62,8 +45,6 @@ def run_ids(cells):
 def test_commands_resolve_to_the_recorded_run_ids(name, request):
     if name == "flamby_heart":
         request.getfixturevalue("hospitals")
-    if name in ON_SHAKESPEARE:
-        request.getfixturevalue("shakespeare")
     summary = published.load_summary(name)
     assert summary.hardware and any(cell.scores or cell.published for cell in summary.cells)
     planned, recorded = run_ids(published.plan_cells(summary)), run_ids(summary.cells)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
@@ -77,8 +77,9 @@ class SequenceSplit(Split):
         groups = Partition.from_sizes(np.arange(len(index)), sizes)
         return SequenceSplit(**vars(split), examples=replace(examples, images=()), sequences=groups)
 
-    def expand(self, partition: Partition) -> Partition:
-        """Convert each client's example indices to the indices of those examples' sequences."""
+    def partition(self, scheme: Callable[[Split], Partition]) -> Partition:
+        """Partition the examples, and give each client the token sequences of its examples."""
+        partition = scheme(self.examples)
         groups = self.sequences[partition.indices]
         return Partition(groups.indices, groups.offsets[partition.offsets])
 
