@@ -55,9 +55,7 @@ SECTIONS: dict[str, list[list[Case]]] = {
         compared(Case("mlp", clients, blocks=12, block_rounds=3), "loop", "pfl", "flower")
         for clients in (100, 10_000, 1_000_000)
     ],
-    "resnet": [
-        [*compared(Case("resnet18", 100, blocks=2), "loop"), Case("resnet18", 1000, blocks=2)]
-    ],
+    "resnet": [compared(Case("resnet18", size, blocks=2), "loop") for size in (100, 1000)],
     "logistic": [compared(Case("linear", 100_000, 1000), "loop", "pfl", "flower")],
     "scaffold": [
         [
