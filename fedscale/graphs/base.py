@@ -68,7 +68,8 @@ class Graph(Part):
         weighted = any(weight != 1 for *_, weight in value.edges(data="weight", default=1))
         if weighted or set(value) != set(range(len(value))) or not value.number_of_edges():
             raise ValueError(
-                f"graph={value}: use the nodes 0 to {len(value) - 1} and unweighted edges"
+                f"graph={value}: use the nodes 0 to {len(value) - 1} and unweighted edges (at "
+                "least one); networkx.convert_node_labels_to_integers renumbers the nodes"
             )
         order: Any = tuple if value.is_directed() else sorted
         edges = " ".join(f"{u}-{v}" for u, v in sorted(map(order, value.edges())))
@@ -79,7 +80,10 @@ class Graph(Part):
         raise NotImplementedError(f"{type(self).__name__} must implement draw()")
 
     def _mean_degree(self, clients: int) -> float:
-        """Return the approximate mean degree of a built-in topology that can be dense, else 0."""
+        """Estimate the mean node degree, which is used to reject graphs with too many edges.
+
+        The default of 0 skips that check, as for rings, grids and custom topologies.
+        """
         return 0
 
     def among(self, clients: int) -> Graph | None:
@@ -134,7 +138,7 @@ def draw_graph(graph: Graph, clients: int, rng: np.random.Generator) -> Any:
 
 
 def sample_graph(graph: Graph, run: RunSettings, round: int) -> Any:
-    """Return a round's topology after applying `connect` and `link_drop`.
+    """Sample a round's communication graph, handle disconnection, and drop failed links.
 
     The result is an `EdgeList`, or a custom topology's NetworkX graph or CSR mixing matrix.
     """
@@ -183,7 +187,10 @@ class _Placed(Graph):
         return EdgeList.of(shape(clients)).relabelled(rng.permutation(clients), clients)
 
     def among(self, clients: int) -> Graph:
-        """Return this topology, which is defined for any number of clients."""
+        """Return the topology for a round with only `clients` participants, which is `self`.
+
+        Rings and grids can be built for any number of clients without changing their settings.
+        """
         return self
 
 
@@ -279,7 +286,11 @@ class ErdosRenyi(_Degree):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the settings to keep from the old topology; a new degree drops `probability`."""
+        """Return the graph settings that carry over when a configuration is overridden.
+
+        If the overrides `new` set `degree`, the old edge `probability` is dropped, because it would
+        take precedence over the degree.
+        """
         return {k: v for k, v in found.items() if k != "probability" or "degree" not in new}
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
@@ -364,7 +375,7 @@ class WattsStrogatz(Graph):
         if run.data.clients <= self.neighbours:
             raise ValueError(
                 f"data.clients={run.data.clients}: {self.as_setting} needs more than "
-                f"{self.neighbours} clients"
+                f"{self.neighbours} clients; lower graph.neighbours or raise data.clients"
             )
         super().check(run)
 

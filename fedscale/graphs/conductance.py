@@ -63,12 +63,19 @@ def exact(A: Matrix) -> float:
 
 
 def sweep_conductance(A: Matrix, order: np.ndarray) -> float:
-    """Return the best sweep cut of a node order, an upper bound on conductance; 0 for one node."""
+    """Return an upper bound on the conductance of the graph with weight matrix A.
+
+    Only cuts between the first k nodes of `order` and the rest are tried. A single node gives 0.
+    """
     return float(cuts(A, order).min(initial=np.inf)) if len(order) > 1 else 0.0
 
 
 def cuts(A: Matrix, order: np.ndarray) -> np.ndarray:
-    """Return cut weight / smaller side's volume for each proper prefix of `order`, in O(edges)."""
+    """Return the conductance of the cut after the first k nodes of `order`, for k = 1 … n − 1.
+
+    A cut's conductance is its edge weight divided by the smaller side's volume. The cost is
+    O(edges).
+    """
     n = len(order)
     volume, loops = np.asarray(A.sum(axis=1)).ravel(), A.diagonal()
     rank = np.empty(n, dtype=int)
@@ -83,7 +90,10 @@ def cuts(A: Matrix, order: np.ndarray) -> np.ndarray:
 
 
 def connected_prefixes(A: Matrix, order: np.ndarray) -> np.ndarray:
-    """Return for each proper prefix of `order` whether it and its complement are connected."""
+    """Return a mask of the graph cuts that leave both sides connected.
+
+    Entry k − 1 refers to the cut between the first k nodes of `order` and the remaining nodes.
+    """
     n = len(order)
     rank = np.empty(n, dtype=int)
     rank[order] = np.arange(n)
@@ -127,5 +137,8 @@ def _entries(A: Matrix) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 
 @lru_cache(maxsize=MAX_EXACT_NODES)
 def _subsets(n: int) -> np.ndarray:
-    """Return the non-empty subsets of the nodes without the last one, as rows of 0 and 1."""
+    """Enumerate all cuts of n nodes, each as a 0/1 row that marks the nodes on one side.
+
+    The last node is never marked, so that each cut appears once.
+    """
     return (np.arange(1, 2 ** (n - 1))[:, None] >> np.arange(n) & 1).astype(np.float64)

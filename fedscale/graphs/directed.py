@@ -40,7 +40,10 @@ class Directed(Graph):
         return True
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Return {setting: reason} for `resample` and `connect` if push-sum ignores them."""
+        """Return {setting: reason} for the graph settings that have no effect in this run.
+
+        Push-sum uses this topology's edges as given, so it ignores `resample` and `connect`.
+        """
         names = ("resample", "connect") if run.regime.key == "push_sum" else ()
         return dict.fromkeys(names, f"{self.as_setting} is not random")
 
@@ -111,13 +114,16 @@ class GivenEdges(Directed):
 
     @property
     def readable(self) -> bool:
-        """Whether the file, if any, is unchanged."""
+        """Whether the edge-list file still matches its recorded hash, or no file is used."""
         return file_hash(self.file) == self.sha256
 
     def arcs(self, clients: int, round: int) -> np.ndarray:
         """Return the listed edges, and their reverses unless the list is directed."""
         if bool(self.file) == bool(self.edges):
-            raise ValueError(f"{self.as_setting}: set either graph.file or graph.edges")
+            raise ValueError(
+                f"{self.as_setting}: set either graph.file or graph.edges, but not both; for "
+                "example, graph.edges='0-1 1-2 2-0'"
+            )
         try:
             pairs = _read_edges(self.file, self.sha256, self.edges, clients)
         except ValueError as error:
@@ -145,7 +151,10 @@ def _read_edges(path: str, digest: str, text: str, clients: int) -> np.ndarray:
 
 
 def _adjacency(clients: int, arcs: np.ndarray) -> csr_array:
-    """Return the 0/1 matrix with an entry at [receiver, sender] and on the diagonal."""
+    """Return the sparse adjacency matrix of directed edges, with self-loops added.
+
+    Rows are receivers and columns are senders.
+    """
     from scipy.sparse import csr_array
 
     senders, receivers = np.concatenate([arcs, _hops(clients, [0])]).T
@@ -187,7 +196,10 @@ def push_matrix(run: RunSettings, round: int) -> csr_array:
 
 
 def require_strongly_connected(run: RunSettings) -> None:
-    """Raise a ValueError that names two clients of a digraph without a path between them."""
+    """Check that every client can reach every other client in a directed topology.
+
+    Otherwise, raise a ValueError that names two clients without a path between them.
+    """
     from scipy.sparse.csgraph import breadth_first_order
 
     graph, clients = run.graph, run.data.clients

@@ -52,7 +52,10 @@ def regular(nodes: int, degree: int, rng: np.random.Generator) -> EdgeList:
     `networkx.random_regular_graph`, without its per-edge overhead.
     """
     if not 0 <= degree < nodes or nodes * degree % 2:
-        raise ValueError(f"graph.degree={degree}: no such regular graph on {nodes} clients exists")
+        raise ValueError(
+            f"graph.degree={degree}: no such regular graph on {nodes} clients exists; choose a "
+            f"degree below {nodes} for which degree × clients is even"
+        )
     if degree > nodes - 1 - degree:  # Pairing rarely succeeds for dense graphs: use the complement.
         absent = regular(nodes, nodes - 1 - degree, rng).adjacency().toarray()
         return EdgeList(nodes, np.argwhere(np.triu(absent == 0, 1)))
@@ -75,7 +78,7 @@ def regular(nodes: int, degree: int, rng: np.random.Generator) -> EdgeList:
 
 
 def _shuffle(values: np.ndarray, rng: np.random.Generator) -> None:
-    """Shuffle in place like `random.shuffle` does when its bits come from `rng.bytes`."""
+    """Shuffle `values` in place with the algorithm of `random.shuffle`, driven by `rng.bytes`."""
     view, last = values.data, len(values) - 1
     while last:
         bits = (last + 1).bit_length()

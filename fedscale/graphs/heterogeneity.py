@@ -27,7 +27,10 @@ def optimizer_score(optimizers: Sequence[Optimizer]) -> float:
     kinds = np.unique([kind for kind, _, _ in optimizers], return_inverse=True)[1]
     numbers = np.array([[mu, rho] for _, mu, rho in optimizers], dtype=np.float64)
     if not np.isfinite(numbers).all():
-        raise ValueError("optimizers: each must be (kind, μ, ρ) with finite numbers")
+        raise ValueError(
+            "optimizers: each must be (kind, μ, ρ) with finite numbers, where μ is the proximal "
+            "coefficient and ρ the momentum"
+        )
     beta = float((kinds[:, None] != kinds).mean())
     beta += float(np.abs(numbers[:, None] - numbers).mean(axis=(0, 1)).sum())
     return beta / 3 * MAX_SCORE
@@ -38,7 +41,7 @@ def link_divergences(
     labels: Sequence[np.ndarray] | None,
     samples: Sequence[np.ndarray] | None,
 ) -> np.ndarray:
-    """Return the data divergence across each link, the summand of Eq. 40 of the SSD-FL paper.
+    """Measure how much the data of the two clients on each graph edge differ (SSD-FL, Eq. 40).
 
     It is the Jensen–Shannon divergence of the label distributions plus the squared energy distance
     2E‖x − y‖ − E‖x − x'‖ − E‖y − y'‖ divided by the number of features.
@@ -87,7 +90,7 @@ def label_frequencies(labels: Sequence[np.ndarray]) -> np.ndarray:
 
 
 def jensen_shannon(p: np.ndarray, q: np.ndarray) -> np.ndarray:
-    """Return the Jensen–Shannon divergence in bits (0 … 1) of frequencies (…, K): (…)."""
+    """Return the Jensen–Shannon divergence in bits between distributions along the last axis."""
     middle = (p + q) / 2
     nats = (rel_entr(p, middle) + rel_entr(q, middle)).sum(axis=-1) / 2
     return np.clip(nats / np.log(2), 0.0, 1.0)
@@ -106,7 +109,10 @@ def _stacked(samples: Sequence[np.ndarray]) -> np.ndarray:
     arrays = [np.asarray(array, dtype=np.float64) for array in samples]
     shapes = {array.shape for array in arrays}
     if len(shapes) > 1 or len(arrays[0].shape) != 2 or not arrays[0].size:
-        raise ValueError(f"samples: shapes {sorted(shapes)!s:.60}; must all be (D̂, features)")
+        raise ValueError(
+            f"samples: shapes {sorted(shapes)!s:.60}; must all be (D̂, features), with the same "
+            "number D̂ of samples on every device"
+        )
     stacked = np.stack(arrays)
     if not ((stacked >= 0) & (stacked <= 1)).all():
         raise ValueError("samples: pixel values must be from 0 to 1")

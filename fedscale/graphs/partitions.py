@@ -78,7 +78,7 @@ class Partitions:
         return self._parts[devices]
 
     def inside(self, devices: tuple[int, ...]) -> np.ndarray:
-        """Return the rows of `links` that join two of these devices."""
+        """Return the indices in `links` of the edges whose endpoints are both in `devices`."""
         member = np.zeros(self.devices, dtype=bool)
         member[list(devices)] = True
         return np.flatnonzero(member[self.links].all(axis=1))
@@ -91,14 +91,17 @@ class Partitions:
         return metropolis(len(devices), u, v, self.lazy)
 
     def remembered(self, name: str, part: Subgraph, compute: Callable[[], float]) -> float:
-        """Return `compute()`, cached by name and cluster."""
+        """Return the quantity `name` of the cluster `part`, calling `compute()` only once."""
         key = name, part.devices
         if key not in self._values:
             self._values[key] = compute()
         return self._values[key]
 
     def split(self, part: Subgraph, how: str) -> tuple[Subgraph, Subgraph]:
-        """Split a cluster of at least two devices at a prefix of its Fiedler order.
+        """Split a cluster of at least two devices in two by spectral bisection.
+
+        The devices are sorted by their entries in the Fiedler vector, and a prefix of that order
+        becomes one part.
 
         Args:
             part: the cluster.
@@ -146,7 +149,10 @@ class Partitions:
 
 
 def metropolis(n: int, u: np.ndarray, v: np.ndarray, lazy: bool) -> Matrix:
-    """Return `mixing.metropolis` of the graph with links u–v on n nodes; sparse above 200."""
+    """Return the Metropolis mixing matrix of the n-node graph with the edges (u[i], v[i]).
+
+    The matrix is dense for up to 200 nodes and sparse for larger graphs.
+    """
     degree = np.bincount(u, minlength=n) + np.bincount(v, minlength=n)
     weights = 1.0 / (1.0 + np.maximum(degree[u], degree[v])) / (2.0 if lazy else 1.0)
     sums = np.bincount(u, weights, minlength=n) + np.bincount(v, weights, minlength=n)
@@ -171,7 +177,7 @@ def _smallest_cut(ratios: np.ndarray, usable: np.ndarray, n: int) -> int:
 
 
 def _halves(part: Subgraph, size: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Split a cluster's devices after the first `size` in Fiedler order."""
+    """Sort a cluster's devices by the Fiedler vector; return the first `size` and the rest."""
     devices = np.array(part.devices)
     first, second = np.sort(devices[part.order[:size]]), np.sort(devices[part.order[size:]])
     return tuple(first.tolist()), tuple(second.tolist())

@@ -23,7 +23,7 @@ def _sample(graph: Graph, run: RunSettings, round: int) -> Any:
 
 
 def round_edges(run: RunSettings, round: int = 0) -> EdgeList:
-    """Return the edges of `run.graph.network(run, round)` without building a NetworkX graph."""
+    """Return the communication graph of a round as an `EdgeList`, without failed links."""
     return EdgeList.of(_sample(run.graph, run, round))
 
 
@@ -62,7 +62,10 @@ def gossip_matrix(
 
 
 def first_custom_draw(run: RunSettings) -> Any:
-    """Return what a custom topology draws in round 1, or None if there is no such draw."""
+    """Return the graph or matrix that a custom topology's `draw` method produces for round 1.
+
+    Return None if the run has no custom `draw` method or if that method fails.
+    """
     graph = run.graph
     if graph is None or type(graph).draw is Graph.draw:
         return None

@@ -62,7 +62,7 @@ def make_score_inputs(
     gradients: np.ndarray | None = None,
     cycle: bool = False,
 ) -> ScoreInputs:
-    """Validate and collect the constants of the bounds; the arguments match `form_clusters`.
+    """Validate and collect the constants of SSD-FL's convergence bounds; see `form_clusters`.
 
     `cycle=True` also prepares `cycle_score`, which requires `gradients`.
 
@@ -276,7 +276,10 @@ def _per_device(name: str, values: float | Sequence[float], n: int) -> np.ndarra
 
 def _gram(partitions: Partitions, gradients: np.ndarray | None) -> np.ndarray:
     if gradients is None:
-        raise ValueError("gradients=None: accept=cycle needs them, (N, P), one row per device")
+        raise ValueError(
+            "gradients=None: accept=cycle needs them, (N, P), one row per device; pass the "
+            "flattened initial gradients as form_clusters(gradients=...)"
+        )
     array = np.asarray(gradients)
     if array.ndim != 2 or len(array) != partitions.devices or not np.isfinite(array).all():
         raise ValueError(

@@ -105,14 +105,20 @@ class EdgeList:
 
 
 def is_mixing_matrix(drawn: Any) -> bool:
-    """Return whether this is a sparse row-stochastic matrix other than a 0/1 adjacency matrix."""
+    """Return whether `drawn` holds mixing weights: a sparse matrix whose rows sum to 1.
+
+    A matrix of only zeros and ones counts as an adjacency matrix instead.
+    """
     if not hasattr(drawn, "tocsr") or (drawn.data == 1).all():
         return False
     return bool((drawn.data >= 0).all() and np.abs(drawn.sum(axis=1) - 1).max() < 1e-6)
 
 
 def mask_links(weights: csr_array, edges: EdgeList) -> csr_array:
-    """Restrict a mixing matrix to `edges`; each client keeps the weight of its missing links."""
+    """Remove the links that are not in `edges` from a mixing matrix.
+
+    Each removed weight is added to the diagonal, so that the rows still sum to 1.
+    """
     from scipy.sparse import diags_array
 
     kept = weights.multiply(edges.adjacency())

@@ -106,11 +106,17 @@ def solve(
 
 
 def _equilibrate(system: Tensor, right: Tensor, size: Tensor, name: str) -> tuple[Tensor, Tensor]:
-    """Return 1/√size (d,) and the system with rows and columns scaled by it."""
+    """Rescale a linear system's matrix to improve its conditioning.
+
+    Row and column i are divided by √size[i]. Return the (d,) scale factors and the scaled matrix.
+    """
     if not (system.isfinite().all() and right.isfinite().all()):
         raise ValueError(f"{name} has NaN or infinite values; check the data and the learning rate")
     if (size < 0).any():
-        raise ValueError(f"{name} must be positive semi-definite but has a negative diagonal entry")
+        raise ValueError(
+            f"{name} must be positive semi-definite but has a negative diagonal entry; check how "
+            "the feature statistics were computed and aggregated"
+        )
     scale = size.where(size > 0, 1).rsqrt()
     scaled = scale[:, None] * system * scale
     if not torch.allclose(scaled, scaled.T, rtol=0, atol=1e-8):

@@ -32,7 +32,7 @@ class Head(Part):
         return type(self).describe is not Head.describe
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Return the unused components: the local update and optimizer if nothing is trained.
+        """Return ("local", "optimizer") to mark these settings as unused if nothing is trained.
 
         That is the case for a closed-form head on a frozen backbone without prompts.
         """
@@ -56,7 +56,10 @@ class Head(Part):
             )
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Return the name prefixes of tensors that are not sent: the head's, if closed-form."""
+        """Return the name prefixes of the tensors that clients do not send.
+
+        A closed-form classifier head is not sent, because it is computed from feature statistics.
+        """
         return ("head.",) if self.from_statistics else ()
 
     def describe(self, me: Clients) -> Payload:
@@ -67,7 +70,10 @@ class Head(Part):
         return Payload()
 
     def measure(self, deployed: Payload, average: Payload) -> dict[str, float]:
-        """Return extra `rounds` columns from the clients' heads and the averaged model's head."""
+        """Return metrics of the classifier heads for the per-round results table; none by default.
+
+        `deployed` holds the head of each client, and `average` the head of the averaged model.
+        """
         return {}
 
 

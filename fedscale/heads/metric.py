@@ -48,7 +48,7 @@ class Metric(Part):
         return ("metric",) if type(self) is Metric else ()
 
     def check(self, run: RunSettings) -> None:
-        """Reject an invalid `greater_is_better`."""
+        """Check `greater_is_better`, which declares whether a search maximizes this metric."""
         check_direction(self.greater_is_better, self.columns)
 
     def measure(self, labels: np.ndarray, logits: np.ndarray) -> Mapping[str, float]:
@@ -61,7 +61,7 @@ class Metric(Part):
         raise NotImplementedError(f"{type(self).__name__} must implement measure()")
 
     def numbers(self, labels: np.ndarray, logits: np.ndarray) -> dict[str, float]:
-        """Call `measure` and validate its result.
+        """Compute the metric with `measure` and return a validated {column name: float} dict.
 
         Raises:
             ValueError: The result does not have exactly one number for each name in `columns`.
@@ -118,7 +118,7 @@ def _labels_come_second(names: list[str]) -> bool:
 
 @lru_cache(maxsize=256)
 def _wrap_function(function: Any) -> type[Metric]:
-    """Return a metric class whose only column is named after the function.
+    """Wrap a metric function in a `Metric` subclass that records it under the function's name.
 
     The name of the wrapper's base class is hashed into the run ID, so results computed from one
     kind of input are never reused for another.
@@ -168,7 +168,11 @@ class _Function(Called, Metric):
 
 
 class _NamedInputFunction(_Function):
-    """A metric function whose parameter names ask for scores, or put the labels second."""
+    """Adapter for a metric function whose inputs are chosen by its parameter names.
+
+    It handles functions that take probabilities or logits, and functions that take the labels as
+    their second argument.
+    """
 
     def _arguments(self, labels: np.ndarray, logits: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         names = [*parameters(self.source[0])]

@@ -86,7 +86,9 @@ def fit(
 
 
 def sample(sent: NDArray[np.floating], *, seed: int) -> tuple[Tensor, Tensor]:
-    """Sample as many features from each mixture as it was fitted on.
+    """Draw synthetic features from the clients' per-class Gaussian mixtures (FedPFT).
+
+    Each mixture yields as many feature vectors as it was fitted on.
 
     Each client has an independent random stream.
 
@@ -147,8 +149,8 @@ def train_head(h: Tensor, y: Tensor, num_classes: int, *, seed: int) -> tuple[Te
             optimizer.update(params, grads, moments, rates, 1)
     if not all(value.isfinite().all() for value in params.values()):
         raise ValueError(
-            f"features: the head overflows at magnitude {float(h.abs().max()):.3g}; "
-            "use head.normalise=True"
+            f"features: the head overflows at magnitude {float(h.abs().max()):.3g}; use "
+            "head.normalise=True to train the classifier on unit-norm features"
         )
     return params["weight"], params["bias"]
 

@@ -39,7 +39,9 @@ class Sums(Head):
         return Payload({name: torch.stack(rows) for name, rows in by_name.items()}).under(STATS)
 
     def deploy(self, me: Clients) -> Payload:
-        """Solve for each client's classifier. Clients with equal statistics share one solve.
+        """Compute each client's classifier head from its aggregated feature statistics.
+
+        The head is computed only once for clients whose statistics are identical.
 
         Raises:
             SingularSystemError: The statistics are rank-deficient and `lam` is 0.
@@ -62,9 +64,10 @@ class Sums(Head):
         raise NotImplementedError(f"{type(self).__name__} must implement solve()")
 
     def measure(self, deployed: Payload, average: Payload) -> dict[str, float]:
-        """Return `head_error`, the mean over clients u of ‖W_u − W‖ / ‖W‖.
+        """Return `head_error`, the mean relative error of the clients' classifier weights.
 
-        W is the exact head of the pooled statistics, whose mean symmetric mixing preserves.
+        Client u's error is ‖W_u − W‖ / ‖W‖, where W is the head computed from the pooled feature
+        statistics of all clients.
         """
         if "head.weight" not in average:
             return {}
@@ -77,9 +80,10 @@ class Sums(Head):
 
 
 def _denoise(sums: Payload) -> Payload:
-    """Make a noisy Gram matrix positive definite, which costs no privacy.
+    """Repair a Gram matrix that differential privacy noise has made indefinite.
 
-    The most negative eigenvalue shows the size of the noise. Smaller eigenvalues are raised to it.
+    The magnitude of the most negative eigenvalue estimates the noise level and becomes a lower
+    bound on all eigenvalues. This post-processing uses no privacy budget.
     """
     from fedscale.local.statistics import pack_symmetric, unpack_symmetric
 

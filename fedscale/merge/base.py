@@ -32,11 +32,16 @@ class Merge(Part):
     """Whether classifier heads are aggregated (`mixed`) or personalized (`local`)."""
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Return the name prefixes of tensors that stay local: the head's, if personalized."""
+        """Return the name prefixes of the tensors that clients do not send.
+
+        With `merge.head=local`, each client keeps its classifier head private.
+        """
         return ("head.",) if self.head == "local" else ()
 
     def merge(self, near: Near) -> Payload:
-        """Aggregate the models in `near.received`; return named tensors with a row per receiver.
+        """Aggregate the client models that each receiver (a client or the server) gets.
+
+        The models are in `near.received`. Return named tensors with one row per receiver.
 
         Tensors that are not returned get the weighted mean.
         """
@@ -72,7 +77,10 @@ def require_prompts(part: Merge, run: RunSettings, server: bool = False) -> None
 
 
 def require_stateless_training(part: Merge, run: RunSettings) -> None:
-    """Reject per-prompt state if the aggregation rule changes the number of prompts.
+    """Reject training that keeps state between rounds, such as optimizer momentum.
+
+    Aggregation rules that change the number of prompts call this check, because the stored state
+    would no longer match the prompts.
 
     Raises:
         ValueError: the optimizer or the local update keeps state between rounds.
@@ -82,6 +90,6 @@ def require_stateless_training(part: Merge, run: RunSettings) -> None:
         kept = run.local.as_setting
     if kept:
         raise ValueError(
-            f"{kept}: keeps state for each prompt, but {part.as_setting} changes how many "
+            f"{kept}: keeps state for each prompt, but {part.as_setting} changes how many prompts "
             "there are; remove one of the two settings"
         )

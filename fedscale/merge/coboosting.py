@@ -28,7 +28,10 @@ WEIGHT_RATE, DECAY = 0.01, 0.99
 def perturb_images(
     cnn: Cnn, payload: Params, images: Tensor, weights: Tensor, directions: Tensor
 ) -> Tensor:
-    """Perturb images as x + (8/255)·sign(∇_x Σ u·softmax(ensemble(x)/4)), with u = `directions`."""
+    """Make synthetic images more diverse with one signed-gradient (FGSM) step.
+
+    The result is x + (8/255)·sign(∇_x Σ u·softmax(ensemble(x)/4)), with u = `directions`.
+    """
     x = images.detach().requires_grad_()
     soft = (dense.ensemble(cnn, payload, x, weights) / TEMPERATURE).softmax(1)
     (g,) = torch.autograd.grad((soft * directions).sum(), x)

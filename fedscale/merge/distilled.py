@@ -36,7 +36,10 @@ class Distilled(Merge):
     def check(self, run: RunSettings) -> None:
         """Reject personalized classifier heads and a batch size of 1."""
         if self.head == "local":
-            raise ValueError(f"merge.head=local: must be mixed when {self.as_setting}")
+            raise ValueError(
+                f"merge.head=local: must be mixed when {self.as_setting}, because the server "
+                "distills whole models, including their classifier heads"
+            )
         if run.local.batch_size < 2:
             raise ValueError(
                 f"local.batch_size={run.local.batch_size}: must be at least 2 when "

@@ -39,7 +39,10 @@ class Products(Merge):
             )
 
     def initial(self, me: Clients) -> Payload:
-        """Initialize the residual of each adapted weight to zero."""
+        """Return a zero FedEx-LoRA correction for each frozen weight that has a LoRA adapter.
+
+        The correction accumulates the error of averaging the LoRA factors b and a separately.
+        """
         prefix = SHARED_RESIDUAL if me.run.regime.server else RESIDUAL
         changes = Payload()
         for name in _weights(me.payload):
@@ -48,11 +51,19 @@ class Products(Merge):
         return changes
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Return name prefixes of tensors that are not sent, including shared LoRA residuals."""
+        """Return the name prefixes of the tensors that clients do not send.
+
+        With a server, FedEx-LoRA's weight corrections are equal on all clients and are not
+        uploaded.
+        """
         return (*super().not_sent(step), SHARED_RESIDUAL)
 
     def merge(self, near: Near) -> Payload:
-        """Return the residuals that correct the product of the averaged factors."""
+        """Return the updated FedEx-LoRA corrections to the frozen weights.
+
+        Each aggregation adds mean(b·a) − mean(b)·mean(a), where b and a are the senders' LoRA
+        factors.
+        """
         changes, alone = Payload(), (near.weights != 0).sum(1) == 1
         for name in _weights(near.payload):
             prefix = SHARED_RESIDUAL if f"{SHARED_RESIDUAL}{name}" in near.payload else RESIDUAL
@@ -73,7 +84,10 @@ def _weights(payload: Payload) -> list[str]:
 
 
 def _mean_of_products(weights: torch.Tensor, b: torch.Tensor, a: torch.Tensor) -> torch.Tensor:
-    """Return Σ_j W_uj b_j a_j: weights (C, M), b (M, out, r), a (M, r, in) → (C, out, in).
+    """Return each receiver's weighted mean of the senders' LoRA products b·a.
+
+    For C receivers and M senders, `weights` is (C, M), `b` is (M, out, rank), `a` is (M, rank, in),
+    and the result is (C, out, in).
 
     The senders' factors are concatenated, so that one matrix product computes the sum.
     """

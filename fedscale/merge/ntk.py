@@ -66,25 +66,39 @@ class NTK(Merge):
     def check(self, run: RunSettings) -> None:
         """Reject personalized classifier heads."""
         if self.head == "local":
-            raise ValueError("merge.head=local: must be mixed when merge.name=ntk")
+            raise ValueError(
+                "merge.head=local: must be mixed when merge.name=ntk, because NTK-DFL averages "
+                "whole models, including their classifier heads"
+            )
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
         """Return the search range for the integration time, which acts as the learning rate."""
         return {"time": "0.3..300:log"}
 
     def initial(self, me: Clients) -> Payload:
-        """Compute the message size of the averaged weights, Jacobian, outputs and labels."""
+        """Return client state that holds the size in bytes of each client's NTK-DFL message.
+
+        A message contains the averaged weights and the Jacobian, outputs and labels of the client's
+        samples.
+        """
         samples, (_, classes) = me.facts["samples"], me.facts["labels"].shape
         weights = sum(value[0].numel() for value in me.trained.values())
         counts = torch.as_tensor(samples[list(me.ids)], dtype=torch.int64)
         return Payload({SENT: 4 * (weights + counts * (classes * weights + classes + 1))})
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
-        """Return each client's bytes for its simulated Jacobian, or None for any other tensor."""
+        """Return the bytes that each client would send for its Jacobian message in NTK-DFL.
+
+        Return None unless `name` is the state entry that stores these sizes.
+        """
         return values.numpy().astype(np.float64) if name == SENT else None
 
     def merge(self, near: Near) -> Payload:
-        """Average the models, then evolve each active client's on its neighbourhood's samples."""
+        """Average neighbouring models, then train each active client's average by NTK-DFL.
+
+        Training follows the gradient flow of the linearized model on the samples of the client and
+        its neighbours.
+        """
         from fedscale.local.ondemand import preprocess_rows
 
         device, mean = near.model.device, near.mean()
@@ -113,7 +127,9 @@ def evolve(
     tried: int,
     loss: str,
 ) -> list[torch.Tensor]:
-    """Return the evolved weights w(t) with the lowest loss among the candidate times.
+    """Train a linearized model by gradient flow, and return the weights with the lowest loss.
+
+    The weights w(t) are compared at several training times t.
 
     The kernel is built from inner products of inputs, activations and their derivatives, and Jᵀ is
     applied by backpropagation, so the Jacobian is never materialized.

@@ -78,7 +78,11 @@ class OT(Merge):
         return {"epsilon": f"{high / 1000:g}..{high}:log", "lam": "1e-5..0.1:log"}
 
     def merge(self, near: Near) -> Payload:
-        """Aggregate prompts by optimal transport; `diagnostics` logs D-FROST's Theorem 1 bound."""
+        """Aggregate the prompts that each receiver gets by optimal transport.
+
+        With `diagnostics=True`, also log the solver's convergence bound (Theorem 1 of the D-FROST
+        paper).
+        """
         server = near.run.regime.server
         if server and not near.step.train:
             return Payload(prompts=near.before["prompts"])  # They are already aggregated.
@@ -151,7 +155,8 @@ def merge_neighbourhoods(
     broken = support[merging].any(0) & ~updated.isfinite().flatten(1).all(1)
     if broken.any():
         raise ValueError(
-            f"updated: the prompts of client {int(broken.nonzero()[0])} are not finite"
+            f"updated: the prompts of client {int(broken.nonzero()[0])} are not finite; training "
+            "may have diverged, so lower local.prompt_lr"
         )
 
     n = updated.shape[1]

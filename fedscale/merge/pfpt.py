@@ -61,11 +61,15 @@ class PFPT(Merge):
         """Reject unsupported prompt types, per-prompt state and a limit below the initial count."""
         require_prompts(self, run, server=True)
         if run.prompts.key != "all":
-            raise ValueError(f"{run.prompts.as_setting}: must be all when merge.name=pfpt")
+            raise ValueError(
+                f"{run.prompts.as_setting}: must be all when merge.name=pfpt, which supports no "
+                "other prompt type; set prompts.name=all"
+            )
         require_stateless_training(self, run)
         if self.limit < run.prompts.count:
             raise ValueError(
-                f"merge.limit={self.limit}: must be at least prompts.count={run.prompts.count}"
+                f"merge.limit={self.limit}: must be at least prompts.count={run.prompts.count}, "
+                "the number of prompts that each client starts with; raise merge.limit"
             )
 
     def initial(self, me: Clients) -> Payload:
@@ -176,7 +180,10 @@ def _pad(
 def merge(
     sets: Sequence[torch.Tensor], *, loops: int, seed: int, round: int, client: int
 ) -> torch.Tensor:
-    """Optimize the candidate prompts and return those to which some prompt is assigned.
+    """Merge several clients' prompt sets into one set by PFPT's probabilistic matching.
+
+    Every input prompt starts as a candidate. The candidates are optimized, and those matched to at
+    least one input prompt are returned.
 
     Computed in float64 on the CPU: Adam would turn float32's rounding of a gradient near 0 into a
     whole step.
@@ -236,7 +243,10 @@ def scores(
     scale: Layers,
     use: Layers,
 ) -> torch.Tensor:
-    """Return the matching scores log N(w_l; φ_i, diag s(φ_i)²) + log Bern(c_i; b(φ_i)), (n, I).
+    """Score how well each of a client's n prompts matches each of I candidate global prompts.
+
+    The (n, I) scores are PFPT's log-likelihoods, log N(w_l; φ_i, diag s(φ_i)²) + log Bern(c_i;
+    b(φ_i)).
 
     Args:
         prompts: w (n, d) of one client.
@@ -255,7 +265,10 @@ def scores(
 def log_densities(
     prompts: torch.Tensor, candidates: torch.Tensor, log_s: torch.Tensor
 ) -> torch.Tensor:
-    """Return log N(w_l; φ_i, diag s_i²), (n, I), of w (n, d), φ (I, d) and log s (I, d)."""
+    """Return the Gaussian log-density of each of n prompts under each of I candidates, (n, I).
+
+    `candidates` (I, d) holds the means and `log_s` (I, d) the log standard deviations.
+    """
     # Centring reduces cancellation in the expanded square.
     centre = candidates.detach().mean(0)
     w, phi, precision = prompts - centre, candidates - centre, torch.exp(-2 * log_s)
@@ -265,7 +278,10 @@ def log_densities(
 
 
 def initial_networks(width: int, *, seed: int, round: int, client: int) -> tuple[Layers, Layers]:
-    """Initialize the float64 MLPs for the scale s (d-128-d) and the probability b (d-128-1).
+    """Initialize PFPT's two float64 MLPs, which take a candidate prompt of size d = `width`.
+
+    One predicts the candidate's standard deviations (d-128-d), and the other the probability that a
+    client uses the candidate (d-128-1).
 
     Weights and biases are uniform in ±1/√(inputs of the layer); ReLU lies between the layers.
     """
@@ -320,7 +336,8 @@ def _check(
         raise ValueError(
             f"support {tuple(support.shape)} {support.dtype}, prompts {tuple(prompts.shape)} "
             f"{prompts.dtype}, counts {tuple(counts.shape)} {counts.dtype}, {len(clients)} "
-            "clients: expected (C, M) bool, (M, n, d) floating point, (M,) ints, C"
+            "clients: expected (C, M) bool, (M, n, d) floating point, (M,) ints, C clients, for C "
+            "receivers and M senders"
         )
     if loops < 0:
         raise ValueError(f"loops={loops}: must be at least 0")
@@ -328,7 +345,10 @@ def _check(
         raise ValueError(f"merge.limit={limit}: must be at least 1")
     for row, client in zip(support, clients, strict=True):
         if not 0 <= client < len(prompts) or not row[client]:
-            raise ValueError(f"support: client {client} is not in its own neighbourhood")
+            raise ValueError(
+                f"support: client {client} is not in its own neighbourhood; set the client's own "
+                "column to True in its row of the support mask"
+            )
     for v in support.any(0).nonzero()[:, 0].tolist():
         if not 1 <= int(counts[v]) <= prompts.shape[1]:
             raise ValueError(

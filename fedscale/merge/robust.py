@@ -22,7 +22,9 @@ SORTED_COLUMNS = 4096
 
 
 class RobustMerge(Merge):
-    """Base class of rules that combine flat, equally weighted updates. Implement `aggregate`.
+    """Base class of Byzantine-robust aggregation rules. Subclasses implement `aggregate`.
+
+    Each client's update is flattened to a vector, and all clients have equal weight.
 
     Non-finite messages are discarded first. BatchNorm statistics get the coordinate-wise median,
     and other `sent.*` entries the weighted mean.
@@ -58,7 +60,11 @@ class RobustMerge(Merge):
         raise NotImplementedError
 
     def check(self, run: RunSettings) -> None:
-        """Reject missing `aggregate`, closed-form heads, lazy mixing and unsupported protocols."""
+        """Raise a ValueError if robust aggregation cannot be used in this run.
+
+        The subclass must implement `aggregate`, and the protocol must support it. Closed-form
+        classifier heads and `regime.lazy=True` are rejected.
+        """
         require_communication(self, run)
         conflicts = {
             "the class is incomplete; implement aggregate()": (
@@ -152,7 +158,10 @@ class BoundedFaults(RobustMerge):
     """Share of a receiver's senders that the rule assumes to be faulty, rounded up."""
 
     def tolerated(self, updates: torch.Tensor, senders: int) -> int:
-        """Return how many updates to assume faulty: `fraction` of the senders, but under half."""
+        """Return the number of updates that the aggregation rule assumes to be Byzantine.
+
+        This is ceil(`fraction` × `senders`), capped at fewer than half of the updates.
+        """
         return min(math.ceil(round(self.fraction * senders, 9)), (len(updates) - 1) // 2)
 
 
@@ -167,7 +176,11 @@ class TrimmedMean(BoundedFaults):
 
 
 def _krum_ranking(updates: torch.Tensor, faulty: int) -> torch.Tensor:
-    """Order updates by their squared distances to the n − f − 1 nearest others, as ByzFL does."""
+    """Return the indices of the n updates, sorted by Krum score with the best first.
+
+    As in the ByzFL library, the score sums the squared distances to the n − `faulty` − 1 nearest
+    other updates.
+    """
     distances = torch.cdist(updates, updates, compute_mode="donot_use_mm_for_euclid_dist")
     nearest = distances.double().sort(dim=1).values[:, 1 : len(updates) - faulty]
     return nearest.square().sum(1).argsort(stable=True)
@@ -229,7 +242,9 @@ class CenteredClip(RobustMerge):
     """Number of clipping iterations."""
 
     def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
-        """Return a center that is repeatedly moved by the mean clipped offset to the updates.
+        """Aggregate the client updates by iterative centered clipping.
+
+        Each iteration moves a center by the mean of the offsets (update − center).
 
         The center starts at zero, and each offset is clipped to the norm `tau`.
         """
@@ -244,15 +259,18 @@ class CenteredClip(RobustMerge):
         return {"tau": "0.001..10:log"}
 
     def initial(self, me: Clients) -> Payload:
-        """Start a server's previous update at zero."""
+        """Return the server's initial clipping center, a zero update; gossip needs no state."""
         return (0 * me.trained).under(LAST_UPDATE) if me.run.regime.server else Payload()
 
     def server_origin(self, near: Near) -> Payload:
-        """Return the global model plus the previous aggregated update."""
+        """Return the server's clipping center: the global model plus the last aggregated update."""
         return near.before.trained + near.before.inside(LAST_UPDATE)
 
     def merge(self, near: Near) -> Payload:
-        """Aggregate and, on a server, store the update as the next round's center."""
+        """Aggregate the received models by centered clipping.
+
+        A server also stores the aggregated update, which is the clipping center of the next round.
+        """
         merged = super().merge(near)
         if not near.run.regime.server:
             return merged

@@ -104,7 +104,11 @@ def _alternate(
     tolerance: float,
     objective: bool,
 ) -> tuple[torch.Tensor, torch.Tensor, list[torch.Tensor]]:
-    """Run the iterations; return the final transposed plan, step sizes and objective history."""
+    """Alternate between updating the transport plan and the aggregated prompts.
+
+    Return the final plan (transposed), the size of the change in each iteration, and the history of
+    the objective.
+    """
     steps, epsilon = len(epsilons), epsilons[-1]
     q = (mask.double() / mask.sum(-1, keepdim=True)).unsqueeze(-2)
     y, origin, x = _coordinates(phi0, z, mask)
@@ -138,7 +142,7 @@ def _alternate(
 def _coordinates(
     phi0: torch.Tensor, z: torch.Tensor, mask: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Coordinates of phi0, the origin and z in an orthonormal basis of what they span.
+    """Express the prompts `phi0` and `z`, and the origin, in an orthonormal basis of their span.
 
     Every iterate is a combination of these points, so all distances can be taken here, in at most
     N + n + 1 dimensions instead of d. Householder QR rounds each point by its own length; taking
@@ -181,7 +185,8 @@ def _check_values(z: torch.Tensor, phi0: torch.Tensor, sigma2: float, epsilon: f
     if digits - min(0.0, math.log10(epsilon)) > 300:
         raise ValueError(
             f"omega, phi0: values up to {largest:g} are too large for float64; costs must stay "
-            f"below 1e300 and below 1e300 x epsilon ({epsilon:g})"
+            f"below 1e300 and below 1e300 x epsilon ({epsilon:g}); scale the prompts down or raise "
+            "epsilon"
         )
 
 

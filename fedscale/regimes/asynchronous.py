@@ -20,11 +20,11 @@ class Asynchronous(Regime):
     """The base of protocols in which the simulated clock decides the order of updates."""
 
     def check(self, run: RunSettings) -> None:
-        """Require devices, and reject components that rely on synchronous rounds."""
+        """Require simulated device speeds, and reject components that need synchronous rounds."""
         if run.devices is None:
             raise ValueError(
                 f"{self.as_setting}: an asynchronous protocol needs a clock; set "
-                "devices.name=lognormal, uniform or csv"
+                "devices.name=lognormal, uniform or csv to simulate how long each client takes"
             )
         require_plain_updates(run)
 
@@ -62,7 +62,7 @@ class AsyncServer(Asynchronous):
         return {f"staleness_{name}": f"regime.staleness={self.staleness}" for name in unused}
 
     def weight(self, staleness: int) -> float:
-        """Return the factor on an update whose starting model is `staleness` versions old."""
+        """Return the weight of a client update that started `staleness` server updates ago."""
         if self.staleness == "hinge":
             return 1 / (1 + self.staleness_a * max(0, staleness - self.staleness_b))
         return float((1 + staleness) ** -self.staleness_a) if self.staleness != "constant" else 1.0
@@ -98,7 +98,7 @@ class AsyncServer(Asynchronous):
         if getattr(initializer, "init", "") == "per_client":
             raise ValueError(
                 f"{initializer.slot}.init=per_client: {self.as_setting} needs one initial model; "
-                "use shared"
+                f"use shared initialization ({initializer.slot}.init=shared)"
             )
         if _reorders(run) or run.merge.key == "products":
             raise ValueError(
@@ -131,7 +131,7 @@ class FedAsync(AsyncServer):
     """Arrivals that count as one round; 0 uses half the concurrency, but at most 10."""
 
     def weight(self, staleness: int) -> float:
-        """Return α times the staleness weight."""
+        """Return the mixing weight of an arriving client model: `alpha`, reduced for staleness."""
         return self.alpha * super().weight(staleness)
 
     def round_shape(self, run: RunSettings) -> tuple[int, int]:
@@ -144,7 +144,7 @@ class FedAsync(AsyncServer):
         if part := run.merge if overrides_hook(run.merge, "merge") else run.server:
             raise ValueError(
                 f"{part.as_setting}: {self.as_setting} mixes in one model at a time by its own "
-                "rule; use fedbuff"
+                "rule; use fedbuff, which supports other aggregation rules and server optimizers"
             )
 
 
@@ -162,7 +162,10 @@ class AsyncGossip(Asynchronous):
     """
 
     def in_pairs(self, run: RunSettings) -> bool:
-        """Return whether exchanges are symmetric and involve two clients."""
+        """Return whether a client averages with one random neighbour, changing both models.
+
+        Otherwise, the client pulls the models of all its neighbours and changes only its own.
+        """
         plain = not overrides_hook(run.merge, "merge")
         return plain if self.exchange == "auto" else self.exchange == "pair"
 

@@ -91,7 +91,10 @@ class Regime(Part):
         return run.rounds
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield the steps from `start` to `total(run)`, seeding random draws by round.
+        """Yield a `Step` for each round, which states who trains and how models are aggregated.
+
+        Steps are numbered from `start` to `total(run)`. Seed random draws by the step number, so
+        that a resumed run makes the same draws.
 
         Args:
             run: the run configuration.
@@ -161,12 +164,15 @@ class SamplingRegime(Regime):
 
 
 def cohort_size(run: RunSettings) -> int:
-    """Return the number of clients that train per round; all, if the protocol does not say."""
+    """Return the number of clients that train per round, which by default is all clients."""
     return int(run.regime._updates_per_round(run))
 
 
 def require_plain_updates(run: RunSettings) -> None:
-    """Raise a ValueError that names a component which needs synchronous, symmetric rounds."""
+    """Reject components that need synchronous rounds with a server or symmetric gossip.
+
+    Examples are SCAFFOLD, closed-form classifier heads and server-side distillation.
+    """
     if run.head.from_statistics:
         part = run.head
     elif not run.trains or overrides_hook(run.merge, "serve"):

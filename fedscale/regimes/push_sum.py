@@ -16,7 +16,10 @@ from fedscale.steps.mixing import SparseVector
 
 
 class PushSum(Regime):
-    """Clients split their model x and a weight w equally among themselves and their out-neighbours.
+    """Stochastic gradient push (SGP): decentralized training on a directed graph.
+
+    Each client splits its model x and a scalar weight w equally among itself and its
+    out-neighbours.
 
     The stored model is the de-biased z = x / w. With the column-stochastic matrix P and w' = P w,
     the paper's update x' = P (x + Δ) becomes z' = diag(w')⁻¹ P diag(w) (z + Δ / w), which is an
@@ -41,8 +44,9 @@ class PushSum(Regime):
         require_plain_updates(run)
         if overrides_hook(run.merge, "merge"):
             raise ValueError(
-                f"{run.merge.as_setting}: push-sum weights correct only a weighted sum; use "
-                f"merge.name=mean with {self.as_setting}"
+                f"{run.merge.as_setting}: push-sum weights correct only a weighted sum of models, "
+                "so other aggregation rules would be biased; use merge.name=mean with "
+                f"{self.as_setting}"
             )
         require_strongly_connected(run)
 

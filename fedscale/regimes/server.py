@@ -61,7 +61,11 @@ class Server(SamplingRegime):
         """Reject sampling and weighting settings that conflict with the head or with each other."""
         super().check(run)
         if self.restat and not run.head.from_statistics:
-            raise ValueError("regime.restat=True: needs a closed-form head (ridge, fedcgs, fedpft)")
+            raise ValueError(
+                "regime.restat=True: needs a closed-form head (ridge, fedcgs, fedpft), whose "
+                "feature statistics it recomputes; set head.name to one of these or remove "
+                "regime.restat"
+            )
         if run.head.from_statistics and self.average == "samples":
             raise ValueError(
                 "regime.average=samples: a closed-form head already weights clients by size; "
@@ -73,14 +77,23 @@ class Server(SamplingRegime):
             setting = f"regime.participation={self.participation:g}: must be 1"
             if self.clients_per_round:
                 setting = f"regime.clients_per_round={self.clients_per_round}: must be 0"
-            raise ValueError(f"{setting} with {reason}")
+            raise ValueError(
+                f"{setting} with {reason}, which requires every client to participate in every "
+                "round"
+            )
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Return the name prefixes not to send: feature statistics, unless just recomputed."""
+        """Return the name prefixes of the tensors that clients do not upload in this step.
+
+        The feature statistics of a closed-form head are uploaded only in steps that recompute them.
+        """
         return () if step.describe else (STATS,)
 
     def total(self, run: RunSettings) -> int:
-        """Return the number of rounds, plus one if `restat` is set."""
+        """Return the number of steps in the run, which is one per round.
+
+        `restat=True` adds a final step that recomputes the classifier head's feature statistics.
+        """
         return run.rounds + self.restat
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:

@@ -30,7 +30,10 @@ class TTHF(SSDFL):
     """Interval, in training steps, of gossip within clusters; a value above τ_a disables it."""
 
     def check(self, run: RunSettings) -> None:
-        """Reject repeated server aggregation and SSD-FL's diagnostics, which assume gossip."""
+        """Require one server aggregation per cycle (`tau_r=1`) and `diagnostics=False`.
+
+        The diagnostics evaluate SSD-FL's convergence bounds, which do not hold with a server.
+        """
         super().check(run)
         if run.diagnostics:
             raise ValueError(

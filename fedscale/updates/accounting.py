@@ -18,7 +18,7 @@ MIN_EPSILON, MIN_DELTA = 0.05, 1e-15
 
 @contextmanager
 def _quiet_opacus() -> Iterator[None]:
-    """Keep Opacus from configuring the root logger on import and from suggesting more orders."""
+    """Suppress Opacus's root logger setup and its warning about the range of Rényi orders."""
     logging.root.addHandler(placeholder := logging.NullHandler())
     try:
         with warnings.catch_warnings():
@@ -37,7 +37,10 @@ def _divergences(noise: float, rate: float) -> np.ndarray:
 
 @_quiet_opacus()
 def spent_epsilon(noise: float, rate: float, releases: int, delta: float) -> float:
-    """Return ε after `releases` uses of the mechanism with a noise multiplier and sampling rate."""
+    """Return the privacy budget ε spent by `releases` uses of the subsampled Gaussian mechanism.
+
+    `noise` is the noise multiplier, and `rate` is the Poisson sampling rate of clients.
+    """
     from opacus.accountants.analysis.rdp import get_privacy_spent
 
     total = releases * _divergences(noise, rate)

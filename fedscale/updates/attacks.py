@@ -76,7 +76,11 @@ class Attack(Part):
         return [name for name in names if self.on in ("all", name)]
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Return {setting: reason} for `on`, which has no effect if only labels are attacked."""
+        """Return {setting: reason} for the attack settings that have no effect in this run.
+
+        `attack.on` selects the parameters to falsify, so an attack that changes only labels ignores
+        it.
+        """
         changes_updates = self.omniscient or overrides_hook(self, "corrupt")
         return {} if changes_updates else {"on": "the attack changes labels"}
 
@@ -121,7 +125,7 @@ def is_faulty(run: RunSettings, ids: np.ndarray) -> np.ndarray:
 
 
 def count_honest(run: RunSettings, clients: range) -> int:
-    """Return the number of honest clients in a range."""
+    """Return how many of the client IDs in `clients` belong to honest (non-Byzantine) clients."""
     if run.attack is None:
         return len(clients)
     return len(clients) - int(run.attack.faulty(run)[clients.start : clients.stop].sum())
@@ -147,7 +151,7 @@ class LabelFlip(Attack):
     needs: ClassVar[Set[str]] = {"classes"}
 
     def relabel(self, labels: torch.Tensor, classes: int) -> torch.Tensor:
-        """Reverse the order of the classes."""
+        """Return the flipped labels, in which class y becomes `classes` − 1 − y."""
         return classes - 1 - labels
 
 
@@ -165,7 +169,10 @@ class GaussianAttack(Attack):
 
 
 class ALIE(Attack):
-    """A little is enough: shift within the honest spread (Baruch et al. 2019, arXiv:1902.06156)."""
+    """The "A Little Is Enough" attack (Baruch et al. 2019, arXiv:1902.06156).
+
+    Faulty clients send the mean of the honest updates, shifted by `scale` standard deviations.
+    """
 
     key: ClassVar[str] = "alie"
 
@@ -180,7 +187,10 @@ class ALIE(Attack):
 
 
 class IPM(Attack):
-    """Inner product manipulation: oppose the honest mean (Xie et al. 2019, arXiv:1903.03936)."""
+    """The inner product manipulation attack (Xie et al. 2019, arXiv:1903.03936).
+
+    Faulty clients send a negative multiple of the mean honest update.
+    """
 
     key: ClassVar[str] = "ipm"
 
@@ -204,7 +214,7 @@ class Mimic(Attack):
     most extreme client along a direction of high variance and keeps it while it keeps sending."""
 
     def initial(self, me: Clients) -> Payload:
-        """Return the initial attack state: a target of −1, as no client to copy is chosen yet."""
+        """Return state for the ID of the honest client that attackers copy; −1 until chosen."""
         return Payload(target=torch.full((len(me.ids),), -1)).under(ATTACK_STATE)
 
     def craft(

@@ -16,7 +16,10 @@ SUPPORTED_SLOTS = {
 
 
 def refuse(part: Part, conflicts: Mapping[str, object]) -> None:
-    """Raise a ValueError with the first message whose condition is true."""
+    """Raise a ValueError if the component `part` conflicts with another setting.
+
+    `conflicts` maps error messages to conditions. The first message with a true condition is used.
+    """
     for message, applies in conflicts.items():
         if applies:
             raise ValueError(f"{part.as_setting}: {message}")

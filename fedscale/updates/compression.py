@@ -55,7 +55,10 @@ class Compression(Part):
 
     @property
     def default_gamma(self) -> float:
-        """The consensus step size if `gamma` is 0. Stronger compression needs a smaller one."""
+        """The consensus step size of compressed gossip (CHOCO-SGD) when `gamma` is left at 0.
+
+        Stronger compression needs a smaller step size.
+        """
         return 1.0
 
     def initial(self, me: Clients) -> Payload:
@@ -69,7 +72,10 @@ class Compression(Part):
         return (0 * me.trained).under(RESIDUAL) if self.error_feedback else Payload()
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Return {setting: reason} for the gossip step size `gamma` if a server makes it unused."""
+        """Return {setting: reason} for the compression settings that have no effect in this run.
+
+        The consensus step size `gamma` applies only to gossip, so runs with a server ignore it.
+        """
         return {"gamma": "the run has a server"} if run.regime.server else {}
 
     def check(self, run: RunSettings) -> None:
@@ -98,11 +104,15 @@ class Sparsifier(Compression):
     """Share of the values that are sent."""
 
     def kept(self, count: int) -> int:
-        """Return k, the number of values that are sent."""
+        """Return how many of an update's `count` values are sent after sparsification."""
         return max(1, round(self.ratio * count))
 
     def size(self, count: int) -> int:
-        """Return the bytes of the kept float32 values and indices, at most the dense size."""
+        """Return the size in bytes of a sparsified update that originally had `count` values.
+
+        The size covers the float32 values sent and their indices, and is capped at the uncompressed
+        size.
+        """
         return min(4 * count, math.ceil(self.kept(count) * (32 + (count - 1).bit_length()) / 8))
 
 

@@ -45,12 +45,15 @@ class Privacy(Part):
     """Who adds the noise. `auto`: the server if there is one. `local`: every client."""
 
     def clip_update(self, update: torch.Tensor, bound: float) -> torch.Tensor:
-        """Return one client's (P,) update with an L2 norm of at most `bound`."""
+        """Scale one client's flattened update down so that its L2 norm is at most `bound`."""
         norm = float(torch.linalg.vector_norm(update, dtype=torch.float64))
         return update * (bound / norm) if norm > bound else update
 
     def sample_noise(self, like: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
-        """Return (P,) noise of unit scale; the engine multiplies it by `noise` × `clip`."""
+        """Return standard Gaussian noise for the flattened update `like`.
+
+        The caller scales the noise by the noise multiplier times the clipping norm.
+        """
         return torch.from_numpy(rng.standard_normal(len(like), np.float32))
 
     def spent(self, run: RunSettings, round: int) -> float:
@@ -72,7 +75,10 @@ class Privacy(Part):
         return bool(run.regime.server) and self.mode == "auto"
 
     def sampling_rate(self, run: RunSettings) -> float:
-        """Return the Poisson sampling rate; local noise gets no amplification, so its rate is 1."""
+        """Return the client sampling probability that privacy accounting assumes.
+
+        Local differential privacy is not amplified by sampling, so it uses a probability of 1.
+        """
         if not self.is_central(run):
             return 1.0
         return float(run.regime.clients_per_round / run.data.clients or run.regime.participation)
@@ -85,14 +91,17 @@ class Privacy(Part):
         return SparseVector(clients, ids, np.ones(count, bool))
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Return {setting: reason} for a clip norm that has nothing to clip."""
+        """Return {setting: reason} for the clipping norms that have no effect in this run.
+
+        For example, `statistics_clip` is unused if clients send no feature statistics.
+        """
         if not run.head.from_statistics:
             return {"statistics_clip": "clients send no feature statistics"}
         only_statistics = self.statistics_clip and not run.trains
         return {"clip": "clients send only feature statistics"} if only_statistics else {}
 
     def check(self, run: RunSettings) -> None:
-        """Reject runs for which the recorded ε would not hold."""
+        """Reject settings that would invalidate the reported differential privacy guarantee."""
         if self.noise and self.epsilon:
             raise ValueError(
                 f"privacy.epsilon={self.epsilon:g}: privacy.noise={self.noise:g} already "
@@ -149,7 +158,10 @@ class GaussianPrivacy(Privacy):
 
 
 def _central_conflicts(run: RunSettings) -> dict[str, object]:
-    """Map each reason that would invalidate central differential privacy to whether it applies."""
+    """Return the checks for settings that invalidate central differential privacy.
+
+    Each key describes a conflict, and its value is true if the run has that conflict.
+    """
     conflicts: dict[str, object] = {
         f"{run.regime.as_setting} does not use Poisson sampling": (
             run.regime.key != "server" or has_custom_hook(run.regime, "steps")

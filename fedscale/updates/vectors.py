@@ -29,9 +29,19 @@ def unflatten(
 
 
 def checked_vector(result: object, like: torch.Tensor) -> torch.Tensor:
-    """Return a hook's result in the dtype of `like`, or raise TypeError if its shape differs."""
+    """Validate the tensor returned by an overridable method such as `compress` or `aggregate`.
+
+    Return it with the dtype and device of `like`. Raise a TypeError unless it is a tensor of the
+    same shape as `like`.
+    """
     if not isinstance(result, torch.Tensor):
-        raise TypeError(f"returned {type(result).__name__}; return a tensor")
+        raise TypeError(
+            f"returned {type(result).__name__}; return a tensor with the shape of one flattened "
+            "model update"
+        )
     if result.shape != like.shape:
-        raise TypeError(f"returned the shape {tuple(result.shape)}; return {tuple(like.shape)}")
+        raise TypeError(
+            f"returned the shape {tuple(result.shape)}; return {tuple(like.shape)}, the shape of "
+            "one flattened model update"
+        )
     return result.to(like)

@@ -39,7 +39,7 @@ def measure_step(
     before: Mapping[str, np.ndarray],
     after: Mapping[str, np.ndarray],
 ) -> dict[str, Any]:
-    """Compute the consensus gaps and stationarity terms of one step.
+    """Measure how much the client models disagree and how far they moved in one step.
 
     Equation numbers refer to the SSD-FL paper.
 
@@ -100,20 +100,24 @@ class Bounds:
 
     @property
     def watch(self) -> Any:
-        """A serializable function (step, before, after) with which a worker measures the gaps.
+        """Return the function that workers call to measure disagreement between client models.
 
-        It is `measure_step` with this run's clusters and learning rate bound to it.
+        The function is serializable and takes a step and the parameters before and after that step.
+        See `measure_step`.
         """
         return partial(measure_step, self.clusters, self.eta)
 
     def surveys(self, step: Step) -> bool:
-        """Return whether this step starts a cycle, so that client losses must be measured."""
+        """Return whether client losses must be measured before `step`, the first of a cycle.
+
+        An SSD-FL cycle consists of intra-cluster training steps followed by global mixing steps.
+        """
         return (step.round - 1) % self.length == 0
 
     def columns(
         self, step: Step, watched: Mapping[str, Any], rho: float, facts: Facts | None
     ) -> dict[str, float | None]:
-        """Return the diagnostic columns of a step.
+        """Return a step's measured convergence quantities and SSD-FL's bounds as result columns.
 
         Gaps and stationarity of clusters are means over the clusters; the stationarity sums over
         the training steps of the current cycle.

@@ -65,8 +65,8 @@ class Cycles(Regime):
             )
         if run.head.from_statistics:
             raise ValueError(
-                f"{run.head.as_setting}: its statistics are not exchanged when "
-                f"{self.as_setting}; use head.name=trained"
+                f"{run.head.as_setting}: its statistics are not exchanged when {self.as_setting}; "
+                "use head.name=trained instead of a closed-form classifier head"
             )
         if run.diagnostics and run.local.decay != 1:
             raise ValueError(
@@ -85,7 +85,11 @@ class Cycles(Regime):
             )
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Report `bound` and `gamma` as ignored unless clustering or diagnostics use them."""
+        """Return {setting: reason} for the settings that have no effect in this run.
+
+        Only cluster formation and diagnostics use the gradient norm bound `bound` and the
+        smoothness constant `gamma`.
+        """
         return (
             {} if self.needs_survey(run) else dict.fromkeys(("bound", "gamma"), "diagnostics=False")
         )
@@ -119,7 +123,10 @@ class Cycles(Regime):
         return formation.build_groups(run, self.clusters(run))
 
     def observer(self, run: RunSettings, facts: Facts, groups: Groups | None) -> Any:
-        """Return a tracker that compares the run with Eqs. 28, 31 and 32 of the SSD-FL paper."""
+        """Return a tracker that compares the run with SSD-FL's theoretical convergence bounds.
+
+        The bounds are Eqs. 28, 31 and 32 of the paper.
+        """
         from fedscale.regimes.ssdfl.bounds import Bounds
 
         assert groups is not None
@@ -184,10 +191,13 @@ class SSDFL(Cycles):
     """Tolerated consensus gap Δtol; larger values lower the conductance threshold."""
 
     def check(self, run: RunSettings) -> None:
-        """Also require at least one global mixing step for `clustering=cycle`."""
+        """Validate the SSD-FL settings; `clustering=cycle` needs a global mixing step per cycle."""
         super().check(run)
         if self.clustering == "cycle" and self.tau_r == 0:
-            raise ValueError("regime.tau_r=0: must be at least 1 when regime.clustering=cycle")
+            raise ValueError(
+                "regime.tau_r=0: must be at least 1 when regime.clustering=cycle, which scores "
+                "clusters by a bound that assumes global mixing steps"
+            )
 
     def groups(self, run: RunSettings, facts: Facts) -> Groups:
         """Cluster the clients with Algorithm 1 of the SSD-FL paper."""
