@@ -132,7 +132,10 @@ def _describe_run(config: RunConfig, address: str, console: Console) -> None:
 
 
 def _parse_config(method: str, scale: str, words: Sequence[str]) -> RunConfig:
-    """Build a run configuration from arguments; suggest a sweep if a key has several values."""
+    """Build a run configuration from the `key=value` command-line arguments in `words`.
+
+    If a key has several values, the error message shows the equivalent `fedscale sweep` command.
+    """
     try:
         return preset(method, scale, parse_overrides(words))
     except ConfigError as error:
@@ -302,7 +305,7 @@ def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> in
         if not key.startswith(("data.", "backbone.")) or (key == "data.name" and value != name):
             raise ConfigError(
                 f"{key}={value}: this command takes one dataset name followed by data.* settings "
-                "and a language model's backbone.* settings"
+                "and a language model's backbone.* settings; remove this argument"
             )
     settings, model = (
         {key.removeprefix(slot): value for key, value in overrides.items() if key.startswith(slot)}

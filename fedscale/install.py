@@ -19,10 +19,10 @@ _CHECKOUT = Path(__file__).parents[1]
 
 
 def install_command(extra: str) -> str:
-    """Return a shell command that installs an extra's libraries into the running Python.
+    """Return a shell command that installs a group of optional dependencies.
 
-    The command names the libraries themselves, so it works for a checkout, a wheel or a Git
-    installation alike.
+    The command targets the running Python and names the libraries directly, so it works whether
+    fedscale was installed from a checkout, a wheel or Git.
 
     Args:
         extra: an optional dependency group of pyproject.toml, such as "language".

@@ -1,7 +1,8 @@
-"""The built-in methods and the scales they run at. `preset` combines the two.
+"""The built-in federated learning methods and their dataset and model presets ("scales").
 
-A method sets only what defines the algorithm. Its family's scale supplies the dataset, the model
-and the remaining hyperparameters.
+A method sets only what defines the algorithm. A scale, such as "offline" or "paper", supplies the
+dataset, the model and the remaining hyperparameters for a family of related methods. `preset`
+combines a method and a scale into a run configuration.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ from fedscale.timing.devices import LogNormalDevices
 
 @dataclass(frozen=True)
 class Method:
-    """A named algorithm: its components and settings, and the family whose scales it uses."""
+    """The components and settings that define a federated learning algorithm, such as FedAvg.
+
+    Methods of the same family share their dataset and model presets.
+    """
 
     family: str
     parts: Mapping[str, Any]

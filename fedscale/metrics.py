@@ -131,7 +131,10 @@ class Moments:
         return cls(count, sums, {k: v.dtype for k, v in block.items()}, disagreement(block))
 
     def combine(self, other: Moments) -> Moments:
-        """Return the moments of the union of two groups, by the law of total variance."""
+        """Return the mean and variance statistics of two groups of clients' models taken together.
+
+        The variances are combined by the law of total variance.
+        """
         count = self.count + other.count
         share = self.count / count
         between = math.fsum(

@@ -38,7 +38,7 @@ Fraction = Annotated[float, Field(gt=0, le=1, allow_inf_nan=False)]
 
 @dataclass(frozen=True)
 class Origin:
-    """Where a custom component's class was loaded from."""
+    """The file or module that a user-defined component class was loaded from."""
 
     name: str
     installed: bool = False
@@ -101,11 +101,17 @@ class RunSettings(Protocol):
         ...
 
     def stream(self, purpose: str, round: int = 0, client: int = 0) -> np.random.Generator:
-        """Return the random generator for a built-in purpose; see `seeds.stream`."""
+        """Return a random generator determined by the run's seed, `purpose`, round and client.
+
+        `purpose` names what the numbers are used for and must be one of `seeds.PURPOSES`.
+        """
         ...
 
     def code(self, slot: str) -> str:
-        """Return the source hash of the custom component in `slot`, such as "merge", or ""."""
+        """Return the hash of a user-defined component's code, or "" for a built-in component.
+
+        `slot` is the kind of component, such as "merge" for the aggregation rule.
+        """
         ...
 
 
@@ -148,10 +154,10 @@ class Clients(Protocol):
 
     @property
     def share(self) -> torch.Tensor:
-        """(C,), the reciprocal of each client's column sum in the mixing matrix W.
+        """Per-client factors (C,) that turn a mean over senders into a mean over all M clients.
 
-        It is k/M if a server averages k of M clients uniformly, 1 in gossip, and 0 for a client
-        without weight. Multiplying by it turns a mean over senders into a mean over all M clients.
+        A client's factor is the reciprocal of its column sum in the mixing matrix: k/M if a server
+        averages k of M clients uniformly, 1 in gossip, and 0 if the column is all zero.
         """
         ...
 
@@ -203,9 +209,10 @@ class Clients(Protocol):
         ...
 
     def note(self, column: str, values: torch.Tensor | np.ndarray) -> None:
-        """Log one value per client; the result column is their mean, ignoring NaN.
+        """Log a custom metric, given as one value per client, in the result column `column`.
 
-        In the `train` hook, inactive clients are ignored as well.
+        The column stores the mean over clients, ignoring NaN. During the `train` hook, clients that
+        do not participate are ignored as well.
         """
         ...
 
@@ -240,9 +247,10 @@ class Near(Clients, Protocol):
         ...
 
     def heard(self, place: int) -> torch.Tensor:
-        """Return the rows of `received` that have a non-zero weight for the client `ids[place]`.
+        """Return the indices into `received` of the models that the client `ids[place]` uses.
 
-        The client itself comes first. With a server, the order is the same for all clients.
+        These are the senders with a non-zero aggregation weight. The client's own model comes
+        first, except with a server, where the order is the same for all clients.
         """
         ...
 
@@ -280,7 +288,10 @@ class Near(Clients, Protocol):
 
 @legacy_members
 class Part(BaseModel):
-    """The base class of all components. Instances are immutable and reject unknown settings."""
+    """The base class of a run's components, such as the optimizer or the aggregation rule.
+
+    A component's fields are its settings. Instances are immutable and reject unknown settings.
+    """
 
     model_config = ConfigDict(frozen=True, extra="forbid", validate_default=True)
 
@@ -321,10 +332,10 @@ class Part(BaseModel):
 
     @property
     def offers(self) -> Set[str]:
-        """Names of the capabilities that this component provides; none by default.
+        """Names of the capabilities that this component provides to others; none by default.
 
-        A configuration is valid only if each name in a component's `needs` is offered by a
-        component.
+        Components list the capabilities that they require in `needs`. A configuration is rejected
+        if none of its components provides a required capability.
         """
         return frozenset()
 
@@ -381,7 +392,10 @@ class Part(BaseModel):
         return ()
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Map this component's settings that have no effect in `run` to the reason; default: {}."""
+        """Return {setting name: reason} for this component's settings that `run` does not use.
+
+        The default is an empty dict, meaning that every setting has an effect.
+        """
         return {}
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
@@ -432,12 +446,15 @@ class Part(BaseModel):
             raise TypeError(f"{name}={value}: components are frozen; create a new one instead")
         raise TypeError(
             f"self.{name} cannot be changed: components are frozen; store state between rounds "
-            f"in the payload, as kept.{name}"
+            f"in the payload, as kept.{name} (return a tensor with that key from your method)"
         )
 
 
 def slot_base_class(kind: type[Part]) -> type[Part]:
-    """Return the base class for this kind of component, such as `Merge` for `OT`."""
+    """Return the base class that defines a component's role in a run.
+
+    For example, every aggregation rule has the base class `Merge`.
+    """
     return next(each for each in kind.__mro__ if issubclass(each, Part) and "slot" in vars(each))
 
 
@@ -449,7 +466,7 @@ def declaring_class(kind: type[Part], setting: str) -> type | None:
 
 
 def has_custom_hook(part: Part, method: str) -> bool:
-    """Return whether a component's hook is implemented outside this package."""
+    """Return whether the component's method named `method` is defined outside fedscale."""
     hook = getattr(type(part), method)
     return not getattr(hook, "__module__", "").startswith("fedscale.")
 

@@ -70,7 +70,10 @@ class Payload(dict[str, "torch.Tensor"]):
         return Payload({k: v for k, v in self.items() if k in names or k.startswith(starts)})
 
     def at(self, clients: Any) -> Payload:
-        """Select clients by a slice, by positions or by a (C,) boolean mask."""
+        """Return every tensor restricted to some clients, by indexing its leading axis.
+
+        `clients` is a slice, a sequence of positions or a (C,) boolean mask.
+        """
         return Payload({name: value[clients] for name, value in self.items()})
 
     def _elementwise(self, other: Any, operate: Callable[[Any, Any], torch.Tensor]) -> Payload:
@@ -89,7 +92,9 @@ class Payload(dict[str, "torch.Tensor"]):
                 # During training, clients are sorted by step count and finished ones are dropped.
                 raise ValueError(
                     f"got values for {len(other)} clients, but the payload has "
-                    f"{' or '.join(map(str, sorted(lengths)))}; pass them to fit() by keyword"
+                    f"{' or '.join(map(str, sorted(lengths)))}; clients leave the batch as they "
+                    "finish training, so to keep per-client tensors aligned, "
+                    "pass them to fit() by keyword"
                 )
             return Payload({k: operate(v, per_client(other, v)) for k, v in self.items()})
         return Payload({name: operate(value, other) for name, value in self.items()})
@@ -132,7 +137,11 @@ class Outputs(NamedTuple):
 
 
 def per_client(value: float | torch.Tensor, entry: torch.Tensor) -> float | torch.Tensor:
-    """Reshape the first `len(entry)` per-client values so that they broadcast against `entry`."""
+    """Reshape one number per client, such as a learning rate, to broadcast against `entry`.
+
+    `entry` has shape (C, …). A tensor `value` is cut to its first C elements and reshaped to (C, 1,
+    …, 1). A Python number is returned unchanged.
+    """
     if not isinstance(value, torch.Tensor):
         return value
     return value[: len(entry)].to(entry, non_blocking=True).view(-1, *[1] * (entry.ndim - 1))
@@ -166,7 +175,10 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
         raise ValueError(f"weights: row {row} sums to {float(matrix[row].sum()):g}, not to 1")
     flat = received.reshape(received.shape[0], -1)
     if not flat.sum().isfinite() and not (finite := flat.isfinite().all(dim=1)).all():
-        raise ValueError(f"the update of client {int((~finite).nonzero()[0])} is not finite")
+        raise ValueError(
+            f"the update of client {int((~finite).nonzero()[0])} is not finite (NaN or inf) "
+            "and cannot be averaged; if training diverged, lower the learning rate"
+        )
     wide = torch.promote_types(received.dtype, torch.float32)
     matrix = matrix.to(received.device, wide)
     large = min(flat.shape) > SPARSE_PRODUCT

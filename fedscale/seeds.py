@@ -76,7 +76,7 @@ def initialization_streams(
 
 
 def component_stream(seed: int, name: str, round: int = 0, client: int = 0) -> np.random.Generator:
-    """Return a generator keyed by a component's name; the other arguments match `stream`."""
+    """Return a random generator determined by the seed, a component's name, round and client."""
     word = int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "big")
     key = (2**32 + word, round, client)  # The offset avoids the indices of PURPOSES.
     return np.random.Generator(np.random.PCG64(np.random.SeedSequence(seed, spawn_key=key)))

@@ -179,7 +179,10 @@ NAMES |= {
 
 
 def install_import_hook() -> None:
-    """Install the import hook. An alias imports its target only when it is used."""
+    """Install the import hook that keeps module paths and names of older releases importable.
+
+    The module that replaces an old one is imported only when it is used.
+    """
     if not any(isinstance(finder, AliasFinder) for finder in sys.meta_path):
         sys.meta_path.insert(0, AliasFinder())
     for name, module in list(sys.modules.items()):  # modules imported before the hook
@@ -263,7 +266,11 @@ def resolve_old_name(module: str, name: str) -> Any:
 
 
 def _candidates(module: str, name: str) -> Iterator[Location]:
-    """Yield the current locations of an old name, most specific first."""
+    """Yield the (module, name) pairs where a definition from an older release may be now.
+
+    An explicit entry in the `NAMES` table comes first, followed by matches in `module` and in the
+    modules that replaced it.
+    """
     if target := NAMES.get(f"{module}.{name}"):
         yield current_location(*parse_location(target))
     for home in (module, *_replacements(module)):
@@ -280,7 +287,7 @@ def _candidates(module: str, name: str) -> Iterator[Location]:
 
 
 def _public_names(module: str) -> list[str]:
-    """Return the names that `from OLD_PATH import *` imports."""
+    """Return the names that `from module import *` provides for a module of an older release."""
     homes = (module, *_replacements(module))
     names = {name for home in homes for name in (*vars(_import(home)), *_moved_from(home))}
     names |= {path.rpartition(".")[2] for path in NAMES if path.rpartition(".")[0] == module}

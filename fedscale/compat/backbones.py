@@ -42,7 +42,7 @@ def arrays(name: str, weights: str | Path = "pretrained") -> Weights:
 
 
 def to_arrays(module: Any) -> Weights:
-    """Return the state of a module as arrays."""
+    """Return a PyTorch module's weights as NumPy arrays by name."""
     return files.to_arrays(module)
 
 

@@ -35,11 +35,11 @@ def preset(
     spare: list[str] | None = None,
     **more: Any,
 ) -> RunConfig:
-    """Call `preset` with old setting keys translated, dropping some that the method lacks.
+    """Build a configuration with `preset`, accepting the overrides of older releases.
 
-    This lets older programs share one set of overrides between methods.
-
-    The command line and sweeps still reject a setting that the method does not have.
+    Renamed setting keys are translated. A setting that release a9610d0 accepted for every method is
+    dropped with a warning if `method` does not use it, so that older programs can share overrides
+    between methods. The command line and sweeps still reject such settings.
     """
     changes = {**(overrides or {}), **more}
 
@@ -74,7 +74,11 @@ def preset(
 
 
 def _is_legacy_key(key: str) -> bool:
-    """Return whether a key was renamed, or used to imply a choice of component."""
+    """Return whether a setting key from an older release may need translation.
+
+    This applies to renamed keys, and to keys such as `local.mu` that used to select a component
+    implicitly.
+    """
     return key in ("prompts.init", "prompts.pool", "local.mu") or settings.current_key(key) != key
 
 
@@ -87,9 +91,9 @@ def replace(
 
 
 def _means_server_optimizer(changes: Settings, run: RunConfig) -> bool:
-    """Return whether `server.name` and `server.lr` have their current meaning in these overrides.
+    """Return whether the overrides `server.name` and `server.lr` refer to the server optimizer.
 
-    In release a9610d0 they configured distillation, which only one-shot methods use.
+    In release a9610d0 the same keys configured the server-side distillation of one-shot methods.
     """
     from fedscale.methods import METHODS
 
@@ -101,7 +105,10 @@ def _means_server_optimizer(changes: Settings, run: RunConfig) -> bool:
 
 
 def _translate(changes: Settings, run: RunConfig) -> dict[str, Any]:
-    """Translate overrides to current keys, given the configuration they will be applied to."""
+    """Return the overrides `changes` with setting keys of older releases replaced by current ones.
+
+    The translation depends on `run`, the configuration that the overrides will be applied to.
+    """
     current = settings.REUSED if _means_server_optimizer(changes, run) else ()
     translated = settings.translate_keys(
         {key: changes[key] for key in changes if key not in current}
@@ -141,9 +148,11 @@ def _build_leniently(
     spare: list[str] | None,
     strict: bool,
 ) -> RunConfig:
-    """Call `make` to build a configuration, dropping some overrides that do not apply to it.
+    """Build a configuration with `make`, retrying without overrides that the method does not use.
 
-    These are the settings that release a9610d0 accepted for every method.
+    Only settings that release a9610d0 accepted for every method may be dropped. Their keys are
+    appended to `spare`, or reported in a warning if `spare` is None. With `strict` and no `spare`
+    list, the first error is raised without a retry.
     """
     try:
         return make(changes, spare)
@@ -216,7 +225,11 @@ def from_flat(values: Settings) -> RunConfig:
 
 
 def help_texts(original: Any, run: RunConfig) -> dict[str, str]:
-    """Return the help text of each setting, with a note if the method's name changed meaning."""
+    """Return the help text of each of a run's settings, by key.
+
+    If the run's method name meant something else in an older release, the text for `method`
+    explains the change.
+    """
     texts = original(run)
     note = settings.METHOD_NOTES.get(run.method)
     return {**texts, "method": note} if note else texts
@@ -235,7 +248,7 @@ def part_attribute(original: Any, part: Any, name: str) -> Any:
 
 
 def axis(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Accept `Axis(grid=…)` for `Axis(values=…)`."""
+    """Initialize a sweep `Axis`, accepting `grid` as the old name of the `values` argument."""
     if "grid" in kwargs:
         kwargs["values"] = tuple(kwargs.pop("grid"))
     original(self, *args, **kwargs)
@@ -252,7 +265,10 @@ paper_overrides metric mode penalty about advice""".split()  # noqa: SIM905
 
 
 def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Accept the `Sweep` arguments of a9610d0, where `overrides` applied only at offline scale."""
+    """Initialize a `Sweep`, also accepting the constructor arguments of release a9610d0.
+
+    In such calls, `overrides` applies only to the "offline" dataset and model preset.
+    """
     if len(args) > 1 or "methods" in kwargs:
         kwargs, args = {**dict(zip(SWEEP_PARAMETERS, args, strict=False)), **kwargs}, ()
     is_legacy = not kwargs.keys().isdisjoint({"space", "paper_overrides"})
@@ -273,7 +289,10 @@ def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def run_sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
-    """Accept `sweep.run(Request(…))`, which returns the exit status."""
+    """Run a sweep, also accepting the old call `sweep.run(Request(…))`.
+
+    The old form returns the exit status.
+    """
     if not args:
         return original(self, **kwargs)
     from fedscale.sweep import running
@@ -283,7 +302,7 @@ def run_sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
 
 
 def run_command(original: Any, command: Any, arguments: Sequence[str] | None = None) -> int:
-    """Accept and ignore the `--resume` flag."""
+    """Handle a sweep's command line, ignoring the old `--resume` flag: sweeps always resume."""
     words = sys.argv[1:] if arguments is None else list(arguments)
     if "--resume" in words:
         words = [word for word in words if word != "--resume"]
@@ -334,7 +353,11 @@ def _matrix(A: Any) -> Any:
 
 
 def split(labels: Any, domains: Any, *, name: str, seed: int, **how: Any) -> list[Any]:
-    """Return each client's sample indices under the partition `name` with the settings `how`."""
+    """Partition a dataset among clients and return each client's sample indices.
+
+    `name` selects the scheme, such as "dirichlet". The keyword arguments in `how` are its settings;
+    those that the scheme does not have are ignored.
+    """
     from fedscale.config.settings import choices, make_component
     from fedscale.data.base import Data
 
@@ -356,7 +379,11 @@ def locked(folder: str) -> AbstractContextManager[None]:
 
 
 def settings_of_a_part(**values: Any) -> Settings:
-    """Stand in for the removed `DataConfig`, `LocalConfig`, etc. by returning a plain mapping."""
+    """Return the keyword arguments as a dict of settings.
+
+    Older programs call this function under the names of removed classes such as `DataConfig` and
+    `LocalConfig`.
+    """
     return values
 
 

@@ -47,8 +47,9 @@ def to_current_settings(before: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 def translate_overrides(own: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace `rule` and `accept` in `settings`, given the current clustering settings `own`.
+    """Convert overrides of SSD-FL's removed settings `rule` and `accept` to current settings.
 
+    `settings` holds the overrides, and `own` the clustering settings that they are applied to.
     Invalid values are left in place so that validation reports them.
     """
     if settings.keys().isdisjoint(OLD_SETTINGS[:2]):
@@ -67,7 +68,10 @@ DEFAULT_CLUSTERING = dict(zip(CURRENT_SETTINGS, EQUIVALENTS["sound", "by_rule"],
 
 
 def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
-    """Accept `regime.rule` and `regime.accept` as overrides for protocols that form clusters."""
+    """Build a run configuration, translating SSD-FL's removed clustering settings.
+
+    Overrides of `regime.rule` and `regime.accept` are converted to `regime.clustering`.
+    """
     if not typed.keys().isdisjoint(REMOVED_KEYS):
         from fedscale.config.settings import find_component_class
         from fedscale.regimes.base import Regime
@@ -86,7 +90,10 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
                 for name, value in translate_overrides(current, overrides).items()
             }
             if invalid := " ".join(f"{key}={result[key]}" for key in REMOVED_KEYS if key in result):
-                raise ConfigError(f"{invalid}: unknown value for an old key; use regime.clustering")
+                raise ConfigError(
+                    f"{invalid}: unknown value for an old key; use regime.clustering, "
+                    "which replaces regime.rule and regime.accept (see docs/settings.md)"
+                )
             typed = {**others, **result}
     return original(values, typed, spare)
 
@@ -152,7 +159,10 @@ def columns(rows: pa.Table) -> pa.Table:
 
 
 def column(key: str, frame: Any) -> list[Any]:
-    """Compute the `regime.rule` or `regime.accept` column from the current columns."""
+    """Reconstruct a result column for SSD-FL's removed setting `regime.rule` or `regime.accept`.
+
+    `key` names the column. Its values are derived from the clustering settings in `frame`.
+    """
     rows = frame[[f"regime.{name}" for name in CURRENT_SETTINGS]].itertuples(index=False)
     per_run = (dict(zip(CURRENT_SETTINGS, row, strict=True)) for row in rows)
     known = {equivalent[0] for equivalent in EQUIVALENTS.values()}

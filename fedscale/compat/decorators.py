@@ -61,7 +61,10 @@ def renamed_attributes(**paths: str) -> Callable[[Definition], Definition]:
 
 
 def called_by_package() -> bool:
-    """Inside an adapter, return whether fedscale itself called the decorated function."""
+    """Return whether a `@backward_compatible` function was called by fedscale, not by user code.
+
+    Call this only from the adapter that translates that function's arguments.
+    """
     return package_of(sys._getframe(3)) == PACKAGE
 
 

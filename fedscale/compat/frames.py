@@ -15,7 +15,10 @@ KEPT = {f"regime.{name}" for name in clusters.CURRENT_SETTINGS}
 
 
 class Records(pd.DataFrame):
-    """The result of `fedscale.load`. A column with an old name is computed when it is requested."""
+    """The DataFrame that `fedscale.load` returns, which also accepts old column names.
+
+    A column that existed only in an older release is computed from the current columns on access.
+    """
 
     @property
     def _constructor(self) -> Callable[..., Records]:
@@ -27,7 +30,10 @@ class Records(pd.DataFrame):
 
 
 def _add_old_columns(frame: pd.DataFrame, requested: Iterable[Any]) -> pd.DataFrame:
-    """Return the frame with any requested old columns added."""
+    """Return the DataFrame with the `requested` columns that only older releases stored.
+
+    These columns are computed from the current ones.
+    """
     names = [n for each in requested for n in (each if isinstance(each, list | tuple) else [each])]
     for name in names:
         if not isinstance(name, str) or name in frame.columns:

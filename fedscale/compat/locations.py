@@ -1,8 +1,8 @@
-"""Look-ups in the rename tables: forwards for old imports, backwards for stable run IDs.
+"""Translate between the old and current locations of renamed modules, classes and functions.
 
-Run IDs of custom components hash the qualified names of the fedscale classes and functions they
-use. Those names are hashed as release ad9028a spelled them, so moving or renaming a definition
-changes no run ID as long as `renames` lists it.
+Old imports need the current location, and run IDs need the old one: the ID of a run with custom
+components hashes the qualified names of the fedscale definitions that they use, as release ad9028a
+spelled them. Moving a definition therefore changes no run ID as long as `renames` lists it.
 """
 
 from __future__ import annotations

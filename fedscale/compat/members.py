@@ -65,9 +65,10 @@ def is_builtin_class(kind: type) -> bool:
 
 
 def is_neutral_addition(model: Any, name: str) -> bool:
-    """Return whether a field is a built-in one added after ad9028a and left at its old behaviour.
+    """Return whether the setting `name` can be left out of the run ID to keep old IDs valid.
 
-    Such fields are left out of run IDs. A custom field of the same name is not.
+    This holds for a built-in setting that was added after release ad9028a and has the value that
+    reproduces that release's behaviour. It never holds for a field that a user's class declares.
     """
     slot = getattr(type(model), "slot", "")
     key, value = f"{slot}.{name}" if slot else name, vars(model)[name]
@@ -78,7 +79,10 @@ def is_neutral_addition(model: Any, name: str) -> bool:
 
 
 class Member:
-    """Descriptor for a renamed member. It prefers a custom override that uses the old name."""
+    """Descriptor for a renamed method or attribute of a built-in class.
+
+    If a user's subclass overrides the old name, reading the new name returns that override.
+    """
 
     def __init__(self, owner: type, old_name: str, name: str) -> None:
         self.owner, self.old_name, self.name, self.value = owner, old_name, name, vars(owner)[name]
@@ -101,7 +105,11 @@ def _bind(member: Any, instance: Any, cls: type) -> Any:
 
 
 def _link_renamed_members(cls: type) -> None:
-    """Give a built-in class its members' old names, or warn if a custom class defines one."""
+    """Keep renamed methods and attributes of `cls` available under their old names.
+
+    A built-in class gets an alias for each old name in `RENAMED`. A user's subclass that still
+    defines an old name triggers a warning that states the new name.
+    """
     for base in cls.__mro__:
         for old_name, name in RENAMED.get(base.__name__, {}).items():
             if not is_builtin_class(cls):
@@ -115,10 +123,10 @@ def _link_renamed_members(cls: type) -> None:
 
 
 class CustomField:
-    """Descriptor for a custom field that has the name of an unrelated built-in member.
+    """Descriptor that resolves a name clash between a user's field and a built-in attribute.
 
-    The user's code reads the field and fedscale's code reads the built-in member, much as if both
-    names were private. Where fedscale needs the field's value, it reads `vars(component)`.
+    Reading the name from user code returns the user's field, and reading it from fedscale returns
+    the built-in attribute. Where fedscale needs the field's value, it reads `vars(component)`.
     """
 
     def __init__(self, name: str) -> None:
@@ -153,7 +161,11 @@ def _separate_custom_fields(cls: Any) -> None:
 
 
 def _collides(cls: Any, name: str) -> bool:
-    """Return whether a field shares a built-in member's name without being an override of it."""
+    """Return whether a user's field clashes by name with an unrelated built-in attribute.
+
+    For example, a field named like a built-in method clashes. A field that only gives a built-in
+    setting a new default of the same type does not.
+    """
     field, member = cls.model_fields[name], _builtin_member(cls, name)
     if member is not _MISSING:
         return hasattr(member, "__get__") or not _has_type_of(field, member)

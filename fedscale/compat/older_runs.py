@@ -40,7 +40,9 @@ docs/upgrading.md lists the same changes.
 def match_older_runs(
     root: str, sweep: str, planned: Collection[RunConfig], stored: Any
 ) -> list[str]:
-    """Adopt the stored runs that equal planned ones, and return messages for the user.
+    """Reuse results that older releases stored under other run IDs; return messages to print.
+
+    A stored run is reused only if it computes the same as one of the planned runs.
 
     Args:
         root: the results folder or URI.
@@ -113,9 +115,10 @@ def _older_ids(run: RunConfig, by_source: bool) -> Iterator[tuple[str, dict[str,
 
 
 def _source_hashes(run: RunConfig) -> dict[str, str]:
-    """Return the names and source hashes of custom components as release ff312ef stored them.
+    """Return the settings by which release ff312ef identified the run's custom components.
 
-    A component is omitted if that hash does not cover all the code it uses.
+    These are each component's name and source hash, under keys such as `merge.name` and
+    `merge.code`. A component is omitted if its hash does not cover all the code that it uses.
     """
     settings = {}
     for component in run.own_parts:
@@ -129,8 +132,8 @@ def _source_hashes(run: RunConfig) -> dict[str, str]:
 def _is_equivalent(run: RunConfig, defaults: dict[str, Any]) -> bool:
     """Return whether the run would give the same results with an older release's `defaults`.
 
-    This holds if there are none, or if only `graph.connect` differs and the fixed graph is
-    connected.
+    `defaults` maps setting keys to their old default values. The answer is True if it is empty, or
+    if it contains only `graph.connect` and the run's graph is fixed and already connected.
     """
     if defaults.keys() != {"graph.connect"} or run.graph.resample:
         return not defaults

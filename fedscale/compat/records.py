@@ -92,7 +92,7 @@ def _set_column(rows: pa.Table, name: str, values: Any) -> pa.Table:
 def write_columns(
     original: Any, system: fs.FileSystem, folder: str, table: str, columns: pa.Schema
 ) -> None:
-    """Include the columns of unmigrated runs in the schema that external Parquet readers see."""
+    """Update the schema files for external Parquet readers, including old-format runs' columns."""
     place = f"{folder}/{table}"
     if system.get_file_info(f"{place}/{ALL_COLUMNS}").type == fs.FileType.NotFound:
         chosen = fs.FileSelector(place, recursive=True, allow_not_found=True)
@@ -150,7 +150,10 @@ def _start(system: fs.FileSystem, file: RunFile) -> str:
 
 
 def _write_rows(listing: Listing, old: str, row: Mapping[str, Any], run: RunConfig) -> None:
-    """Write a run's rows under its new ID. The `runs` row comes last and completes the copy."""
+    """Copy the result tables stored under the run ID `old` to the current ID of `run`.
+
+    The `runs` table is written last, so an interrupted copy does not count as a stored run.
+    """
     rows, system = dict[str, pa.Table](), listing.system
     for table in packs.ORDER[:-1]:
         own_files = without_overlaps(listing.run_files[table], [old])
@@ -184,7 +187,7 @@ def _move_checkpoint(root: str, sweep: str, old: str, run: RunConfig) -> None:
 
 
 def _search(search: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a search journal entry to the current setting keys."""
+    """Return a stored hyperparameter search with old setting keys replaced by current ones."""
     about = search["about"]
     if "local.optimizer" not in about:
         return dict(search)
@@ -200,7 +203,7 @@ def _search(search: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def skip_completed(original: Any, plan: Any, console: Any) -> Any:
-    """Match the planned runs with those of older releases before completed runs are skipped."""
+    """Skip a sweep's completed runs, including those that older releases stored under other IDs."""
     if not plan.request.fresh:
         root, sweep = plan.ledger.place
         for message in match_older_runs(root, sweep, plan.every, plan.recorded()):

@@ -63,7 +63,7 @@ def was_universal(key: str) -> bool:
 
 
 def leaves(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield the settings of a configuration by their dotted keys."""
+    """Flatten a nested configuration into (dotted key, value) pairs, such as ("local.lr", 0.1)."""
     for key, value in tree.items():
         if isinstance(value, Mapping):
             yield from leaves(value, f"{prefix}{key}.")
@@ -97,12 +97,16 @@ def translate_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def current_key(key: str) -> str:
-    """Return the current name of a key, which is the key itself unless it was renamed."""
+    """Return the current name of a renamed setting key; return any other key unchanged."""
     return RENAMED.get(key) or (OLD_SELECTORS[key][0] if key in OLD_SELECTORS else key)
 
 
 def to_old_column(key: str, values: Any) -> Any:
-    """Convert a current column (a pandas Series) to the values that the old `key` had."""
+    """Convert a result column (a pandas Series) to the values that older releases stored.
+
+    `key` is the column's old name. For example, for `local.optimizer` the value "mixed" becomes
+    "sgd".
+    """
     if key == "local.devices":
         return values.eq("mixed").map({True: "mixed", False: "same"})
     if key == "server.name":

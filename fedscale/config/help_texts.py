@@ -117,7 +117,10 @@ def _representatives(by_method: dict[str, Any]) -> list[str]:
 
 
 def _defaults(base: Any, by_method: dict[str, Any]) -> str:
-    """Format a setting's per-method and class defaults, as in "0.25 (fedavg); base 1"."""
+    """Format a setting's default values for the settings reference.
+
+    For example, "0.25 (fedavg); base 1" means that fedavg uses 0.25 and the class default is 1.
+    """
     methods: dict[Any, list[str]] = {}
     for method in _representatives(by_method):
         methods.setdefault(by_method[method], []).append(method)

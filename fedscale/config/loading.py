@@ -86,7 +86,9 @@ def load(text: str, base: type[Part]) -> type[Part]:
 
 
 def check_overrides_hook(kind: type[Part]) -> None:
-    """Reject a class that defines methods but overrides no hook, as with a misspelled `merge`.
+    """Reject a custom component class that defines only methods that fedscale never calls.
+
+    This catches misspelled overrides, such as `merg` instead of `merge`.
 
     Raises:
         ConfigError: lists the unused methods and the closest hook name.
@@ -161,7 +163,9 @@ def _from_package(location: str) -> types.ModuleType:
 
 
 def register_custom_class(kind: type[Part]) -> None:
-    """Validate a custom class and record its origin, unless that was already done.
+    """Validate a user-defined component class and record where it was loaded from.
+
+    A class that is already registered is left unchanged.
 
     Raises:
         ConfigError: the class overrides no hook.

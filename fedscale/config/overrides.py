@@ -149,7 +149,7 @@ def _check(key: str, value: str) -> None:
 
 
 def _advice(word: str) -> str:
-    """Return a hint for an argument that has no '='."""
+    """Return advice for a command-line argument that is not of the form `key=value`."""
     if word in METHODS:
         return "separate methods with commas and no spaces, as in fedavg,dpsgd"
     if re.fullmatch(r"[\d.,eE+-]+", word):

@@ -115,7 +115,11 @@ def preset(
 def _still_applies(
     key: str, parts: Mapping[str, Any], dotted: Mapping[str, Any], changes: Mapping[str, Any]
 ) -> bool:
-    """Return whether a preset's dotted setting still applies after the user's overrides."""
+    """Return whether to keep the preset's value for `key`, such as `merge.epsilon`.
+
+    The value is dropped if the user's overrides (`changes`) replace the component that the setting
+    belongs to, unless they pass an instance of the same class that leaves the setting unset.
+    """
     slot, _, name = key.partition(".")
     selector = f"{slot}.{BASES[slot].selector}"
     if isinstance(part := changes.get(slot), Part):

@@ -36,7 +36,10 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
     """
     base = BASES[slot]
     if not isinstance(written, Mapping):
-        raise ConfigError(f"{slot}={written}: expected a component's name and settings")
+        raise ConfigError(
+            f"{slot}={written}: expected a component's name and settings as a JSON object; "
+            "use the unmodified output of RunConfig.json_text()"
+        )
     name = str(written.get(base.selector))
     key, kind = f"{slot}.{base.selector}={name}", None
     code = str(written.get("code") or "")
@@ -44,10 +47,16 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
         kind = choices(base).get(name) or base.class_for(name)
     if own is not None:
         if kind is not None:
-            raise ConfigError(f"{slot}={own}: the run used the built-in {key}; omit this argument")
+            raise ConfigError(
+                f"{slot}={own}: the run used the built-in {key}; omit this argument, "
+                "which is only needed to restore a custom component"
+            )
         kind = type(resolve_component(slot, DEFAULTS[slot], own))
     if kind is None:
-        raise ConfigError(f"{key}: results do not store custom code; pass it again as {slot}=…")
+        raise ConfigError(
+            f"{key}: results do not store custom code; pass it again as {slot}=… "
+            "(a keyword argument of this call, with your component or its FILE.py:Class)"
+        )
     inapplicable = [
         key
         for key, value in written.items()
@@ -81,7 +90,8 @@ def from_json(text: str, **own: Any) -> RunConfig:
         tree = fill_added_settings(tree) if isinstance(tree.get("data"), dict) else tree
         if unexpected := sorted(own.keys() - (tree.keys() & BASES.keys())):
             raise ConfigError(
-                f"{unexpected[0]}={own[unexpected[0]]}: the run has no such component"
+                f"{unexpected[0]}={own[unexpected[0]]}: the run has no such component "
+                "in its stored configuration; remove this keyword argument"
             )
         parts = {
             slot: restore_component(slot, tree[slot], own.get(slot))

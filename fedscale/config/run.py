@@ -212,7 +212,7 @@ class RunConfig(PortableModel):
 
     @property
     def ignored_settings(self) -> dict[str, str]:
-        """A mapping from each dotted setting key that has no effect in this run to the reason."""
+        """The settings that have no effect in this run, as {dotted key: explanation}."""
         by_slot = ((part.slot, part.ignored_settings(self)) for part in self.parts)
         return {f"{slot}.{name}": why for slot, reasons in by_slot for name, why in reasons.items()}
 
@@ -238,7 +238,7 @@ class RunConfig(PortableModel):
 
     @property
     def total_steps(self) -> int:
-        """Total number of steps, which is the last value of the `round` column."""
+        """The number of communication steps in the run, which the `round` result column counts."""
         return self.regime.total(self)
 
     @property
@@ -262,7 +262,10 @@ class RunConfig(PortableModel):
         return self.workers > 0 or self.clients_per_worker != "auto"
 
     def stream(self, purpose: str, round: int = 0, client: int = 0) -> np.random.Generator:
-        """Return a named random generator for built-in components; see `seeds.stream`."""
+        """Return a random generator determined by the run's seed, `purpose`, round and client.
+
+        `purpose` names what the numbers are used for and must be one of `seeds.PURPOSES`.
+        """
         return seeds.stream(self.seed, purpose, round, client)
 
     def rng(self, part: Part, round: int = 0, client: int = 0) -> np.random.Generator:
@@ -318,9 +321,10 @@ class RunConfig(PortableModel):
         return {key: value for key, value in settings.items() if key not in omitted}
 
     def _may_omit(self, key: str) -> bool:
-        """Return whether the run ID may omit a newer setting that is at its compatible default.
+        """Return whether the run ID may omit `key`, a setting that older releases did not have.
 
-        A custom component's field that merely has the same name may not be omitted.
+        Omitting such a setting while it reproduces the old behaviour keeps old run IDs valid. A
+        custom component's unrelated field of the same name must still be hashed.
         """
         slot, _, name = key.partition(".")
         if not name or key in ALWAYS_OMITTED or not getattr(self, slot).origin:
@@ -437,7 +441,8 @@ def build(
 def _ignored_overrides(run: RunConfig, overrides: Mapping[str, Any]) -> list[str]:
     """Return the keys of the overrides that have no effect on this run.
 
-    An added setting at its neutral value is accepted, so that programs can pass `flat()` back in.
+    A setting that older releases lacked is not reported if its value reproduces their behaviour, so
+    that programs can pass the output of `RunConfig.flat()` as overrides.
     """
     keys = sorted(overrides.keys() & run.ignored_settings.keys())
     return [key for key in keys if key not in LATER or run.flat().get(key) != LATER[key]]
@@ -497,14 +502,21 @@ def _switch_optional_slots(
 
 
 def _is_supported(slot: str, parts: Mapping[str, Part]) -> bool:
-    """Return whether `parts` provide all capabilities that components of the kind `slot` need."""
+    """Return whether the run's components (`parts`) allow adding a component of the kind `slot`.
+
+    Each capability in the `needs` of that kind's base class must be offered by one of `parts`.
+    """
     return {*BASES[slot].needs} <= {offer for part in parts.values() for offer in part.offers}
 
 
 def _validate(
     run_settings: Mapping[str, Any], parts: Mapping[str, Part], task: Task | None
 ) -> RunConfig:
-    """Validate the configuration, and check that the labels fit the `task` the user requested."""
+    """Build and validate a `RunConfig` from top-level settings and components.
+
+    `task` is the task that the user chose, if any. Raise ConfigError if it does not suit the
+    dataset's labels, as with classification of fractional labels.
+    """
     causal = getattr(parts["backbone"], "predicts_tokens", False)
     if causal and task is None and parts["task"] == CLASSES:
         parts = {**parts, "task": Tokens()}
@@ -514,7 +526,7 @@ def _validate(
         raise ConfigError(format_validation_error(error)) from None
     if task and type(run.task) is not type(task):
         raise ConfigError(
-            f"{task.as_setting}: the labels of {run.data.name} have fractions; use "
-            "task.name=regression"
+            f"{task.as_setting}: the labels of {run.data.name} have fractions, so they cannot be "
+            "class indices; use task.name=regression"
         )
     return run

@@ -138,9 +138,10 @@ def suggest_keys(key: str, known: Sequence[str]) -> str:
 
 
 def iter_settings(part: Part) -> Iterator[tuple[str, Any]]:
-    """Yield a component's settings as (name, value).
+    """Yield a component's settings as (name, value) pairs.
 
-    If a bug fix changed a built-in component's results, also yield ("code", the label of that fix).
+    A built-in component whose results were changed by a bug fix also yields ("code", a label for
+    the fix), which gives its runs new IDs.
     """
     for name in type(part).model_fields:
         if not uses_function_default(part, name):
@@ -167,7 +168,10 @@ def inherited_settings(old: Part, kind: type[Part], new: Mapping[str, Any]) -> d
 
 
 def combine(old: Part | None, new: Part) -> Part:
-    """Return the component `new`, with its unset settings taken from `old` where both have them."""
+    """Return the component `new`, completed with settings of the component `old` that it replaces.
+
+    Settings that were given explicitly for `new` are kept.
+    """
     if old is None:
         return new
     settings = {name: vars(new)[name] for name in new.model_fields_set}
@@ -214,7 +218,7 @@ def check_needs(parts: Sequence[Part]) -> None:
 
 
 def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
-    """Return `key=value` advice that would provide a capability that some component requires."""
+    """Suggest a `key=value` override for a run whose components lack a required `capability`."""
     for part in parts:
         if remedy := _setting_that_offers(part, capability):
             return remedy
@@ -228,7 +232,11 @@ def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
 
 
 def _setting_that_offers(part: Part, capability: str) -> str:
-    """Return the `key=value` that makes a component offer a capability, or "" if none does."""
+    """Find a `key=value` override that adds `capability` to the component's `offers`.
+
+    Each setting is tried with its default, its `Literal` options and, if boolean, True. Return ""
+    if none works.
+    """
     for name, field in type(part).model_fields.items():
         options = get_args(field.annotation) if get_origin(field.annotation) is Literal else ()
         for value in (field.default, *options, *(True,) * (field.annotation is bool)):

@@ -113,13 +113,18 @@ def is_switched_off(slot: str, value: Any) -> bool:
 
 
 def with_defaults(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the given or default component for each role, such as "merge", unless disabled."""
+    """Return a run's components by kind, such as "merge", with defaults for those not in `values`.
+
+    Optional components that are disabled are left out.
+    """
     slots = (slot for slot in BASES if not is_switched_off(slot, values.get(slot)))
     return {slot: values.get(slot, DEFAULTS[slot]) for slot in slots}
 
 
 def fill_slot(slot: str, value: Any) -> Part:
-    """Return a validated component for a role such as "merge", from an object or its settings.
+    """Convert `value`, a component or a mapping of its settings, to a validated component.
+
+    `slot` is the expected kind of component, such as "merge" for the aggregation rule.
 
     Raises:
         ValueError: the value is not a component for this slot.
@@ -147,9 +152,10 @@ def requested_task(typed: Mapping[str, Any]) -> Task | None:
 
 
 def reconcile_task_and_data(task: Task, data: Data) -> tuple[Task, Data]:
-    """Return the task and the data, adjusted to interpret the labels in the same way.
+    """Make the task and the dataset agree on whether labels are classes or regression targets.
 
-    Labels with fractional values turn the default task into regression.
+    A regression task makes the dataset read its labels as numbers, and fractional labels turn the
+    default classification task into regression. Return the adjusted (task, data).
     """
     unread = data.labels_are is None and not data.sha256
     if unread or (task.takes == "numbers" and data.labels_are == "classes"):
@@ -158,7 +164,11 @@ def reconcile_task_and_data(task: Task, data: Data) -> tuple[Task, Data]:
 
 
 def resolve_component(slot: str, old: Part, value: Any) -> Part:
-    """Return the component for a user's value (name, object or mapping) that replaces `old`."""
+    """Build the component that an override such as `merge="ot"` selects.
+
+    `value` is a name, an object or a mapping of settings. The new component inherits shared
+    settings from `old`, the component that it replaces.
+    """
     try:
         if isinstance(value, str):
             if slot == "data" and value not in choices(Data) and _names_dataset(value):
@@ -197,7 +207,10 @@ def component_settings(part: Part, code: str) -> dict[str, Leaf]:
 
 
 def call_config_hook(method: Any, argument: Any) -> Any:
-    """Call a component's hook, turning a custom component's exception into a one-line error."""
+    """Call a component's method while a configuration is being built, and return its result.
+
+    An exception from a user-defined component is converted to a one-line ConfigError.
+    """
     part = method.__self__
     try:
         return method(argument)
@@ -213,7 +226,8 @@ def check_columns(part: Part, settings: Iterable[str]) -> None:
 
     if isinstance(part.columns, str):
         raise ValueError(
-            f"{part.as_setting}: columns={part.columns!r}: use a tuple, ({part.columns!r},)"
+            f"{part.as_setting}: columns={part.columns!r}: use a tuple, ({part.columns!r},), "
+            "because `columns` must list the names of the metrics that the component logs"
         )
     known = {*settings, *(name for each in SCHEMAS.values() for name in each.names)}
     for kind in type(part).__mro__:

@@ -12,7 +12,11 @@ from fedscale.part import ConfigError, Part
 
 
 def wrap_component_error(part: Part, error: Exception) -> ConfigError:
-    """Wrap a custom component's exception. A ValueError keeps its text; others get a location."""
+    """Convert an exception raised by a custom component to a ConfigError that names the component.
+
+    A ValueError keeps its message. For other exceptions, the message includes the file and line in
+    the user's code, if known.
+    """
     prefix = f"{part.as_setting}: "
     text = str(error if isinstance(error, ValueError) else locate_user_error(error) or repr(error))
     return ConfigError(prefix + text.removeprefix(prefix))

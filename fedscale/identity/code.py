@@ -149,7 +149,11 @@ def _steps(code: CodeType) -> tuple[list[Instruction], list[Any]]:
 
 
 def _jump(step: Instruction, steps: Sequence[Instruction]) -> Instruction:
-    """Resolve a chain of unconditional jumps and drop the direction from the opcode name."""
+    """Normalize a bytecode jump so that equivalent control flow gets the same hash.
+
+    The result points to the final target of any chain of unconditional jumps, and its opcode name
+    has no `_FORWARD` or `_BACKWARD`.
+    """
     seen, position = set[int](), step.value
     while (
         position not in seen
@@ -175,7 +179,7 @@ def _exception_table(code: CodeType, numbers: dict[int, int], end: int) -> list[
 
 
 def _imported(steps: Sequence[Instruction]) -> Iterator[tuple[str, Reference]]:
-    """Yield each local name that an import statement binds, with what it refers to."""
+    """Yield each local variable that the bytecode binds by an import, with the import's target."""
     for number, (name, module) in enumerate(steps):
         if name != "IMPORT_NAME":
             continue

@@ -45,7 +45,10 @@ _warned: set[str] = set()
 
 
 def identify(kind: type[Part]) -> Identity:
-    """Return a class's current fingerprint, which changes if a function it uses is redefined."""
+    """Return a hash of a custom class's code, along with the user modules that it depends on.
+
+    The hash changes if a function that the class uses is redefined.
+    """
     if _cache is not None and kind in _cache:
         return _cache[kind]
     walk = Walk()
@@ -75,7 +78,10 @@ def identify(kind: type[Part]) -> Identity:
 
 @contextmanager
 def cache_fingerprints() -> Iterator[None]:
-    """Fingerprint each class only once inside this context, as when planning a sweep."""
+    """Cache the code hash of each custom class for the duration of the `with` block.
+
+    This avoids hashing the same class again for every run while a sweep is planned.
+    """
     global _cache
     before, _cache = _cache, {} if _cache is None else _cache
     try:

@@ -181,7 +181,7 @@ def import_from_folder(folder: str, own: dict[str, ModuleType]) -> Iterator[None
 
 
 def _shadows(name: str, module: ModuleType, folder: Path) -> bool:
-    """Return whether a loaded user module would shadow a module in `folder`."""
+    """Return whether an imported user module hides a module of the same name in `folder`."""
     top = name.partition(".")[0]
     if top == "__main__" or not isinstance(module, ModuleType) or is_installed_module(vars(module)):
         return False

@@ -21,7 +21,7 @@ class PortableModel(BaseModel):
 
     @cached_property
     def ticket(self) -> str:
-        """A unique ID that this object keeps when it is sent to another process."""
+        """A random ID by which a process recognizes a configuration it has already unpickled."""
         return uuid.uuid4().hex
 
     def _identify(self, parts: Iterable[Part]) -> None:

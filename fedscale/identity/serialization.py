@@ -41,7 +41,10 @@ def reduce_by_value(value: Any, ticket: str, identities: Sequence[Identity]) -> 
 
 
 def restore_by_value(ticket: str, process: str, folders: Sequence[str], content: bytes) -> Any:
-    """Deserialize an object, or return the instance that this process already has."""
+    """Unpickle a configuration that was serialized together with its custom components' code.
+
+    If this process already has the object with the unique ID `ticket`, that object is returned.
+    """
     if ticket in _instances:
         return _instances[ticket]
     # On the same machine, this also finds compiled and dynamically imported modules.
@@ -72,7 +75,7 @@ def check_serializable(parts: Sequence[Part], far: bool) -> None:
         if far and identity.compiled:
             raise ConfigError(
                 f"{key}: cannot be sent to workers: {min(identity.compiled)} is compiled; install "
-                "it on all machines"
+                "it on all machines as a package, since extension modules cannot be pickled"
             )
         try:
             _dumps((identity.late, part), [identity])
@@ -80,7 +83,10 @@ def check_serializable(parts: Sequence[Part], far: bool) -> None:
             text = (str(error) or repr(error)).splitlines()[0]
             for reader, what in identity.strange.items():
                 text = f"{reader} is {what}"
-            raise ConfigError(f"{key}: cannot be sent to workers: {text}") from None
+            raise ConfigError(
+                f"{key}: cannot be sent to workers: {text}; create unpicklable objects inside "
+                "the component's methods instead"
+            ) from None
 
 
 def _dumps(value: Any, identities: Sequence[Identity]) -> bytes:
@@ -104,7 +110,10 @@ def _pickler_class() -> Any:
     from ray import cloudpickle
 
     class ModulePickler(cloudpickle.Pickler):
-        """Pickles only the used attributes of user modules, and supports circular imports."""
+        """A pickler that serializes a user's module as only the attributes that custom code uses.
+
+        Modules that import each other are supported.
+        """
 
         def __init__(self, stream: io.BytesIO, read: Mapping[str, set[str]]) -> None:
             super().__init__(stream)

@@ -21,7 +21,11 @@ PACKAGES = ("/site-packages/", "/dist-packages/", f"{__file__.rpartition('/ident
 
 
 class StandardLibraryFinder:
-    """Import hook that resolves libraries' standard-library imports past shadowing files."""
+    """Import hook that stops a user's file, such as `random.py`, from breaking libraries.
+
+    When library code imports a standard module, it gets that module even if a user's file has the
+    same name.
+    """
 
     @staticmethod
     def find_spec(

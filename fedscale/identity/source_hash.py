@@ -24,7 +24,10 @@ from fedscale.records.keys import LATER
 
 
 class SourceHash(NamedTuple):
-    """A component's source hash in release ff312ef, and whether it covers all the code it uses."""
+    """The hash of a custom component's source text, as release ff312ef computed it.
+
+    `is_complete` tells whether the hashed text includes all the code that the component uses.
+    """
 
     code: str
     is_complete: bool
@@ -34,7 +37,10 @@ _loaded_from: WeakKeyDictionary[type, tuple[ModuleType, ...]] = WeakKeyDictionar
 
 
 def remember_source(cls: type[Part], *sources: ModuleType) -> None:
-    """Record the module that a component was loaded from, then the files imported with it."""
+    """Remember the modules that define a custom component, so that their source can be hashed.
+
+    `sources` starts with the module of `cls`, followed by the user modules imported with it.
+    """
     _loaded_from[cls] = sources
 
 
@@ -85,7 +91,10 @@ class _Hasher:
         return _combine(modules.digest(str(path)) for path in paths)
 
     def _script(self, root: Any) -> list[str]:
-        """Return the source texts and constants that a definition uses within its script."""
+        """Return the texts to hash for `root`, a class or function defined in a user's script.
+
+        They describe `root` and the functions, classes and constants of that script that it uses.
+        """
         self.packages.add(root.__module__)
         texts, pending, visited = set[str](), [root], set[int]()
         while pending:

@@ -54,7 +54,7 @@ class UnhashableValueError(Exception):
 
 
 class Description(NamedTuple):
-    """The description of a value that is hashed.
+    """A Python value broken down into a label and child values, from which its hash is computed.
 
     Attributes:
         words: a label with the value's type and scalar properties.
@@ -253,7 +253,11 @@ def _namespace(module: str) -> dict[str, Any]:
 
 @functools.lru_cache(maxsize=32)
 def _objects(top: str, loaded: int) -> dict[int, str]:
-    """Map object IDs to "module:name" for a package's globals, preferring top-level modules."""
+    """Map the `id()` of each global variable in the package `top` to its "module:name".
+
+    If several modules expose an object, the least nested one is used. `loaded` only serves as part
+    of the cache key.
+    """
     names_by_id: dict[int, str] = {}
     names = (name for name in list(sys.modules) if name.partition(".")[0] == top)
     for module in sorted(names, key=lambda name: (name.count("."), name)):

@@ -100,7 +100,10 @@ class Walk:
         return _hash(self.nodes, self.seen)
 
     def _reach(self, node: Node, parts: Sequence[tuple[str, Any]]) -> None:
-        """Record the values an object refers to: scalars as bytes, others as nodes to visit."""
+        """Add the (name, value) pairs in `parts` as children of `node` in the graph being hashed.
+
+        Scalars are stored directly as bytes. Other values become nodes that are visited later.
+        """
         value, folder, referrer, owner = node.value, node.folder, node.reader, 0
         is_code = isinstance(value, type | types.FunctionType)
         if is_code:
@@ -280,7 +283,7 @@ def _fields(kind: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _hash(nodes: list[Node], seen: dict[Variable, bytes]) -> str:
-    """Return the hash of the first node and everything it refers to.
+    """Return the hash of a graph of functions, classes and values whose root is `nodes[0]`.
 
     Nodes that reach no cycle are hashed bottom-up. The rest are rehashed from their children until
     an iteration distinguishes no further nodes.

@@ -238,7 +238,9 @@ def branch(root: str, sweep: str, run_id: str, new: str) -> None:
 
 
 def copy(root: str, source: str, sweep: str, run_id: str) -> None:
-    """Copy a run's checkpoint from the sweep `source`; remove the target's if there is none.
+    """Copy a run's checkpoint from the sweep named `source` to the sweep named `sweep`.
+
+    If `source` has no checkpoint for the run, any checkpoint of that run in `sweep` is deleted.
 
     Raises:
         StoreError: the checkpoint cannot be read or written.

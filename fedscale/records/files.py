@@ -123,9 +123,8 @@ def _limit_retries(files: fs.FileSystem, text: str) -> fs.FileSystem:
     rebuild, (options,) = files.__reduce__()
     if lost := sorted(set(parse_qs(text.partition("?")[2])) - set(options)):
         raise StoreError(
-            f"{display_path(text)}: {', '.join(lost)} cannot be passed to workers; "
-            f"for a self-signed "
-            "certificate, use tls_ca_file_path=FILE"
+            f"{display_path(text)}: the URI option {', '.join(lost)} would be lost in worker "
+            "processes; remove it (for a self-signed certificate, use tls_ca_file_path=FILE)"
         )
     retries = fs.AwsStandardS3RetryStrategy(max_attempts=ATTEMPTS)
     return rebuild({**options, "retry_strategy": retries})

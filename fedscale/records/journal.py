@@ -54,11 +54,13 @@ def _validate(search: Mapping[str, Any]) -> dict[str, Any]:
         if kind == "ask" and number == asked and isinstance(value, dict):
             asked += 1
         elif kind not in ("tell", "report", "prune", "fail") or number >= asked:
-            raise ValueError(f"{kind} {number}")
+            raise ValueError(f"unexpected event {kind!r} for trial {number}")
         elif kind != "fail" and not math.isfinite(
             value[1] + int(value[0]) if kind == "report" else value
         ):
-            raise ValueError(f"{kind} {number}: {value}")
+            raise ValueError(
+                f"the {kind!r} event of trial {number} has the non-finite value {value}"
+            )
     return {"about": dict(search["about"]), "events": search["events"]}
 
 

@@ -87,12 +87,15 @@ ALWAYS_CONNECTED = ("barabasi_albert", "complete", "grid", "ring")
 
 
 def selector_key(slot: str) -> str:
-    """Return the dotted key that selects a slot's component, such as `merge.name`."""
+    """Return the setting key that chooses a kind of component: "merge" gives `merge.name`."""
     return "data.partition" if slot == "data" else f"{slot}.name"
 
 
 def fill_added_settings(config: dict[str, Any]) -> dict[str, Any]:
-    """Return a stored configuration with values for the settings added since it was written."""
+    """Complete a configuration stored by an older release with the settings that it lacks.
+
+    Each added setting gets the value that reproduces the older release's behaviour.
+    """
     result = {**config}
     for key, value in LATER.items():
         slot, _, name = key.partition(".")

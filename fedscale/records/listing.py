@@ -87,19 +87,27 @@ def list_results(system: fs.FileSystem, folder: str) -> Listing:
             elif relative != ALL_COLUMNS:
                 table, file = _run_file(path, f"{folder}/{name}")
                 if table != name:
-                    raise StoreError(f"{path}: not a file of the {name} table; move it elsewhere")
+                    raise StoreError(
+                        f"{path}: not a file of the {name} table; move it elsewhere, "
+                        "since this folder may contain only that table's Parquet files"
+                    )
                 listing.run_files[name].append(file)
     return listing
 
 
 def list_live_files(system: fs.FileSystem, folder: str, table: str) -> list[RunFile]:
-    """Return one result table's files in a run's own folder, where they stay until compaction."""
+    """List the Parquet files of one result table, such as "rounds", in a single run's folder.
+
+    A run's results stay in that folder until they are compacted into multi-run files.
+    """
     entries = [_run_file(path, folder.rpartition("/")[0]) for path in _paths(system, folder)]
     return [file for name, file in entries if name == table]
 
 
 def without_overlaps(run_files: Iterable[RunFile], run_ids: Collection[str]) -> list[RunFile]:
-    """Return the files of the given runs, except those whose rounds another file covers.
+    """Return the given runs' result files such that no round is included twice.
+
+    A file is skipped if another file of the same run contains all of its rounds.
 
     Raises:
         DamagedFileError: The rounds of two files overlap only partially.
@@ -137,6 +145,9 @@ def _run_file(path: str, folder: str) -> tuple[str, RunFile]:
     if match is None:
         table = folder.rpartition("/")[2]
         where = "stored results" if table == LIVE else f"{table} table"
-        raise StoreError(f"{path}: not a file of the {where}; move it elsewhere")
+        raise StoreError(
+            f"{path}: not a file of the {where}; move it elsewhere, "
+            "since this folder may contain only result files written by fedscale"
+        )
     run_id, name, first, last = match.groups()
     return _TABLES[name], RunFile(path, run_id, int(first or 0), int(last or 0))

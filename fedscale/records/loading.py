@@ -69,7 +69,9 @@ def load(
 
 
 def prefer_code(folder: Place, configs: Sequence[str]) -> None:
-    """Record which component code a sweep uses now, so that `load` prefers runs of that code.
+    """Save the code hashes of the custom components that a sweep currently uses.
+
+    If the folder has results from several versions of that code, `load` prefers the saved version.
 
     Args:
         folder: The sweep's folder.

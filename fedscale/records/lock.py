@@ -132,7 +132,7 @@ def _holder_name() -> bytes:
 
 
 def _holder_suffix(holder: bytes | None) -> str:
-    """Format a lock's holder as a message suffix, or return "" if the holder is unknown."""
+    """Describe the process that holds a lock, for the end of an error message; "" if unknown."""
     text = " ".join((holder or b"").decode(errors="replace").split())
     return f", {text}" if text.startswith("process ") else ""
 
@@ -174,10 +174,17 @@ def _lease_times(system: fs.FileSystem, folder: str) -> dict[str, datetime]:
 
 
 def _lease_ages(system: fs.FileSystem, folder: str, lease: str) -> dict[str, float]:
-    """Return the age in seconds of other writers' lock files, relative to our file `lease`."""
+    """Return the seconds since each other process renewed its lock file in `folder`, by path.
+
+    The timestamp of this process's lock file, `lease`, serves as the current time, so the machines'
+    clocks need not agree.
+    """
     times = _lease_times(system, folder)
     if lease not in times:
-        raise files.MissingResultError(f"{lease}: removed by another process")
+        raise files.MissingResultError(
+            f"{lease}: this sweep's lock file was removed by another process; "
+            "check that no other sweep is writing to the folder, then try again"
+        )
     now = times.pop(lease)
     return {path: (now - written).total_seconds() for path, written in times.items()}
 

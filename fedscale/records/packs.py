@@ -102,9 +102,11 @@ Rows = dict[str, list[pa.Table]]
 def write_pack(
     system: fs.FileSystem, folder: str, name: str, there: set[str], ended: dict[str, Rows]
 ) -> int:
-    """Add the `ended` runs to a pack (multi-run Parquet file), keeping the run IDs in `there`.
+    """Move finished runs' results into each table's multi-run Parquet file called `name`.
 
-    Any other rows in the pack are leftovers of an interrupted write and are dropped.
+    `ended` maps the run IDs to add to their result tables. `there` lists the runs already in the
+    file; rows of any other run are leftovers of an interrupted write and are dropped. Return the
+    number of runs added.
     """
     for table in ORDER if ended else ():
         path = f"{folder}/{table}/{name}"
@@ -160,9 +162,10 @@ def last_number(packs: Collection[str]) -> int:
 
 
 def clean_up(root: Place, sweep: str) -> set[str]:
-    """Remove leftovers of killed processes and return the IDs of all stored runs.
+    """Delete incomplete writes from a sweep's folder and return the IDs of all stored runs.
 
-    Leftovers are temporary files, and packed rows whose run never reached the pack of `runs`.
+    A killed process can leave temporary files, and rows in multi-run Parquet files whose run is
+    missing from the corresponding file of the `runs` table.
     """
     system, folder = folder_of(root, sweep)
     files.remove_partial(system, folder)
@@ -180,9 +183,10 @@ def clean_up(root: Place, sweep: str) -> set[str]:
 def remove_or_unpack(
     root: Place, sweep: str, *, anew: Collection[str] = (), reopen: Collection[str] = ()
 ) -> None:
-    """Delete the results of the runs in `anew`, and make those in `reopen` resumable.
+    """Prepare stored runs to be restarted or resumed.
 
-    The latter are moved from the multi-run Parquet files back to per-run files.
+    The results of the run IDs in `anew` are deleted. Those of the run IDs in `reopen` are moved
+    from the multi-run Parquet files back to per-run files, so that further rounds can be added.
     """
     deleted, reopened = {*anew}, {*reopen}
     if not deleted | reopened:
@@ -215,7 +219,10 @@ def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
 
 
 def read_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
-    """Read the multi-run Parquet file called `name` of each result table; return them by table."""
+    """Read a group of compacted runs and return {table name: Arrow table}.
+
+    `name` is the file name that the group has in each table's folder, such as `pack-00001.parquet`.
+    """
     return {
         table: read_file(listing.system, table, listing.packs[table][name])
         for table in ORDER
@@ -226,7 +233,11 @@ def read_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
 def unpack_run(
     system: fs.FileSystem, folder: str, run_id: str, rows: dict[str, pa.Table], name: str = ""
 ) -> None:
-    """Write one run's rows of multi-run tables to its own files, under the ID `name` if given."""
+    """Extract one run's results from multi-run tables and write them as Parquet files in `folder`.
+
+    `rows` maps table names to Arrow tables. If `name` is given, it replaces the run ID in the
+    output.
+    """
     for table, packed_rows in rows.items():
         run_rows = select_runs(packed_rows, [run_id])
         if not len(run_rows):

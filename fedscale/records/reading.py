@@ -38,14 +38,17 @@ def load(
     table: str = "rounds",
     where: Mapping[str, Any] | None = None,
 ) -> pd.DataFrame:
-    """Read a result table like `fedscale.load`, but include superseded runs."""
+    """Read a result table like `fedscale.load`, but keep runs that a later rerun has replaced."""
     if table not in SCHEMAS:
         raise ValueError(f"table={table!r}: unknown table; choose from {', '.join(SCHEMAS)}")
     return _retry_read(lambda: _load(path_or_uri, table, where))
 
 
 def _retry_read(read: Callable[[], Answer]) -> Answer:
-    """Retry a read that raced with a writer. Raise if the same error occurs twice in a row."""
+    """Call `read`, retrying if it fails because another process is changing the result files.
+
+    An error that occurs twice in a row is raised.
+    """
     previous = ""
     while True:
         try:
@@ -199,7 +202,10 @@ def _completed(listing: Listing) -> frozenset[str]:
 
 
 def has_rounds(root: Place, sweep: str, run_id: str, last: int) -> bool:
-    """Return whether a run has results for rounds 1 to `last`, and per-client ones for `last`."""
+    """Return whether a run's stored results are complete up to the round `last`.
+
+    The `rounds` table must have rounds 1 to `last`, and the `clients` table must have round `last`.
+    """
     system, folder = folder_of(root, sweep)
     run_folder = f"{folder}/{LIVE}/{run_id}"
     if not list_live_files(system, run_folder, "runs"):

@@ -94,9 +94,10 @@ def copy(
 def _packs_containing(
     system: fs.FileSystem, folder: str, run_ids: Collection[str]
 ) -> Iterator[tuple[set[str], dict[str, pa.Table]]]:
-    """Yield the matching run IDs and tables of each pack (multi-run file) with any of `run_ids`.
+    """Read the multi-run Parquet files that contain any of `run_ids`.
 
-    Damaged packs are skipped. Rows of other runs may be incomplete if that sweep is running.
+    For each file name, yield the matching run IDs and the result tables. Damaged files are skipped.
+    Rows of other runs may be incomplete if the sweep in `folder` is running.
     """
     with suppress(StoreError):  # Damage is reported when the source sweep itself is loaded.
         listing = list_results(system, folder)
@@ -110,7 +111,7 @@ def _packs_containing(
 def branch(
     root: Place, sweep: str, starts: Mapping[str, str], configs: Mapping[str, str]
 ) -> set[str]:
-    """Copy finished runs' results to new run IDs that continue from them; return the new IDs.
+    """Copy finished runs' results as the first rounds of longer runs; return the new run IDs.
 
     Args:
         root: The results folder or URI.

@@ -38,7 +38,10 @@ class RowTable(ABC):
         return math.prod(self.shape) * self.dtype.itemsize
 
     def write(self, positions: np.ndarray, values: np.ndarray) -> None:
-        """Store one tensor per client at `positions`, zero-padding the smaller if shapes differ."""
+        """Store one tensor per client in the rows `positions`.
+
+        If the new and the stored tensors differ in shape, the smaller ones are padded with zeros.
+        """
         if values.shape[1:] != self.shape:
             others = np.setdiff1d(np.flatnonzero(self.present), positions)
             shape = values.shape[1:]
@@ -104,7 +107,7 @@ class SpillFile:
         return handle
 
     def allocate(self, size: int) -> int:
-        """Return the offset of an unused region of `size` bytes."""
+        """Reserve `size` bytes in the temporary file and return their offset."""
         if self.free[size]:
             return self.free[size].pop()
         self.end += size

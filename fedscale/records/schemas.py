@@ -107,9 +107,15 @@ def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
         rows = [{**dict.fromkeys(schema.names[len(SCHEMAS[table]) :]), **row} for row in rows]
     for row in rows:
         if missing := [name for name in schema.names if name not in row]:
-            raise ValueError(f"{table}: a row has no field {', '.join(missing)}")
+            raise ValueError(
+                f"{table}: a row has no field {', '.join(missing)}; "
+                "every row must include all columns of this result table"
+            )
         if unknown := [name for name in row if name not in schema.names]:
-            raise ValueError(f"{table}: a row has the unknown field {', '.join(map(str, unknown))}")
+            raise ValueError(
+                f"{table}: a row has the unknown field {', '.join(map(str, unknown))}; "
+                "remove the field, which is not a column of this result table"
+            )
     columns = [[_checked_value(table, field, row[field.name]) for row in rows] for field in schema]
     try:
         return pa.table(
@@ -135,7 +141,8 @@ def run_table(record: Mapping[str, Any]) -> pa.Table:
     for key, value in _leaves(_parse_config(record["config"])):
         if key in reserved:
             raise ValueError(
-                f"runs.config: {key}={value!r}: the name is a result column; rename it"
+                f"runs.config: {key}={value!r}: the name is a result column, so a setting "
+                "cannot use it; rename the setting"
             )
         if key not in built_in:
             table = table.append_column(key, pa.array([value], _leaf_type(key, value)))
@@ -143,7 +150,7 @@ def run_table(record: Mapping[str, Any]) -> pa.Table:
 
 
 def update_run_row(row: Mapping[str, Any], **changes: Any) -> pa.Table:
-    """Rebuild a stored row of `runs` with some fields changed."""
+    """Return a one-row `runs` table: the stored `row` with the given fields replaced."""
     return run_table({name: row[name] for name in SCHEMAS["runs"].names} | changes)
 
 
@@ -163,7 +170,7 @@ def unify_schemas(schemas: Iterable[pa.Schema]) -> pa.Schema:
 
 
 def all_columns(runs: pa.Schema) -> pa.Schema:
-    """Return the columns of all tables together, all of them nullable."""
+    """Return one Arrow schema with the columns of every result table, each made nullable."""
     unified = unify_schemas([*(SCHEMAS[name] for name in SCHEMAS if name != "runs"), runs])
     return pa.schema([field.with_nullable(True) for field in unified])
 
@@ -221,7 +228,7 @@ def _leaf_type(key: str, value: Any) -> pa.DataType:
 
 
 def _leaves(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield every leaf under its dotted key, in order: {"a": {"b": 1}} → ("a.b", 1)."""
+    """Flatten a nested dict into (dotted key, value) pairs: {"a": {"b": 1}} gives ("a.b", 1)."""
     for key, value in tree.items():
         if isinstance(value, Mapping):
             yield from _leaves(value, f"{prefix}{key}.")

@@ -87,7 +87,11 @@ def broadcast(block: Mapping[str, np.ndarray], count: int) -> Block:
 
 
 def as_rows(block: Mapping[str, np.ndarray], ids: np.ndarray) -> Rows:
-    """Convert name → array to name → (`ids`, array), expanding each array to one row per client."""
+    """Pair each named state array with the IDs of the clients that it belongs to.
+
+    The result maps each name to (`ids`, an array with one row per client). An array with a single
+    shared row is expanded.
+    """
     return {name: (ids, value) for name, value in broadcast(block, len(ids)).items()}
 
 
@@ -130,7 +134,7 @@ class ClientStore:
 
     @property
     def private_row_bytes(self) -> int:
-        """The bytes per client of the tensors that are stored separately for each client."""
+        """The size in bytes of one client's own state, excluding tensors shared by all clients."""
         return sum(table.row_bytes for table in self.private.values())
 
     def share(self, block: Mapping[str, np.ndarray]) -> None:
@@ -201,12 +205,15 @@ class ClientStore:
         return np.flatnonzero(self._changed) + self.clients.start
 
     def mark_saved(self) -> None:
-        """Start tracking changes for the next incremental checkpoint."""
+        """Mark all clients' state as saved, so the next checkpoint needs only later changes."""
         self._changed[:] = False
         self.dropped = False
 
     def shards(self) -> Iterator[Rows]:
-        """Yield all client-specific state in size-limited dicts of name → (client IDs, rows)."""
+        """Yield the clients' individual state in chunks of limited size.
+
+        Each chunk maps tensor names to (client IDs, an array with one row per client).
+        """
         return map(self.rows, split_into_shards(self.stateful_clients(), self.private_row_bytes))
 
 
@@ -217,7 +224,10 @@ def split_into_shards(ids: np.ndarray, row_bytes: int) -> list[np.ndarray]:
 
 
 class PopulationPayload(Mapping[str, np.ndarray]):
-    """All clients' parameters and state by name; each (clients, …) array is built on access."""
+    """A mapping from tensor names to the parameters and state of all clients.
+
+    Each array has one row per client and is assembled only when it is accessed.
+    """
 
     def __init__(self, clients: int, shared: Block, shards: Callable[[], Iterable[Rows]]) -> None:
         """Describe the state of `clients` clients without loading it.
@@ -229,14 +239,20 @@ class PopulationPayload(Mapping[str, np.ndarray]):
 
     @classmethod
     def from_store(cls, store: ClientStore) -> PopulationPayload:
-        """Return a name → (clients, …) array view of a `ClientStore` that holds all clients."""
+        """Wrap a `ClientStore` as a mapping from tensor names to arrays with one row per client.
+
+        The store must contain all clients of the run.
+        """
         payload = cls(len(store.clients), store.shared, store.shards)
         payload.store = store
         return payload
 
     @classmethod
     def of(cls, arrays: Mapping[str, np.ndarray]) -> PopulationPayload:
-        """Build from arrays with one row per client, storing one row where all rows are equal."""
+        """Create the mapping from named state arrays that have one row per client.
+
+        An array whose rows are all equal is stored as a single shared row.
+        """
         if isinstance(arrays, PopulationPayload):
             return arrays
         clients = len(next(iter(arrays.values()), ()))

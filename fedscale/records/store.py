@@ -98,7 +98,10 @@ def write_rows(
     data = to_table(table, [{"run_id": run_id, **row} for row in rows])
     keys = [tuple(row[name] for name in ROW_KEYS[table]) for row in rows]
     if len({*keys}) < len(keys):
-        raise ValueError(f"{table}: two rows have the same {' and '.join(ROW_KEYS[table])}")
+        raise ValueError(
+            f"{table}: two rows have the same {' and '.join(ROW_KEYS[table])}; "
+            "remove the duplicate before writing to this result table"
+        )
     numbers = [row["round"] for row in rows] if "round" in ROW_KEYS[table] else [0]
     first, last = min(numbers), max(numbers)
     if table == "rounds" and len(rows) <= last - first:

@@ -72,7 +72,11 @@ def read_file(
 
 
 def _cast(values: pa.ChunkedArray, column: pa.Field) -> pa.ChunkedArray:
-    """Cast to the schema's type, except for a custom metric whose name later became built in."""
+    """Cast a stored result column to the type that the current schema gives it.
+
+    An optional column that holds float64 values is left unchanged: it may be a user's metric,
+    stored before fedscale added a built-in column of the same name.
+    """
     if column.nullable and values.type == pa.float64() and values.null_count < len(values):
         return values
     return values.cast(column.type)
@@ -116,7 +120,11 @@ def write(system: fs.FileSystem, path: str, rows: pa.Table) -> None:
 
 @backward_compatible("records.write_columns")
 def write_columns(system: fs.FileSystem, folder: str, table: str, columns: pa.Schema) -> None:
-    """Update the `all-columns.parquet` files, from which other readers take the full schema."""
+    """Add `columns` to a sweep's `all-columns.parquet` files.
+
+    These files have no rows. They give external Parquet readers the full schema, since individual
+    result files may lack some columns.
+    """
     with files.file_lock(system, f"{folder}/_columns"):  # Standalone runs pack concurrently.
         if columns.names != SCHEMAS[table].names:
             _add_columns(system, f"{folder}/{table}/{ALL_COLUMNS}", columns)

@@ -38,7 +38,11 @@ class Timeline:
             self.intervals.append((int(client), activity, float(start), float(end)))
 
     def end_round(self, now: float, horizon: float) -> None:
-        """Log a round's simulated end time; stop recording at the round or interval limit."""
+        """Log `now` as the simulated time at which the current round ended.
+
+        `horizon` is the time up to which the log is complete. Logging stops after `RECORDED_ROUNDS`
+        rounds or `MAX_INTERVALS` client activities.
+        """
         if self.recording:
             self.round_ends.append(now)
             self.horizon = horizon

@@ -14,7 +14,7 @@ NAME = "_tuning.json"
 
 @dataclass(frozen=True)
 class Selection:
-    """The hyperparameters that validation selected for one method at one grid point."""
+    """The best hyperparameters by validation score for one method and one sweep configuration."""
 
     name: str
     """The method, or the label of a reference."""

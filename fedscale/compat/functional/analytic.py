@@ -44,7 +44,10 @@ def afl_aggregate(
     """
     pairs = [(weight.double(), gram.double()) for weight, gram in messages]
     if not pairs or min(rg, lam or 0) < 0:
-        raise ValueError("afl_aggregate needs at least one message and non-negative rg and lam")
+        raise ValueError(
+            "afl_aggregate needs at least one message (a client's classifier and Gram matrix) "
+            "and non-negative rg and lam (the ridge regularization strengths)"
+        )
     total = torch.stack([gram for _, gram in pairs]).sum(0)
     sums = torch.stack([gram @ weight for weight, gram in pairs]).sum(0)
     lam = len(pairs) * rg if lam is None else lam

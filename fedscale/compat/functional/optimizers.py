@@ -28,7 +28,7 @@ class FunctionalOptimizer:
     perturb: Callable[..., Any] | None = None
 
     def init(self, params: Params) -> Moments:
-        """Return zero moments for every parameter."""
+        """Return the initial optimizer state: zero-filled moment buffers for every parameter."""
         copies = range(self.moment_count)
         return {name: tuple(torch.zeros_like(p) for _ in copies) for name, p in params.items()}
 
@@ -97,7 +97,11 @@ class Devices:
 
 @dataclass(frozen=True)
 class Memory:
-    """Optimizer state between rounds: the proximal anchor, the moments and the step counts."""
+    """The local optimizer state that clients keep between rounds.
+
+    `anchor` holds the parameters that the proximal term pulls towards, `moments` the optimizer's
+    moment buffers, and `steps` the number of steps taken.
+    """
 
     anchor: Params
     moments: Params

@@ -88,7 +88,11 @@ def server_steps(
     serve: bool = False,
     start_round: int = 1,
 ) -> Iterator[ScheduledRound]:
-    """Return server rounds with full participation. `restat` adds a round without training."""
+    """Return the schedule of rounds for server-based training in which all clients participate.
+
+    `restat` appends one round without training, in which clients can send feature statistics of the
+    final model.
+    """
     clients, total = len(samples), rounds + restat
     if average not in ("samples", "uniform", "none"):
         raise ValueError(f"regime.average={average}: unknown; use samples, uniform or none")

@@ -55,7 +55,10 @@ def _sampler(name: str, n: int, settings: dict[str, Any]) -> Sampler:
     cls = find_component_class(Graph, name)
     values = {k: v for k, v in settings.items() if k in cls.model_fields and v is not None}
     if name in ("regular", "erdos_renyi") and not values:
-        raise ValueError(f"graph.name={name}: pass a degree")
+        raise ValueError(
+            f"graph.name={name}: this topology needs the number of neighbours per client; "
+            "pass a degree, such as degree=4"
+        )
     if name == "erdos_renyi":  # the expected degree could be fractional, and 0 meant no edges
         degree = values.pop("degree", 0)
         if values.setdefault("probability", degree / max(n - 1, 1)) == 0:
@@ -100,7 +103,11 @@ def permuted(graph: nx.Graph, seed: Seed) -> nx.Graph:
 
 
 def draw(graph: str, clients: int, *, rng: np.random.Generator, **settings: Any) -> nx.Graph:
-    """Sample one round's graph. `settings` are those of `build`, plus the `connect` policy."""
+    """Sample the communication graph for one round.
+
+    `settings` takes the topology options of `build`, and `connect`, which says how to handle a
+    disconnected graph.
+    """
     policy = settings.pop("connect", "allow")
     sampled = build(graph, clients, seed=rng, connected=policy == "resample", **settings)
     return connect(permuted(sampled, rng) if graph in ("ring", "grid") else sampled, policy, rng)
