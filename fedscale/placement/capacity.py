@@ -65,7 +65,11 @@ def max_worker_memory(machines: Sequence[Machine], workers: int, cpus: int, shar
 
 
 def largest_share(machines: Sequence[Machine], workers: int) -> float:
-    """Return the largest GPU fraction 1/k (4 decimals) at which all workers fit; 0 without GPUs."""
+    """Return the largest fraction of a GPU that each of `workers` workers can reserve.
+
+    For example, 8 workers on 2 GPUs get 0.25 each. The result is rounded down to four decimals, and
+    is 0 if there are no GPUs.
+    """
     gpus = sum(int(machine.gpus) for machine in machines)
     per_gpu = -(-workers // gpus) if gpus else 0
     return int(1e4 / per_gpu) / 1e4 if per_gpu else 0.0
@@ -86,8 +90,7 @@ def check_fit(config: RunConfig, machines: Sequence[Machine]) -> float:
         raise ConfigError(
             f"gpus_per_worker={config.gpus_per_worker}: {workers} worker(s) of {share:g} GPU need "
             f"more than the {gpus:g} GPUs available; "
-            f"{count_fitting_workers(machines, 0, share)} would fit, or "
-            "set "
+            f"{count_fitting_workers(machines, 0, share)} would fit, or set "
             f"gpus_per_worker={largest:g}"
         )
     possible = count_fitting_workers(machines, cpus, share)
@@ -98,8 +101,9 @@ def check_fit(config: RunConfig, machines: Sequence[Machine]) -> float:
         )
         with_gpu = f" and {share:g} GPU" if share else ""
         raise ConfigError(
-            f"workers={workers}: with cpus_per_worker={cpus} each needs {cpus} CPUs{with_gpu} on "
-            f"one machine, but the machines have {describe_nodes(machines)}; {remedy}"
+            f"workers={workers}: with cpus_per_worker={cpus} each worker needs {cpus} "
+            f"CPUs{with_gpu} on one machine, but the machines have {describe_nodes(machines)}; "
+            f"{remedy}"
         )
     return share
 

@@ -54,7 +54,7 @@ def session(**options: Any) -> Iterator[None]:
 
 
 def root() -> Path:
-    """Return the parent of all session directories: `ray` in the temporary directory."""
+    """Return the folder that holds Ray's temporary session files, such as `/tmp/ray`."""
     default = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"
     path = Path(os.path.abspath(default), "ray")
     return (
@@ -77,7 +77,10 @@ def disk_space_warning() -> str:
 
 @contextmanager
 def _session_directory() -> Iterator[Path]:
-    """Create a locked, temporary session directory, after removing those of dead drivers."""
+    """Provide a temporary directory for Ray's session files for the duration of the block.
+
+    A file lock marks it as in use. Directories left by processes that have ended are removed first.
+    """
     parent = root()
     try:
         if not parent.exists():
@@ -111,7 +114,10 @@ def _remove_if_abandoned(folder: Path) -> None:
 
 
 def _remove(folder: Path) -> None:
-    """Remove a session directory, keeping Ray's error events until the next session starts."""
+    """Delete the temporary files of a Ray session.
+
+    If Ray logged error events, that log is kept as `events.log` until the next session starts.
+    """
     reports = folder.glob("session_[0-9]*/logs/events/event_RAYLET.log")
     events = [path for path in reports if path.stat().st_size]
     if not events:

@@ -16,7 +16,10 @@ from typing import Any
 
 @contextmanager
 def _fallback(consequence: str) -> Iterator[None]:
-    """Skip the rest of the block with a warning if it uses an interface that Ray has changed."""
+    """Warn instead of failing if the block uses a private Ray API that has changed.
+
+    `consequence` tells the user what happens because the rest of the block is skipped.
+    """
     try:
         yield
     except (ImportError, AttributeError, TypeError) as error:
@@ -136,7 +139,7 @@ def diagnose_cluster(address: str, remedy: str) -> str:
 
 
 def _probe(client_class: Any, address: str) -> str:
-    """Return the error with which Ray's server answers a placeholder cluster ID.
+    """Contact a Ray cluster with a deliberately wrong cluster ID and return the error text.
 
     With the correct ID, Ray retries for 20 s before it reports a wrong token. A wrong ID is
     answered immediately.

@@ -133,7 +133,10 @@ def head_node_command() -> str:
 
 
 def unused_cluster_hint(address: str) -> str:
-    """Return a reminder if a sweep runs locally although `ray up` was used here, otherwise ""."""
+    """Return a hint on how to run the sweep on the user's cluster instead of locally.
+
+    Return "" unless `address` is "local" and `ray up` has been run on this machine.
+    """
     if address != "local" or not list(Path(tempfile.gettempdir()).glob("ray-config-*")):
         return ""
     command = head_node_command()

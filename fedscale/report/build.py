@@ -86,7 +86,7 @@ def report(
 
 
 def best_rows(table: pd.DataFrame, sweep: str) -> tuple[pd.DataFrame, str]:
-    """Shorten a long summary table to its best-scoring rows and its baseline rows.
+    """Shorten a long summary table to its best-scoring configurations and its baselines.
 
     Also return a title suffix that says so, or "" if no row was dropped.
     """
@@ -108,7 +108,7 @@ def axis_of(runs: pd.DataFrame, keys: Sequence[str]) -> str:
 
 
 def terminal() -> Console:
-    """Return the console that tables are printed on, wide where the output is not a terminal."""
+    """Return a Rich console for printing tables, 150 columns wide if output is redirected."""
     return Console(width=None if sys.stdout.isatty() else 150, highlight=False)
 
 

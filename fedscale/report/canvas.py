@@ -110,7 +110,7 @@ def _resize(figure: Figure, lines: float) -> None:
 
 
 def mean_line(axes: Axes, grouped: Any, color: str, label: str) -> None:
-    """Draw mean ± standard deviation of a grouped series against the groups' key."""
+    """Plot the mean of each pandas group against its key, with standard deviation error bars."""
     mean, std = grouped.mean(), grouped.std(ddof=1).fillna(0)
     axes.errorbar(mean.index, mean, yerr=std, capsize=3, marker="o", color=color, label=label)
 
@@ -141,7 +141,10 @@ def add_legend(parent: Figure | Axes, axes: Axes, **options: Any) -> Legend:
 
 
 def finish(figure: Figure, axes: Axes, title: str, note: str) -> Figure:
-    """Add the legend of `axes` below the panels, with a title and an optional warning note."""
+    """Complete a figure by adding a legend below its panels, and return the figure.
+
+    The legend lists the lines in `axes`, with the heading `title` and an optional warning `note`.
+    """
     page = _page.get()
     line_length = 150 * page.width / page.font_size  # characters per line
     labels = [str(handle.get_label()) for handle in _labelled_artists(axes)]

@@ -82,7 +82,10 @@ def prompts_curve(
     """
     done = rounds[rounds["prompts_mean"].notna()]
     if done.empty:
-        raise ValueError("no round has been evaluated, so there is nothing to draw")
+        raise ValueError(
+            "no round has been evaluated, so there is nothing to draw; wait until a run has "
+            "reached its first evaluation"
+        )
     figure, panels = canvas(describe(done))
     score = scores.primary_metrics(done)[0]
     measures = (
@@ -130,7 +133,10 @@ def head_error_curve(
     done = rounds[(rounds["status"] == "completed") & (rounds["label"] == "")]
     done = done[done["head_error"].notna()]
     if done.empty:
-        raise ValueError("no run recorded head_error, so there is nothing to draw")
+        raise ValueError(
+            "no run recorded head_error, so there is nothing to draw; this figure needs a "
+            "completed run whose clients compute their classifier heads by gossip"
+        )
     figure, panels = canvas(describe(done))
     score = scores.primary_metrics(done)[0]
     for color, name, part in lines(done, key):

@@ -88,7 +88,10 @@ def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
 
 
 def cases(rounds: pd.DataFrame) -> list[str]:
-    """Return the sweep's scenario names (`case` column) with completed runs, "extreme" first."""
+    """Return the names of the sweep's scenarios (the `case` column) that have completed runs.
+
+    The scenario named "extreme" is listed first because figures show it by default.
+    """
     cases = rounds.loc[rounds["status"] == "completed", "case"].unique()
     return sorted(map(str, cases), key=lambda case: case != "extreme")
 

@@ -70,7 +70,7 @@ def _condition_keys(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
 
 
 def _methods_overlap(runs: pd.DataFrame, keys: Sequence[str]) -> bool:
-    """Return whether at least two methods were run under the same conditions."""
+    """Return whether two or more methods share the same experimental settings, such as the data."""
     conditions: list[Any] = _condition_keys(runs, keys) or [[0] * len(runs)]
     return bool((runs.groupby(conditions, dropna=False)["name"].nunique() > 1).any())
 
@@ -111,10 +111,10 @@ def describe_baseline(runs: pd.DataFrame, keys: Sequence[str]) -> str:
 
 
 def _best(runs: pd.DataFrame, compared: list[str]) -> pd.DataFrame:
-    """Return the runs of the configuration with the best mean score, or none if it has no rival.
+    """Return the runs of the configuration with the best mean score.
 
-    Means use the seeds that all configurations share, if any. Configurations with a failed or
-    diverged seed rank last.
+    The result is empty if fewer than two configurations have a score. Means use the seeds that all
+    configurations share, if any. Configurations with a failed or diverged seed rank last.
     """
     group = runs.groupby(compared, dropna=False, sort=False).ngroup()
     by_seed = runs["score"].groupby([group, runs["seed"]]).mean().dropna().unstack()

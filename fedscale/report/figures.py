@@ -85,7 +85,10 @@ def sweep_curve(
     table = sweep_table(rounds, key, runs=runs, order=order)
     finals = final_rounds(rounds)
     if finals.empty:
-        raise ValueError("no run has completed, so there is nothing to draw")
+        raise ValueError(
+            "no run has completed, so there is nothing to draw; check the status of the runs with "
+            "`fedscale watch`"
+        )
     others = [name for name in varying_keys(rounds if runs is None else runs) if name != key]
     if len(table[["name", *others]].drop_duplicates()) > MAX_LINES:
         return configuration_scatter(table, [key, *others], describe(finals))

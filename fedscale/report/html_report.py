@@ -156,7 +156,7 @@ def _metric_titles(runs: pd.DataFrame, evaluated: pd.DataFrame) -> dict[str, str
 
 
 def _by_run(rows: pd.DataFrame) -> dict[str, dict[str, list[Any]]]:
-    """Split a table into run ID → column → values."""
+    """Convert result rows to a JSON-serializable dict of the form {run ID: {column: values}}."""
     values = {name: [*map(_json_value, rows[name])] for name in rows.columns if name != "run_id"}
     return {
         str(run_id): {name: [column[i] for i in indices] for name, column in values.items()}

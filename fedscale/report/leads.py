@@ -1,4 +1,4 @@
-"""Plot the paired difference between two methods against a swept key."""
+"""Plot the score difference between two methods, paired by seed, against a swept setting."""
 
 from __future__ import annotations
 
@@ -61,11 +61,11 @@ def lead_curve(
     names = [method, *sorted({*table["name"]} - {method})]
     if len(names) != 2 or method not in {*table["name"]}:
         raise ValueError(
-            f"{', '.join(names)}: this figure needs {method} and exactly one other method"
+            f"{', '.join(names)}: pass the results of {method} and exactly one other method"
         )
     paired = leads(table, key, method)
     if paired.empty:
-        raise ValueError("the two methods share no seed, so there is nothing to draw")
+        raise ValueError("the two methods share no seed; run both with the same --seeds")
     score = scores.primary_metrics(rounds)[0]
     figure, (left, right) = canvas(describe(rounds))
     left.axhline(0, color="#555555", linewidth=1)

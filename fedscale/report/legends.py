@@ -45,14 +45,20 @@ def name(text: str) -> str:
 
 
 def color(names: Iterable[str], usual: Any) -> Any:
-    """Return the colour assigned to any of a line's names, or the default `usual`."""
+    """Return the colour that the user chose for a plot line, or the default colour `usual`.
+
+    `names` lists the names to look up in order, such as the line's label and its method.
+    """
     colors = _legend.get().colors
     return next((colors[name] for name in names if name in colors), usual)
 
 
 @contextmanager
 def use_legend(place: files.Place, runs: pd.DataFrame) -> Iterator[None]:
-    """Apply a sweep's display names and colours in this context, given its folder and `runs`."""
+    """Use a sweep's saved display names and colours for tables and figures made in the block.
+
+    `place` is the sweep's results folder and `runs` is its table of runs.
+    """
     texts = _read(place)
     token = _legend.set(Legend(texts["labels"], texts["colors"], _short_names(runs)))
     try:
@@ -92,8 +98,8 @@ def _read(place: files.Place) -> dict[str, dict[str, str]]:
         return {kind: {**texts.get(kind, {})} for kind in ("labels", "colors")}
     except (ValueError, TypeError, AttributeError) as error:
         raise files.StoreError(
-            f"{files.display_path(place)}/{NAME}: damaged ({error}); "
-            f"delete it to reset labels and colours"
+            f"{files.display_path(place)}/{NAME}: damaged ({error}); delete it to reset the labels "
+            "and colours saved for this sweep's figures"
         ) from None
 
 

@@ -105,6 +105,9 @@ def legend_text(values: Sequence[Any], keys: Sequence[str], runs: Sequence[int])
 
 
 def names_of(label: str, values: Sequence[Any]) -> list[str]:
-    """Return the names under which a user may have assigned this line a colour."""
+    """Return the names by which to look up a plot line's colour in the user's `--color` options.
+
+    These are the line's legend label without the run count, and its setting values.
+    """
     shown = [str(value) for value in values if format_value(value)]
     return [label.rpartition(" (")[0], *shown, *(format_value(value) for value in values)]

@@ -47,10 +47,16 @@ def topology_figure(place: store.Place, run_id: str = "") -> Figure:
         done = chosen[chosen["status"] == "completed"]
         formed = done[done["conductances"].notna()]
         if done.empty:
-            raise ValueError("no completed run has clusters, so there is nothing to draw")
+            raise ValueError(
+                "no completed run has clusters, so there is nothing to draw; this figure needs a "
+                "method that clusters its clients, such as SSD-FL"
+            )
         run_id = (formed if len(formed) else done)["run_id"].iloc[0]
     if run_id not in set(chosen["run_id"]):
-        raise ValueError(f"run_id={run_id!r}: no clusters in {place}")
+        raise ValueError(
+            f"run_id={run_id!r}: no clusters in {place} belong to this run; choose a run of a "
+            "method that clusters its clients, such as SSD-FL"
+        )
     run = chosen[chosen["run_id"] == run_id].iloc[0]
     members = [list(each) for each in run["clusters"]]
     kinds = list(run["optimizers"])
@@ -198,7 +204,10 @@ def score_curve(clusters: pd.DataFrame, key: str = "regime.tau_a") -> Figure:
     """
     scored = clusters[np.isfinite(clusters["score"].astype(float))]
     if scored.empty:
-        raise ValueError("no clustering has a finite score, so there is nothing to draw")
+        raise ValueError(
+            "no clustering has a finite score, so there is nothing to draw; this figure needs an "
+            "SSD-FL run whose clustering objective is finite for some number of clusters"
+        )
     case = "mild" if "mild" in set(scored["case"]) else scored["case"].iloc[0]
     scored = scored[scored["case"] == case]
     least = scored.groupby("run_id", observed=True)["score"].transform("min")

@@ -19,7 +19,10 @@ def perplexity_by_bytes(rounds: pd.DataFrame, key: str = "method", **_: object) 
     """Plot each completed run's final perplexity and token accuracy against the bytes it sent."""
     final = progress(rounds).groupby("run_id", observed=True).tail(1)
     if final.empty:
-        raise ValueError("no run has completed, so there is nothing to draw")
+        raise ValueError(
+            "no run has completed, so there is nothing to draw; check the status of the runs with "
+            "`fedscale watch`"
+        )
     figure, panels = canvas(describe(final), shared=False)
     groups = final.assign(name=run_names(final)).groupby("name", sort=False, observed=True)
     styles = zip(cycle(COLORS_AND_STYLES), cycle("osD^v"))

@@ -27,7 +27,10 @@ TARGET_FRACTION = 0.95
 
 
 def progress(rounds: pd.DataFrame) -> pd.DataFrame:
-    """Return completed runs' evaluated rounds with `score` and `sent` (cumulative megabytes)."""
+    """Return one row per evaluation of each completed run, for plotting score against traffic.
+
+    Two columns are added: `score` (the primary metric) and `sent` (megabytes sent so far).
+    """
     done = rounds[rounds["status"] == "completed"].sort_values("round", kind="stable")
     sent = done.groupby("run_id", observed=True)["bytes_sent"].cumsum() / 1e6
     return done.assign(sent=sent, score=scores.round_scores(done)).dropna(subset="score")
@@ -95,7 +98,10 @@ def progress_curve(
     """
     evaluated = progress(rounds)
     if evaluated.empty:
-        raise ValueError("no run has completed, so there is nothing to draw")
+        raise ValueError(
+            "no run has completed, so there is nothing to draw; check the status of the runs with "
+            "`fedscale watch`"
+        )
     score = scores.primary_metrics(evaluated)[0]
     figure, panels = canvas(describe(evaluated), shared=False)
     names = list(dict.fromkeys(["method", key, *varying_keys(evaluated)]))

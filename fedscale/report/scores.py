@@ -26,7 +26,11 @@ def primary_metrics(records: pd.DataFrame) -> list[Measure]:
 
 
 def round_scores(rounds: pd.DataFrame, statistic: str = "mean") -> pd.Series:
-    """Return the primary metric's mean (or "min", …) over clients; NaN in unevaluated rounds."""
+    """Return the primary metric, such as accuracy, for each row of per-round results.
+
+    `statistic` selects the summary over clients, such as "mean" or "min". Rounds without an
+    evaluation give NaN.
+    """
     names = metric_names(rounds)
     scores = pd.Series(float("nan"), rounds.index)
     for score in primary_metrics(rounds):

@@ -116,7 +116,10 @@ def judge(
 
 @dataclass(frozen=True)
 class Standing:
-    """A configuration's runs, its baseline's runs (`others`) and their significance test result."""
+    """The statistical comparison of one configuration with its baseline.
+
+    It holds the configuration's runs, the baseline's runs (`others`) and the test's outcome.
+    """
 
     runs: pd.DataFrame
     others: pd.DataFrame
@@ -155,8 +158,9 @@ def standings(runs: pd.DataFrame, keys: Sequence[str], within: float) -> list[St
 
 
 def _resolution(runs: pd.DataFrame, baseline: pd.DataFrame) -> float:
-    """Return the smallest accuracy step, 1/N; 0 if scores are continuous or ignore the seed.
+    """Estimate how much one test sample changes the accuracy: 1/N for N test samples.
 
+    The result is about 0 for a continuous metric, and 0 if scores do not vary between seeds.
     Results do not store the number of test samples, N. One client's accuracy is a fraction k/N, so
     the common denominator of the observed accuracies is N or, conservatively, a divisor of N.
     """

@@ -41,7 +41,7 @@ MAX_ROWS = 60
 
 
 def has_clock(runs: pd.DataFrame) -> bool:
-    """Return whether any completed run has simulated devices and at least one round."""
+    """Return whether any completed run recorded simulated wall-clock time for its rounds."""
     if "devices.name" not in runs:
         return False
     return bool(
@@ -55,7 +55,10 @@ def _timed(rounds: pd.DataFrame) -> tuple[pd.DataFrame, list[str]]:
     The results gain the columns `name` (display name) and `score` (primary metric).
     """
     if not has_clock(rounds):
-        raise ValueError("no completed run has simulated time; rerun with devices.name=lognormal")
+        raise ValueError(
+            "no completed run has simulated time; rerun with devices.name=lognormal to simulate "
+            "the speed of each client"
+        )
     timed = rounds[rounds["devices.name"].notna()]
     keys = ["name", *(key for key in compared_runs(timed)[1] if key != "method")]
     timed = timed.assign(name=run_names(timed), score=scores.round_scores(timed))
@@ -178,14 +181,19 @@ def load_timeline(folder: files.Place, run_id: str) -> Timeline | None:
 
 
 def activity_figure(folder: files.Place, run_ids: Mapping[str, str]) -> Figure:
-    """Draw when clients receive, compute, send and wait, with one panel per title → run ID.
+    """Plot a timeline of when each client receives, computes, sends and waits.
+
+    `run_ids` maps each panel's title to the ID of the run that the panel shows.
 
     Raises:
         ValueError: None of the runs has a checkpoint with a clock.
     """
     timelines = {k: t for k, run_id in run_ids.items() if (t := load_timeline(folder, run_id))}
     if not timelines:
-        raise ValueError("client activity is stored in checkpoints, and these runs have none")
+        raise ValueError(
+            "client activity is stored in checkpoints, and these runs have none with simulated "
+            "time; choose runs that set devices.name and still have their checkpoints"
+        )
     figure, unused = canvas("Client activity in the first rounds")
     for axes in unused:
         axes.remove()

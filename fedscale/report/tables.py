@@ -50,7 +50,10 @@ def summary_options(last: int = 1, target: float | None = None) -> Iterator[None
         ConfigError: A value is invalid.
     """
     if not isinstance(last, int | np.integer) or last < 1:
-        raise ConfigError(f"last={last}: must be a number of evaluations, at least 1")
+        raise ConfigError(
+            f"last={last}: must be a number of evaluations, at least 1; for example, 3 averages "
+            "the last three evaluations of each run"
+        )
     if target is not None and not np.isfinite(target):
         raise ConfigError(f"target={target}: must be a finite score, such as 80 for 80 % accuracy")
     token = _summary.set((last, target))
@@ -73,7 +76,10 @@ def columns(tasks: Sequence[Measure]) -> list[str]:
 
 
 def extra_metrics(rounds: pd.DataFrame) -> list[str]:
-    """Return the columns of `rounds` that metrics, tasks and custom components have added."""
+    """Return the names of the additional, non-standard metric columns in per-round results.
+
+    Metric components, tasks and custom components can record such columns.
+    """
     known = {*SCHEMAS["rounds"].names, *SCHEMAS["runs"].names, *RunConfig.model_fields}
     known -= BASES.keys()  # Slots have dotted columns, so a metric may share a slot's name.
     primary = {
@@ -87,7 +93,10 @@ def extra_metrics(rounds: pd.DataFrame) -> list[str]:
 
 
 def summary_column(name: str, rounds: pd.DataFrame) -> str:
-    """Return an extra metric's column in `sweep_table`: its name, plus `_metric` on a clash."""
+    """Return the name of the summary table's column for the additional metric `name`.
+
+    This is `name` itself, or `<name>_metric` if the table already uses that name.
+    """
     reserved = {
         *_RESERVED,
         *columns(scores.primary_metrics(rounds)),
@@ -205,7 +214,8 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
     evaluated = done[scores.round_scores(done).notna()]
     if missing := set(done["run_id"]) - set(evaluated["run_id"]):
         raise InvalidResultsError(
-            f"completed but never evaluated: {', '.join(sorted(missing))}; rerun with --fresh"
+            "these runs are marked as completed but never evaluated: "
+            f"{', '.join(sorted(missing))}; rerun with --fresh"
         )
     last = evaluated.groupby("run_id", sort=False).tail(1)
     sent = done["bytes_sent"] / done["active_clients"].where(done["active_clients"] > 0)
@@ -260,8 +270,7 @@ def sweep_table(
         key: The swept key or keys; by default, all that vary.
         runs: `fedscale.load(folder, "runs")`, to also count runs that ended before storing a round.
         order: Values of the first key in display order; sorted by default.
-        until: The target half-width, in points, of a sweep with adaptive seeds. It selects
-            sequential confidence intervals and adds a `verdict` column.
+        until: The `--until` precision in points; adds sequential intervals and a `verdict` column.
 
     Returns:
         A table with `name` (method or reference label), `reference`, the keys (null where they do
@@ -391,7 +400,10 @@ def completed_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
     """Return the evaluated rounds of completed runs. Raise ValueError if there are none."""
     done = rounds[(rounds["status"] == "completed") & scores.round_scores(rounds).notna()]
     if done.empty:
-        raise ValueError("no run has completed, so there is nothing to draw")
+        raise ValueError(
+            "no run has completed, so there is nothing to draw; check the status of the runs with "
+            "`fedscale watch`"
+        )
     return done
 
 

@@ -53,7 +53,10 @@ def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
 
 @cache
 def _defaults(slot: str, name: str) -> list[Any]:
-    """Return the defaults of setting `name` in all built-in components of one kind (`slot`)."""
+    """Return the default values that built-in components give to the setting `<slot>.<name>`.
+
+    For `local.lr`, these are the default learning rates of all local training algorithms.
+    """
     defaults, pending = [], [BASES[slot]]
     while pending:
         kind = pending.pop()

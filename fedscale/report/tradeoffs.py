@@ -18,7 +18,10 @@ from fedscale.report.titles import describe
 
 
 def bytes_curve(rounds: pd.DataFrame, key: str = "case", **_: object) -> Figure:
-    """Plot the score against the bytes uploaded so far, and against uploads plus downloads."""
+    """Plot the primary metric, such as accuracy, against cumulative communication in megabytes.
+
+    The first panel counts client uploads, and the second counts uploads plus downloads.
+    """
     rounds = rounds.sort_values("round")
     traffic = rounds.reindex(columns=["bytes_sent", "bytes_downloaded"]).astype(float) / 1e6
     totals = traffic.groupby(rounds["run_id"], observed=True).cumsum()

@@ -28,7 +28,9 @@ MAX_ROWS = 8
 
 
 def watch(results: files.Place, names: Sequence[str], every: float, once: bool) -> None:
-    """Print the state of sweeps, again every few seconds unless `once`.
+    """Print the progress of the named sweeps, and refresh it every `every` seconds.
+
+    If `once` is true, print it a single time and return.
 
     Raises:
         StoreError: a folder cannot be read.

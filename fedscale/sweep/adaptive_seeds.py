@@ -33,7 +33,9 @@ class AdaptiveSeeds:
                 plan.labels |= dict.fromkeys(names, label)
 
     def next(self, at_once: int = 1) -> list[tuple[RunConfig, str]]:
-        """Return the next (run, label) pairs to execute; [] once no comparison needs more seeds.
+        """Return runs with further seeds, as (configuration, baseline label) pairs.
+
+        The list is empty once no comparison with a baseline needs more seeds.
 
         Args:
             at_once: How many runs the cluster executes in parallel. A point gets several seeds in
@@ -47,7 +49,10 @@ class AdaptiveSeeds:
         return []
 
     def _choose(self, at_once: int) -> list[tuple[RunConfig, str]]:
-        """Return runs with new seeds for both sides of each comparison that is inconclusive."""
+        """Choose more seeds for configurations whose difference from their baseline is unclear.
+
+        Return the new runs of those configurations and of their baselines.
+        """
         from fedscale.records.loading import load
         from fedscale.report import sequential, tuning
         from fedscale.report.tables import compared_runs, setting_keys
@@ -69,7 +74,11 @@ class AdaptiveSeeds:
     def _missing(
         self, run_ids: Sequence[str], wanted: Sequence[int]
     ) -> dict[str, tuple[RunConfig, str]]:
-        """Return the runs of one configuration at those `wanted` seeds that are not yet planned."""
+        """Create one configuration's runs for the seeds in `wanted` that are not yet planned.
+
+        `run_ids` identifies the configuration's existing runs. The result maps each new run ID to a
+        (configuration, baseline label) pair.
+        """
         config, label = self.runs[next(iter(run_ids))]
         missing = {}
         for seed in wanted:

@@ -1,4 +1,4 @@
-"""Grid axes and search spaces."""
+"""The values that a sweep tries for each setting: lists for grids, ranges for searches."""
 
 from __future__ import annotations
 
@@ -63,7 +63,10 @@ class Axis:
         return Axis(tuple(v.item() if hasattr(v, "item") else v for v in options))
 
     def check(self, key: str, search: bool) -> None:
-        """Raise ConfigError if this axis is not valid for `key` in a grid or a search."""
+        """Raise ConfigError if the setting `key` cannot be swept over these values.
+
+        A range without a list of values is valid only in a hyperparameter search (`search=True`).
+        """
         if len(self.values) > MAX_RUNS:
             raise ConfigError(
                 f"{key}: more than {MAX_RUNS:,} values; use fewer, or search a range with "
@@ -71,22 +74,28 @@ class Axis:
             )
         if key == "seed":
             raise ConfigError(
-                f"seed={self.text(search)}: the seed cannot be an axis; use --seeds 0,1,2"
+                f"seed={self.text(search)}: the seed cannot be an axis of the grid; use --seeds "
+                "0,1,2 to repeat every configuration with several seeds"
             )
         if key in LAYOUT_KEYS:
             raise ConfigError(
-                f"{key}={self.text(search)}: this setting does not affect results; give one value"
+                f"{key}={self.text(search)}: this setting does not affect results, so it cannot be "
+                "swept; give one value"
             )
         if not self.values and not self.searched:
             raise ConfigError(
-                f"{key}=(): the axis is empty; give values, or a range with low < high"
+                f"{key}=(): the axis is empty, so there is nothing to sweep; give values in a "
+                "list, or a range with low < high"
             )
         if self.searched and self.log and self.low <= 0:
-            raise ConfigError(f"{key}={self.text(True)}: a logarithmic range must start above 0")
+            raise ConfigError(
+                f"{key}={self.text(True)}: a logarithmic range must start above 0; use a positive "
+                "lower bound or a linear range"
+            )
         if not self.values and not search:
             raise ConfigError(
-                f"{key}={self.text(True)}: a range needs a search; add --search optuna (in "
-                "Python: search=20) or --tune 16"
+                f"{key}={self.text(True)}: a range needs a search, because a grid takes only lists "
+                "of values; add --search optuna (in Python: search=20) or --tune 16"
             )
 
     @property
@@ -96,7 +105,10 @@ class Axis:
 
     @property
     def choices(self) -> dict[Any, Any]:
-        """The grid values, keyed by the number or text that represents each one in Optuna."""
+        """A mapping from Optuna's categorical choices to the setting values that they stand for.
+
+        Optuna stores only plain values, so a component object is represented by its text form.
+        """
         return {label(value): value for value in self.values}
 
     def text(self, search: bool) -> str:
@@ -150,7 +162,10 @@ def check_name(sweep: str) -> None:
 
 
 def label(value: Any) -> Any:
-    """Return a plain value unchanged, and a component as text such as `Trimmed(trim=1)`."""
+    """Represent a swept value as a number or string, for display and for Optuna.
+
+    A component object becomes text such as `Trimmed(trim=1)`; plain values are unchanged.
+    """
     if isinstance(value, type):
         return value.__name__
     if not isinstance(value, Part):
@@ -173,11 +188,18 @@ class Space:
     axes: Mapping[str, Axis]
 
     def check(self) -> None:
-        """Raise ConfigError if a key applies to no run or an axis starts at an invalid value."""
+        """Validate the search space before any trial starts.
+
+        Raise ConfigError if no run has one of the searched settings, or if a configuration built
+        from the first value of each setting is invalid.
+        """
         for key, axis in self.axes.items():
             if not any(self._accepts(run, key) for run in self._runs(key)):
                 next(iter(self.bases.values())).replace({key: _first(axis)})
-                raise ConfigError(f"{key}: no run in this search has this setting; remove the axis")
+                raise ConfigError(
+                    f"{key}: no run in this search has this setting; remove the axis from the "
+                    "search space, or add a method that uses the setting"
+                )
         distributions = self.distributions()
         for method in self.bases:
             point = {"method": method} if "method" in distributions else {}
@@ -187,7 +209,11 @@ class Space:
             self.run(point)
 
     def examples(self) -> list[RunConfig]:
-        """Return representative runs: each method and component choice, with the most clients."""
+        """Return sample run configurations for validating the search and estimating its cost.
+
+        They cover every method and every searched component. If `data.clients` is searched, they
+        use its largest value.
+        """
         runs = [run for slot in BASES for run in self._runs(slot)]
         if axis := self.axes.get("data.clients"):
             most = axis.high if axis.searched else max(axis.values, key=int)
@@ -195,7 +221,10 @@ class Space:
         return list({run.run_id: run for run in runs}.values())
 
     def distributions(self) -> dict[str, Any]:
-        """Return each key's Optuna distribution, with method and component choices first."""
+        """Return the Optuna distribution of each searched setting, in sampling order.
+
+        Methods and components come first because they determine which other settings exist.
+        """
         from optuna import distributions
 
         by_key: dict[str, Any] = {}
@@ -207,7 +236,10 @@ class Space:
                 by_key[key] = distributions.CategoricalDistribution([*axis.choices])
             elif self._is_integer(key):
                 if not isinstance(axis.low, int) or not isinstance(axis.high, int):
-                    raise ConfigError(f"{key}={axis.text(True)}: the bounds must be whole numbers")
+                    raise ConfigError(
+                        f"{key}={axis.text(True)}: the bounds must be whole numbers because this "
+                        "setting is an integer; use a range such as 1..10"
+                    )
                 if axis.high > 2**53:  # Optuna represents integers as floats
                     raise ConfigError(
                         f"{key}={axis.text(True)}: the range is too large; lower its upper bound"
@@ -237,7 +269,11 @@ class Space:
         return self._accepts(self.run(known), key)
 
     def _accepts(self, run: RunConfig, key: str) -> bool:
-        """Return whether a run has a setting, or gains it by enabling an optional component."""
+        """Return whether the searched setting `key` can be applied to the configuration `run`.
+
+        If the setting belongs to an optional component that is disabled in `run`, it applies when
+        one of the searched values would enable that component.
+        """
         slot, axis = key.partition(".")[0], self.axes[key]
         if slot not in OPTIONAL_SLOTS or getattr(run, slot) is not None:
             return has_setting(run, key)
@@ -262,7 +298,11 @@ class Space:
         return base.replace(changes if seed is None else {**changes, "seed": seed}, [])
 
     def _runs(self, key: str) -> Iterator[RunConfig]:
-        """Yield a run for each possible choice of the component that `key` belongs to."""
+        """Yield the run configurations in which to look for the setting `key`.
+
+        For `merge.epsilon`, these are each method's base configuration and one variant for each
+        aggregation rule (`merge`) in the search space.
+        """
         slot = key.partition(".")[0]
         for base in self.bases.values():
             yield base
@@ -286,7 +326,7 @@ def _is_selector(key: str) -> bool:
 
 
 def has_setting(run: RunConfig, key: str) -> bool:
-    """Return whether a run has a setting or component, and does not ignore it."""
+    """Return whether the configuration `run` uses the setting or component named `key`."""
     if key in BASES:
         return getattr(run, key) is not None
     try:
@@ -297,7 +337,10 @@ def has_setting(run: RunConfig, key: str) -> bool:
 
 
 def setting_value(run: RunConfig, key: str) -> Any:
-    """Return a setting's value, including arguments of a custom function left at their default."""
+    """Return the value of the setting `key` in the configuration `run`.
+
+    For an argument of a custom function that the user did not set, return the argument's default.
+    """
     slot, _, name = key.partition(".")
     part = getattr(run, slot, None)
     return getattr(part, name) if name in getattr(part, "loose", ()) else run.flat().get(key)

@@ -80,8 +80,8 @@ def sweep_(
     if path:
         if words:
             raise ConfigError(
-                f"--save {save}: a built-in script is copied unchanged; pass {words[0]} when you "
-                "run the copy"
+                f"--save {save}: a built-in script is copied unchanged, so extra settings cannot "
+                f"be saved in it; pass {words[0]} when you run the copy"
             )
         script.write(path.read_text(encoding="utf-8"), save)
     else:
@@ -96,7 +96,10 @@ def sweep_(
 
 
 def _explicit_flags(*names: str) -> list[str]:
-    """Rebuild the command-line arguments for those of the named options that the user gave."""
+    """Return the options in `names` as command-line arguments, such as ["--scale", "paper"].
+
+    Options that the user did not type on the command line are omitted.
+    """
     context = click.get_current_context()
     given = [n for n in names if context.get_parameter_source(n) == ParameterSource.COMMANDLINE]
     words = []

@@ -34,7 +34,10 @@ def describe(plan: Plan, console: Console, tuning: TuningPlan | None = None) -> 
 
 
 def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -> float:
-    """Print the largest run's memory estimate; return how many fit locally, infinity if unknown.
+    """Print the estimated memory use of the sweep's largest run.
+
+    Return how many runs fit in this machine's memory at once, or infinity if there is no estimate
+    or the sweep runs on a cluster.
 
     Raises:
         ConfigError: `address` is "local" and a run does not fit on this machine.
@@ -69,7 +72,7 @@ def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -
 
 
 def _settings(plan: Plan) -> Iterator[str]:
-    """Yield a `--dry-run` line for each setting, named group of overrides and baseline."""
+    """Yield the lines of `--dry-run` output that list the sweep's settings and baselines."""
     sweep, search = plan.sweep, plan.space is not None
     for key, value in {**plan.base.flat(), **dict.fromkeys(sweep.axes, "")}.items():
         if key in sweep.axes and not search and not sweep.axes[key].values:
@@ -93,7 +96,7 @@ def _settings(plan: Plan) -> Iterator[str]:
 
 
 def _resources(plan: Plan) -> Iterator[str]:
-    """Yield lines about the number of runs and their CPUs and GPUs, then the plan's notes."""
+    """Yield `--dry-run` lines with the run count, the CPU and GPU needs, and any warnings."""
     bases = plan.space.bases.values() if plan.space else [plan.base]
     rounds = {run.total_steps for run in [*bases, *(run for run, _ in plan.grid)]}
     span = " to ".join(map(str, sorted({min(rounds), max(rounds)})))

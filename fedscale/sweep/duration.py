@@ -80,7 +80,10 @@ def expected(plan: Plan) -> list[str]:
 def _from_benchmark(
     plan: Plan, pending: Sequence[RunConfig], max_parallel: float = math.inf
 ) -> list[str]:
-    """Estimate the duration at `--scale pretrained` from benchmarked per-image costs."""
+    """Estimate the duration of a sweep that uses the `--scale pretrained` preset.
+
+    The estimate uses stored benchmark timings per image, so nothing is trained.
+    """
     examples = _examples(plan, pending)
     seconds = {
         kind: TRAIN_SECONDS * _gradient_count(run)
@@ -118,7 +121,11 @@ def _format_estimate(
     source: str,
     max_parallel: float = math.inf,
 ) -> str:
-    """Format the total duration; configurations missing from `seconds` count as the average."""
+    """Return a message with the sweep's estimated duration and number of parallel runs.
+
+    `seconds` maps configurations to the duration of one run. Other configurations are assumed to
+    take the average of those durations.
+    """
     kinds = Counter(_cost_key(config) for config in pending)
     if plan.space:  # assume that searched points cost as much as the examples
         only_searched = _examples(plan, pending).keys() - kinds.keys()
@@ -136,7 +143,7 @@ def _format_estimate(
 
 
 def _cost_key(config: RunConfig) -> str:
-    """Return a key shared by runs of equal cost: all settings except the seed."""
+    """Return a key that groups runs differing only in seed, which take about equally long."""
     return RerunKey.of(config.json_text()).settings
 
 
@@ -216,7 +223,9 @@ def time_limit(seconds: float) -> Iterator[None]:
         return
 
     def expire(*_: Any) -> None:
-        raise TimeoutError(f"it took longer than {seconds:.0f} seconds")
+        raise TimeoutError(
+            f"it took longer than {seconds:.0f} seconds to measure a sample run for this estimate"
+        )
 
     before = signal.signal(signal.SIGALRM, expire)
     signal.setitimer(signal.ITIMER_REAL, max(seconds, 1e-3))

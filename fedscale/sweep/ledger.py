@@ -87,7 +87,11 @@ class Ledger:
         return {*copied}
 
     def _extend_shorter_runs(self, runs: Sequence[RunConfig], done: Collection[str]) -> int:
-        """Start runs from completed runs that differ only in having fewer rounds; count them."""
+        """Let new runs resume from the checkpoints of shorter, otherwise identical runs.
+
+        For example, a 100-round run continues from a completed 50-round run. Return the number of
+        runs that are continued in this way.
+        """
         recorded = reading.load(files.join(*self.place), "runs")["rounds"].dropna()
         lengths = sorted({int(rounds) for rounds in recorded}, reverse=True)
         if not lengths or lengths[-1] >= max(run.rounds for run in runs):

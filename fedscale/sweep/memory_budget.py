@@ -58,7 +58,7 @@ class MemoryBudget:
         )
 
     def describe(self) -> str:
-        """Format the estimate as one line."""
+        """Return a one-line message with the estimated memory use of the sweep's runs."""
         total, worker = self.largest.total_bytes / 1e9, self.largest.worker_bytes / 1e9
         disk = f", and {self.disk_bytes / 1e9:,.1f} GB of temporary files" * bool(self.disk_bytes)
         return f"estimated memory: {total:,.1f} GB per run ({worker:,.1f} GB per worker){disk}"

@@ -114,7 +114,10 @@ class Plan:
         """Raise ConfigError unless every run records the sweep's metric."""
         if not self.metric and (self.space or self.request.tune):
             several = " and ".join(dict.fromkeys(run.task.as_setting for run in self.every))
-            raise ConfigError(f"{several}: a search cannot compare different tasks; choose one")
+            raise ConfigError(
+                f"{several}: a search cannot compare different tasks; choose one task per sweep, "
+                "so that all trials have the same metric"
+            )
         custom_columns = (
             tuple(name for part in run.parts for name in part.columns) for run in self.every
         )
@@ -132,13 +135,19 @@ class Plan:
 
     @cached_property
     def metric(self) -> str:
-        """The result column that ranks runs; empty if their tasks have different scores."""
+        """The name of the metric by which the sweep ranks its runs.
+
+        It is "" if the user chose none and the runs' tasks have different primary metrics.
+        """
         columns = {run.task.main_measure.mean for run in self.every}
         return self.sweep.metric or (columns.pop() if len(columns) == 1 else "")
 
     @cached_property
     def _direction(self) -> str | None:
-        """The metric's own direction, "max" or "min"; None if it is unknown or ambiguous."""
+        """Whether higher ("max") or lower ("min") values of the sweep's metric are better.
+
+        The value is None if the direction is unknown or differs between runs.
+        """
         if not self.sweep.metric:
             return "max"  # true of every task's primary score
         if self.metric == "score" and not any(run.total_steps for run in self.every):
@@ -153,7 +162,11 @@ class Plan:
         return self.sweep.mode or self._direction or "max"
 
     def _metric_notes(self) -> Iterator[str]:
-        """Yield warnings about ways in which the metric may not be used as the user expects."""
+        """Yield warnings about the metric that the user chose for the sweep.
+
+        One says that a metric of unknown direction is maximized. The other says that `--until` adds
+        seeds based on the task's primary metric, not the chosen one.
+        """
         if not self.sweep.mode and not self._direction:
             yield (
                 f"metric={self.metric!r}: its direction is unknown, so it is maximized; pass "
@@ -170,13 +183,16 @@ class Plan:
 
     @property
     def every(self) -> list[RunConfig]:
-        """The pending grid runs, plus representative runs of the search space."""
+        """The run configurations to validate and to use for resource estimates.
+
+        These are the unfinished grid runs and sample configurations from the search space.
+        """
         searched = self.space.examples() if self.space else []
         return [*searched, *(config for config, _ in self.grid)] or [self.base]
 
     @cached_property
     def widest(self) -> RunConfig:
-        """The run with the most workers."""
+        """The configuration of the planned run that needs the most worker processes."""
         return max(self.every, key=lambda run: len(run.blocks()) if run.uses_ray else 0)
 
     @cached_property
@@ -209,13 +225,13 @@ class Plan:
             ) from None
         if not self.request.tune and files.read_bytes(self.folder, tuning.NAME):
             raise ConfigError(
-                f"sweep={self.sweep.name!r}: this folder holds a tuned comparison; add --tune or "
-                "choose another name"
+                f"sweep={self.sweep.name!r}: this folder holds a tuned comparison (results of a "
+                "sweep run with --tune); add --tune or choose another name for this sweep"
             )
 
     @property
     def split_notes(self) -> list[str]:
-        """A list with a warning if the search selects hyperparameters on the test set, else []."""
+        """Warnings to print if the search selects hyperparameters on the test set."""
         if not self.space or self.base.data.validation or "data.validation" in self.sweep.axes:
             return []
         note = (
@@ -257,7 +273,10 @@ class Plan:
 
     @backward_compatible("records.skip_completed")
     def skip_completed(self, console: Console) -> None:
-        """Remove completed runs from `grid`, update their saved labels, and report the reuse."""
+        """Remove runs that already have complete results from the list of runs to execute.
+
+        Print how many results are reused, and update their saved labels to match this sweep.
+        """
         if not self.request.fresh:
             self.done = reading.completed_run_ids(self.request.results, self.sweep.name)
             missing = [config for config, _ in self.grid if config.run_id not in self.done]
@@ -383,7 +402,7 @@ class Plan:
         runs_of: Callable[[Mapping[str, Any]], list[RunConfig]],
         runs: pd.DataFrame,
     ) -> None:
-        """Add the runs of a resumed search's finished trials to the plan.
+        """Add the IDs of runs from already finished trials to the plan when a search resumes.
 
         Pruned runs that a crash left with the status "running" are marked as pruned.
         """

@@ -105,12 +105,19 @@ class Display:
         Display.active = None
 
     def expect(self, more: int, runs: int = 0) -> None:
-        """Adjust the expected totals by `more` rounds (which may be negative) and `runs` runs."""
+        """Add `more` rounds and `runs` runs to the totals shown in the progress display.
+
+        `more` is negative when fewer rounds are needed than were planned.
+        """
         self.total += more
         self.total_runs += runs
 
     def pruned(self, title: str, runs: int, rounds: int) -> None:
-        """Count a pruned run, and remove the skipped `runs` and `rounds` from the totals."""
+        """Update the progress display after the pruner has stopped a trial early.
+
+        The stopped run counts as finished. `runs` and `rounds` are the trial's skipped seeds and
+        training rounds, which are subtracted from the totals.
+        """
         self.runs += 1
         self.total_runs -= runs
         self.total -= rounds
@@ -188,7 +195,7 @@ class ShowProgress(tune.Callback):
     def on_trial_result(
         self, iteration: int, trials: list[Any], trial: Any, result: dict[str, Any], **info: Any
     ) -> None:
-        """Forward an evaluation and reset the trial's failure count.
+        """Send a trial's evaluation to the progress display and reset the trial's failure count.
 
         Only consecutive failures should end a run: long runs on spot instances are preempted often.
         """
@@ -197,6 +204,6 @@ class ShowProgress(tune.Callback):
             Display.active.measured(result)
 
     def on_trial_error(self, iteration: int, trials: list[Any], trial: Any, **info: Any) -> None:
-        """Forward a failure that Tune will not retry."""
+        """Tell the progress display that a trial has failed and Ray Tune will not retry it."""
         if Display.active is not None:
             Display.active.failed(trial)

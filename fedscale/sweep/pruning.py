@@ -16,7 +16,10 @@ class PrunableSearcher(Protocol):
     """A searcher that passes intermediate evaluations to a pruner."""
 
     def report(self, trial_id: str, step: int, value: float) -> Any:
-        """Record a trial's score at round `step`; return its identifier if pruned, else None."""
+        """Report a trial's score at round `step` to the pruner.
+
+        Return the search's identifier for the trial if it should stop early, otherwise None.
+        """
 
 
 class Pruning(FIFOScheduler):

@@ -37,7 +37,8 @@ def half_width(until: Any) -> float | None:
     if not 0.01 <= points <= 100:
         raise ConfigError(
             f"until={until}: must be {DECIDED}, or a precision from 0.01 to 100 percentage points "
-            "(1 means ±1)"
+            "(1 means ±1); seeds are added until each score difference has a known sign or that "
+            "precision"
         )
     return points
 
@@ -48,7 +49,10 @@ PRUNING_RULES = ("median", "hyperband", "halving")
 
 @dataclass(frozen=True)
 class Point:
-    """A method and its overrides, which a sweep runs once per seed. Only baselines have a label."""
+    """One grid point of a sweep: a method and the settings to run it with, once per seed.
+
+    `label` is a baseline's display name, and is empty for all other points.
+    """
 
     method: str
     overrides: Mapping[str, Any]

@@ -1,4 +1,4 @@
-"""Expand a sweep's methods, grid and seeds into distinct runs and notes for the user."""
+"""Expand a sweep's methods, grid and seeds into run configurations, and collect warnings."""
 
 from __future__ import annotations
 
@@ -18,9 +18,11 @@ MAX_HINTED_SEED = 30
 def resolve_runs(
     sweep: SweepSpec, request: Request, points: Sequence[Point]
 ) -> tuple[RunConfig, list[tuple[RunConfig, str]], tuple[str, ...], Space | None]:
-    """Return the base configuration, the labelled runs, notes, and the search space (or None).
+    """Expand a sweep into run configurations.
 
-    A key applies only to the methods that have it. Identical runs are listed once.
+    Return the base configuration, the (configuration, baseline label) pairs, warnings for the user,
+    and the search space (None for a grid). A key applies only to the methods that have it.
+    Identical runs are listed once.
 
     Raises:
         ConfigError: A configuration is invalid, or no method has one of the keys.
@@ -82,9 +84,10 @@ def _ignoring_party(config: RunConfig, key: str) -> str:
 
 
 def _ignored_case_notes(sweep: SweepSpec, base: RunConfig, explicit: Collection[str]) -> list[str]:
-    """Return a note that a search ignores `cases` (named groups of overrides), or [].
+    """Return a warning if the sweep defines `cases`, which a hyperparameter search ignores.
 
-    The note lists the values that the search uses instead.
+    Cases are named groups of settings that a grid compares. Without cases, the list is empty. The
+    warning lists the values that the search uses instead.
     """
     cases, settings = sweep.cases_at(base.scale), base.flat()
     keys = dict.fromkeys(key for case in cases.values() for key in case if key in settings)
@@ -101,7 +104,7 @@ class _PlanningProgress:
         self.total, self.count, self.last_line = total, 0, time.monotonic()
 
     def advance(self) -> None:
-        """Count one planned run."""
+        """Count one more planned run, and print the progress if a line is due."""
         self.count += 1
         if self.count % 500 == 0 and time.monotonic() - self.last_line > self.INTERVAL_S:
             print(f"planning: {self.count:,} of {self.total:,} runs ...", flush=True)
@@ -109,7 +112,10 @@ class _PlanningProgress:
 
 
 def _seed_count_hint(request: Request) -> list[str]:
-    """Return a hint if `--seeds N` was probably meant as a number of seeds."""
+    """Return a hint that, for example, `--seeds 5` runs only seed 5 rather than five seeds.
+
+    The list is empty unless the user typed a single small seed greater than 1.
+    """
     first, *further = request.seeds
     if further or not request.typed or not 1 < first <= MAX_HINTED_SEED:
         return []
@@ -117,7 +123,11 @@ def _seed_count_hint(request: Request) -> list[str]:
 
 
 def _replaced_component_notes(runs: Sequence[tuple[RunConfig, str]]) -> list[str]:
-    """Return a warning for each compared method whose defining component has been overridden."""
+    """Return a warning for each method that overrides have changed from its published form.
+
+    This happens when a sweep of several methods replaces a method's local training algorithm
+    (`local`) or aggregation rule (`merge`).
+    """
     kinds: dict[tuple[str, str], set[type]] = {}
     for run, label in runs:
         for slot in ("local", "merge") if not label else ():
@@ -135,7 +145,10 @@ def _replaced_component_notes(runs: Sequence[tuple[RunConfig, str]]) -> list[str
 
 
 def _data_mismatch_notes(runs: Sequence[RunConfig], axes: Collection[str]) -> list[str]:
-    """Return a warning if methods use different data, with the overrides that align them."""
+    """Return a warning if the compared methods have different `data.*` settings.
+
+    The warning lists the KEY=VALUE arguments that would give all methods the same data.
+    """
     data_of: dict[str, dict[str, set[object]]] = {}
     for run in runs:
         for key, value in run.flat().items():

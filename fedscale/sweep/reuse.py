@@ -21,7 +21,9 @@ Grid: TypeAlias = Sequence[tuple[RunConfig, str]]
 
 
 def find_relabelled_runs(grid: Grid, runs: pd.DataFrame) -> dict[str, tuple[str, str]]:
-    """Return the new (case, label), by run ID, of runs that were saved under other names.
+    """Find saved runs whose scenario name (`case`) or baseline label this sweep changes.
+
+    Return a mapping from run ID to the new (case, label) pair.
 
     Args:
         grid: The planned runs.

@@ -30,7 +30,9 @@ def write(written: str, path: str) -> None:
     except FileExistsError:
         raise ConfigError(f"--save {path}: the file already exists; choose another name") from None
     except OSError as error:
-        raise ConfigError(f"--save {path}: {error.strerror}") from None
+        raise ConfigError(
+            f"--save {path}: {error.strerror}; choose a path where the script can be written"
+        ) from None
 
 
 def render_script(plan: Plan) -> str:

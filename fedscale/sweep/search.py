@@ -93,8 +93,7 @@ class Study:
         Args:
             place: The sweep's results folder.
             space: The distribution of each key.
-            mode: "max" or "min".
-            seed: Seed of the sampler.
+            mode, seed: The optimization direction ("max" or "min") and the seed of the sampler.
             about: All other settings that affect the results; they identify the search.
             fresh: Replace a saved search instead of resuming it.
             applies: Returns whether a key is sampled for a partly specified point.
@@ -137,7 +136,11 @@ class Study:
         """Whether every point of a finite space has been suggested."""
 
     def _read_journal(self, fresh: bool, startup: int) -> list[list[Any]]:
-        """Return the events of the matching saved search, and adopt its settings unless `fresh`."""
+        """Read the logged suggestions and scores of the saved search with the same settings.
+
+        Unless `fresh` is true, also restore that search's sampling order and number of random
+        start-up trials. Return [] if no saved search matches.
+        """
         searches: list[dict[str, Any]] = []
         with suppress(SearchJournalError) if fresh else nullcontext():
             searches = journal.read(self.place)
@@ -165,10 +168,10 @@ class Study:
         self.events = list(events)
 
     def _ask(self, before: Point | None = None) -> bool:
-        """Append untried hyperparameter values to `points`; return False if none are left.
+        """Ask Optuna for a new hyperparameter combination and append it to `self.points`.
 
-        Optuna tends to repeat good points. Duplicates are rejected, and the last attempt enqueues a
-        random untried point.
+        Return False if every combination has been tried. Optuna tends to repeat good points.
+        Duplicates are rejected, and the last attempt enqueues a random untried point.
 
         Args:
             before: During replay, the point stored in the journal. It may be a duplicate.
@@ -209,9 +212,10 @@ class Study:
         )
 
     def next(self, busy: Collection[int] = ()) -> int | None:
-        """Return the index of the next point (hyperparameter combination), or None if none now.
+        """Return the index of the next hyperparameter combination (point) to run.
 
-        Unfinished points come first. A new point is written to the journal before it is returned.
+        Return None if no point can start at the moment. Unfinished points come first. A new point
+        is written to the journal before it is returned.
 
         Args:
             busy: Indices of running points; a duplicate of one of them has to wait.
@@ -229,7 +233,10 @@ class Study:
         return number
 
     def tell(self, number: int, value: float) -> None:
-        """Record the final score of trial `number`, once. NaN or infinity ranks last, as failed."""
+        """Record the final score of trial `number`, unless it already has one.
+
+        A NaN or infinite score marks the trial as failed, so that it ranks last.
+        """
         if number not in self.told:
             kind, result = ("tell", value) if math.isfinite(value) else ("fail", None)
             self._apply(kind, number, result)

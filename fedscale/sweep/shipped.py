@@ -33,7 +33,9 @@ def _summary(path: Path) -> str:
 
 
 def find(word: str) -> Path | None:
-    """Return the path of the built-in sweep script `word`, or None to read it as method names.
+    """Return the script path of the built-in sweep that the command-line argument `word` names.
+
+    Return None if the argument should be interpreted as method names instead.
 
     Raises:
         ConfigError: `word` is a script path or a misspelled sweep name.
@@ -48,7 +50,8 @@ def find(word: str) -> Path | None:
     if word.endswith(".py"):
         known = f"fedscale sweep {Path(word).stem}" if Path(word).stem in paths else ""
         raise ConfigError(
-            f"{word}: expected a name, not a script; run: {known or f'python {word}'}"
+            f"{word}: `fedscale sweep` expected a name of a method or built-in sweep, not a "
+            f"script; run: {known or f'python {word}'}"
         )
     matches = difflib.get_close_matches(word, [*METHODS, *paths], n=1)
     if matches and matches[0] in paths:

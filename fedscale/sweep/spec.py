@@ -35,13 +35,19 @@ class SweepSpec(Protocol):
         """Validate the sweep together with the options of this invocation."""
 
     def changes(self, request: Request, point: Point) -> dict[str, Any]:
-        """Return the combined sweep, command-line and grid overrides for one grid combination."""
+        """Return all setting overrides for the grid point `point`.
+
+        They combine the sweep's fixed settings, the command line and the point's swept values.
+        """
 
     def config(self, request: Request, point: Point, spare: list[str] | None = None) -> RunConfig:
         """Return the run configuration for `point`, a method with one combination of settings."""
 
     def cases_at(self, scale: str) -> Mapping[str, Mapping[str, Any]]:
-        """Return the named groups of overrides to compare at a preset scale, such as "paper"."""
+        """Return the sweep's scenarios (cases), each a name with a group of setting overrides.
+
+        `scale` names the experiment size preset; the "paper" preset can have its own scenarios.
+        """
 
     def points(self, scale: str) -> list[Point]:
         """Return every combination of method and swept settings in the grid."""

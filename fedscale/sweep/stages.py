@@ -11,12 +11,18 @@ from fedscale.config import RunConfig
 
 
 class BatchSearcher(Searcher):
-    """Starts runs in batches and waits for each, so that timing cannot affect the next batch."""
+    """A Ray Tune searcher that starts a batch of runs only after the previous batch has ended.
+
+    The choice of the next batch therefore does not depend on which runs finish first.
+    """
 
     def __init__(
         self, first: Sequence[RunConfig], following: Callable[[], Sequence[RunConfig]]
     ) -> None:
-        """Start with the batch `first`; `following` returns the next batch, empty at the end."""
+        """Create a searcher whose first batch of runs is `first`.
+
+        `following` is called after each batch and returns the next runs, or none to finish.
+        """
         super().__init__()
         self.pending, self.following = [*first], following
         self.trials: set[str] = set()

@@ -29,7 +29,10 @@ def combinations(
     applies: Callable[[Point, str], bool],
     start: Point | None = None,
 ) -> Iterator[tuple[Point, bool]]:
-    """Yield each combination of discrete values, and whether it has no continuous key left to set.
+    """Enumerate the combinations of a search space's integer and categorical hyperparameters.
+
+    Yield (values, is_complete) pairs. `is_complete` is False if a continuous hyperparameter still
+    has to be sampled.
 
     Args:
         space: The distribution of each key.

@@ -138,7 +138,8 @@ class Sweep:
         for key, other in (("seed", "seeds=(0, 1)"), ("workers", "run(workers=2)")):
             if key in self.overrides:
                 raise ConfigError(
-                    f"{key}={self.overrides[key]}: not a setting of a sweep; use {other}"
+                    f"{key}={self.overrides[key]}: not a setting of a sweep; use {other} instead "
+                    "of passing it as an override"
                 )
         if request.colors:
             from fedscale.report import legends
@@ -150,7 +151,8 @@ class Sweep:
             tracking.check(request.track, request.results)
         if type(self.search) is not int or self.search < 0:
             raise ConfigError(
-                f"search={self.search!r}: must be the number of points to try, such as 20"
+                f"search={self.search!r}: must be the number of points to try, such as 20; each "
+                "point is one hyperparameter combination"
             )
         if not request.seeds:
             raise ConfigError("seeds=(): give at least one seed (an integer >= 0)")
@@ -159,7 +161,9 @@ class Sweep:
             axis.check(key, request.search != "grid" or bool(request.tune))
         self._check_size(request)
         if self.mode not in ("", "max", "min"):
-            raise ConfigError(f"mode={self.mode!r}: must be 'max' or 'min'")
+            raise ConfigError(
+                f"mode={self.mode!r}: must be 'max' or 'min', to maximize or minimize the metric"
+            )
         if request.prune not in ("", *PRUNING_RULES):
             raise ConfigError(
                 f"prune={request.prune}: unknown rule; choose from {', '.join(PRUNING_RULES)}"
@@ -167,19 +171,21 @@ class Sweep:
         if request.prune and request.search == "grid" and not request.tune:
             name = "--prune" if request.typed else "prune=True"
             raise ConfigError(
-                f"{name}: pruning applies only to searches; remove it or run a search"
+                f"{name}: pruning applies only to searches; remove it or run a search over "
+                "hyperparameters with --search optuna (in Python: search=20)"
             )
         if request.search == "grid":
             return
         if request.until is not None:
             name = "--until" if request.typed else "until"
             raise ConfigError(
-                f"{name}: adaptive seeds apply only to grids; remove it or run a grid"
+                f"{name}: adaptive seeds apply only to grids, not to hyperparameter searches; "
+                "remove this option, or use --search grid (in Python: search=0)"
             )
         if not self.axes:
             raise ConfigError(
-                "search=optuna: this sweep has no axis to search; add one, such as "
-                "local.lr=0.001..1:log"
+                "search=optuna: this sweep has no axis to search; add a hyperparameter range, "
+                "such as local.lr=0.001..1:log"
             )
 
     def _check_tuning(self, request: Request) -> None:
@@ -191,10 +197,13 @@ class Sweep:
         if request.tune and request.search != "grid":
             raise ConfigError(
                 f"tune={request.tune}: tuning runs its own search per method; remove the search "
-                "option"
+                "option (--search, or search= in Python)"
             )
         if request.tune and "data.validation" in self.axes:
-            raise ConfigError("data.validation: tuning uses one validation split; give one value")
+            raise ConfigError(
+                "data.validation: tuning uses one validation split; give one value, such as "
+                "data.validation=0.2, instead of sweeping it"
+            )
 
     def _check_size(self, request: Request) -> None:
         """Reject an oversized sweep by counting its runs, without building them."""
@@ -209,7 +218,10 @@ class Sweep:
         else:
             points = request.num_samples
             if points > MAX_RUNS:
-                raise ConfigError(f"search={points}: too many points; use at most {MAX_RUNS:,}")
+                raise ConfigError(
+                    f"search={points}: too many points; use at most {MAX_RUNS:,} hyperparameter "
+                    "combinations in one search"
+                )
             limit, remedy = MAX_SEARCH_RUNS, "use fewer samples or seeds"
         points += len(self.references)
         if (trials := points * request.tune * self.tune_seeds) > MAX_SEARCH_RUNS:
@@ -248,7 +260,10 @@ class Sweep:
         return {**changes, **request.overrides, **point.overrides}
 
     def cases_at(self, scale: str) -> Mapping[str, Mapping[str, Any]]:
-        """Return the named groups of overrides to compare at a preset scale, such as "paper"."""
+        """Return the sweep's scenarios (cases), each a name with a group of setting overrides.
+
+        `scale` names the experiment size preset; at "paper", `paper_cases` is used if given.
+        """
         return self.paper_cases if scale == "paper" and self.paper_cases else self.cases
 
     def points(self, scale: str) -> list[Point]:
@@ -383,7 +398,10 @@ class Sweep:
 
     def _load_table(self, table: str) -> pd.DataFrame:
         if self._plan is None:
-            raise ConfigError("this sweep has not run yet: call run(); complete runs are reused")
+            raise ConfigError(
+                "this sweep has not run yet: call run() before reading its results; runs that are "
+                "already saved will not be trained again"
+            )
         rows = reading.load(self._plan.folder, table)
         return rows[rows["run_id"].isin(self._plan.run_ids)].reset_index(drop=True)
 
@@ -419,12 +437,13 @@ class Sweep:
             if key in varied:
                 raise ConfigError(
                     f"{key}={swept[key]}: this sweep already varies this setting; remove the "
-                    "override"
+                    "override from the command line"
                 )
         for key, flag in (("seed", "--seeds"), ("workers", "--workers")):
             if key in swept:
                 raise ConfigError(
-                    f"{key}={swept[key]}: not a setting of a sweep; use {flag} {swept[key]}"
+                    f"{key}={swept[key]}: not a setting of a sweep; use {flag} {swept[key]} "
+                    "instead of the KEY=VALUE form"
                 )
         if flags["search"] == "grid" and flags["num_samples"] is not None:
             raise ConfigError(

@@ -196,7 +196,7 @@ class Tracking:
                 self.tell(f"--track: some metrics were still unsent after {FLUSH_TIMEOUT_S:.0f} s")
 
     def take(self, result: dict[str, Any]) -> None:
-        """Queue a trial result, including its metrics (`row`) and `settings`, for logging."""
+        """Queue a Ray Tune trial's latest result for logging to the experiment trackers."""
         if self.names:
             self.pending.put(result)
 

@@ -64,7 +64,10 @@ class TrialContext:
 
 
 def resources(config: RunConfig, gpus: float, memory: int = 0) -> tune.PlacementGroupFactory:
-    """Return a trial's placement group: one bundle per worker; the orchestrator reserves none."""
+    """Return the Ray placement group that reserves CPUs, GPUs and memory for one trial.
+
+    Each worker gets one resource bundle. The actor that coordinates the workers reserves nothing.
+    """
     worker = capacity.worker_bundle(config.cpus, gpus, memory)
     if not config.uses_ray:
         return tune.PlacementGroupFactory([worker])
@@ -117,7 +120,7 @@ class Trial(tune.Trainable):
         )
 
     def _discard_workers(self, uses_ray: bool) -> None:
-        """Discard the workers after a failure; exit if this process's own GPU is unusable.
+        """Shut down the workers after a failed run, and exit the process if its GPU is unusable.
 
         Tune then restarts the trial in a new process.
         """

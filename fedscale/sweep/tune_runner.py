@@ -129,7 +129,10 @@ class TuneRunner:
         return budget
 
     def _admit(self, budget: MemoryBudget | None) -> None:
-        """Wait until the cluster can hold the largest run, and fix the resources per worker."""
+        """Wait until the cluster has room for the run with the most workers.
+
+        Then decide how much GPU and memory to reserve for each worker.
+        """
         plan = self.plan
         _check_shared(plan, capacity.max_node_count(plan.address))
         self.gpus_per_worker = capacity.admit(plan.widest, plan.address, self.console.print)
@@ -143,7 +146,11 @@ class TuneRunner:
             self._limit_by_memory(budget)
 
     def _limit_by_memory(self, budget: MemoryBudget) -> None:
-        """Cap the number of parallel runs locally, or reserve memory per worker on a cluster."""
+        """Keep parallel runs from exhausting memory.
+
+        On this machine, limit how many runs execute at once. On a cluster, reserve the estimated
+        memory for each worker through Ray.
+        """
         plan, unlimited = self.plan, self.parallel_runs()
         if plan.address != "local":
             self.memory_per_worker = capacity.admit_memory(
@@ -213,7 +220,7 @@ class TuneRunner:
         plan.reasons |= self.progress.reasons
 
     def _run_grid(self) -> None:
-        """Run the grid and the baselines, followed by any seeds that `--until` adds."""
+        """Run all grid configurations and baselines; with `--until`, add seeds as needed."""
         from ray import tune
 
         from fedscale.sweep.stages import BatchSearcher
@@ -279,7 +286,10 @@ class TuneRunner:
                 plan.reasons[ABORTED] = cause or type(error).__name__
 
     def _on_completed(self, run_id: str) -> None:
-        """Compact the result files of completed runs, in batches of `packs.SIZE`."""
+        """Note that a run has completed, and periodically merge small result files.
+
+        The files are merged whenever `packs.SIZE` completed runs have accumulated.
+        """
         self.unpacked.add(run_id)
         if len(self.unpacked) >= packs.SIZE:
             self.plan.ledger.pack(self.console, self.unpacked)
@@ -317,7 +327,10 @@ class TuneRunner:
         self._record_pruned(runs, study.pruning_reason(number), result)
 
     def _record_pruned(self, runs: list[RunConfig], reason: str, result: dict[str, Any]) -> None:
-        """Record a run as pruned and drop the remaining seeds of its trial from the plan."""
+        """Mark a run that the pruner stopped early as "pruned" in the saved results.
+
+        The runs for the trial's other seeds are removed from the plan and never start.
+        """
         plan = self.plan
         store.set_status(plan.request.results, plan.sweep.name, result["run_id"], "pruned", reason)
         plan.run_ids -= {run.run_id for run in runs[1:]}

@@ -48,19 +48,19 @@ class Search:
 
     @property
     def condition(self) -> str:
-        """The case name and grid values that this search holds fixed, such as "data.alpha=0.1"."""
+        """Text naming the grid point at which the method is tuned, such as "data.alpha=0.1"."""
         pairs = () if self.point.label else self.point.overrides.items()
         values = [f"{key}={label(value)}" for key, value in pairs if key in self.final.sweep.axes]
         return ", ".join(filter(None, [self.base.case, *values]))
 
     @property
     def title(self) -> str:
-        """The search's display name: its method or baseline label, then its fixed grid values."""
+        """The name of this search in messages, such as "fedavg, data.alpha=0.1"."""
         return ", ".join(filter(None, [self.point.label or self.point.method, self.condition]))
 
     @cached_property
     def seeds(self) -> tuple[int, ...]:
-        """The seeds of every trial, none of which is used for testing."""
+        """The random seeds for validation runs, which differ from those of the final test runs."""
         unused = (seed for seed in count(FIRST_SEED) if seed not in self.final.request.seeds)
         return tuple(islice(unused, self.final.sweep.tune_seeds))
 
@@ -102,9 +102,11 @@ class Search:
         )
 
     def select(self) -> tuple[RunConfig, Selection] | None:
-        """Return the best trial's test configuration and its record; None if every trial failed.
+        """Select the hyperparameters with the best validation score.
 
-        The earliest trial wins a tie, so the default is kept unless another trial beats it.
+        Return the configuration to evaluate on the test set and a `Selection` that describes the
+        choice, or None if every trial failed. The earliest trial wins a tie, so the default is kept
+        unless another trial beats it.
         """
         study, sign = self.study, 1 if self.final.mode == "max" else -1
         winner: int | None = None
@@ -174,7 +176,10 @@ class TuningPlan(Plan):
 
     @property
     def every(self) -> list[RunConfig]:
-        """Each search's validation runs with untuned hyperparameters, for checks and estimates."""
+        """The validation runs of all searches, configured with their untuned hyperparameters.
+
+        They stand in for the actual trials when validating data and estimating resources.
+        """
         return [run for search in self.searches for run in search.runs({})]
 
     @cached_property
@@ -242,7 +247,10 @@ def _hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
         ) from None
     data = run.data
     if not data.validation:
-        raise ConfigError("data.validation=0: tuning needs validation data; use 0.2, for example")
+        raise ConfigError(
+            "data.validation=0: tuning needs validation data; use 0.2, for example, to hold out "
+            "20 % of the training set"
+        )
     if not run.total_steps:
         raise ConfigError("rounds=0: nothing to tune without training; use at least one round")
     domains = [data.facts.domain(data.name)] if data.facts else catalogue.CATALOGUE[data.name]

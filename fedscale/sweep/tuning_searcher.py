@@ -24,7 +24,10 @@ class TuningSearcher(Searcher):
         mode: str,
         prepare: Callable[[Search, int], list[RunConfig]],
     ) -> None:
-        """Wrap the searches; `prepare` returns the runs of a search's trial before it starts."""
+        """Create one Ray Tune searcher that draws trials from all of `searches`.
+
+        `prepare(search, trial_index)` is called before each trial and returns its runs.
+        """
         super().__init__(metric="score", mode=mode)
         self.searches, self.prepare = [*searches], prepare
         self.running: dict[str, tuple[Search, int]] = {}
@@ -53,7 +56,10 @@ class TuningSearcher(Searcher):
         return None if self.running else self.FINISHED
 
     def report(self, trial_id: str, step: int, value: float) -> tuple[Search, int] | None:
-        """Record an intermediate evaluation; return the search and trial index if it is pruned."""
+        """Report a trial's score at round `step` to the pruner.
+
+        Return (search, trial index) if the trial should stop early, otherwise None.
+        """
         search, number = self.running[trial_id]
         # Trials with different cycle lengths are compared at the same fraction of their training.
         total = search.space.run(search.study.points[number]).total_steps

@@ -18,7 +18,7 @@ _EXPERIMENT_SLOTS = ("data", "task", "metric")
 
 
 class TuningSpace(Space):
-    """The hyperparameter ranges for tuning one configuration, at an equal training budget."""
+    """The hyperparameter ranges that `--tune` searches for one run configuration."""
 
     @staticmethod
     def around(
@@ -45,8 +45,9 @@ class TuningSpace(Space):
         for key, axis in axes.items():
             if key.partition(".")[0] in _EXPERIMENT_SLOTS:
                 raise ConfigError(
-                    f"{key}={axis.text(True)}: defines the experiment, so it cannot be tuned; "
-                    "give a list of values instead"
+                    f"{key}={axis.text(True)}: defines the experiment, so it cannot be tuned; give "
+                    "a list of values instead of a range, and the methods are tuned separately at "
+                    "each value"
                 )
             for value in (axis.low, axis.high) if axis.searched else axis.choices:
                 space.run({key: value})
@@ -77,13 +78,17 @@ class TuningSpace(Space):
         budget = run.rounds * setting_value(self.base, "regime.tau_a")
         if (length := point["regime.tau_a"]) > budget:
             raise ConfigError(
-                f"regime.tau_a={length}: exceeds the budget of {budget} training steps; narrow the "
-                "range or raise rounds"
+                f"regime.tau_a={length}: this cycle length exceeds the budget of {budget} training "
+                "steps per run; narrow the range of regime.tau_a or increase rounds"
             )
         return run.replace({"rounds": budget // length})
 
     def keys_at_edge(self, point: Mapping[str, Any]) -> list[str]:
-        """Return the keys whose value is near an end of its range that could be extended."""
+        """Return the hyperparameters whose value in `point` is near a bound of the search range.
+
+        A wider range might give a better result for these. A bound is ignored if values beyond it
+        would be invalid.
+        """
         keys = []
         for key, value in point.items():
             axis, is_integer = self.axes[key], self._is_integer(key)
@@ -106,12 +111,18 @@ class TuningSpace(Space):
 
 
 def _declared_axes(run: RunConfig) -> Iterator[tuple[str, Axis]]:
-    """Yield the ranges that a run's components declare, extended to contain the current values."""
+    """Yield the default tuning ranges from the `search_space` of each of a run's components.
+
+    Each range is widened, where possible, to include the value that `run` currently uses.
+    """
     for part in run.parts:
         declared, hook = part.search_space, f"{part.as_setting}: search_space"
         ranges = call_config_hook(declared, run) if callable(declared) else declared
         if not isinstance(ranges, Mapping):
-            raise ConfigError(f"{hook} must return a dict such as {{'lr': '0.001..1:log'}}")
+            raise ConfigError(
+                f"{hook} must return a dict such as {{'lr': '0.001..1:log'}}, which maps each "
+                "setting to its tuning range"
+            )
         for name, values in ranges.items():
             if name not in type(part).model_fields:
                 raise ConfigError(

@@ -17,7 +17,7 @@ from fedscale.sweep.tuning_plan import Search, TuningPlan
 
 
 class ValidationRunner(TuneRunner):
-    """Runs the trials of all searches, and leaves the Ray session open for the test runs."""
+    """Runs the validation trials of `--tune`, and keeps Ray running for the final test runs."""
 
     plan: TuningPlan
 
