@@ -55,8 +55,14 @@ class Backbone(Part):
 
     @property
     def spec(self) -> BackboneSpec:
-        """The dimensions and input normalization; only vision transformers provide them."""
-        raise NotImplementedError(f"{self.display_name} does not support prompts")
+        """The model's image size, patch size, embedding width and pixel normalization.
+
+        Only vision transformers implement this property.
+        """
+        raise NotImplementedError(
+            f"{self.display_name} does not support prompts; choose a vision transformer, such as "
+            "backbone.name=nano"
+        )
 
     def arrays(self) -> Weights:
         """Load the pretrained weights by name. Runs with the same backbone share the result.
@@ -79,7 +85,10 @@ class Backbone(Part):
         return None
 
     def loaded_weight_bytes(self, run: RunSettings) -> int:
-        """Return the memory that a worker needs for the weights that it loads by itself."""
+        """Return the bytes of memory that a worker needs for weights that it loads from disk.
+
+        The default is 0, for models whose weights reach the workers as shared arrays.
+        """
         return 0
 
     def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
@@ -90,7 +99,9 @@ class Backbone(Part):
         return ()
 
     def read(self, run: RunSettings, data: Dataset) -> tuple[Dataset, str]:
-        """Convert a dataset to the model's input format; return it with a note for the user.
+        """Convert a dataset to the model's input format, for example by tokenizing its texts.
+
+        Return the converted dataset and a message for the user, such as a count of truncated texts.
 
         Raises:
             ValueError: the model does not support this data.
@@ -99,7 +110,10 @@ class Backbone(Part):
 
     def encoded(self, texts: Sequence[str]) -> np.ndarray:
         """Tokenize N texts into an (N, T) array of token IDs."""
-        raise NotImplementedError(f"{self.display_name} does not accept text input")
+        raise NotImplementedError(
+            f"{self.display_name} does not accept text input; pass arrays like its training "
+            "samples, or train a language model"
+        )
 
     def written(self, network: Any, prompts: Any, text: str, **how: Any) -> str:
         """Return `text` followed by the continuation that a client's model generates.
@@ -133,7 +147,10 @@ class Backbone(Part):
 
     @classmethod
     def class_for(cls, found: Any) -> type[Part] | None:
-        """Return the component class for a PyTorch module, model factory or model name, or None."""
+        """Return the `Backbone` subclass for a PyTorch module, model factory or model name.
+
+        `found` is the value that the user supplied. Return None if it is not recognized.
+        """
         return next(filter(None, (resolve(found) for resolve in RESOLVERS)), None)
 
 
@@ -161,7 +178,10 @@ class Prompts(Part):
 
     @property
     def offers(self) -> Set[str]:
-        """The capabilities that other components can require: {"prompts"} if `count` > 0."""
+        """The feature tags used to validate a configuration: {"prompts"} if `count` > 0.
+
+        Components that work only with prompt tuning require this tag.
+        """
         return {"prompts"} if self.count else frozenset()
 
     @property
@@ -182,7 +202,10 @@ class Prompts(Part):
 
     @property
     def selects(self) -> tuple[int, float]:
-        """The number of prompts selected per image (0: all) and the selection loss weight."""
+        """The prompt pool settings: (prompts selected per image, similarity loss weight).
+
+        Without a pool, the value is (0, 0.0), which means that every image uses all prompts.
+        """
         return 0, 0.0
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
@@ -221,15 +244,19 @@ class Pool(Prompts):
 
     @property
     def selects(self) -> tuple[int, float]:
-        """The number of prompts selected per image and the selection loss weight."""
+        """The prompt pool settings: (prompts selected per image, similarity loss weight).
+
+        The similarity loss pulls the selected prompts towards the image's features.
+        """
         return self.count, self.pull
 
     def check(self, run: RunSettings) -> None:
         """Require `count` to be between 1 and the pool size."""
         if not 0 < self.count <= self.pool:
             raise ValueError(
-                f"prompts.pool={self.pool}: must be at least prompts.count={self.count}, "
-                "which must be at least 1"
+                f"prompts.pool={self.pool}: must be at least prompts.count={self.count}, the "
+                "number of prompts selected from the pool per image; set prompts.count between 1 "
+                "and prompts.pool"
             )
 
 
@@ -257,7 +284,10 @@ class Stored(Backbone):
         return {**values, "weights": path, "sha256": file_sha256(path)}
 
     def check(self, run: RunSettings) -> None:
-        """Reject a checksum without a weights file, and paths to devices or pipes."""
+        """Validate the `backbone.weights` and `backbone.sha256` settings.
+
+        A checksum requires a weights file, and the path must not be a special file such as a pipe.
+        """
         super().check(run)
         builtin = self.weights in ("pretrained", "random")
         if builtin and self.sha256 and not (self.sealed and self.weights == "pretrained"):
@@ -335,7 +365,10 @@ class Frozen(Stored):
         return weights.load(self.network, self.weights, self.sha256)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the model cache key: name, weights, prompt settings and feature normalization."""
+        """Return the key under which a worker caches this model for reuse in later runs.
+
+        The key covers the model's name, weights, prompt settings and feature normalization.
+        """
         return (
             self.display_name,
             self.sha256 or self.weights,
@@ -420,11 +453,14 @@ class CNN(Backbone):
 
     @property
     def offers(self) -> Set[str]:
-        """The capabilities that other components can require: {"cnn"}, for distillation."""
+        """The feature tags used to validate a configuration: {"cnn"}.
+
+        Components that work only with the built-in CNN, such as distillation, require this tag.
+        """
         return {"cnn"}
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Return ("prompts",): this model does not use the run's prompt-tuning settings."""
+        """Return the configuration sections that this model ignores: only `prompts`."""
         return ("prompts",)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:

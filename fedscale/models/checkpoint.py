@@ -66,9 +66,10 @@ def _required_names(module: nn.Module) -> set[str]:
 
 
 def _strip_prefix(state: State, module: nn.Module) -> State:
-    """Strip the key prefix, such as `module.`, under which most of the model's tensors are found.
+    """Remove a wrapper's prefix, such as `module.`, from the keys of a loaded state dict.
 
-    Tensors without that prefix, such as a separate head or optimizer state, are dropped.
+    The prefix that matches the most tensors of the model is chosen. Tensors without that prefix,
+    such as a separate head or optimizer state, are dropped.
     """
     names, prefixes = _required_names(module), {""}
     for words in (name.split(".") for name in state):

@@ -51,7 +51,10 @@ class Called(Part):
 def make_component_class(
     kind: type[Any], source: Any, name: str, module: str, **more: Any
 ) -> type[Any]:
-    """Create a subclass of `kind` that wraps `source`, with `more` as extra class attributes."""
+    """Create a component class that wraps the user's function, class or module `source`.
+
+    The new class derives from `kind`. Keyword arguments become extra class attributes.
+    """
     namespace = {"__module__": module, "__doc__": kind.__doc__, "source": (source,), **more}
     namespace["__made__"] = True  # the class is fully determined by `source`
     return types.new_class(name, (kind,), exec_body=lambda body: body.update(namespace))
@@ -103,14 +106,21 @@ def component_from_callable(
 
 
 def unsettable_reason(kind: type[Part], name: str) -> str:
-    """Return why a parameter of a user's function cannot be a setting, or "" if nothing bars it."""
+    """Explain why the parameter `name` of a user's function cannot be set in the configuration.
+
+    `kind` is the component class that wraps the function. Return "" if no reason is recorded.
+    """
     reason = kind.denied.get(name, "") if issubclass(kind, Called) else ""
     # str.format would fail on the braces in a default value such as a dictionary.
     return (kind.origin.name if kind.origin else kind.__name__).join(reason.rsplit("{}", 1))
 
 
 def uses_function_default(part: Part, name: str) -> bool:
-    """Return whether a `**kwargs` setting is unset, so that the function's own default applies."""
+    """Return whether the argument `name` should be omitted when calling the user's function.
+
+    This is the case for an option that the function accepts only through `**kwargs` and that the
+    user has not set. `part` is the component that wraps the function.
+    """
     return isinstance(part, Called) and name in part.loose - part.model_fields_set
 
 
@@ -147,7 +157,10 @@ def _forwarded_parameters(make: Callable[..., Any]) -> Mapping[str, inspect.Para
 
 
 def _setting(parameter: inspect.Parameter) -> tuple[Any, Any] | None:
-    """Return a parameter's type and default, or None if it cannot be a setting."""
+    """Return the (type, default) with which a function parameter becomes a configuration key.
+
+    Return None unless the default is a bool, a string or a finite number of supported size.
+    """
     default, kind = parameter.default, parameter.annotation
     if get_origin(kind) is Annotated:
         kind = get_args(kind)[0]

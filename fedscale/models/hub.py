@@ -74,7 +74,10 @@ def split_revision(repo: str) -> tuple[str, str | None]:
 
 
 def cached_path(repo: str, name: str) -> Path | None:
-    """Return the local path of a model file or its fallback, without using the network."""
+    """Return the local path of a model file, or None if it is not on disk. Never download.
+
+    `open_clip_model.safetensors` is accepted in place of a missing `model.safetensors`.
+    """
     try:
         file = _local_file(repo, name)
     except MissingFileError:
@@ -83,7 +86,9 @@ def cached_path(repo: str, name: str) -> Path | None:
 
 
 def fetch(repo: str, name: str) -> Path:
-    """Return the local path of a model file or its fallback, downloading it if necessary.
+    """Return the local path of a model file, downloading the file if necessary.
+
+    `open_clip_model.safetensors` is accepted in place of a missing `model.safetensors`.
 
     Raises:
         MissingFileError: the repository has no such file.
@@ -122,7 +127,9 @@ def fetch_optional(repo: str, *names: str) -> dict[str, Path]:
 
 
 def weights_sha256(repo: str, name: str = WEIGHTS_FILE) -> str:
-    """Return the SHA-256 of a weights file or of its shards' hashes, avoiding a download.
+    """Return the SHA-256 checksum of a model's weights, without downloading them if possible.
+
+    For a sharded model, the result is the hash of the shards' concatenated checksums.
 
     Raises:
         HubError: the repository has no such file, or the Hub cannot be reached.
@@ -217,7 +224,10 @@ def _warn_assumed_absent(repo: str, names: str, reason: str) -> None:
 
 
 def _with_fallback(action: Callable[[str, str], _Result], repo: str, name: str) -> _Result:
-    """Return `action(repo, name)`, retrying with the file's alternative name if it is missing."""
+    """Call `action(repo, name)`; if the file is missing, retry with its name in `FALLBACKS`.
+
+    For example, CLIP repositories may store their weights as `open_clip_model.safetensors`.
+    """
     try:
         return action(repo, name)
     except (MissingFileError, OfflineError) as error:
@@ -297,7 +307,10 @@ def _metadata(repo: str, name: str) -> Any:
 
 
 def _check_connection(repo: str) -> None:
-    """Fail within 5 seconds if the Hub is unreachable; huggingface_hub would retry for 20."""
+    """Raise an OfflineError if the Hugging Face Hub does not respond within 5 seconds.
+
+    Without this check, huggingface_hub would keep retrying for 20 seconds.
+    """
     from huggingface_hub import constants
     from huggingface_hub.utils import get_session
 

@@ -99,7 +99,7 @@ class Learner:
         raise NotImplementedError
 
     def clients_per_pass(self, clients: int, batch: Tensor) -> int:
-        """Return how many of the clients share a forward pass on batches of this shape."""
+        """Return how many clients share one forward pass if each has a batch like `batch`."""
         return self.sharing
 
     def total(self, logits: Tensor, labels: Tensor) -> Tensor:

@@ -33,10 +33,14 @@ class LoRA(Part):
     """FFA-LoRA (Sun et al. 2024): keep the random matrix A fixed, and train and send only B."""
 
     def check(self, run: RunSettings) -> None:
-        """Reject `lora.freeze_a` with `merge.name=products`: plain averaging is then exact."""
+        """Reject the combination of `lora.freeze_a=True` and `merge.name=products`.
+
+        When all clients share a frozen A, averaging B already equals averaging the products B·A.
+        """
         if self.freeze_a and run.merge is not None and run.merge.key == "products":
             raise ValueError(
-                "lora.freeze_a=True: with a fixed A the mean is already exact; use merge.name=mean"
+                "lora.freeze_a=True: merge.name=products is unnecessary, because averaging the "
+                "LoRA B matrices is already exact when A is frozen; use merge.name=mean"
             )
 
     def scale(self, rank: int) -> float:

@@ -41,7 +41,7 @@ class Published(Frozen, Own):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the settings carried over when this backbone replaces the backbone `old`.
+        """Return the settings to keep when the user switches from backbone `old` to this model.
 
         These are `found`, with `train` defaulting to "prompts" if `old` was a prompt-tuning
         backbone.
@@ -54,7 +54,7 @@ class Published(Frozen, Own):
         return self._kind.unused_slots(self, run)
 
     def check_data(self, run: RunSettings, problem: Problem) -> None:
-        """Build the learner once before the run starts, to detect unsupported models or data."""
+        """Build the model once before training starts, to detect unsupported models or data."""
         Own.check_data(self, run, problem)
 
     def initial(self, me: Clients) -> Payload:

@@ -81,7 +81,7 @@ def parallel_map(
 def run_backward_passes(
     called: Iterable[tuple[Any, Payload, Tensor]], device: torch.device
 ) -> Iterator[tuple[Any, Payload, Tensor]]:
-    """Run the backward pass of each forward pass; yield (clients, gradients, losses).
+    """Backpropagate each group of clients' losses; yield (clients, gradients, losses).
 
     Backward passes run in parallel. Forward passes stay on the calling thread, so stateful or
     random user code runs in a fixed order (except `backward` of a custom autograd.Function).
@@ -180,7 +180,10 @@ def plan_evaluation_passes(
 
 
 class BatchSlice(NamedTuple):
-    """A range of input rows of one client; `before` is its offset in that client's batch."""
+    """The part of one client's batch that is processed in a single forward pass.
+
+    `before` is the number of samples in the client's batch that precede this part.
+    """
 
     client: int
     start: int
@@ -251,7 +254,11 @@ def to_device(values: Sequence[float] | np.ndarray, device: torch.device) -> Ten
 
 
 def group_adjacent_batches(counts: Sequence[int], chunk: int) -> Iterator[tuple[slice, slice, int]]:
-    """Group adjacent equal-sized batches; yield (client slice, sample slice, batch size)."""
+    """Group consecutive clients that have equal batch sizes into shared forward passes.
+
+    `counts` gives each client's batch size. Yield (client slice, sample slice, batch size) for each
+    pass.
+    """
     first, start = 0, 0
     while first < len(counts):
         count, last = counts[first], first + 1

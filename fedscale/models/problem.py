@@ -29,7 +29,7 @@ class ModelFiles:
     contents: dict[str, np.ndarray] = field(default_factory=dict)
 
     def with_contents(self) -> ModelFiles:
-        """Return a copy that carries the files when it is serialized."""
+        """Return a copy that includes the model files' bytes, for sending to other machines."""
         maps = {name: np.memmap(self.folder / name, mode="r") for name in self.names}
         return replace(self, contents={name: np.asarray(each) for name, each in maps.items()})
 

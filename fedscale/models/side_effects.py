@@ -143,7 +143,10 @@ def _summarize_array(value: Any) -> Any:
 
 
 def differs(old: Any, new: Any) -> bool:
-    """Return whether two snapshots differ, ignoring new dictionary keys and resized arrays."""
+    """Return whether a variable's value changed between two snapshots taken by `_snapshot`.
+
+    New dictionary keys and resized arrays do not count as changes.
+    """
     if old is None or new is None or type(old) is not type(new):
         return False
     if isinstance(old, dict):
@@ -183,7 +186,7 @@ class StateWatcher:
     """Tracks the variables that custom components modify between calls."""
 
     def __init__(self) -> None:
-        """Start with no recorded snapshots."""
+        """Create a watcher that has not yet recorded the variables of any custom component."""
         self.before: dict[type, Snapshot] = {}
         self.times: Counter[tuple[type, str]] = Counter()
 
@@ -198,7 +201,10 @@ class StateWatcher:
         self.before[kind] = now
 
     def remarks(self, parts: Iterable[Any]) -> list[str]:
-        """Return a warning for each variable in which one of the components keeps state."""
+        """Return a warning for each variable that a custom component modifies between calls.
+
+        Such state is neither shared between workers nor saved in checkpoints.
+        """
         texts = []
         for part in parts:
             self.look(part)

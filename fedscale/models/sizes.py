@@ -63,10 +63,11 @@ def check_image_size(network: VisionModelSpec, side: int) -> None:
 
 
 def default_image_size(network: VisionModelSpec, pictures: int) -> int:
-    """Choose the input size for images of `pictures` pixels; 0 keeps the model's default.
+    """Choose the model's input resolution, given the dataset's image size `pictures` in pixels.
 
-    A ViT pretrained above 224 pixels would take hours at its native size. It gets the images' size
-    rounded up to whole patches instead, with at least 4 × 4 patches and at most 224 pixels.
+    A result of 0 means that the model keeps its default resolution. A ViT pretrained above 224
+    pixels would take hours at its native size. It gets the images' size rounded up to whole patches
+    instead, with at least 4 × 4 patches and at most 224 pixels.
     """
     from timm.models.vision_transformer import VisionTransformer
 

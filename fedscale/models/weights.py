@@ -62,14 +62,17 @@ def read_metadata(file: str | Path) -> dict[str, str]:
     """
     path = Path(file)
     if not path.is_file():
-        raise WeightsUnavailableError(f"backbone.weights={path}: there is no such file")
+        raise WeightsUnavailableError(
+            f"backbone.weights={path}: there is no such file; give the path of a safetensors file"
+        )
     try:
         with safe_open(path, framework="np") as opened:
             return dict(opened.metadata() or {})
     except SafetensorError as error:
         text = " ".join(str(error).split())[:200]
         raise WeightsUnavailableError(
-            f"backbone.weights={path}: not a safetensors file ({text})"
+            f"backbone.weights={path}: not a safetensors file ({text}); save the weights with "
+            "safetensors.torch.save_file"
         ) from None
 
 
@@ -127,7 +130,10 @@ def _build_from_arrays(network: VisionModelSpec, weights: Mapping[str, np.ndarra
 def build_trainable(
     network: VisionModelSpec, classes: int, weights: Mapping[str, np.ndarray], side: int = 0
 ) -> nn.Module:
-    """Build a trainable model with a copy of `weights`, a new classifier and input size `side`."""
+    """Build a vision model for fine-tuning from a copy of `weights`, with a new classifier.
+
+    `side` is the input height and width in pixels.
+    """
     module: nn.Module = network.make(classes)
     state = {name: torch.tensor(value) for name, value in weights.items()}
     unexpected = module.load_state_dict(state, strict=False).unexpected_keys  # the head is new

@@ -39,7 +39,7 @@ class Adapter(NamedTuple):
         return weight + (self.scale * self.b @ self.a.flatten(1)).view(weight.shape)
 
     def add_output(self, layer: Any, args: Any, kwargs: Any, output: Tensor) -> Tensor:
-        """Add the adapter's output to the layer's; this is a forward hook."""
+        """Forward hook that adds the LoRA update, scale·B(A(x)), to a layer's output."""
         x = args[0] if args else kwargs["input"]
         if self.residual is not None:
             output = output + self.scale * _apply(layer, x, self.residual)
@@ -65,7 +65,7 @@ def supports_factors(layer: Any) -> bool:
 
 @contextmanager
 def attach_adapters(adapters: Mapping[nn.Module, Adapter]) -> Iterator[None]:
-    """Add each adapter's output to that of its layer while the context is active."""
+    """Return a context in which forward hooks add LoRA updates to the given layers' outputs."""
     hooks = [
         layer.register_forward_hook(adapter.add_output, prepend=True, with_kwargs=True)
         for layer, adapter in adapters.items()

@@ -23,7 +23,10 @@ def crops_and_flips(images: Tensor, pad: int = 4, *, flip: bool = True) -> Tenso
     """
     count, _, height, width = images.shape
     if not 0 <= pad < min(height, width):
-        raise ValueError(f"pad={pad}: must be 0 to {min(height, width) - 1} for this image size")
+        raise ValueError(
+            f"pad={pad}: must be 0 to {min(height, width) - 1}, because the random shift must be "
+            "smaller than the image's height and width"
+        )
     padded = F.pad(images, (pad,) * 4, "reflect")
     batch, row, column = (torch.arange(n, device=images.device) for n in (count, height, width))
     top, left = torch.randint(2 * pad + 1, (2, count, 1), device=images.device)

@@ -223,10 +223,11 @@ def _conv(x: Tensor, weight: Tensor, bias: Tensor, groups: int) -> Tensor:
 
 
 class _SingleClientConv(torch.autograd.Function):
-    """The first convolution for a single client, with gradients rounded as for several clients.
+    """The CNN's first convolution, used when a forward pass contains only one client.
 
-    With few channels and one group, oneDNN uses a different kernel for the weight gradient. A
-    client's result would then depend on whether other clients share its pass.
+    Its gradients have the same floating-point rounding as in a pass with several clients. With few
+    channels and one group, oneDNN uses a different kernel for the weight gradient. A client's
+    result would then depend on whether other clients share its pass.
     """
 
     @staticmethod

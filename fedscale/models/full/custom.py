@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class Own(Backbone):
-    """A torch.nn.Module that returns logits (B, K) for a batch (B, …).
+    """Base class for backbones that wrap a torch.nn.Module mapping a batch to class logits.
 
     The module may define a custom batch loss as a method or attribute `loss(logits, labels)`.
     """
@@ -57,15 +57,18 @@ class Own(Backbone):
 
     @property
     def offers(self) -> Set[str]:
-        """The capabilities that other components can require: {"lora"} with LoRA, else none."""
+        """The feature tags used to validate a configuration: {"lora"} with LoRA, else empty.
+
+        Components that work only with LoRA adapters require this tag.
+        """
         return {"lora"} if self.train == "lora" else frozenset()
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Return ("prompts",): this model does not use the run's prompt-tuning settings."""
+        """Return the configuration sections that this model ignores: only `prompts`."""
         return ("prompts",)
 
     def check(self, run: RunSettings) -> None:
-        """Reject `rank` unless LoRA is enabled."""
+        """Raise a ValueError if `backbone.rank` is changed without `backbone.train=lora`."""
         if self.train != "lora" and self.rank != type(self).model_fields["rank"].default:
             raise ValueError(
                 f"backbone.rank={self.rank}: applies only to LoRA; set backbone.train=lora"
@@ -105,7 +108,10 @@ class Own(Backbone):
         return module
 
     def prepare(self) -> dict[str, Any]:
-        """Return overrides for image preprocessing: `size`, `mean` and `std`."""
+        """Return the image `size`, `mean` and `std` that this model requires, as a dictionary.
+
+        The default is empty, which keeps the standard image preprocessing.
+        """
         return {}
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:

@@ -51,7 +51,7 @@ class NoDropout(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        """Call the function with its dropout switched off, if it has any."""
+        """Intercept a PyTorch call and, if the call applies dropout, disable the dropout."""
         args, kwargs = list(args), dict(kwargs or {})
         if func in _SWITCHES:
             position, name, off = _SWITCHES[func]
@@ -70,7 +70,10 @@ class ClientDropout(TorchFunctionMode):
     """
 
     def __init__(self, keys: Sequence[int], place: Tensor) -> None:
-        """Store the C clients' seeds and the current client's index (batched under vmap)."""
+        """Store each client's dropout seed (`keys`) and the current client's index (`place`).
+
+        Under vmap, `place` is a batched tensor with one index per client.
+        """
         super().__init__()
         self.keys, self.place, self.calls = keys, place, 0
 

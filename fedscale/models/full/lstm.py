@@ -108,7 +108,10 @@ class LSTM(Made):
         return Characters(self.width)
 
     def written(self, network: Any, prompts: Any, text: str, **how: Any) -> str:
-        """Return `text` plus its generated continuation; `how` holds the options of `_generate`."""
+        """Return `text` followed by the characters that the trained LSTM generates.
+
+        The keyword options are `max_new_tokens`, `do_sample` and `temperature`.
+        """
         return (text.encode() + bytes(_generate(network, text or "\n", **how))).decode(
             errors="replace"
         )

@@ -24,7 +24,7 @@ class MLP(Made):
 
     @property
     def offers(self) -> Set[str]:
-        """The capabilities that other components can require of this model.
+        """The feature tags used to check that this model suits the run's other components.
 
         A fully trained MLP without BatchNorm has "perceptron": its neural tangent kernel has a
         closed form.

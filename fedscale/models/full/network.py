@@ -1,5 +1,7 @@
 """Split a torch.nn.Module into per-client and shared tensors, and call it functionally.
 
+The per-client tensors are kept in a dictionary called the payload.
+
 The payload contains:
 
 - `head.NAME`: parameters of the output layer; `body.NAME`: parameters of all other layers.
@@ -53,7 +55,8 @@ def _check_logits(logits: Any, shape: tuple[int, int], when: str = "") -> None:
             if got == shape[:1]:
                 return
             raise UnsupportedModelError(
-                f"the model returns {got}{when}; it must return a number for each sample"
+                f"the model returns {got}{when}; it must return a number for each sample, so make "
+                f"forward() return a tensor of shape {shape}"
             )
         binary = shape[1] == 2 and got in ((shape[0],), (shape[0], 1))
         raise UnsupportedModelError(
@@ -74,7 +77,10 @@ def _is_trainable(module: nn.Module) -> bool:
 
 
 def _parameter_slots(module: nn.Module, shared: Mapping[str, str]) -> dict[str, str]:
-    """Map each attribute that holds a parameter to the parameter's first (canonical) name."""
+    """Map the path of every parameter attribute in a module to the parameter's canonical name.
+
+    Tied weights have several paths, which all map to the same name.
+    """
     return {
         name: shared[name]
         for start, each in module.named_modules()
@@ -96,7 +102,9 @@ def use_math_attention() -> Iterator[None]:
 
 
 class Network:
-    """Calls a module with one client's parameters and buffers in place of its own.
+    """Runs a shared torch.nn.Module with one client's parameters and buffers substituted.
+
+    Payload names are the keys under which a client stores those tensors.
 
     Attributes:
         module: the model, which holds the frozen tensors.
@@ -197,13 +205,14 @@ class Network:
             self.frozen_factors = {f"{low}.a": params[f"{low}.a"] for low in self.low.values()}
         if options.dropout and (merged := sorted(self.low.keys() - self.factored)):
             raise UnsupportedModelError(
-                f"lora.dropout needs plain linear or convolutional layers, but {merged[0]} is used "
-                "differently; leave it out with lora.target_modules"
+                f"lora.dropout needs plain linear or convolutional layers, but {merged[0]} is tied "
+                "or not used through such a layer; set lora.dropout=0 or list only other layers "
+                "in lora.target_modules"
             )
 
     @torch.no_grad()
     def _find_factored_layers(self, params: Tensors, x: Tensor) -> None:
-        """Find the layers whose LoRA factors can be applied without merging them into weights.
+        """Find the LoRA layers that can compute W·x + B(A(x)) instead of forming W + B·A.
 
         Their weights' names go into `self.factored`, which is left empty if the logits for `x`
         would change.
@@ -365,14 +374,14 @@ class Network:
         return Outputs(logits, read[-1] if read else logits)
 
     def _call_head(self, params: Mapping[str, Tensor], read: Tensor) -> Outputs:
-        """Apply only the head to cached features."""
+        """Run only the model's output layer, with weights `params`, on cached features `read`."""
         head = {k.removeprefix(f"{self.head}."): params[name] for name, k in self.entries.items()}
         with torch.autocast(read.device.type, torch.bfloat16, self.half):
             return Outputs(functional_call(self._head_module, head, (read,)).float(), read)
 
     @contextmanager
     def _record_features(self) -> Iterator[list[Tensor]]:
-        """Record the inputs of the head, if there is one, while the context is active."""
+        """Return a context that records the features entering the model's output layer, if any."""
         read: list[Tensor] = []
         if self.head is None:
             yield read
@@ -393,7 +402,10 @@ class Network:
         return self.module.get_submodule(self.head or "")
 
     def deepen(self, x: Tensor) -> Tensor | None:
-        """Switch to cached features if only the head is trained and its inputs are constant.
+        """Enable feature caching, so that training skips the frozen layers before the head.
+
+        Caching requires that only the output layer is trained and that the features are
+        deterministic.
 
         Args:
             x: (B, …) a few samples, used to check that caching preserves the output.
@@ -444,12 +456,16 @@ class Network:
         if not isinstance(last, nn.Linear) or last.bias is None:
             kind = type(last).__name__ if self.head else "unknown"
             raise UnsupportedModelError(
-                f"the model's last layer is {kind}; it must be a torch.nn.Linear with a bias"
+                f"the model's last layer is {kind}; it must be a torch.nn.Linear with a bias so "
+                "that the classifier can be fitted in closed form"
             )
         return last.in_features
 
     def features(self, x: Tensor) -> Tensor:
-        """Return the head's input features (B, d), computing them unless x is already cached."""
+        """Return the features (batch, dimension) that enter the model's output layer.
+
+        With feature caching enabled, `x` already contains these features and is returned unchanged.
+        """
         return x if self.deep else self.read(x)
 
     @torch.no_grad()
@@ -474,12 +490,13 @@ class Network:
         for loss in losses:
             if not isinstance(loss, Tensor) or not loss.is_floating_point():
                 raise UnsupportedModelError(
-                    f"loss returns {type(loss).__name__}; return a float tensor"
+                    f"loss returns {type(loss).__name__}; return a float tensor from the model's "
+                    "loss(logits, labels) method"
                 )
         return torch.stack([loss.mean() * n for loss, n in zip(losses, sizes, strict=True)])
 
     def state(self, payload: Payload) -> Tensors:
-        """Return a complete state dict: the frozen tensors plus one client's from `payload`."""
+        """Return one client's full state dict: shared frozen tensors plus the client's weights."""
         entries = {name: value[0] for name, value in payload.items()}
         state = dict(self.module.state_dict())
         state |= {k: entries[name] for name, k in self.entries.items()}

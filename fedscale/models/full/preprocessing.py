@@ -85,7 +85,10 @@ class InputTransform:
         return x / std - mean / std
 
     def remarks(self, network: str, width: int) -> tuple[str, ...]:
-        """Return a warning if the images are at most half as wide as those used in pretraining."""
+        """Return a warning if the input images are much smaller than the pretraining images.
+
+        The result is an empty tuple unless `width` is at most half the pretraining width.
+        """
         if not self.pictures or 2 * width > self.learned:
             return ()
         return (

@@ -28,7 +28,10 @@ def probe_model(learner: Any, kept: Tensor, x: Tensor) -> None:
 
 
 class ModelProbe:
-    """Runs a model for two trial clients and configures its learner from the results."""
+    """Tests a custom model with two dummy clients to find out how it can be trained.
+
+    For example, the test decides whether vmap can run several clients in one forward pass.
+    """
 
     def __init__(self, learner: Any, cached: Tensor, x: Tensor) -> None:
         """Create two trial clients with slightly different weights.
@@ -98,7 +101,10 @@ class ModelProbe:
         return Payload(grads) | buffers
 
     def _vmap_failure(self, expected: Payload) -> str:
-        """Return why vmap cannot reproduce the per-client results, or "" if it can."""
+        """Check that running clients under vmap matches `expected`, the results of a plain loop.
+
+        Return the reason for a failure, or "" on success.
+        """
         try:
             batched = self._trial_step(one_by_one=False)
         except Exception as error:
@@ -111,7 +117,10 @@ class ModelProbe:
         return ""
 
     def _check_common_mistakes(self) -> bool:
-        """Warn about code that gives plausible but wrong results; return whether it is stateful."""
+        """Warn about common bugs in a custom model, such as unregistered or unused layers.
+
+        Return whether the model keeps state between batches outside its parameters and buffers.
+        """
         module = self.network.module
         if state := find_hidden_state(module, self._seeded_logits, self.x):
             self._warn(

@@ -151,7 +151,11 @@ class Stacked(Learner):
         return self.part.drawn(self.few, self.classes, self.weights, rng)
 
     def inputs(self, images: np.ndarray) -> Tensor:
-        """Convert samples to their cached form: raw tensors, or features for a frozen body."""
+        """Convert dataset samples to the tensors that a worker caches for training.
+
+        With feature caching (only the output layer is trained), these are the outputs of the frozen
+        layers.
+        """
         x = self.view.inputs(images, self.device)
         if not self.network.deep:
             return x
@@ -162,7 +166,7 @@ class Stacked(Learner):
         return torch.cat([*passes.parallel_map(self.network.read, ready, self.device, ahead)])
 
     def ready(self, x: Tensor) -> Tensor:
-        """Preprocess cached samples for the forward pass."""
+        """Resize and normalize cached images for the model; return other inputs unchanged."""
         return x if self.network.deep else self.view.ready(x)
 
     def initial(self, clients: Sequence[int], *, init: Literal["shared", "per_client"]) -> Payload:
@@ -266,7 +270,10 @@ class Stacked(Learner):
         group: list[BatchSlice],
         all_clients: bool,
     ) -> tuple[Tensor, Payload, Tensor]:
-        """Run one training forward pass; return its client indices, parameters and losses."""
+        """Run one training forward pass for a group of clients.
+
+        Return the clients' indices, the parameters to differentiate and the clients' losses.
+        """
         clients = [piece.client for piece in group]
         index = to_device(clients, self.device)
         params = payload.trained
@@ -297,7 +304,11 @@ class Stacked(Learner):
         return self._samples_per_pass() // CLIENTS_PER_PASS
 
     def clients_per_pass(self, clients: int, batch: Tensor) -> int:
-        """Return how many clients share a forward pass; large cohorts fill the memory budget."""
+        """Return how many clients share one forward pass if each has a batch like `batch`.
+
+        With few clients the number is fixed. With many, it grows to fill the memory budget of a
+        pass.
+        """
         if clients <= SMALL_COHORT:
             return self.sharing
         network = self.network
@@ -333,13 +344,19 @@ class Stacked(Learner):
     def features(
         self, payload: Payload, inputs: Tensor, client: int
     ) -> Iterator[tuple[slice, Tensor]]:
-        """Yield (slice of the inputs, the head's input features (b, d)) batch by batch."""
+        """Yield, batch by batch, the features that enter the output layer of one client's model.
+
+        Each item is (slice of `inputs`, features of those samples).
+        """
         for start in range(0, len(inputs), self._samples_per_pass()):
             part = slice(start, start + self._samples_per_pass())
             yield part, self.network.features(self.ready(inputs[part].to(self.device)))
 
     def buffers(self, payload: Payload, who: Tensor) -> dict[str, Tensor]:
-        """Return copies of the buffers and LoRA residuals of the clients at the indices `who`."""
+        """Return copies of the buffers, such as BatchNorm statistics, of the clients `who`.
+
+        The result also includes any updates that LoRA aggregation added to the frozen weights.
+        """
         added = self.network.added
         buffers = {low: payload[name][who] for name, low in added.items() if name in payload}
         for name, k in self.network.buffers.items():
@@ -358,7 +375,10 @@ class Stacked(Learner):
         keys: Sequence[int],
         shared: bool = False,
     ) -> Outputs:
-        """Run every client's model on x, which is (C, B, …), or (B, …) if `shared`."""
+        """Run every client's model on `x` and return the stacked logits and features.
+
+        `x` has one batch per client or, if `shared` is true, a single batch for all clients.
+        """
 
         def forward(params: Any, buffers: Any, x: Tensor, position: Tensor) -> Outputs:
             with ClientDropout(keys, position) if keys else nullcontext():
@@ -392,7 +412,11 @@ class Stacked(Learner):
 
 
 def _contiguous(grad: Tensor) -> Tensor:
-    """Return `grad.contiguous()`, faster for the transposed gradients of vmapped linear layers."""
+    """Return a gradient tensor in contiguous memory layout.
+
+    This is faster than `grad.contiguous()` for the transposed gradients that linear layers produce
+    under vmap.
+    """
     if grad.is_contiguous() or grad.is_cuda or grad.ndim != 3 or not grad.mT.is_contiguous():
         return grad.contiguous()
     # A channels-last channel shuffle is a batched transpose, and its CPU kernel is vectorized.

@@ -1,4 +1,4 @@
-"""Renders conversations with a chat template and marks the tokens that have a loss."""
+"""Formats conversations with a chat template and masks non-response tokens from the loss."""
 
 from __future__ import annotations
 
@@ -50,11 +50,17 @@ class ChatFormat:
                 "backbone.template=plain"
             )
         if not tokenizer.is_fast:
-            raise ValueError("the tokenizer cannot locate responses; use one with a tokenizer.json")
+            raise ValueError(
+                "the tokenizer does not report character offsets, which are needed to train only "
+                "on responses; choose a model with a fast tokenizer (tokenizer.json)"
+            )
         return ChatFormat(tokenizer, template)
 
     def render(self, messages: Sequence[Message], prompt: bool = False) -> str:
-        """Return a conversation as text; with `prompt`, end where the next response begins."""
+        """Format a list of chat messages as the text that the model reads.
+
+        With `prompt=True`, the text ends where the assistant's next response would begin.
+        """
         if self.template == "chat":
             from jinja2 import TemplateError
 
@@ -97,7 +103,10 @@ class ChatFormat:
         return np.array(encoding["input_ids"], np.int64) + TOKEN_FLAG * ~has_loss
 
     def _locate_response(self, text: str, messages: Sequence[Message]) -> tuple[int, int]:
-        """Return the character range of the last of `messages`, with its end-of-turn marker."""
+        """Return the start and end offsets in `text` of the assistant response `messages[-1]`.
+
+        `text` is the formatted conversation. The range includes the end-of-turn marker.
+        """
         before, through = self.render(messages[:-1], True), self.render(messages)
         first = _common_length(before, text)
         if text.startswith(through):
@@ -106,8 +115,8 @@ class ChatFormat:
         content = messages[-1]["content"].strip()
         if (first := text.find(content, first)) < 0:
             raise ValueError(
-                "the chat template rewrites earlier responses, so they cannot be located; set "
-                "backbone.template=plain"
+                "the chat template rewrites earlier responses in a conversation, so the tokens to "
+                "train on cannot be identified; set backbone.template=plain"
             )
         last = first + len(content)
         marker = through.split(content or None)[-1]
@@ -122,7 +131,10 @@ class ChatFormat:
         return [tokenization.separator_id(self.tokenizer), *markers[-1:]]
 
     def show(self, messages: Sequence[Message], length: int) -> str:
-        """Return a rendered conversation in which ⟦ and ⟧ enclose the tokens that have a loss."""
+        """Format a conversation for display, with ⟦ and ⟧ around the tokens that are trained on.
+
+        Only the first `length` tokens are shown.
+        """
         tokens, text = self.encode(messages), ""
         for masked, ids in groupby(tokens[:length].tolist(), lambda token: token >= TOKEN_FLAG):
             part = self.tokenizer.decode([token % TOKEN_FLAG for token in ids])
@@ -137,7 +149,9 @@ def _common_length(*texts: str) -> int:
 def instruction_dataset(
     data: Dataset, chat: ChatFormat, vocabulary: int, length: int, answers: int = 0
 ) -> tuple[Dataset, str]:
-    """Build a dataset with one sequence per conversation; return it with a note on truncation.
+    """Tokenize each conversation into one sequence for instruction tuning.
+
+    Return the tokenized dataset and a message for the user about truncated examples.
 
     Args:
         data: the dataset of conversations.
@@ -176,13 +190,16 @@ def instruction_dataset(
 
 
 def read_conversation(split: Split, index: int) -> list[Message]:
-    """Return the messages of one example of a split."""
+    """Return the chat messages of the example at `index` in a training or test split."""
     texts: Any = split.images[0]
     return [*json.loads(texts[index if split.rows is None else split.rows[index]])]
 
 
 def _select_questions(split: Split, chat: ChatFormat, length: int, count: int) -> list[Question]:
-    """Return a fixed random sample of the test prompts that fit, with untruncated references."""
+    """Sample up to `count` test prompts, with reference answers, to evaluate text generation.
+
+    The random seed is fixed. Prompts have at most `length` tokens; answers are not truncated.
+    """
     questions: list[Question] = []
     for index in np.random.default_rng(0).permutation(len(split)):
         if len(questions) == count:

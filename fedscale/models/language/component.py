@@ -73,9 +73,10 @@ class Language(OfHub):
         return self.model.causal or self.train in ("lora", "prompts")
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Return {"template": reason} if the chat template setting has no effect, else {}.
+        """Return the settings that have no effect on this run, each mapped to an explanation.
 
-        It applies only to causal models trained on instruction data.
+        Only `template`, the chat template setting, is checked. It applies only to causal models
+        trained on instruction data.
         """
         facts = run.data.facts
         if self.model.causal and (not facts or example_columns(facts.preprocessing)):
@@ -111,7 +112,8 @@ class Language(OfHub):
             )
         if run.prompts and run.prompts.key != "all":
             raise ValueError(
-                f"{run.prompts.as_setting}: these prompts need a vision model; use prompts.name=all"
+                f"{run.prompts.as_setting}: these prompts need a vision model; use "
+                "prompts.name=all, which is standard prompt tuning, with a language model"
             )
         if run.prompts and run.prompts.start != "noise":
             raise ValueError(
@@ -121,12 +123,13 @@ class Language(OfHub):
         if self.model.causal and self.train == "head":
             raise ValueError(
                 "backbone.train=head: a causal language model has no separate classifier to "
-                "train; use prompts, lora or all"
+                "train; set backbone.train to prompts, lora or all"
             )
         if self.gradient_checkpointing and self.train not in ("lora", "prompts"):
             raise ValueError(
-                f"backbone.gradient_checkpointing=True: not available with backbone.train="
-                f"{self.train}; use lora or prompts"
+                "backbone.gradient_checkpointing=True: not available with "
+                f"backbone.train={self.train}; turn checkpointing off, or set backbone.train to "
+                "lora or prompts"
             )
 
     def check_data(self, run: RunSettings, problem: Problem) -> None:
@@ -143,13 +146,16 @@ class Language(OfHub):
             )
 
     def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the settings that determine the tokenized dataset and how weights are loaded."""
+        """Return the cache key under which runs share a tokenized dataset and loaded weights.
+
+        The key includes settings such as the sequence length and the chat template.
+        """
         packed = self.model.causal and isinstance(run.data, Natural)
         answers = getattr(run.task, "answers", 0)
         return self.length, self.template, packed, answers, self.shares_weights
 
     def read(self, run: RunSettings, data: Dataset) -> tuple[Dataset, str]:
-        """Tokenize the dataset with the model's tokenizer; return it with a note for the user."""
+        """Tokenize a text dataset; return the result and a summary message for the user."""
         from fedscale.data.custom import cached
         from fedscale.models.language import tokenization
 
@@ -177,11 +183,14 @@ class Language(OfHub):
         return ChatFormat.choose(library.load_tokenizer(self.model), self.template, is_chat)
 
     def render_example(self, data: Dataset) -> str:
-        """Return the first training conversation as a causal model sees it, with its loss mask."""
+        """Return the first training conversation, formatted as model input, for display.
+
+        The tokens that contribute to the loss are enclosed in ⟦ and ⟧.
+        """
         return self._chat_format(data).show(read_conversation(data.train, 0), self.length)
 
     def respond(self, network: Any, prompts: Any, messages: Sequence[Any], **how: Any) -> str:
-        """Return the response to a conversation, which is rendered as in training."""
+        """Generate the assistant's reply to `messages`, using the chat template from training."""
         from fedscale.models.language import inference
 
         chat = ChatFormat.choose(library.load_tokenizer(self.model), self.template)
@@ -210,7 +219,11 @@ class Language(OfHub):
         return *self._kind.learner_key(self, run), self.length, self.gradient_checkpointing
 
     def loaded_weight_bytes(self, run: RunSettings) -> int:
-        """Return the size of a worker's copy of the model, assuming that `auto` is bfloat16."""
+        """Estimate the bytes of memory that one worker needs for the pretrained weights.
+
+        LoRA and prompt tuning count 2 bytes per parameter unless `precision=float32`; all other
+        cases count 4.
+        """
         half = run.precision != "float32" and self.train in ("lora", "prompts")
         return int(library.build_skeleton(self.model).num_parameters()) * (2 if half else 4)
 
@@ -235,7 +248,11 @@ class Language(OfHub):
         return library.load_weights(self.model, self.weights, self.sha256)
 
     def load_model(self, source: LanguageModelSpec, weights: Weights, precision: str) -> Any:
-        """Return the frozen `transformers` model, from `weights` if there are any."""
+        """Load the `transformers` model with all parameters frozen.
+
+        Use the arrays in `weights` if there are any. Otherwise, load the pretrained files, or
+        initialize randomly if `backbone.weights=random`.
+        """
         if weights or self.weights == "random":
             return library.build(source, weights, precision)
         return library.load_pretrained(source, precision)

@@ -11,7 +11,11 @@ from fedscale.tasks.causal_lm import TOKEN_FLAG
 
 
 def token_ids(tokens: Tensor) -> Tensor:
-    """Return valid vocabulary indices: without `TOKEN_FLAG`, and with 0 for padding."""
+    """Convert stored tokens to IDs that an embedding layer accepts.
+
+    This replaces padding with 0 and removes `TOKEN_FLAG`, the offset that marks tokens excluded
+    from the loss or belonging to the second text of a pair.
+    """
     return tokens.clamp(min=0) % TOKEN_FLAG
 
 

@@ -24,7 +24,10 @@ def encode_texts(source: LanguageModelSpec, texts: Sequence[Any], length: int) -
     tokenizer = library.load_tokenizer(source)
     if len(texts) and isinstance(texts[0], tuple | list):
         if source.causal:
-            raise BadDataError("a causal model takes single texts; use model.chat for instructions")
+            raise BadDataError(
+                "a causal language model takes single texts, not text pairs; pass a list of "
+                "strings, or call model.chat to answer an instruction"
+            )
         return tokenization.encode_pairs(tokenizer, texts, length)[0]
     if source.causal:
         rows = [np.array(_text_ids(tokenizer, text), np.int64) for text in texts]
@@ -66,7 +69,10 @@ def generate_answers(
     questions: Sequence[list[int]],
     **how: Any,
 ) -> list[str]:
-    """Return the responses to tokenized prompts, decoded greedily unless `how` says otherwise."""
+    """Generate a response to each tokenized prompt in `questions`.
+
+    Decoding is greedy by default; keyword arguments override the generation options.
+    """
     how = {"do_sample": False, "repetition_penalty": 1.0, "eos_token_id": chat.stop_ids, **how}
     starts = range(0, len(questions), GENERATION_BATCH)
     batches = (questions[start : start + GENERATION_BATCH] for start in starts)

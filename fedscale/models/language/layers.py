@@ -37,7 +37,10 @@ class PassState:
 
     @contextmanager
     def activate(self) -> Iterator[None]:
-        """Use these LoRA adapters and this LM head override in the current thread's context."""
+        """Return a context in which the shared language model uses this object's LoRA adapters.
+
+        `head_input`, if set, also takes effect. Other threads are not affected.
+        """
         token = _state.set(self)
         try:
             yield
@@ -50,7 +53,7 @@ _state: ContextVar[PassState] = ContextVar("language_model_pass", default=_IDLE)
 
 
 def linear_layers(model: Any) -> dict[str, Any]:
-    """Return the layers that can have adapters: all linear ones but the LM head and the pooler."""
+    """Return the layers that LoRA can adapt: all linear layers except the LM head and pooler."""
     from transformers.pytorch_utils import Conv1D
 
     head = model.get_output_embeddings()
@@ -103,7 +106,11 @@ def _adapted_forward(
 
 
 class _FusedLoRA(torch.autograd.Function):
-    """x·Wᵀ + scale·(x·Aᵀ)·Bᵀ for a frozen W, accumulating in place in both directions."""
+    """An autograd function that fuses a frozen linear layer with its LoRA update.
+
+    It computes x·Wᵀ + bias + scale·(x·Aᵀ)·Bᵀ. The forward and backward passes add the LoRA term in
+    place to save memory.
+    """
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, a: Tensor, b: Tensor, layer: Any, scale: float) -> Tensor:
@@ -138,7 +145,7 @@ def transformer_blocks(model: Any) -> list[Any]:
 
 
 def enable_checkpointing(model: Any) -> None:
-    """Recompute each block in the backward pass.
+    """Enable gradient checkpointing for every block of a `transformers` model.
 
     The library's own switch works only in training mode, which prompt tuning does not use.
     """
@@ -170,7 +177,10 @@ def _upcast_linear(weight: Tensor, bias: Tensor | None, x: Tensor) -> Tensor:
 
 
 class _UpcastProduct(torch.autograd.Function):
-    """x·Wᵀ, converting W to float32 a few rows at a time and keeping no converted copy."""
+    """An autograd function that computes x·Wᵀ in float32 for a frozen bfloat16 weight W.
+
+    To save memory, W is converted a few rows at a time and no float32 copy is kept.
+    """
 
     ROWS = 512
 

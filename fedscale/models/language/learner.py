@@ -39,7 +39,11 @@ MIN_CHUNK_TOKENS = 64
 
 
 class ForwardPass(NamedTuple):
-    """Sample indices, their clients (or a single client for all) and their padded length."""
+    """A group of token sequences that the model processes in one forward pass.
+
+    `rows` holds the sequences' indices and `length` their padded length. `clients` gives each
+    sequence's client, or has one entry if all belong to the same client.
+    """
 
     rows: np.ndarray
     clients: np.ndarray
@@ -113,7 +117,10 @@ class LanguageLearner(Learner):
         seed: int = 0,
         **_: Any,
     ) -> Payload:
-        """Return the clients' initial parameters; the keyword arguments apply to prompts."""
+        """Return the clients' initial LoRA adapters, full model weights or soft prompts.
+
+        `count`, `init` and `seed` are used only to initialize soft prompts.
+        """
         if self.lora:
             entries: Mapping[str, Tensor] = self.lora.initial
         elif self.entries:
@@ -191,7 +198,10 @@ class LanguageLearner(Learner):
         return results[1], (results[0] * weights).sum(1) / weights.sum()
 
     def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
-        """Return each client's complete logits and the head's input, for inputs (C, B, T)."""
+        """Run each client's model on its own batch; return the logits and final hidden features.
+
+        `inputs` holds token IDs with shape (clients, batch, sequence length).
+        """
         if self.shared_model.training != (dropout := training and self.random):
             self.shared_model.train(dropout)
 
@@ -215,7 +225,7 @@ class LanguageLearner(Learner):
         return max(1, int(self.pass_tokens) // inputs.shape[1])
 
     def answer(self, payload: Payload, client: int, max_new_tokens: int) -> list[str]:
-        """Return one client's greedy answers to the test questions."""
+        """Generate answers to the test prompts with one client's model, using greedy decoding."""
         entries, model = self._select(payload, np.array([client])), self.shared_model.eval().model
         prompts = _active_prompts(entries)
         chat = ChatFormat.choose(library.load_tokenizer(self.source), self.part.template)
@@ -264,7 +274,10 @@ class LanguageLearner(Learner):
         return torch.ones(len(labels), device=labels.device) if weights is None else weights.float()
 
     def _seed(self, payload: Payload, client: int, offset: int = 0) -> None:
-        """Seed PyTorch's dropout from the client's stored seed and an offset into its batch."""
+        """Seed PyTorch's random generator so that a client's dropout masks are reproducible.
+
+        `offset` is a position in the client's batch, so that each micro-batch gets different masks.
+        """
         if self.shared_model.training:
             key = int(payload[DRAWS][client]) if DRAWS in payload else 0
             torch.manual_seed(int(np.random.SeedSequence([key, offset]).generate_state(1)[0]))
@@ -296,7 +309,10 @@ class LanguageLearner(Learner):
             order = order[len(rows) :]
 
     def _select(self, payload: Payload, clients: np.ndarray) -> Payload:
-        """Index the stacked parameters by `clients`; for a single client, return views."""
+        """Return the given clients' parameters from `payload`, which stacks those of all clients.
+
+        For a single client, the tensors are views instead of copies.
+        """
         payload = Payload(payload)
         if len(clients) == 1:
             return payload.at(slice(int(clients[0]), int(clients[0]) + 1))
@@ -304,7 +320,10 @@ class LanguageLearner(Learner):
         return Payload({k: value.index_select(0, index) for k, value in payload.trained.items()})
 
     def _call(self, entries: Payload, work: Callable[[], Any]) -> Any:
-        """Return `work()`; in full fine-tuning, the model uses the weights `entries` for it."""
+        """Call the function `work`, which runs the shared model, and return its result.
+
+        In full fine-tuning, one client's weights (`entries`) replace the model's during the call.
+        """
         if not self.entries:
             return work()
         weights = {path: entries[name].squeeze(0) for name, path in self.entries.items()}
@@ -359,7 +378,10 @@ class LanguageLearner(Learner):
 
 
 def _active_prompts(entries: Payload) -> Tensor | None:
-    """Return the prompts without their padding, or None if there are none."""
+    """Return the soft prompts among a client's parameters, or None if there are no prompts.
+
+    Padding, which is added when clients have different numbers of prompts, is removed.
+    """
     prompts = entries.get("prompts")
     if prompts is None or not prompts.shape[1]:
         return None

@@ -71,7 +71,10 @@ def describe_model(name: str, repo: str, settings: Mapping[str, Any]) -> Languag
 
 
 def build(source: LanguageModelSpec, weights: Weights, precision: str = "float32") -> Any:
-    """Build a frozen model from `weights`, or with fixed-seed random weights if that is empty."""
+    """Build a frozen `transformers` model from the arrays in `weights`.
+
+    If `weights` is empty, the model is initialized randomly with a fixed seed.
+    """
     import torch
 
     if weights:
@@ -150,8 +153,8 @@ def fetch_files(source: LanguageModelSpec, sha256: str) -> ModelFiles:
         verify_checksum(source.name, file, expected, source.repo)
     if sha256 and sha256 != hub.weights_sha256(source.repo):
         raise WeightsUnavailableError(
-            f"{source.name}: the shards no longer match backbone.sha256; restore them or start a "
-            "new run"
+            f"{source.name}: the model's weight files no longer match the checksum in "
+            "backbone.sha256; restore the original files or start a new run"
         )
     load_pretrained(source, "auto")  # Memory-mapped; detects missing and misshapen parameters.
     load_tokenizer(source)
@@ -185,7 +188,7 @@ def localize(source: LanguageModelSpec, files: ModelFiles | None) -> LanguageMod
 
 
 def load_weights(source: LanguageModelSpec, weights: str, sha256: str) -> Weights:
-    """Load a language model's weights as float32 NumPy arrays, with tied weights once.
+    """Load a language model's weights as float32 NumPy arrays; tied weights appear only once.
 
     Args:
         source: the model's description.

@@ -51,13 +51,20 @@ class LanguageNetwork(nn.Module):
                 self.rescales_logits = not torch.equal(direct, self.token_logits(large))
 
     def forward(self, work: Callable[[], Any]) -> Any:
-        """Call `work`, so that `functional_call` can substitute weights for its whole duration."""
+        """Call the function `work`, which runs the language model, and return its result.
+
+        Going through `forward` lets `torch.func.functional_call` substitute a client's weights
+        while `work` runs.
+        """
         return work()
 
     def hidden_states(
         self, tokens: Tensor, adapters: Mapping[str, Adapter], prompts: Tensor | None = None
     ) -> Tensor:
-        """Return the head's input for tokens (B, T): (B, T, d), or (B, d) for an encoder."""
+        """Return the final hidden states for a batch of token IDs, before the output layer.
+
+        The shape is (batch, length, width) for a causal model and (batch, width) for an encoder.
+        """
         if not self.causal:
             with PassState(adapters).activate():
                 return pooled_features(self.model, tokens)

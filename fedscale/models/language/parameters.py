@@ -1,4 +1,7 @@
-"""Names, initial values and merging of the parameters that clients train in a language model."""
+"""The trainable parameters of a language model: LoRA matrices or the full weights.
+
+This module names and initializes these parameters and merges LoRA matrices into a model.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ class LoRAParameters:
     def __init__(
         self, skeleton: Any, options: LoRA, rank: int, classes: int, seed: int, device: torch.device
     ) -> None:
-        """Initialize adapters like PEFT, and a linear head unless `classes` is 0."""
+        """Initialize the LoRA matrices as PEFT does, and a linear classifier if `classes` > 0."""
         self.options, self.rank = options, rank
         self.prefixes: dict[str, str] = {}
         self.initial, self.frozen = Payload(), Payload()

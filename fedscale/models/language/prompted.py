@@ -55,7 +55,11 @@ class PromptedLanguageModel:
         return torch.tensor(tokens, dtype=torch.int64, device=self.device)[..., None]
 
     def project(self, tokens: Tensor) -> Tensor:
-        """Return the tokens unchanged: this implementation precomputes no attention projections."""
+        """Return `tokens` unchanged.
+
+        Optimized vision backbones use this method to precompute the first block's queries, keys and
+        values. Text encoders skip that step.
+        """
         return tokens
 
     def features(

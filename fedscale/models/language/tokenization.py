@@ -51,7 +51,9 @@ class Question(NamedTuple):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class SequenceSplit(Split):
-    """Token sequences that each come from one example, so that clients get whole examples.
+    """A tokenized training or test split that records the source example of each sequence.
+
+    Partitioning can then assign all sequences of one example to the same client.
 
     Attributes:
         examples: the labels and clients of the examples, which is what a run partitions.
@@ -87,7 +89,10 @@ class SequenceSplit(Split):
 def encode_pairs(
     tokenizer: Any, pairs: Sequence[Sequence[str]], length: int
 ) -> tuple[np.ndarray, int]:
-    """Return padded sentence pairs (N, T) and the number that were truncated, longer text first."""
+    """Tokenize sentence pairs; return the padded token IDs and the number of truncated pairs.
+
+    A pair that exceeds `length` tokens is shortened by removing tokens from its longer text.
+    """
     rows, truncated = [], 0
     if length < (minimum := tokenizer.num_special_tokens_to_add(pair=True) + 2):
         raise ValueError(f"a sentence pair needs at least {minimum} tokens; raise backbone.length")
@@ -102,7 +107,10 @@ def encode_pairs(
 
 
 def pair_dataset(data: Dataset, tokenizer: Any, length: int) -> tuple[Dataset, str]:
-    """Build a classification dataset of sentence pairs; return it with a note on truncation."""
+    """Tokenize a sentence-pair classification dataset.
+
+    Return the tokenized dataset and a message for the user about truncated pairs.
+    """
     texts: Any = data.train.images[0]
     tokens, truncated = encode_pairs(tokenizer, [*map(as_pair, texts)], length)
     check_known_tokens(tokens, tokenizer)
@@ -183,7 +191,8 @@ def next_token_dataset(
     """
     if columns := example_columns(data.preprocessing):
         raise ValueError(
-            f"the model reads single texts, not {' + '.join(columns)}; set data.text=NAME"
+            f"the model reads single texts, not {' + '.join(columns)}; set data.text=NAME to the "
+            "one column that contains the text to train on"
         )
     prefix, step, splits = np.array(bos, np.int64), length - len(bos), []
     for split in (data.train, data.test):
@@ -211,7 +220,10 @@ def next_token_dataset(
 
 
 def _packing_groups(split: Split) -> list[np.ndarray]:
-    """Return the positions of the texts of each natural client and class."""
+    """Group text indices by the dataset's client ID and class label, for sequence packing.
+
+    Only texts in the same group may be concatenated into one sequence.
+    """
     clients = np.zeros(len(split), np.int64) if split.clients is None else split.clients
     groups = np.unique(np.stack([clients, split.labels], 1), axis=0, return_inverse=True)[1].ravel()
     return np.split(np.argsort(groups, kind="stable"), np.cumsum(np.bincount(groups))[:-1])
@@ -226,7 +238,10 @@ def _split_from_sequences(sources: Split, sequences: Sequence[np.ndarray], lengt
 
 @lru_cache(maxsize=8)
 def bos_ids(tokenizer: Any) -> tuple[int, ...]:
-    """Return the BOS token's ID if the tokenizer puts it before a text, otherwise nothing."""
+    """Return the IDs that start every sequence: the BOS token if the tokenizer adds one.
+
+    The result is empty for other tokenizers.
+    """
     ids, bare = (tokenizer("a", add_special_tokens=add)["input_ids"] for add in (True, False))
     return (ids[0],) if len(ids) > len(bare) and ids[0] == tokenizer.bos_token_id else ()
 

@@ -57,7 +57,10 @@ class BundledViT(nn.Module):
         return self.forward_features(images)[:, 0]
 
     def read(self, *, dtype: torch.dtype, device: torch.device) -> Layers:
-        """Convert the transformer blocks to optimized frozen layers of the given dtype."""
+        """Convert the transformer blocks to the frozen layers that speed up prompt tuning.
+
+        These layers compute input gradients only, in the given dtype.
+        """
         return Layers(self.embed, None, *convert_blocks(self.blocks, self.norm, dtype, device))
 
 

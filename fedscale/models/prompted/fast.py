@@ -191,7 +191,10 @@ def _convert_layers(backbone: Any, dtype: torch.dtype, device: torch.device) -> 
 
 
 class _Backbone(torch.autograd.Function):
-    """The autograd function from prompts (C, n, d) to CLS outputs (B, d) before the final norm."""
+    """An autograd function that runs the frozen transformer and differentiates only the prompts.
+
+    It maps the clients' prompts to each image's CLS output before the final LayerNorm.
+    """
 
     @staticmethod
     def forward(
@@ -208,7 +211,10 @@ class _Backbone(torch.autograd.Function):
 
 
 def _join(tokens: Tensor, prompts: Tensor, counts: list[int]) -> Tensor:
-    """Insert each client's prompts (C, n, w) after CLS: tokens (B, T, w) → (B·(T + n), w)."""
+    """Insert each client's prompts after the CLS token of each of that client's images.
+
+    `counts` gives the number of images per client. The result is flattened to one row per token.
+    """
     B, T, w = tokens.shape
     n = prompts.shape[1]
     x = tokens.new_empty(B, T + n, w)

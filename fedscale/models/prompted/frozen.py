@@ -29,7 +29,10 @@ With 1 MiB of L2 cache this was the fastest size from 0.25 to 8 MiB, by 2 % of a
 
 
 class FrozenLinear:
-    """y = x Wᵀ + b (+ residual) for constant W (out, in) and b (out,) or None."""
+    """A linear layer with frozen weight and bias whose backward pass gives the input gradient.
+
+    It computes y = x·Wᵀ + b, where the bias is optional, and can add a skip connection.
+    """
 
     def __init__(
         self, weight: Tensor, bias: Tensor | None, *, dtype: torch.dtype, device: torch.device
@@ -66,7 +69,10 @@ def _product(x: Tensor, residual: Tensor | None, packed: Tensor, bias: Tensor | 
 
 
 def _pack(weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor] | None:
-    """Prepack a weight and its transpose for oneDNN; return None if that is unusable or slower."""
+    """Convert a linear layer's weight and its transpose to oneDNN's optimized CPU layout.
+
+    Return None if oneDNN is unavailable or would be slower than PyTorch's default kernel.
+    """
     if weight.device.type != "cpu" or not torch.backends.mkldnn.is_available():
         return None
     # Measured on an AMD EPYC: a step takes 1.1 to 1.2 times as long with oneDNN.
@@ -90,7 +96,7 @@ def _pack(weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor] | None:
 
 @dataclass(frozen=True)
 class FrozenNorm:
-    """Layer normalisation over the last axis with constant scale and shift (None: absent)."""
+    """A LayerNorm over the last axis whose optional weight and bias are frozen."""
 
     weight: Tensor | None
     bias: Tensor | None
@@ -148,7 +154,11 @@ class FrozenMLP:
 
 
 def attention(qkv: Tensor, images: int, heads: int) -> tuple[Tensor, Tape]:
-    """Self-attention within each image: qkv (B·N, 3·d) → (B·N, d), queries already scaled."""
+    """Compute multi-head self-attention among the tokens of each image.
+
+    `qkv` has one row per token, which concatenates the already scaled query, the key and the value.
+    `images` is the batch size.
+    """
     z = qkv.view(images, -1, 3, heads, qkv.shape[1] // 3 // heads)
     return _plain_attention(z) if z.device.type == "cpu" else _fused_attention(z)
 
@@ -176,7 +186,11 @@ def _plain_attention(z: Tensor) -> tuple[Tensor, Tape]:
 
 
 def attention_backward(tape: Tape, g: Tensor, rows: slice = slice(None)) -> Tensor:
-    """Return the gradient of qkv at token positions `rows`, given the output gradient (B·N, d)."""
+    """Backpropagate the output gradient `g` through multi-head self-attention.
+
+    Return the gradient of the queries, keys and values at the token positions `rows`. `tape` holds
+    the tensors saved by the forward pass.
+    """
     if isinstance(tape[0], Tensor):
         z, out = tape
         B, H, N, e = out.shape

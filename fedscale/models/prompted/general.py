@@ -1,4 +1,6 @@
-"""Prompt tuning with timm's own modules and autograd, for blocks that `prompted.fast` lacks.
+"""Prompt tuning with timm's modules and autograd, for models without an optimized path.
+
+This is the fallback for architectures that `prompted.fast` does not support.
 
 Both implementations give the same gradients. Prompts follow the CLS token and have no position:
 rotary embeddings (EVA) do not rotate them, and their relative position bias (BEiT) is zero.
@@ -28,12 +30,18 @@ TRANSFORMERS = VisionTransformer, Eva, Beit, VisionTransformerRelPos
 
 
 class SlowPrompted:
-    """A frozen transformer with prompts that uses autograd; it has `FastPrompted`'s interface."""
+    """Runs a frozen vision transformer with prompts, using standard PyTorch autograd.
+
+    This is the fallback for models that the optimized `FastPrompted` does not support.
+    """
 
     def __init__(
         self, vit: Any, spec: BackboneSpec, *, precision: str, device: str, reason: str = ""
     ) -> None:
-        """Wrap `vit`. `reason` names the feature that `FastPrompted` does not support."""
+        """Wrap the frozen vision transformer `vit` for prompt tuning.
+
+        `reason` names the model feature that rules out the optimized implementation.
+        """
         self.device, self.dtype, self.spec = torch.device(device), DTYPES[precision], spec
         vit = vit.eval().requires_grad_(False).to(self.device)
         self.first = _with_blocks(vit, [_CaptureTokens()])
@@ -73,7 +81,11 @@ class SlowPrompted:
         return torch.cat([*parallel_map(tokens_from, range(0, len(images), batch), self.device)])
 
     def project(self, tokens: Tensor) -> Tensor:
-        """Return the tokens unchanged: this implementation precomputes no attention projections."""
+        """Return `tokens` unchanged.
+
+        `FastPrompted` uses this method to precompute the first block's queries, keys and values.
+        This class skips that step.
+        """
         return tokens
 
     def features(
@@ -117,7 +129,10 @@ class _CaptureTokens(nn.Module):
 
 
 class _RecordArguments(nn.Module):
-    """Replaces a block and records the tensors passed to it as keyword arguments."""
+    """A placeholder transformer block that records its tensor keyword arguments.
+
+    It captures inputs such as rotary embeddings and returns the tokens unchanged.
+    """
 
     def forward(self, tokens: Tensor, **block_kwargs: Any) -> Tensor:
         self.block_kwargs = {name: v for name, v in block_kwargs.items() if isinstance(v, Tensor)}
@@ -132,7 +147,11 @@ def _with_blocks(vit: Any, blocks: Sequence[nn.Module]) -> Any:
 
 
 def _biases(block: Any, block_kwargs: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return a block's keyword arguments, including its own relative position bias."""
+    """Return the keyword arguments that give a transformer block its positional information.
+
+    If the block has a relative position bias, as in BEiT, the result holds that bias. Otherwise,
+    `block_kwargs` is returned unchanged.
+    """
     attn = block.attn
     if getattr(attn, "relative_position_bias_table", None) is not None:  # BEiT's
         shared = block_kwargs.get("shared_rel_pos_bias", 0)

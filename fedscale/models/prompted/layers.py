@@ -86,7 +86,7 @@ def convert_norm(norm: nn.LayerNorm, dtype: torch.dtype, device: torch.device) -
 
 
 def _fold_scale(linear: nn.Linear, scale: Tensor | None) -> tuple[Tensor, Tensor | None]:
-    """Return a linear layer's weight and bias with a per-output scale folded in."""
+    """Return a linear layer's weight and bias, multiplied by a scale for each output channel."""
     w, b = linear.weight.detach(), None if linear.bias is None else linear.bias.detach()
     if scale is None:
         return w, b

@@ -99,10 +99,10 @@ class PromptLearner(Learner):
         init: Literal["shared", "per_client"] = "shared",
         seed: int,
     ) -> Payload:
-        """Return zero heads and prompts sampled from U(-v, v), v = sqrt(6 / (3·patch² + width)).
+        """Return the clients' initial parameters: random prompts and all-zero linear classifiers.
 
-        The leading axis follows the client IDs in `clients`. With `init="shared"` all clients get
-        the same prompts.
+        Prompts are sampled from U(-v, v) with v = sqrt(6 / (3·patch² + width)). The leading axis
+        follows the client IDs in `clients`. With `init="shared"` all clients get the same prompts.
         """
         width = self.model.width
         v = (6 / (3 * patch * patch + width)) ** 0.5
@@ -201,7 +201,10 @@ class PromptLearner(Learner):
     def _iter_features(
         self, payload: Payload, inputs: Tensor
     ) -> Iterator[tuple[slice, int, Tensor]]:
-        """Yield (input slice, client index, features) for every chunk and every client."""
+        """Compute the backbone features of `inputs` with each client's prompts, in mini-batches.
+
+        Yield (slice of `inputs`, client index, features).
+        """
         prompts = payload["prompts"]
         prompt_counts = (
             payload[PROMPT_COUNTS].tolist()
@@ -291,7 +294,11 @@ def on_device(values: tuple[int, ...], device: torch.device) -> Tensor:
 def _padded_indices(
     sizes: tuple[int, ...], pad: int, device: torch.device
 ) -> tuple[Tensor, Tensor]:
-    """Return each image's client index and its row when all batches are padded to `pad` rows."""
+    """Return the indices that place concatenated client batches into a padded tensor.
+
+    The two results give each image's client c and its row, c·pad + i for the client's i-th image.
+    `sizes` holds the batch sizes.
+    """
     owners = np.repeat(np.arange(len(sizes)), sizes)
     rows = np.concatenate([c * pad + np.arange(n) for c, n in enumerate(sizes)])
     return torch.tensor(owners, device=device), torch.tensor(rows, device=device)
@@ -315,7 +322,11 @@ def _training_chunk_size(model: FastPrompted, tokens: Tensor, prompts: int, pad:
 
 
 def chunks(counts: Sequence[int], size: int) -> Iterator[tuple[slice, slice, list[int]]]:
-    """Split clients' batches into chunks of (client slice, sample slice, samples per client)."""
+    """Split the clients' concatenated batches into chunks, one for each forward pass.
+
+    `counts` gives each client's batch size. A chunk is (client slice, sample slice, samples per
+    client).
+    """
     done, first, sizes = 0, 0, list[int]()
 
     def cut() -> tuple[slice, slice, list[int]]:

@@ -22,10 +22,10 @@ def initial_prompts(me: Clients) -> Tensor:
 
 
 def sample_prompts(model: Any, count: int, rng: np.random.Generator) -> Tensor:
-    """Sample prompts (n, d), each a patch embedding of a different random four-colour gradient.
+    """Sample initial prompts by embedding patches of random colour-gradient images.
 
-    They are as far apart as patches of photographs, so aggregation by matching can distinguish
-    them.
+    Each prompt comes from a different image. The prompts are as diverse as real image patches, so
+    aggregation by matching can distinguish them.
     """
     patch_count = (model.spec.image_size // model.spec.patch) ** 2
 

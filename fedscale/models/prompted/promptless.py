@@ -17,7 +17,7 @@ MAX_CACHED_SETS = 4
 
 
 class Promptless:
-    """A frozen backbone with `FastPrompted`'s interface that caches features instead of tokens.
+    """A frozen backbone for runs without prompts, which computes each sample's features once.
 
     Heads are then trained and evaluated without running the backbone again. The cache ignores
     sample order, so runs on one worker share it even if they partition the data differently.
@@ -49,7 +49,10 @@ class Promptless:
         return self.seen[name][torch.from_numpy(np.argsort(order)).to(self.device), None]
 
     def project(self, tokens: Tensor) -> Tensor:
-        """Return the cached features unchanged; there is nothing more to precompute."""
+        """Return the cached backbone features (`tokens`) unchanged.
+
+        Backbones with prompts use this method to precompute attention projections.
+        """
         return tokens
 
     def features(

@@ -39,7 +39,10 @@ class Text(Prompts):
         """Reject settings that need visual prompts or a separate classifier head."""
         name = self.as_setting
         if not self.count:
-            raise ValueError(f"prompts.count=0: must be at least 1 when {name}")
+            raise ValueError(
+                f"prompts.count=0: must be at least 1 when {name}, because only the prompts are "
+                "trained"
+            )
         if self.start != "noise":
             raise ValueError(
                 f"prompts.start={self.start}: {name} cannot start from image patches; "
@@ -54,7 +57,10 @@ class Text(Prompts):
                 "use head.name=trained and head.normalise=False"
             )
         if run.merge.head != "mixed":
-            raise ValueError(f"merge.head={run.merge.head}: must be mixed when {name}")
+            raise ValueError(
+                f"merge.head={run.merge.head}: must be mixed when {name}, because text prompts "
+                "have no separate classifier head; set merge.head=mixed"
+            )
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the model cache key: the prompt settings and the text encoder's random seed."""

@@ -117,7 +117,10 @@ def _check_block(model: nn.Module, block: Any) -> None:
 
 
 def require(holds: bool, model: nn.Module, what: str) -> None:
-    """Raise `UnsupportedLayerError` naming the model's feature `what`, unless `holds` is true."""
+    """Raise `UnsupportedLayerError` if the condition `holds` is false.
+
+    `what` describes the unsupported feature of `model` in the error message.
+    """
     if not holds:
         raise UnsupportedLayerError(f"backbone {class_name(model)} with {what} is not supported")
 

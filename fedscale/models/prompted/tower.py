@@ -54,7 +54,9 @@ class TransportSettings(TextSettings, Protocol):
 
 
 class Tower:
-    """A random text encoder from C clients' prompts (C, n, d) to unit class embeddings (C, K, d).
+    """A frozen, randomly initialized text encoder that stands in for CLIP's.
+
+    It maps each client's prompts to one unit-length embedding per class.
 
     Attributes:
         names: one token per class, (K, d).
@@ -98,7 +100,7 @@ class Tower:
         return F.normalize(F.layer_norm(x, width), dim=-1)
 
     def _split(self, x: Tensor) -> Tensor:
-        """Split rows (…, n, d) into heads (…, H, n, e)."""
+        """Reshape (…, tokens, width) to (…, heads, tokens, head width) for multi-head attention."""
         return x.unflatten(-1, (self.heads, -1)).transpose(-2, -3)
 
 
@@ -223,7 +225,10 @@ class TextLearner(Learner):
         )
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
-        """Return the evaluation batch size: all images, because `logits` splits them itself."""
+        """Return the number of images in `inputs` as the evaluation batch size.
+
+        No smaller size is needed, because `logits` splits its input into mini-batches.
+        """
         return len(inputs)
 
 

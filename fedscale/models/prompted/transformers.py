@@ -89,9 +89,10 @@ def describe_model(name: str, repo: str, config: Mapping[str, Any]) -> ModelSpec
 def _normalization(
     repo: str, kind: str
 ) -> tuple[tuple[Channels, Channels], tuple[Channels, Channels] | None]:
-    """Return the (mean, std) of a model's image processor, and the pair older releases used.
+    """Return a Hugging Face model's image normalization as two (mean, std) pairs.
 
-    The second item is None if the two are equal.
+    The first pair is correct. The second is what older fedscale releases used for this model. The
+    second item is None if the two are equal.
     """
     names = "preprocessor_config.json", "processor_config.json"
     files = hub.fetch_optional(repo, *names)

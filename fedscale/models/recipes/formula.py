@@ -39,7 +39,7 @@ _HALF = 22
 
 @dataclass(frozen=True)
 class Shapes:
-    """The geometry of all contour and symbol classes.
+    """The geometry of the synthetic shapes (closed contours and glyphs) used for pretraining.
 
     Attributes:
         radius: (300, 256) contour radii over one turn, the largest of a class is 1.
@@ -78,7 +78,11 @@ def make_shapes(seed: int) -> Shapes:
 
 
 def sample_labels(rng: np.random.Generator, count: int) -> np.ndarray:
-    """Sample `count` labels: symbols with probability 0.25, and uniformly within each kind."""
+    """Sample class labels for `count` synthetic pretraining images.
+
+    A label is a uniformly chosen font symbol with probability 0.25, and otherwise a uniformly
+    chosen contour shape.
+    """
     contour = rng.integers(0, CONTOURS, size=count)
     symbol = rng.integers(CONTOURS, CLASSES, size=count)
     return np.where(rng.random(count) < SYMBOL_SHARE, symbol, contour)
@@ -105,7 +109,10 @@ def batch(
 
 
 def render(known: Shapes, labels: np.ndarray, rng: np.random.Generator, easy: float) -> Tensor:
-    """Render one image (3, 32, 32) per label; a fraction `easy` is plain grey on black."""
+    """Render one synthetic 32×32 RGB image for each class label.
+
+    `easy` is the fraction of images that show a grey shape on black, without augmentation.
+    """
     count = len(labels)
     mask = _mask(_field(known, labels, rng), labels, rng)[:, None]
     back, front = texture(count, rng, plain=0.35), texture(count, rng, plain=0.6)
@@ -204,7 +211,7 @@ def texture(count: int, rng: np.random.Generator, *, plain: float) -> Tensor:
 
 
 def _ensure_contrast(front: Tensor, back: Tensor) -> Tensor:
-    """Shift foreground colours that are too close to their background."""
+    """Brighten or darken each foreground whose mean colour is too similar to its background's."""
     mean = back.mean((2, 3), keepdim=True)
     gap = front.mean((2, 3), keepdim=True) - mean
     lost = gap.square().sum(1, keepdim=True).sqrt() < 0.35
@@ -250,7 +257,10 @@ def _symbols() -> tuple[Tensor, np.ndarray]:
     for symbol in SYMBOLS:
         owners = [file for file in files if ord(symbol) in charmaps[file]]
         if not owners:
-            raise RuntimeError(f"none of matplotlib's fonts in {folder} has the symbol {symbol!r}")
+            raise RuntimeError(
+                f"none of matplotlib's fonts in {folder} has the symbol {symbol!r}, which the "
+                "pretraining images need; reinstall matplotlib"
+            )
         fields += [_distances(symbol, file) for file in owners]
         first.append(len(fields))
     return _tensor(np.stack(fields)[:, None]), np.array(first)
@@ -292,5 +302,8 @@ def _bernoulli(rng: np.random.Generator, count: int, share: float) -> Tensor:
 
 
 def _strength(rng: np.random.Generator, count: int, share: float, most: float) -> Tensor:
-    """Sample strengths (B, 1, 1, 1): uniform in [0, most] with probability `share`, else 0."""
+    """Sample the strength of a random image effect for `count` images, as (count, 1, 1, 1).
+
+    With probability `share`, the strength is uniform in [0, most]; otherwise it is 0.
+    """
     return _bernoulli(rng, count, share) * _uniform(rng, (count, 1, 1, 1), 0, most)

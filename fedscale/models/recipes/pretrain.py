@@ -158,7 +158,7 @@ def normalise(images: Tensor) -> Tensor:
 
 
 def save(model: nn.Module, path: str | Path, notes: dict[str, str]) -> None:
-    """Write the weights in float16 (half the size; read back as float32) with their provenance."""
+    """Save the model's weights as float16 safetensors, with the training metadata `notes`."""
     path = Path(path)
     path.parent.mkdir(parents=True, exist_ok=True)
     state = {key: value.detach().half().contiguous() for key, value in model.state_dict().items()}

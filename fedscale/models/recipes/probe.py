@@ -43,7 +43,11 @@ DATA = ("offline", "scenes")
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """Linear probe results for one domain: split sizes, and each model's accuracy and chosen C."""
+    """Linear probe results for one image domain.
+
+    They comprise the training and test set sizes, and each model's accuracy and inverse
+    regularization strength C.
+    """
 
     domain: str
     train: int
@@ -100,7 +104,10 @@ def features(name: str, model: BundledViT, images: np.ndarray) -> np.ndarray:
 def linear_probe(
     fit_x: np.ndarray, fit_y: np.ndarray, test_x: np.ndarray, test_y: np.ndarray
 ) -> tuple[float, float]:
-    """Fit logistic regression to features (N, d); return the test accuracy and the chosen C."""
+    """Fit a logistic regression classifier to frozen features and evaluate it.
+
+    Return the test accuracy and the selected inverse regularization strength C.
+    """
     scaler = StandardScaler().fit(fit_x)
     fit_x, test_x = scaler.transform(fit_x), scaler.transform(test_x)
     x, held_x, y, held_y = train_test_split(

@@ -28,7 +28,7 @@ CONTOURS = 60
 
 @dataclass(frozen=True)
 class Objects:
-    """A pool of rendered objects from which scenes are composed.
+    """Small pre-rendered images of synthetic shapes, which are tiled into 2×2 training scenes.
 
     Attributes:
         grey: (N, 16, 16) uint8.
@@ -63,7 +63,10 @@ class Scenes:
 
 
 def objects(known: formula.Shapes, seed: int, count: int) -> Objects:
-    """Render `count` objects: 80 % on black and 20 % blended with a texture."""
+    """Render `count` small greyscale images of synthetic shapes for use in pretraining scenes.
+
+    About 80 % have a black background; the others are blended with a texture.
+    """
     grey, labels = [], []
     for part in range(0, count, 1000):
         rng = stream(seed, "pretrain", part, client=1)
@@ -81,7 +84,10 @@ def objects(known: formula.Shapes, seed: int, count: int) -> Objects:
 def compose(
     known: Objects, rng: np.random.Generator, count: int, most: int = MAX_RELEVANT
 ) -> Scenes:
-    """Compose `count` scenes, each with 1 to `most` attributes that select its target object."""
+    """Generate `count` synthetic images of four objects, one of which is to be classified.
+
+    Each image comes with 1 to `most` attributes, such as hues, that identify this target object.
+    """
     rows = np.arange(count)
     pick = torch.from_numpy(rng.integers(0, len(known.grey), (count, 4)))
     grey = known.grey[pick].float() / 255
@@ -113,7 +119,11 @@ def compose(
 
 
 def paint(grey: Tensor, marks: np.ndarray, rng: np.random.Generator) -> Tensor:
-    """Render scenes (B, 3, 32, 32) from objects (B, 4, 16, 16) and their attributes (B, 4, 10)."""
+    """Apply visual attributes to greyscale objects and tile them 2×2 into 32×32 RGB images.
+
+    `grey` is (batch, 4, 16, 16). `marks` (batch, 4, 10) encodes each object's hue, inversion and
+    frame.
+    """
     count = len(grey)
     hue = marks[..., :HUES].argmax(2) + rng.uniform(-0.25, 0.25, (count, 4))
     # Convert hue to RGB with three clipped cosines, 120 degrees apart.

@@ -66,7 +66,11 @@ class Recipe:
 
 
 class Student(nn.Module):
-    """The backbone with learned attribute tokens (10, 4, d) and zero-initialized training heads."""
+    """The model used to pretrain the `skills` backbone: a ViT with prompts and auxiliary heads.
+
+    The learned prompt tokens represent ten object attributes, such as hues. The heads start at
+    zero.
+    """
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -88,7 +92,9 @@ class Student(nn.Module):
         self.marks = nn.Parameter(_random_prompts(rng, (scenes.ATTRIBUTES, VARIANTS, width)))
 
     def forward(self, images: Tensor, tokens: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Return CLS (B, d) and the quadrant means (B, 4, d) entering the first and last blocks.
+        """Return the CLS features and the mean patch token of each image quadrant.
+
+        The quadrant means, (batch, 4, width), are taken at the inputs of the first and last blocks.
 
         Args:
             images: (B, 3, 32, 32) in 0..1.
@@ -122,7 +128,10 @@ class Student(nn.Module):
 
 
 def _random_prompts(rng: np.random.Generator, shape: tuple[int, ...], most: float = 0.0) -> Tensor:
-    """Sample vectors like initial prompts, each scaled by U(0, most) if `most` is nonzero."""
+    """Sample random prompt vectors from the uniform distribution that initializes prompt tuning.
+
+    If `most` is nonzero, each vector is multiplied by a random factor between 0 and `most`.
+    """
     x = rng.uniform(-1, 1, shape) * math.sqrt(6 / (3 * 8 * 8 + shape[-1]))
     if most:
         x *= rng.uniform(0, most, (*shape[:-1], 1))
@@ -197,7 +206,10 @@ def _accuracy(logits: Tensor, truth: Tensor) -> float:
 
 
 def _attribute_loss(logits: Tensor, marks: Tensor) -> Tensor:
-    """Return the attribute loss: cross-entropy for the hue, binary cross-entropy for the rest."""
+    """Return the loss for predicting the visual attributes (`marks`) of synthetic objects.
+
+    It adds cross-entropy for the hue and binary cross-entropy for the inverted and framed flags.
+    """
     hues, others = logits.float().flatten(0, 1).tensor_split([scenes.HUES], 1)
     hue, other = marks.flatten(0, 1).float().tensor_split([scenes.HUES], 1)
     return F.cross_entropy(hues, hue.argmax(1)) + F.binary_cross_entropy_with_logits(others, other)
