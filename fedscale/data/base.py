@@ -68,13 +68,13 @@ class Dirichlet(_MayBeEmpty):
 
     @property
     def least(self) -> int:  # type: ignore[override]
-        """The number of samples that every client needs."""
+        """The minimum number of training samples per client: `min_size`, but at least 1."""
         return max(1, self.min_size)
 
     def _partition_domain(
         self, labels: np.ndarray, clients: int, seed: int, domain: int
     ) -> Partition:
-        """Divide each class among the clients in proportion to their weights for it.
+        """Divide each class among the clients in proportion to Dirichlet-distributed weights.
 
         If a client gets too few samples, the weights are redrawn up to 100 times. The best draw is
         then completed with samples from the largest clients.
@@ -106,7 +106,7 @@ class Extreme(_MayBeEmpty):
     def _partition_domain(
         self, labels: np.ndarray, clients: int, seed: int, domain: int
     ) -> Partition:
-        """Give 99 % of each class to its owners and spread 1 % over the other clients by Dir(1).
+        """Give 99 % of each class to "owner" clients and spread 1 % over the others by Dir(1).
 
         Owners are chosen at random. With more clients than classes, several owners share a class
         equally; with fewer, a client owns several classes.
@@ -144,7 +144,10 @@ class LabelsPerClient(Data):
     """Number of classes per client."""
 
     def check_domain(self, domain: catalogue.Domain, clients: int) -> None:
-        """Check that the domain has enough classes and that the clients can cover all of them."""
+        """Check that a domain (source dataset) can give each client `labels_per_client` classes.
+
+        The clients must also be numerous enough to cover every class between them.
+        """
         self._check_classes(domain.classes, clients)
 
     def _check_classes(self, classes: int, clients: int) -> None:
@@ -157,13 +160,14 @@ class LabelsPerClient(Data):
         if clients * k < classes:
             raise ValueError(
                 f"data.labels_per_client={k}: the {clients} clients of a domain cover only "
-                f"{clients * k} of {classes} classes; raise this setting or data.clients"
+                f"{clients * k} of {classes} classes; raise this setting or data.clients so that "
+                "every class has a client"
             )
 
     def _partition_domain(
         self, labels: np.ndarray, clients: int, seed: int, domain: int
     ) -> Partition:
-        """Give each client one shard from each of k different classes.
+        """Give each of M clients one shard from each of k = `labels_per_client` classes.
 
         The M·k shards are allotted to classes in proportion to class size, from 1 to M per class.
         Shards of a class differ by at most one sample. Clients have equal sizes if the classes do
@@ -191,7 +195,11 @@ class LabelsPerClient(Data):
 
 
 def _allot_shards(sizes: np.ndarray, limits: np.ndarray, total: int) -> np.ndarray:
-    """Return the number of shards per class, from 1 to its limit, by the D'Hondt method."""
+    """Divide `total` shards among the classes in proportion to the class `sizes`.
+
+    Return the number of shards per class. Class k gets between 1 and `limits[k]`; rounding follows
+    the D'Hondt (highest averages) method.
+    """
     quotients = np.concatenate(
         [size / np.arange(1, limit) for size, limit in zip(sizes, limits, strict=True)]
     )
@@ -202,7 +210,9 @@ def _allot_shards(sizes: np.ndarray, limits: np.ndarray, total: int) -> np.ndarr
 def _choose_classes(
     shards: np.ndarray, clients: int, k: int, rng: np.random.Generator
 ) -> np.ndarray:
-    """Let each client in turn take the k classes with the most shards left; return (clients · k,).
+    """Choose k classes per client; return the class indices, flattened to (clients · k,).
+
+    Each client in turn takes one shard from each of the k classes with the most unassigned shards.
 
     Ties are broken at random. This always succeeds, because no class ever has more shards left than
     there are clients left.
@@ -285,7 +295,9 @@ class Natural(Data):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the settings carried over when the overrides `new` replace the settings `old`.
+        """Return the data settings to keep when a user overrides an existing configuration.
+
+        `old` is the existing component, `found` the candidate settings, and `new` the overrides.
 
         A natural partition of custom data keeps its client count unless the dataset changes.
         """

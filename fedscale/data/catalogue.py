@@ -134,7 +134,9 @@ class Split:
     def groups(
         self, indices: NDArray[np.integer]
     ) -> Iterator[tuple[NDArray[np.intp], NDArray[np.uint8]]]:
-        """Gather samples by domain, yielding their positions in `indices` and their values.
+        """Fetch the samples at `indices`, one domain (source dataset) at a time.
+
+        Yield (positions in `indices`, sample array) pairs, since image sizes can differ by domain.
 
         Every position is yielded exactly once, and the cost is proportional to `len(indices)`.
         """
@@ -178,7 +180,9 @@ class Dataset:
         return sum(self.classes)
 
     def validating(self, share: float) -> Dataset:
-        """Return a dataset whose test split is a stratified fraction of the training split.
+        """Return a dataset for validation: a `share` of the training set replaces the test set.
+
+        The held-out samples are stratified by class.
 
         The selection is deterministic, and every class keeps at least one training sample.
         """
@@ -205,7 +209,7 @@ class Dataset:
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        """The class names; unnamed classes are numbered within their domain."""
+        """The name of every class; without names, classes are numbered per source dataset."""
         if self.named:
             return self.named
         if len(self.domains) == 1:
@@ -314,7 +318,9 @@ def _domains(name: str) -> tuple[Domain, ...]:
 
 
 def read(domain: Domain, train: bool, size: int = 0) -> RawSplit:
-    """Read one split of a domain; the reader may stop at `size` balanced images (0 = all).
+    """Read the training or test images and labels of one built-in source dataset.
+
+    `size` is the number of class-balanced images needed (0 = all); some readers return more.
 
     Raises:
         DataUnavailableError: the files cannot be found or downloaded.

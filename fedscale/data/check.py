@@ -22,7 +22,7 @@ sources."""
 
 @dataclass(frozen=True)
 class CheckResult:
-    """The result of checking one domain, with a one-line description."""
+    """The outcome of verifying one source dataset's files, with a one-line description."""
 
     name: str
     ok: bool
@@ -30,7 +30,7 @@ class CheckResult:
 
 
 def domains(names: Sequence[str]) -> list[tuple[str, Domain]]:
-    """Return a display name and the `Domain` for every domain of the named datasets.
+    """Expand built-in dataset names into (display name, `Domain`) pairs, one per source dataset.
 
     Raises:
         ValueError: an unknown name; lists the known ones.
@@ -38,7 +38,10 @@ def domains(names: Sequence[str]) -> list[tuple[str, Domain]]:
     domains = []
     for name in names:
         if name == synthetic.NAME:
-            raise ValueError(f"NAME={name}: has no files; data.name={name} generates it on demand")
+            raise ValueError(
+                f"NAME={name}: has no files; data.name={name} generates it on demand, so there is "
+                "nothing to download or check"
+            )
         if name not in NAMES:
             raise ValueError(f"NAME={name}: unknown; choose from {', '.join(NAMES)}")
         if name in CATALOGUE:
@@ -100,7 +103,10 @@ def _check_domain(label: str, domain: Domain) -> CheckResult:
 
 
 def _describe_split(domain: Domain, train: bool, split: RawSplit) -> tuple[str, list[str]]:
-    """Return a description of a split, and a problem if it is smaller than the published one."""
+    """Return a summary of a split's size, resolution and classes, and a list of problems.
+
+    The list is empty unless the split has fewer images than the official dataset.
+    """
     images, labels, files = split
     kind = "train" if train else "test"
     counts = np.bincount(labels, minlength=domain.classes)

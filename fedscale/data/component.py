@@ -98,13 +98,14 @@ class Data(Part):
 
     @model_validator(mode="after")
     def _inspect_dataset(self) -> Data:
-        """Inspect and hash a custom dataset, unless its hash is already known."""
+        """Read a custom dataset and record its content hash, unless the hash is already set."""
         generated = self.name == synthetic.NAME and not (self.sha256 or loading.exists(self.name))
         if generated or self.name in catalogue.CATALOGUE:
             for key in ("label", "text"):
                 if value := getattr(self.read_options, key):
                     raise ValueError(
-                        f"data.{key}={value}: applies only to custom tables; remove it"
+                        f"data.{key}={value}: applies only to custom tables; remove it, or set "
+                        "data.name to a table such as a CSV file"
                     )
             if not generated:
                 return self._resolve_scale(None)
@@ -147,14 +148,21 @@ class Data(Part):
 
     @property
     def _synthetic(self) -> synthetic.Synthetic | None:
-        """The parameters of generated data; None for other data, such as a folder `synthetic`."""
+        """The parameters of FedProx's synthetic dataset, or None if another dataset is selected.
+
+        A local folder named `synthetic` takes precedence over the generated dataset.
+        """
         if self.name != synthetic.NAME:
             return None
         spec = self._synthetic_parameters()
         return spec if self.sha256 in ("", spec.sha256) else None
 
     def implied_settings(self, new: Mapping[str, Any]) -> dict[str, Any]:
-        """Return {"partition": "natural"} if the overrides switch to synthetic data, else {}."""
+        """Return the extra settings that follow from the user's overrides, `new`.
+
+        Switching to `data.name=synthetic` implies {"partition": "natural"}, because that dataset
+        defines its own clients. Otherwise the result is empty.
+        """
         selected = new.get("name") == synthetic.NAME != self.name
         if selected and not self.origin and not loading.exists(synthetic.NAME):
             return {"partition": "natural"}
@@ -170,7 +178,9 @@ class Data(Part):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the settings carried over when the overrides `new` replace the settings `old`.
+        """Return the data settings to keep when a user overrides an existing configuration.
+
+        `old` is the existing component, `found` the candidate settings, and `new` the overrides.
 
         The content hash is kept if the dataset is unchanged. `train_size` and `test_size` are
         dropped when switching to a custom dataset.
@@ -203,7 +213,9 @@ class Data(Part):
         return loading.ReadOptions(label, side, text, "amounts" not in shadowed and self.amounts)
 
     def reading(self, amounts: bool) -> Self:
-        """Return a copy that treats integer labels as regression targets or as classes.
+        """Copy these data settings, reading integer labels as regression targets if `amounts`.
+
+        Otherwise, integer labels are read as classes.
 
         The data is not read again until the copy is validated.
         """
@@ -223,7 +235,10 @@ class Data(Part):
 
     @property
     def facts(self) -> loading.DatasetMetadata | None:
-        """Metadata of custom or synthetic data; None for other datasets or if unavailable here."""
+        """The metadata (classes, split sizes, sample shape) of a custom or synthetic dataset.
+
+        It is None for built-in image datasets and for data that is unavailable on this machine.
+        """
         if self.sha256 and (spec := self._synthetic):
             return synthetic.describe(spec)
         return loading.cached_metadata(self.sha256, self.read_options) if self.sha256 else None
@@ -246,14 +261,19 @@ class Data(Part):
         return dataset.standardised() if self.scale == "standard" else dataset
 
     def share(self, labels: np.ndarray, clients: int, rng: np.random.Generator) -> Rows:
-        """Partition one domain: return disjoint positions in `labels`, one array per client.
+        """Divide the training samples of one domain (source dataset) among the clients.
+
+        Return one array of indices into `labels` per client. The arrays must not overlap.
 
         Args:
             labels: (N,) the labels of the domain's training samples.
             clients: the number of clients assigned to the domain.
             rng: the generator to use for all random choices.
         """
-        raise NotImplementedError(f"{type(self).__name__} must implement share()")
+        raise NotImplementedError(
+            f"{type(self).__name__} must implement share(), which returns one array of sample "
+            "indices per client"
+        )
 
     # `of`, `rows` and `deal` return lists, and custom subclasses may override them. Built-in
     # schemes implement the `_partition_*` counterparts, which create no Python object per client.
@@ -302,7 +322,8 @@ class Data(Part):
         if self.clients < len(by_domain):
             raise ValueError(
                 f"data.clients={self.clients} is fewer than the {len(by_domain)} domains, and each "
-                "domain needs a client; raise data.clients or use data.partition=iid"
+                "domain (source dataset) needs a client; raise data.clients or use "
+                "data.partition=iid"
             )
         blocks = np.array_split(np.arange(self.clients), len(by_domain))
         indices, sizes = [], []
@@ -319,12 +340,21 @@ class Data(Part):
         arrays = [np.asarray(rows) for rows in self.share(labels, clients, rng)]
         hook = f"{self.display_name}: share()"
         if len(arrays) != clients:
-            raise ValueError(f"{hook} returned {len(arrays)} clients, not {clients}")
+            raise ValueError(
+                f"{hook} returned {len(arrays)} clients, not {clients}; return exactly one array "
+                "of sample indices per client"
+            )
         if any(rows.ndim != 1 or (len(rows) and rows.dtype.kind not in "iu") for rows in arrays):
-            raise ValueError(f"{hook} must return one 1-D array of integer positions per client")
+            raise ValueError(
+                f"{hook} must return one 1-D array of integer positions per client, holding that "
+                "client's indices into the labels argument"
+            )
         parts = Partition.of(arrays)
         if len(parts.indices) and not 0 <= parts.indices.min() <= parts.indices.max() < len(labels):
-            raise ValueError(f"{hook} returned positions outside 0 … {len(labels) - 1}")
+            raise ValueError(
+                f"{hook} returned positions outside 0 … {len(labels) - 1}; return indices into its "
+                "labels argument"
+            )
         if np.bincount(parts.indices).max(initial=0) > 1:
             raise ValueError(
                 f"{hook} returned overlapping partitions; assign each sample to at most one client"
@@ -395,11 +425,14 @@ class Data(Part):
         self.check_sizes(domains, sizes)
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
-        """Check the number of clients against `sizes`, the training samples of each domain."""
+        """Raise a ValueError if there are too many or too few clients for the dataset.
+
+        `sizes` has the number of training samples of each domain (source dataset).
+        """
         if self.clients < len(domains):
             raise ValueError(
                 f"data.clients={self.clients}: {self.name} has {len(domains)} domains and each "
-                "needs a client; raise data.clients"
+                f"needs a client; raise data.clients to at least {len(domains)}"
             )
         for index, (domain, size) in enumerate(zip(domains, sizes, strict=True)):
             clients = self.clients // len(domains) + (index < self.clients % len(domains))
@@ -415,4 +448,4 @@ class Data(Part):
             self.check_domain(domain, clients)
 
     def check_domain(self, domain: catalogue.Domain, clients: int) -> None:
-        """Raise a ValueError if a domain cannot be partitioned among this many clients."""
+        """Raise a ValueError if a source dataset cannot be partitioned among this many clients."""

@@ -78,7 +78,7 @@ _UNPACKED = {
 
 
 def remote(kind: str) -> Listing:
-    """Return (file name, mirror URLs, MD5) for each file of a dataset.
+    """Return (file name, mirror URLs, MD5) for each file to download for a public dataset.
 
     `kind` is a class name in `torchvision.datasets` or a key of `_OTHER_DOWNLOADS`.
     """
@@ -205,7 +205,10 @@ def _write(content: IO[bytes], target: Path) -> None:
 
 
 def _destination(name: str, wanted: frozenset[str]) -> str:
-    """Return an archive member's destination within the wanted paths, or "" to skip it."""
+    """Return the relative path to which an archive member is extracted, or "" to skip it.
+
+    Leading folders are dropped from `name` until it matches a `wanted` file or folder.
+    """
     parts = [part for part in name.split("/") if part not in ("", ".")]
     if not parts or any(part.startswith(".") for part in parts):
         return ""

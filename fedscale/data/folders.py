@@ -50,15 +50,16 @@ def read_image(path: Path, side: int = 0) -> Images:
 def read_images(paths: Sequence[Path], side: int = 0) -> Images:
     """Read images as uint8 (N, H, W, 3); their sizes must match unless `side` is given."""
     if not paths:
-        raise ValueError("its folders contain no images")
+        raise ValueError("the dataset's folders contain no images")
     first = read_image(paths[0], side)
     images = np.empty((len(paths), *first.shape), np.uint8)
     for index, path in enumerate(paths):
         image = first if index == 0 else read_image(path, side)
         if image.shape != first.shape:
             raise ValueError(
-                f"{path.parent.name}/{path.name} is {image.shape[1]}x{image.shape[0]}, "
-                f"but {paths[0].name} is {first.shape[1]}x{first.shape[0]}"
+                f"{path.parent.name}/{path.name} is {image.shape[1]}x{image.shape[0]}, but "
+                f"{paths[0].name} is {first.shape[1]}x{first.shape[0]}; all images must have the "
+                "same size"
             )
         images[index] = image
     return images
@@ -81,7 +82,10 @@ def read_subset(paths: Sequence[Path], labels: Labels, size: int, side: int = 0)
 
 
 def class_folders(classes: Sequence[str], side: int = 0) -> Reader:
-    """Return a reader for train/<class>/ and test/<class>/ that resizes to `side`, if given."""
+    """Return a function that reads images from train/<class>/ and test/<class>/ folders.
+
+    If `side` is given, the images are resized to `side` × `side` pixels.
+    """
 
     def read(folder: Path, train: bool, size: int) -> RawSplit:
         split = folder / ("train" if train else "test")
@@ -108,7 +112,10 @@ def dtd(side: int) -> Reader:
         }
         classes = sorted({line[0] for lines in listed.values() for line in lines})
         if len(classes) != DTD_CLASSES:
-            raise ValueError(f"labels/ names {len(classes)} classes, not {DTD_CLASSES}")
+            raise ValueError(
+                f"labels/ names {len(classes)} classes, not {DTD_CLASSES} as expected for the DTD "
+                "dataset"
+            )
         number = {name: label for label, name in enumerate(classes)}
         entries = [*listed["train1"], *listed["val1"]] if train else listed["test1"]
         labels = np.array([number[name] for name, _ in entries], np.int64)
@@ -145,7 +152,7 @@ def read_notmnist(folder: Path, train: bool, size: int) -> RawSplit:
             wanted -= 1
     if not images:
         raise ValueError(
-            f"its folders contain no PNG files for {'training' if train else 'testing'}"
+            f"the dataset's folders contain no PNG files for {'training' if train else 'testing'}"
         )
     return RawSplit(rgb(np.stack(images)), np.array(labels, np.int64), total)
 
@@ -158,5 +165,8 @@ def read_lines(file: Path) -> list[str]:
 def _parse_entry(line: str) -> tuple[str, str]:
     parts = line.split("/")
     if len(parts) != 2 or not all(parts) or ".." in parts:
-        raise ValueError(f"{line[:80]!r} is not <class>/<file>")
+        raise ValueError(
+            f"{line[:80]!r} is not <class>/<file>, the format required for each line of DTD's "
+            "split lists"
+        )
     return parts[0], parts[1]

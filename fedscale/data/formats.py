@@ -53,10 +53,15 @@ def _idx(folder: Path, name: str, dimensions: int) -> NDArray[np.uint8]:
     content = read_decompressed(folder / name)
     start = 4 + 4 * dimensions
     if content[:4] != bytes((0, 0, 8, dimensions)) or len(content) < start:
-        raise ValueError(f"{name} is not an IDX file of bytes in {dimensions} dimensions")
+        raise ValueError(
+            f"{name} is not an IDX file of bytes in {dimensions} dimensions, as the MNIST format "
+            "requires"
+        )
     shape = np.frombuffer(content, ">u4", dimensions, offset=4).astype(np.int64)
     if len(content) - start != shape.prod():
-        raise ValueError(f"{name} has {len(content) - start} bytes of {shape.prod()}")
+        raise ValueError(
+            f"{name} has {len(content) - start} bytes of {shape.prod()} declared in its IDX header"
+        )
     return np.frombuffer(content, np.uint8, offset=start).reshape(shape)
 
 
@@ -91,7 +96,10 @@ class _ArraysOnly(pickle.Unpickler):
             return getattr(np, name)
         if name == "_reconstruct" and module in ("numpy.core.multiarray", "numpy._core.multiarray"):
             return np.empty(0).__reduce__()[0]
-        raise pickle.UnpicklingError(f"{module}.{name} is not allowed in a dataset file")
+        raise pickle.UnpicklingError(
+            f"{module}.{name} is not allowed in a dataset file, because unpickling it could run "
+            "code"
+        )
 
 
 def svhn(folder: Path, train: bool, size: int) -> RawSplit:

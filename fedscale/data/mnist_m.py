@@ -39,7 +39,10 @@ def read(folder: Path, train: bool, size: int) -> RawSplit:
     for line in read_lines(folder / f"{split}_labels.txt"):
         name, _, label = line.rpartition(" ")
         if Path(name).name != name or not name or label not in set("0123456789"):
-            raise ValueError(f"{split}_labels.txt: {line[:80]!r} is not <name> <digit>")
+            raise ValueError(
+                f"{split}_labels.txt: {line[:80]!r} is not <name> <digit>, the format required for "
+                "each line"
+            )
         paths.append(folder / split / name)
         labels.append(int(label))
     return read_subset(paths, np.array(labels, np.int64), size)
@@ -53,7 +56,7 @@ def _read_tensors(file: Path) -> RawSplit:
         content = torch.load(file, map_location="cpu", weights_only=True)
     pair = content if isinstance(content, tuple | list) and len(content) == 2 else (None, None)
     if not all(isinstance(part, torch.Tensor) for part in pair):
-        raise ValueError(f"{file.name} is not a pair of tensors")
+        raise ValueError(f"{file.name} is not a pair of tensors (images, labels)")
     images, labels = (np.asarray(part) for part in pair)
     if images.dtype != np.uint8 or images.ndim != 4 or images.shape[3] != 3 or labels.ndim != 1:
         raise ValueError(
@@ -98,7 +101,10 @@ def generate_from_mnist(mnist: Path, photographs: Path, train: bool, size: int) 
 def _blend(digits: Images, photograph: Images, position: NDArray[np.float64], path: Path) -> Images:
     height, width = photograph.shape[:2]
     if min(height, width) < _SIDE:
-        raise ValueError(f"{path.name} is {width}x{height}, smaller than {_SIDE}x{_SIDE}")
+        raise ValueError(
+            f"{path.name} is {width}x{height}, smaller than {_SIDE}x{_SIDE}, the size needed for "
+            "an MNIST-M background"
+        )
     corners = (position * (height - _SIDE + 1, width - _SIDE + 1)).astype(np.int64)
     rows = corners[:, 0, None, None] + np.arange(_SIDE)[:, None]
     columns = corners[:, 1, None, None] + np.arange(_SIDE)
@@ -113,7 +119,10 @@ def _photographs(folder: Path, train: bool) -> list[Path]:
         if path.suffix.lower() in IMAGE_SUFFIXES and not path.name.startswith(".")
     )
     if len(paths) < 2:
-        raise ValueError(f"found {len(paths)} photographs (PNG or JPEG); at least 2 are needed")
+        raise ValueError(
+            f"found {len(paths)} photographs (PNG or JPEG); at least 2 are needed as backgrounds "
+            "to generate MNIST-M"
+        )
     order = seeds.stream(0, "images", round=_TEST_PHOTOGRAPHS).permutation(len(paths))
     boundary = max(1, len(paths) // _TEST_SHARE)
     return [paths[i] for i in (order[boundary:] if train else order[:boundary])]

@@ -1,4 +1,4 @@
-"""The four bundled image domains, which need no download.
+"""Four small image datasets that are bundled with the package and need no download.
 
 fashion and glyphs are shipped as PNG sheets of tiles, sorted by class; digits and digits_m are
 computed from what scikit-learn bundles. `python -m fedscale.data.offline --build` remakes the
@@ -60,7 +60,7 @@ def fashion(train: bool) -> tuple[Images, Labels]:
 
 
 def digits(train: bool) -> tuple[Images, Labels]:
-    """Return scikit-learn's optical digits, 8x8 -> 32x32 bilinearly: (N, 32, 32, 3), (N,).
+    """Return scikit-learn's digits, upscaled from 8x8: images (N, 32, 32, 3) and labels (N,).
 
     The split holds 140 scans of each digit for training (1,400) and the other 397 for testing.
     """
@@ -70,7 +70,9 @@ def digits(train: bool) -> tuple[Images, Labels]:
 
 @lru_cache(maxsize=2)
 def digits_m(train: bool) -> tuple[Images, Labels]:
-    """Return `digits` blended with photographs as |crop - digit|: (N, 32, 32, 3) and labels (N,).
+    """Return an MNIST-M-style version of `digits`: images (N, 32, 32, 3) and labels (N,).
+
+    Each image is the absolute difference between a digit and a crop of a photograph.
 
     Scikit-learn's two sample photographs are cut into eight vertical bands. Test images use two
     bands and training images the other six, so the splits share no background pixels.
@@ -96,7 +98,7 @@ def digits_m(train: bool) -> tuple[Images, Labels]:
 
 
 def glyphs(train: bool) -> tuple[Images, Labels]:
-    """Return the shipped letters A-J in matplotlib's fonts: images (N, 32, 32, 3), labels (N,).
+    """Return the bundled dataset of rendered letters A-J: images (N, 32, 32, 3), labels (N,).
 
     The training and test sets use different fonts; see `GLYPH_FONTS`.
     """
@@ -145,7 +147,7 @@ def _from_sheet(name: str, sizes: dict[bool, int], train: bool) -> tuple[Images,
 
 
 def render_glyphs(train: bool) -> Images:
-    """Render the glyphs domain, sorted by letter: gray images (N, 32, 32).
+    """Render the letters A-J for the `glyphs` dataset: grayscale (N, 32, 32), sorted by letter.
 
     Each letter is drawn at four times its size (22-30 pixels high type), thickened by up to one
     pixel, centred, turned by up to 15 degrees, shifted by up to 2 pixels, and averaged down.
@@ -178,7 +180,9 @@ def render_glyphs(train: bool) -> Images:
 
 
 def build(folder: Path = ASSETS) -> list[Path]:
-    """Write the sheets fashion.png and glyphs.png into a folder; return their paths.
+    """Regenerate the bundled datasets fashion.png and glyphs.png; return their paths.
+
+    Each file is written to `folder` and holds all images of one dataset as a grid of tiles.
 
     Raises:
         DataUnavailableError: the full Fashion-MNIST cannot be found or downloaded.

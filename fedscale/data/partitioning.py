@@ -34,15 +34,18 @@ class Partition(Sequence[np.ndarray]):
     """
 
     def __init__(self, indices: ArrayLike, offsets: ArrayLike) -> None:
-        """Wrap the arrays, without copying them if they are int64."""
+        """Store the clients' concatenated sample indices and offsets, without copying if int64."""
         self.indices: Indices = np.asarray(indices, dtype=np.int64)
         self.offsets: Indices = np.asarray(offsets, dtype=np.int64)
         if not len(self.offsets) or self.offsets[0] or self.offsets[-1] != len(self.indices):
-            raise ValueError(f"offsets must start at 0 and end at {len(self.indices)}")
+            raise ValueError(
+                f"offsets must start at 0 and end at {len(self.indices)}, the total number of "
+                "sample indices in the Partition"
+            )
 
     @staticmethod
     def of(parts: Iterable[Any]) -> Partition:
-        """Pack one index array per client; a `Partition` is returned unchanged."""
+        """Build a `Partition` from one sample index array per client, unless given one already."""
         if isinstance(parts, Partition):
             return parts
         arrays = [np.asarray(rows, dtype=np.int64) for rows in parts]
@@ -51,7 +54,7 @@ class Partition(Sequence[np.ndarray]):
 
     @staticmethod
     def from_sizes(indices: ArrayLike, sizes: ArrayLike) -> Partition:
-        """Split `indices` into consecutive segments of the given sizes."""
+        """Build a `Partition` that gives each client c the next `sizes[c]` entries of `indices`."""
         return Partition(indices, np.concatenate([[0], np.cumsum(sizes, dtype=np.int64)]))
 
     @cached_property
@@ -121,7 +124,10 @@ def sort_rows(parts: Partition) -> Partition:
 
 
 def group_rows(values: NDArray[np.integer]) -> list[Indices]:
-    """Return the sorted positions of each distinct value, in ascending order of value."""
+    """Group an array's indices by value, in ascending order of value.
+
+    For example, the values [7, 3, 7] give the groups [1] and [0, 2].
+    """
     if not len(values):
         return []
     if values.dtype.kind in "iu" and values.min() >= 0 and values.max() < 2**16:
@@ -223,7 +229,10 @@ def apportion(total: int, weights: NDArray[np.floating]) -> NDArray[np.int64]:
 
 
 def count_deficit(table: Table, floor: int) -> int:
-    """Return the number of samples needed to bring every client up to `floor`."""
+    """Return how many samples are missing in total for every client to have at least `floor`.
+
+    `table` holds the sample counts, with shape (clients, classes).
+    """
     return int(np.maximum(floor - table.sum(axis=1), 0).sum())
 
 
@@ -252,7 +261,10 @@ def top_up(table: Table, floor: int) -> Table:
 
 
 def assign_samples(table: Table, samples: list[Indices]) -> Partition:
-    """Return a partition that gives client c `table[c, k]` of class k's indices, `samples[k]`."""
+    """Build a `Partition` in which client c gets `table[c, k]` samples of class k.
+
+    `samples[k]` holds the sample indices of class k.
+    """
     sizes = table.sum(axis=1)
     parts = Partition.from_sizes(np.empty(sizes.sum(), np.int64), sizes)
     cursor = parts.offsets[:-1].copy()
@@ -268,7 +280,7 @@ def _histograms(values: NDArray[np.integer], chunk: Partition, width: int) -> Ta
 
 
 def majority_domains(parts: Sequence[Indices], domains: NDArray[np.integer]) -> NDArray[np.int64]:
-    """Return the most frequent domain of each client, or -1 for a client without samples."""
+    """Return the domain (source dataset) most common in each client's data; -1 if it has none."""
     packed, width = Partition.of(parts), int(domains.max(initial=0)) + 1
     homes = np.zeros(len(packed), np.int64)
     if width > 1:

@@ -88,7 +88,10 @@ class FeatureStatistics:
         return not (varies & ((size > LARGE) | (self.most < SMALL))).any()
 
     def scale(self) -> Scale:
-        """Return the standardization; binary features are kept, and constant ones become 0."""
+        """Return the `Scale` that standardizes features with these means and deviations.
+
+        Binary features stay unchanged, and constant features become 0.
+        """
         constant = self.std <= 1e-7 * np.abs(self.mean)
         std = np.where(self.binary | constant, 1.0, self.std)
         return Scale(np.where(self.binary, 0.0, self.mean), std)

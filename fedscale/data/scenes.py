@@ -35,7 +35,10 @@ _SCENES = 6  # key of the random streams, see offline.py and mnist_m.py for the 
 
 
 def scenes(domain: str, train: bool) -> tuple[Images, Labels]:
-    """Return a domain's scenes, sorted by class: images (N, 32, 32, 3), labels (N,) in 0..9."""
+    """Generate one domain of the `scenes` dataset, whose images each show four objects.
+
+    Return images (N, 32, 32, 3) sorted by class, and the marked object's label (N,) in 0..9.
+    """
     number, count = list(DOMAINS).index(domain), SIZES[train]
     rng = seeds.stream(0, "images", round=_SCENES, client=2 * number + train)
     objects, labels = _objects(train)
@@ -64,7 +67,10 @@ def scenes(domain: str, train: bool) -> tuple[Images, Labels]:
 
 @lru_cache(maxsize=2)
 def _objects(train: bool) -> tuple[NDArray[np.uint8], Labels]:
-    """Return a split's objects as grayscale tiles (N, 16, 16), with labels (N,) in 0..39."""
+    """Return the small images from which the four-object `scenes` images are composed.
+
+    The result is grayscale tiles (N, 16, 16) and their labels (N,) in 0..39.
+    """
     objects, labels = [], []
     for number, source in enumerate(DOMAINS.values()):
         images, domain_labels = source(train)

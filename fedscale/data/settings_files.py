@@ -63,7 +63,10 @@ def with_file_hash(values: Any, slot: str) -> Any:
         return values
     path = os.path.abspath(os.path.expanduser(str(values["file"])))
     if not (digest := file_hash(path)):
-        raise ValueError(f"{slot}.file={values['file']}: there is no readable file at this path")
+        raise ValueError(
+            f"{slot}.file={values['file']}: there is no readable file at this path; check the path "
+            "and the file's permissions"
+        )
     return {**values, "file": path, "sha256": digest}
 
 

@@ -39,7 +39,7 @@ _HIDDEN_SETTINGS = ("allow_empty", "min_size")
 
 @dataclass(frozen=True)
 class PartitionSummary:
-    """A partition's training sample counts by client and class, (M, K)."""
+    """The number of training samples per client and class, for `fedscale data show`."""
 
     data: Data
     dataset: Dataset
@@ -102,7 +102,7 @@ class PartitionSummary:
         return lines + _size_warnings(self.data, self.dataset, sizes)
 
     def example(self, backbone: Any = None) -> list[str]:
-        """Return the lines that show the first conversation or sentence pair, if there is one."""
+        """Return printable lines that preview the dataset's first chat or sentence pair, if any."""
         if not example_columns(self.dataset.preprocessing):
             return []
         if hasattr(backbone, "render_example") and backbone.predicts_tokens:

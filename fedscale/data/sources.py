@@ -149,10 +149,14 @@ def fetch(name: str, tell: Callable[[str], None] = _print_progress) -> Path:
 def _validate(split: RawSplit, classes: int) -> RawSplit:
     images, labels, _ = split
     if len(images) != len(labels):
-        raise ValueError(f"there are {len(images)} images and {len(labels)} labels")
+        raise ValueError(
+            f"there are {len(images)} images and {len(labels)} labels, but each image needs "
+            "exactly one label"
+        )
     if len(labels) and not 0 <= labels.min() <= labels.max() < classes:
         raise ValueError(
-            f"labels run from {labels.min()} to {labels.max()}, not 0 to {classes - 1}"
+            f"labels run from {labels.min()} to {labels.max()}, not 0 to {classes - 1} as expected "
+            "for this dataset"
         )
     return split
 

@@ -60,7 +60,10 @@ class Synthetic(NamedTuple):
 
     @property
     def reduced(self) -> bool:
-        """Whether samples per client are reduced from FedProx's default, as for many clients."""
+        """Whether clients get fewer samples than in FedProx's original generator.
+
+        The default number of samples per client is lowered when there are many clients.
+        """
         return not self.samples and self.clients > MAX_FULL_SIZE_CLIENTS
 
     def sizes(self) -> tuple[np.ndarray, np.ndarray]:
@@ -165,7 +168,7 @@ def _allocate(sizes: np.ndarray) -> Split:
 def _fill(
     split: Split, first: int, models: np.ndarray, centers: np.ndarray, rng: np.random.Generator
 ) -> None:
-    """Write the features and labels of a batch of clients into a split."""
+    """Generate synthetic features and labels for a batch of clients, writing them into `split`."""
     assert split.clients is not None
     offsets = np.searchsorted(split.clients, first + np.arange(len(models) + 1))
     rows = slice(offsets[0], offsets[-1])

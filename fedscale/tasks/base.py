@@ -62,7 +62,8 @@ class Task(Part):
         """Reject reserved metric names, invalid directions and labels of the wrong type."""
         if reserved := sorted(RESERVED_COLUMNS & {*self.measures.split()}):
             raise ValueError(
-                f"{self.as_setting}: measures: {reserved[0]!r} is a reserved column name; rename it"
+                f"{self.as_setting}: measures: {reserved[0]!r} is a reserved column name; rename "
+                "it in the task's measures attribute, since the results already use that name"
             )
         primary, *secondary = self.measures.split()
         declared = self.greater_is_better
@@ -97,7 +98,10 @@ class Task(Part):
 
     def losses(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the per-sample losses, with shape (…). Training minimizes their mean."""
-        raise NotImplementedError(f"{type(self).__name__} must implement losses()")
+        raise NotImplementedError(
+            f"{type(self).__name__} must implement losses(), which returns the training loss of "
+            "each sample"
+        )
 
     def padded(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return per-sample losses, with 0 for padding, whose label is `NO_LABEL` or NaN."""
@@ -106,19 +110,25 @@ class Task(Part):
         return self.losses(outputs, labels.masked_fill(padding, 0)).masked_fill(empty, 0)
 
     def total(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the sum of the losses."""
+        """Return the sum of the per-sample losses of a batch."""
         return self.losses(outputs, labels).sum()
 
     def scores(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return per-sample scores, where higher is better. Their mean is the primary metric."""
-        raise NotImplementedError(f"{type(self).__name__} must implement scores()")
+        raise NotImplementedError(
+            f"{type(self).__name__} must implement scores(), which returns the evaluation score of "
+            "each sample"
+        )
 
     def targets_per_sample(self, labels: Tensor) -> Tensor | None:
         """Return each sample's weight in the mean test score and loss, or None if all are equal."""
         return None
 
     def final_scores(self, scores: np.ndarray, labels: np.ndarray) -> np.ndarray:
-        """Rescale (models, samples) scores using statistics of all test labels, as R² requires."""
+        """Adjust per-sample test scores (models, samples) before they are averaged.
+
+        Override this for metrics that depend on all test labels, as R² depends on their variance.
+        """
         return scores
 
     def extra_measures(
@@ -134,7 +144,10 @@ class Task(Part):
         return {}
 
     def unit(self, data: Any) -> Any:
-        """Return the JSON-serializable target scaling that `in_unit` undoes, or None."""
+        """Return the JSON-serializable statistics used to scale the targets; None if unscaled.
+
+        Regression returns the mean and standard deviation, with which `in_unit` undoes the scaling.
+        """
         return None
 
     def in_unit(self, values: Any, unit: Any) -> Any:
@@ -143,5 +156,5 @@ class Task(Part):
 
 
 def padding_label(labels: Tensor) -> float:
-    """Return the padding label for this tensor's dtype: NaN or `NO_LABEL`."""
+    """Return the label that marks padding in a batch: NaN for float labels, else `NO_LABEL`."""
     return float("nan") if labels.is_floating_point() else NO_LABEL

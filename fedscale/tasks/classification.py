@@ -45,7 +45,7 @@ class Classes(Task):
         return self.losses(outputs, labels)
 
     def total(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the summed loss, rounded exactly like PyTorch's `reduction="sum"`."""
+        """Return the summed loss of a batch; cross-entropy uses PyTorch's `reduction="sum"`."""
         if type(self).losses is not Classes.losses:
             return super().total(outputs, labels)
         return F.cross_entropy(outputs.movedim(-1, 1), labels, reduction="sum")

@@ -33,7 +33,7 @@ class Generation(Tokens):
     """Maximum length of a generated answer, in tokens."""
 
     def check(self, run: RunSettings) -> None:
-        """Require the library that computes ROUGE."""
+        """Validate the run's settings, raising a ValueError if `rouge-score` is not installed."""
         super().check(run)
         if find_spec("rouge_score") is None:
             raise ValueError(
@@ -42,11 +42,11 @@ class Generation(Tokens):
             )
 
     def check_data(self, data: Any) -> None:
-        """Require prompts with reference answers."""
+        """Raise a ValueError unless the dataset consists of prompts with reference answers."""
         if not getattr(data.test, "questions", ()):
             raise ValueError(
-                f"{self.as_setting} needs prompts with responses; set data.text=PROMPT+RESPONSE, "
-                "or use task.name=causal_lm"
+                f"{self.as_setting} needs prompts with responses; set data.text=PROMPT+RESPONSE "
+                "with your two column names, or use task.name=causal_lm"
             )
 
     def score_answers(

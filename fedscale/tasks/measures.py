@@ -36,7 +36,7 @@ class Measure:
 
     @property
     def mean(self) -> str:
-        """The column of `rounds` that holds the metric's mean over clients."""
+        """The name of the per-round result column with the mean over clients: "accuracy_mean"."""
         return f"{self.name}_mean"
 
     @property
@@ -46,7 +46,7 @@ class Measure:
 
     @property
     def label(self) -> str:
-        """The title with its unit, for use as an axis label."""
+        """The metric's display name with its unit, for use as an axis label."""
         return f"{self.title} (%)" if self.percent else self.title
 
 
@@ -108,7 +108,10 @@ def direction(column: str, components: Iterable[Any] = ()) -> Direction | None:
 
 
 def check_direction(declared: Any, columns: Iterable[str]) -> None:
-    """Raise ValueError unless `declared` is a valid `greater_is_better` for these columns."""
+    """Validate a component's `greater_is_better` attribute, raising ValueError if invalid.
+
+    `declared` must be True, False, or a dict that maps names in `columns` to True or False.
+    """
     names = [*columns]
     by_column = declared if isinstance(declared, Mapping) else dict.fromkeys(names, declared)
     if any(

@@ -25,7 +25,7 @@ ARRAY_NAMES = {"samples": SAMPLES, "labels": LABELS, "clients": CLIENTS}
 def read_named_arrays(
     by_name: Mapping[str, Any], label: str = "", read: Callable[[Any], np.ndarray] = np.asarray
 ) -> tuple[RawSplit, RawSplit | None]:
-    """Return the training split and the test split (None if there is none).
+    """Build (training split, test split or None) from named arrays, as in a .npz file.
 
     Args:
         by_name: the arrays, keyed by name.

@@ -85,7 +85,7 @@ def ensure_cached(
 
 
 def _link_by_hash(folder: Path, options: ReadOptions) -> DatasetMetadata:
-    """Return a cache entry's metadata, and make the entry reachable by its dataset hash.
+    """Return a cached dataset's metadata, and symlink its folder under the dataset's hash.
 
     The dataset hash differs from the hash of the files if an earlier release misread them.
     """

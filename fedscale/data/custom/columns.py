@@ -99,7 +99,9 @@ def align_class_columns(
 
 
 def _sample_column(columns: pa.Table, names: Sequence[str]) -> str:
-    """Return the column that holds whole samples, or "" if every column is a scalar feature.
+    """Return the name of the column whose cells are entire samples, such as images or lists.
+
+    Return "" if every column is a scalar feature.
 
     Raises:
         BadDataError: several columns could hold the samples.
@@ -113,8 +115,7 @@ def _sample_column(columns: pa.Table, names: Sequence[str]) -> str:
     if len(nested) > 1:
         raise BadDataError(
             f"several columns could hold the samples ({join_first(nested)}); rename one to image, "
-            f"x or "
-            "tokens"
+            "x or tokens to mark it as the model input"
         )
     return nested[0] if nested else ""
 
@@ -125,7 +126,9 @@ def select_features(columns: pa.Table) -> Frame:
 
 
 def find_optional_label(columns: pa.Table, label: str = "") -> tuple[str, str | None, str]:
-    """Return the label column, the client column and an error message if labels are missing.
+    """Find a table's label and client ID columns, allowing text data to have no labels.
+
+    Return both column names, and a message that explains why no label column was found (or "").
 
     A table of texts may be unlabelled; its label column is then "".
 
@@ -198,7 +201,9 @@ def to_splits(columns: pa.Table, label: str = "") -> tuple[RawSplit, RawSplit | 
 
 
 def _index_columns(frame: pa.Table) -> list[str]:
-    """Return the columns that store a pandas index, since row order can leak the label.
+    """Return the names of the columns that store a pandas index.
+
+    These are excluded from the features, because row order can leak the label.
 
     An index named like a sample, label or client column counts as a regular column.
     """
@@ -232,13 +237,19 @@ def _is_scalar(kind: pa.DataType) -> bool:
 
 
 def find_column(names: Iterable[str], known: Iterable[str]) -> str | None:
-    """Return the column that matches the earliest of the `known` names, ignoring case."""
+    """Return the entry of `names` that matches a `known` column name, ignoring case.
+
+    `known` is in order of preference. Return None if nothing matches.
+    """
     by_key = {name_key(name): name for name in reversed([*names])}
     return next((by_key[name] for name in known if name in by_key), None)
 
 
 def _values(column: pa.ChunkedArray) -> np.ndarray:
-    """Convert a label or client column to an integer array, or else to an object array."""
+    """Convert an Arrow column of labels or client IDs to a NumPy array.
+
+    Integer columns without missing values keep their dtype; all others become object arrays.
+    """
     import pyarrow.compute as pc
     import pyarrow.types as kinds
 
@@ -279,7 +290,10 @@ def _encoded_images(
 
 
 def _stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
-    """Convert a column of (nested) numeric lists to an array, with a note if it was padded."""
+    """Stack a column of (nested) numeric lists into one array.
+
+    Also return a message for the user if token lists had to be padded to equal length.
+    """
     import pyarrow as pa
     import pyarrow.compute as pc
     import pyarrow.types as kinds
@@ -294,7 +308,8 @@ def _stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
     ):
         if values.null_count:
             raise BadDataError(
-                f"column {name}: {values.null_count:,} samples are missing; remove them"
+                f"column {name}: {values.null_count:,} samples are missing; remove them from the "
+                "table or fill in the empty cells"
             )
         lengths = pc.unique(pc.list_value_length(values)).to_pylist()
         if len(lengths) > 1:

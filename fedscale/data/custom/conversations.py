@@ -81,7 +81,10 @@ def has_conversations(table: pa.Table) -> bool:
 
 
 def is_response(table: pa.Table, name: str) -> bool:
-    """Return whether a column that is named like a label holds free-text responses instead."""
+    """Return whether column `name` holds the free-text responses of prompt-response data.
+
+    This keeps a response column with a label-like name from being read as class labels.
+    """
     if find_layout(table)[-1:] != [name] or not _is_varied(table[name]):
         return False
     return is_prose(name, table[name]) or len(table[name].unique()) > MAX_CATEGORIES
@@ -139,7 +142,10 @@ def encode_examples(table: pa.Table) -> list[str]:
 
 
 def example_columns(preprocessing: str) -> list[str]:
-    """Return the columns that a dataset's conversations came from, or [] if it has plain texts."""
+    """Return the names of the table columns from which chat examples were built.
+
+    `preprocessing` is the dataset's saved encoding description. Plain text datasets give [].
+    """
     return [*json.loads(preprocessing or "{}").get("parts", ())]
 
 
@@ -170,10 +176,15 @@ def _to_messages(row: Mapping[str, Any]) -> list[Message]:
 
 def _parse_message(message: Any) -> Message:
     if not isinstance(message, Mapping):
-        raise BadDataError("a list does not hold messages; use objects with a role and a content")
+        raise BadDataError(
+            "a list does not hold messages; use objects with a role and a content, such as "
+            '{"role": "user", "content": "Hello"}'
+        )
     role = str(message.get("role") or message.get("from"))
     if role.lower() not in ROLES:
-        raise BadDataError(f"unknown role {role!r}; use system, user or assistant")
+        raise BadDataError(
+            f"unknown role {role!r}; use system, user or assistant as the role of each chat message"
+        )
     content = message.get("content", message.get("value"))
     return {"role": ROLES[role.lower()], "content": _content(content)}
 

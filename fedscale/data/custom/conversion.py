@@ -34,7 +34,7 @@ _MAX_SCALE_ROWS = 2_000_000
 def convert_samples(
     train: RawSplit, test: RawSplit | None, training: np.ndarray, text: str = ""
 ) -> Samples:
-    """Return the samples of both splits, training samples first.
+    """Convert raw training and test samples to model inputs, concatenated in that order.
 
     Args:
         train, test: the raw splits.
@@ -97,7 +97,7 @@ def _conversations(frame: Frame, parts: list[str], source: dict[str, Any]) -> Sa
 
 
 def _texts(texts: list[str | None], column: str = "", columns: Sequence[str] = ()) -> Samples:
-    """Store strings as `Samples`, with warnings about ignored columns and empty texts."""
+    """Wrap a text dataset's strings in `Samples`, warning of unused columns and empty texts."""
     notes = []
     if unused := [name for name in columns if name != column]:
         notes.append(f"only column {column} is used as input; ignored: {join_first(unused, 8)}")
@@ -185,7 +185,10 @@ def _test_mask(train: RawSplit, test: RawSplit | None, strata: np.ndarray) -> np
 
 
 def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
-    """Number the clients that have training samples from 0; all other samples get −1."""
+    """Return each sample's client index, after dropping clients without training samples.
+
+    The remaining clients are renumbered from 0. Samples of dropped or unknown clients get −1.
+    """
     present = np.bincount(owners[~testing[: len(owners)]], minlength=owners.max() + 1) > 0
     clients = np.full(len(testing), -1)
     clients[: len(owners)] = np.where(present, np.cumsum(present) - 1, -1)[owners]
@@ -248,7 +251,7 @@ def convert_splits(
 def _metadata(
     splits: Sequence[RawSplit], samples: Samples, classes: labels.EncodedLabels, testing: np.ndarray
 ) -> DatasetMetadata:
-    """Describe a converted dataset, except for its hash and its number of clients."""
+    """Build the metadata of a converted dataset; the caller adds the hash and client count."""
     train, items = splits[0], samples.items
     values = classes.numbers
     if classes.targets is not None and classes.labels_are == "numbers":

@@ -40,7 +40,10 @@ def decode_image(
     image = source if isinstance(source, Image.Image) else Image.open(_file(source))
     with image:
         if image.mode in ("I", "F") and not _is_grey16(image):
-            raise ValueError(f"mode {image.mode}")
+            raise ValueError(
+                f"mode {image.mode} images are not supported; save the image with 8 or 16 bits per "
+                "channel"
+            )
         if shrink and size:
             image.draft(None, (2 * max(size), 2 * max(size)))
         values = _values16(image)
@@ -69,7 +72,10 @@ def _is_grey16(image: Any) -> bool:
 
 
 def _colour16(image: Any) -> re.Match[str] | None:
-    """Return a regex match of Pillow's raw mode for an unloaded 16-bit colour image, else None."""
+    """Detect a 16-bit colour PNG or TIFF image that Pillow has opened but not yet decoded.
+
+    Return a regex match of its raw pixel format, such as "RGB;16B", or None for other images.
+    """
     tiles = getattr(image, "tile", None)
     if not tiles or image.format not in ("PNG", "TIFF"):
         return None
@@ -78,7 +84,10 @@ def _colour16(image: Any) -> re.Match[str] | None:
 
 
 def lossless_source(image: Any) -> Any:
-    """Return the file's bytes for a 16-bit colour PIL image, and any other value unchanged."""
+    """Replace a 16-bit colour PIL image by its file's bytes; return other inputs unchanged.
+
+    Pillow would reduce such an image to 8 bits, whereas the bytes can be decoded at full depth.
+    """
     if not hasattr(image, "getbands") or not _colour16(image):
         return image
     image.fp.seek(0)
@@ -86,7 +95,7 @@ def lossless_source(image: Any) -> Any:
 
 
 def _values16(image: Any) -> np.ndarray | None:
-    """Return the upright pixels of a 16-bit image at full depth, or None for other images.
+    """Return a 16-bit image's full-depth pixels after EXIF rotation; None for other images.
 
     Pillow keeps only the high byte of 16-bit colour values. Decoding the file a second time with
     the opposite byte order yields the low byte.
@@ -133,12 +142,18 @@ def bits_to_drop(most: int) -> int:
 
 
 def inspect_image(source: str | bytes) -> tuple[tuple[int, int], int]:
-    """Return an image file's upright (W, H) and its brightest 16-bit value (0 for 8 bits)."""
+    """Return an image file's (width, height) after EXIF rotation, and its largest pixel value.
+
+    The pixel value is measured only for 16-bit images; it is 0 for 8-bit images.
+    """
     return _inspect(source)[:2]
 
 
 def _inspect(source: str | bytes) -> tuple[tuple[int, int], int, bool]:
-    """Return the upright size, the brightest 16-bit value and whether it is 16-bit colour."""
+    """Return an image file's size, largest 16-bit pixel value and whether it is 16-bit colour.
+
+    The size is (width, height) after EXIF rotation.
+    """
     from PIL import ExifTags, Image
 
     with Image.open(_file(source)) as image:

@@ -140,7 +140,9 @@ def read_text(place: str) -> tuple[str, list[str]]:
         with opener(place, "rb") as stream:
             content: bytes = stream.read()
     except (OSError, EOFError, lzma.LZMAError, zlib.error) as error:
-        raise BadDataError(f"the file cannot be read ({error})") from None
+        raise BadDataError(
+            f"the file cannot be read ({error}); check that it is complete and that you may read it"
+        ) from None
     kind = next((kind for mark, kind in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), "")
     if not kind and content[1:400:2].count(0) > 100:
         kind = "utf-16-le"
@@ -158,7 +160,10 @@ def read_text(place: str) -> tuple[str, list[str]]:
 
 
 def _table_text(place: str) -> tuple[str, list[str]]:
-    """Return a table's text and notes, converting space-separated columns to commas."""
+    """Read a delimited file's text, converting space-separated columns to comma-separated ones.
+
+    Also return messages for the user about how the file was read.
+    """
     text, notes = read_text(place)
     if file_extension(place) in TEXT_EXTENSIONS and not re.search("[,;\t|]", text[:SNIFF_LENGTH]):
         text = re.sub(r"(?m)^ +| +$", "", text)
@@ -186,7 +191,7 @@ def _detect_layout(text: str, known: set[str]) -> tuple[str, list[str], str, int
     filled = [sum(map(bool, row)) for row in rows]
     usual = Counter(filter(None, filled)).most_common(1)
     if not usual:
-        raise BadDataError("the file is empty")
+        raise BadDataError("the file is empty; provide a header row and one row per sample")
     wide = [n for n, count in enumerate(filled) if count >= max(2, 0.6 * usual[0][0])]
     first = next(row for row in rows if any(row))
     if not wide and name_key(first[0]) in {*TEXT_COLUMNS, *known}:  # a single named column
@@ -230,7 +235,10 @@ def _detect_separator(start: str) -> str:
 
 
 def _is_data(names: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
-    """Return whether the first row is data. Pandas' default names 0, 1, … count as a header."""
+    """Return whether a CSV file's first row, `names`, holds data rather than column names.
+
+    `below` holds the following rows. Pandas' default column names 0, 1, … count as a header.
+    """
     numbers = [name for name in names if re.fullmatch(r"[-+]?\d*[.,]?\d+([eE][-+]?\d+)?", name)]
     if numbers and numbers == [str(n) for n in range(len(names))][: len(numbers)]:
         return False
@@ -245,7 +253,7 @@ def _is_data(names: Sequence[str], below: Sequence[Sequence[str]], known: set[st
 
 
 def _is_value(name: str, place: int, below: Sequence[Sequence[str]]) -> bool:
-    """Return whether a candidate column name also occurs as a value in that column."""
+    """Return whether a possible header cell, `name`, recurs in column `place` of later rows."""
     return any(row[place : place + 1] == [name] for row in below)
 
 
@@ -268,7 +276,9 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
     import pyarrow.compute as pc
 
     if not body.strip(f" \n{separator}"):
-        raise BadDataError("the file has a header but no rows")
+        raise BadDataError(
+            "the file has a header but no rows; add one row per sample below the header"
+        )
     positions = [str(number) for number in range(len(names))]
     table = _parse(body, separator, positions)
     if separator == "\t" and '"' in body:
@@ -326,7 +336,9 @@ def _parse_ragged(body: str, separator: str, positions: Sequence[str]) -> pa.Tab
                 )
             rows.append((row + [""] * len(positions))[: len(positions)])
     except csv.Error as error:
-        raise BadDataError(f"row {len(rows) + 1} cannot be parsed ({error})") from None
+        raise BadDataError(
+            f"row {len(rows) + 1} cannot be parsed ({error}); check that row for unbalanced quotes"
+        ) from None
     return pa.table(dict(zip(positions, map(pa.array, zip(*rows, strict=True)), strict=True)))
 
 
@@ -370,7 +382,10 @@ def _preview(table: pa.Table, row: int) -> str:
 
 
 def _is_annotation(table: pa.Table, row: int) -> bool:
-    """Return whether a row has text in columns where the neighbouring rows have numbers."""
+    """Return whether a table row looks like units or a footnote rather than data.
+
+    Such a row has text in columns where the neighbouring rows have numbers.
+    """
     neighbours = (
         table.slice(row + 1, 50) if row == 0 else table.slice(max(0, row - 50), min(50, row))
     )

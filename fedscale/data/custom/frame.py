@@ -43,7 +43,7 @@ class ColumnEncoder:
 
     @staticmethod
     def fit(name: str, column: pa.ChunkedArray, training: np.ndarray) -> ColumnEncoder:
-        """Learn the categories or the mean of a typed column from its `training` rows."""
+        """Learn a column's one-hot categories or imputation mean from its `training` rows."""
         import pyarrow as pa
         import pyarrow.compute as pc
 
@@ -57,7 +57,7 @@ class ColumnEncoder:
         return ColumnEncoder(name, None, float(known.mean()) if len(known) else 0.0, origin)
 
     def encode(self, column: pa.ChunkedArray) -> np.ndarray:
-        """Return a typed column as float32 (N, d). Unseen categories become all zeros."""
+        """Encode a table column as float32 features (N, d); unseen categories become all zeros."""
         import pyarrow as pa
         import pyarrow.compute as pc
 
@@ -137,7 +137,7 @@ class Frame:
         except pa.ArrowException as error:
             raise BadDataError(
                 "column types differ between the training and test sets "
-                f"({str(error).splitlines()[0][:90]})"
+                f"({str(error).splitlines()[0][:90]}); give each column the same type in both sets"
             ) from None
         return Frame(both, len(self))
 
@@ -224,7 +224,10 @@ class Frame:
             if count := pc.sum(pc.is_null(column, nan_is_null=True)).as_py():
                 missing[name] = count
         if not parts:
-            raise BadDataError(f"no column is usable as a feature: {format_ignored(ignored)}")
+            raise BadDataError(
+                f"no column is usable as a feature: {format_ignored(ignored)}; add a numeric or "
+                "categorical column"
+            )
         if missing:
             worst = sorted(missing, key=lambda name: -missing[name])
             counts = join_first([f"{missing[name]:,} in column {name}" for name in worst], 6)
@@ -258,7 +261,7 @@ def is_prose(name: str, column: pa.ChunkedArray) -> bool:
 
 
 def format_ignored(left: dict[str, str]) -> str:
-    """Format the ignored columns and their reasons for a message."""
+    """Format the columns excluded from the features, each with its reason, for a message."""
     return join_first([f"{name} ({reason})" for name, reason in left.items()], 8)
 
 
@@ -323,7 +326,7 @@ def _reason_to_ignore(name: str, column: pa.ChunkedArray, train: pa.ChunkedArray
 
 
 def _is_row_number(column: pa.ChunkedArray) -> bool:
-    """Return whether the values are a permutation of consecutive integers."""
+    """Return whether a column looks like row numbers: consecutive integers in any order."""
     import pyarrow.compute as pc
 
     bounds = pc.min_max(column).as_py()

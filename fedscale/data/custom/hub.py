@@ -83,7 +83,10 @@ def read_splits(dataset: Any, label: str = "") -> tuple[RawSplit, RawSplit | Non
     splits = dict(dataset) if isinstance(dataset, Mapping) else {"train": dataset}
     if "train" not in splits:
         if len(splits) > 1:
-            raise BadDataError(f"no split is named train (found {', '.join(splits)}); rename one")
+            raise BadDataError(
+                f"no split is named train (found {', '.join(splits)}); rename one of the splits to "
+                "train to use it as the training set"
+            )
         splits = {"train": next(iter(splits.values()))}
     rows = to_arrow(splits["train"])
     hidden = ""
@@ -111,7 +114,10 @@ def is_dataset(value: Any) -> bool:
 
 
 def is_transformed(split: Any) -> bool:
-    """Return whether a split changes its rows on access, by a transform or an image mode."""
+    """Return whether a Hugging Face dataset returns rows that differ from the stored ones.
+
+    This happens with `set_transform`, or when images are converted to a mode other than RGB.
+    """
     if not hasattr(split, "__len__"):
         return False
     modes = (getattr(feature, "mode", None) for feature in split.features.values())

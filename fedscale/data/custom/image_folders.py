@@ -61,7 +61,9 @@ GENERIC_FOLDERS = {
 
 
 def read(files: Sequence[File], label: str = "") -> tuple[RawSplit, RawSplit | None]:
-    """Read CLASS/FILE.png, or train/CLASS/FILE.png and test/CLASS/FILE.png.
+    """Read an image dataset with one folder per class; return its training and test splits.
+
+    The layout is CLASS/FILE.png, or train/CLASS/FILE.png and test/CLASS/FILE.png.
 
     CLASS may be replaced by clients/CLIENT/CLASS. Without class folders, the labels come from
     labels.csv, or from train.csv and test.csv.
@@ -148,10 +150,11 @@ def _from_class_folders(files: Sequence[File], depth: int = 0) -> RawSplit:
 
 
 def _from_client_folders(files: Sequence[File]) -> RawSplit:
-    """Read clients/CLIENT/CLASS/FILE.png."""
+    """Read images with their labels and client IDs from paths clients/CLIENT/CLASS/FILE.png."""
     if misplaced := [file.name for file in files if file.name.count("/") < 3]:
         raise BadDataError(
-            f"{join_first(misplaced)} is misplaced; use {CLIENTS_FOLDER}CLIENT/CLASS/FILE.png"
+            f"{join_first(misplaced)} is misplaced; use {CLIENTS_FOLDER}CLIENT/CLASS/FILE.png as "
+            "the path of every image"
         )
     owners = np.array([file.name.split("/")[1] for file in files])
     return replace(_from_class_folders(files, depth=2), clients=owners)
@@ -172,7 +175,10 @@ def _unsupported_files(files: Sequence[File]) -> str:
 
 
 def _nested_classes_warning(files: Sequence[File]) -> str:
-    """Return a warning if all class folders share subfolders, which may be the real classes."""
+    """Return a warning if the folders read as classes look like client folders, otherwise "".
+
+    For example, site1/cat, site1/dog, site2/cat and site2/dog give the classes site1 and site2.
+    """
     inside: dict[str, set[str]] = {}
     for file in files:
         top, *deeper = file.name.split("/")[:-1]
@@ -210,7 +216,8 @@ def _from_label_tables(
         split = (split_from_name(name) if len(tables) > 1 else "") or TRAINS[0]
         if split in by_split:
             raise BadDataError(
-                f"found several label tables ({join_first([f.name for f in tables])}); keep one"
+                f"found several label tables ({join_first([f.name for f in tables])}); keep one "
+                "CSV file of image labels per split"
             )
         by_split[split] = rows
     first, second, unused = choose_splits(by_split)
@@ -225,7 +232,10 @@ def _from_label_tables(
 
 
 def _contradicts_folders(table: RawSplit) -> bool:
-    """Return whether a table's labels group the images differently from their folders."""
+    """Return whether image labels from a CSV file disagree with the images' top-level folders.
+
+    They agree only if labels and folders correspond one to one.
+    """
     assert isinstance(table.items, EncodedImages)
     folders = [table.items.name(number).partition("/")[0] for number in range(len(table.items))]
     pairs = {*zip(folders, table.labels.tolist(), strict=True)}
@@ -233,7 +243,10 @@ def _contradicts_folders(table: RawSplit) -> bool:
 
 
 def _index_by_name(images: Sequence[File]) -> dict[str, File | None]:
-    """Index images by path and file name, with and without extension; None marks ambiguity."""
+    """Build a lookup from the names that a label CSV may use to the image files.
+
+    The keys are paths and file names, with and without extension. Ambiguous keys map to None.
+    """
     by_name: dict[str, File | None] = {}
     for file in images:
         name = normalize_name(file.name).lower()
@@ -257,7 +270,7 @@ def _read_label_table(file: File, by_name: dict[str, File | None], label: str) -
     if rows.count(None) >= 0.5 * len(cells):
         raise BadDataError(
             "no column matches the names of the image files in most rows; the columns are "
-            f"{join_first(cells.column_names, 9)}"
+            f"{join_first(cells.column_names, 9)}; add a column with each image's file name"
         )
     exists = np.array([row is not None for row in rows])
     if lacking := int((~exists).sum()):
@@ -276,7 +289,7 @@ def _read_label_table(file: File, by_name: dict[str, File | None], label: str) -
 
 
 def _find_image(cell: str, by_name: dict[str, File | None]) -> File | None:
-    """Return the image that a cell refers to, dropping leading folders until one matches."""
+    """Look up the image file named in a CSV cell, dropping leading folders until it matches."""
     name = normalize_name(cell).replace("\\", "/").removeprefix("./").lower()
     while name:
         if (image := by_name.get(name)) is not None:

@@ -121,7 +121,10 @@ def _check_classes(names: Sequence[str], training: np.ndarray) -> None:
     """Require at least two classes, each with a training sample."""
     if len(names) < 2:
         only = f" ({names[0]})" if names else ""
-        raise BadDataError(f"the dataset has {len(names)} class{only}; at least 2 are needed")
+        raise BadDataError(
+            f"the dataset has {len(names)} class{only}; at least 2 are needed for classification, "
+            "so check that the right labels were selected"
+        )
     unseen = np.flatnonzero(np.bincount(training, minlength=len(names)) == 0)
     if len(unseen):
         raise BadDataError(
@@ -131,7 +134,10 @@ def _check_classes(names: Sequence[str], training: np.ndarray) -> None:
 
 
 def _factorize(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the sorted distinct values and each value's index; objects count as strings."""
+    """Return the sorted unique values and the inverse indices, like `np.unique`.
+
+    The elements of an object array are compared as strings.
+    """
     if values.dtype.kind == "i" and len(values) and 0 <= values.min() <= values.max() < len(values):
         present = np.bincount(values) > 0
         codes = values if present.all() else (np.cumsum(present) - 1)[values]
@@ -193,7 +199,7 @@ def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.nda
     if _is_binary_matrix(labels) or not np.isin(labels, np.arange(len(codes))).all():
         raise BadDataError(
             "parts of the dataset have different class names, and some labels match none of them; "
-            "use the same classes everywhere"
+            "use the same classes everywhere (in every split and file)"
         )
     return codes[labels.astype(np.int64)]
 
@@ -216,7 +222,7 @@ def similar_names(names: Sequence[str], noun: str) -> str:
 
 
 def similar_clients(clients: np.ndarray | None) -> str:
-    """Return a warning if client names look like spellings of one name, or else ""."""
+    """Return a warning if client IDs differ only in case, spacing or punctuation, else ""."""
     names = {*clients.tolist()} if clients is not None and clients.dtype.kind in "OU" else set()
     if len(names) > _MAX_COMPARED:
         return ""
@@ -226,7 +232,7 @@ def similar_clients(clients: np.ndarray | None) -> str:
 def encode_regression(
     values: np.ndarray, training: int, notes: tuple[str, ...] = ()
 ) -> EncodedLabels:
-    """Encode regression targets, with quantile bins as their classes for partitioning.
+    """Encode regression targets, and bin them by quantile for label-skew partitioning.
 
     Args:
         values: the targets of all samples, training samples first.
@@ -239,7 +245,8 @@ def encode_regression(
     if values.dtype.kind == "U":
         if invalid := [word for word in values.tolist() if not _is_number(word)]:
             raise BadDataError(
-                f"label {invalid[0][:40]!r} is not a number, which regression requires"
+                f"label {invalid[0][:40]!r} is not a number, which regression requires; correct "
+                "the label, or use task.name=classification"
             )
         values = values.astype(np.float64)
     if not np.isfinite(values).all():
@@ -247,10 +254,15 @@ def encode_regression(
             f"label {values[~np.isfinite(values)][0]:g} is not finite; remove the sample"
         )
     if not training:
-        raise BadDataError("the dataset has no samples")
+        raise BadDataError(
+            "the dataset has no samples; provide at least one labelled training sample"
+        )
     for name, split in (("", values[:training]), (" of the test set", values[training:])):
         if len(split) and split.min() == split.max():
-            raise BadDataError(f"all labels{name} are {split[0]:g}: there is nothing to predict")
+            raise BadDataError(
+                f"all labels{name} are {split[0]:g}: there is nothing to predict; regression needs "
+                "targets that vary, so check the label column"
+            )
     known = np.sort(values[:training])
     count = max(2, min(QUANTILE_BINS, len(known) // QUANTILE_BINS))
     edges = known[(np.arange(1, count) * len(known)) // count - 1]
@@ -285,7 +297,10 @@ def encode_multilabel(
     names = tuple(known) if len(known) == train.shape[1] else (*map(str, range(train.shape[1])),)
     counts = flags[: len(train)].sum(0)
     if np.isin(counts, (0, len(train))).all():
-        raise BadDataError("all training samples have the same labels: there is nothing to predict")
+        raise BadDataError(
+            "all training samples have the same labels: there is nothing to predict; check that "
+            "the right label columns were selected"
+        )
     lone = [repr(names[place]) for place in np.flatnonzero(counts == 0)]
     notes = (f"no training sample has the label {join_first(lone)}",) if lone else ()
     order = np.argsort(counts, kind="stable")
@@ -301,7 +316,10 @@ def encode_unlabelled(train: np.ndarray, test: np.ndarray | None) -> EncodedLabe
 
 
 def merge_spellings(names: Sequence[str]) -> tuple[list[str], np.ndarray]:
-    """Deduplicate names after Unicode normalization. Return them and each input's new index."""
+    """Merge names that are equal after Unicode normalization.
+
+    Return the unique names, and the index among them of each input name.
+    """
     index: dict[str, int] = {}
     codes = [index.setdefault(normalize_name(name), len(index)) for name in names]
     return [*index], np.array(codes)
@@ -426,7 +444,8 @@ def _clients(column: np.ndarray) -> np.ndarray:
         raise BadDataError(f"the client IDs have shape {ids.shape}; use one ID per sample")
     if missing := count_missing(ids):
         raise BadDataError(
-            f"{missing:,} of {len(ids):,} samples have no client; assign or remove them"
+            f"{missing:,} of {len(ids):,} samples have no client; assign or remove them, since "
+            "every training sample needs a client ID"
         )
     return ids
 

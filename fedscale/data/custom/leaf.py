@@ -44,7 +44,9 @@ def _read_users(files: Sequence[File]) -> RawSplit:
         try:
             content = json.loads(text)
         except ValueError as error:
-            raise BadDataError(f"{name} is not valid JSON ({error})") from None
+            raise BadDataError(
+                f"{name} is not valid JSON ({error}); correct the file or export it again"
+            ) from None
         if not _has_fields(content, users=list, user_data=dict):
             raise BadDataError(
                 f"{name} is not in LEAF format; it needs the keys users and user_data"
@@ -52,17 +54,24 @@ def _read_users(files: Sequence[File]) -> RawSplit:
         for user in content["users"]:
             record = content["user_data"].get(str(user))
             if not _has_fields(record, x=list, y=list):
-                raise BadDataError(f"{name}: user {user} has no x and y lists in user_data")
+                raise BadDataError(
+                    f"{name}: user {user} has no x and y lists in user_data; LEAF format needs "
+                    "each user's samples in x and labels in y"
+                )
             if len(record["x"]) != len(record["y"]):
                 raise BadDataError(
-                    f"user {user} has {len(record['x'])} samples but {len(record['y'])} labels"
+                    f"user {user} has {len(record['x'])} samples but {len(record['y'])} labels; "
+                    "the lists x and y in the LEAF file must have the same length"
                 )
             if record["x"]:
                 samples += _sequences(record["x"], user)
                 labels += record["y"]
                 clients += [user] * len(record["y"])
     if not samples:
-        raise BadDataError("the dataset has no samples")
+        raise BadDataError(
+            "the dataset has no samples; check that user_data in the LEAF files has non-empty x "
+            "and y lists"
+        )
     shapes, note = {each.shape[1:] for each in samples}, ""
     if len(shapes) == 1:
         items = np.concatenate(samples)
@@ -70,7 +79,8 @@ def _read_users(files: Sequence[File]) -> RawSplit:
         items, note = pad_tokens([row for each in samples for row in each])
     else:
         raise BadDataError(
-            f"the samples differ in shape: {join_first([str(s) for s in sorted(shapes)])}"
+            f"the samples differ in shape: {join_first([str(s) for s in sorted(shapes)])}; give "
+            "the samples of all users the same shape"
         )
     if items.dtype.kind == "f":
         items = items.astype(np.float32, copy=False)
@@ -93,7 +103,10 @@ def _has_fields(value: Any, **types: type) -> bool:
 
 
 def _sequences(samples: Any, user: str) -> list[np.ndarray]:
-    """Return a user's samples as one array, or as one array per sample if lengths differ."""
+    """Convert the samples of one LEAF user (client) to a list of numeric arrays.
+
+    The list holds one stacked array, or one array per sample if the samples differ in length.
+    """
     try:
         rows = [np.asarray(samples)]
     except ValueError:

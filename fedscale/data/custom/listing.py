@@ -93,7 +93,9 @@ def split_from_name(name: str) -> str:
 
 
 def choose_splits(halves: Collection[str]) -> tuple[str, str, str]:
-    """Return the training and test split names ("" if absent), and a note on unused splits.
+    """Choose which of a dataset's named splits to use for training and for testing.
+
+    Return both names ("" if absent) and a message that lists any unused splits.
 
     If there are several evaluation splits, the first in `TESTS` is used.
     """

@@ -72,7 +72,10 @@ def resolve_path(name: str) -> str:
 
 
 def exists(name: str) -> bool:
-    """Return whether a name is a Hub dataset, in-memory data, built-in plays or a local path."""
+    """Return whether a `data.name` value refers to a dataset that this module can load.
+
+    These are Hugging Face datasets, in-memory data, built-in play corpora and existing paths.
+    """
     return (
         name.startswith((HUB_PREFIX, ARRAYS_PREFIX))
         or name in plays.NAMES
@@ -111,7 +114,7 @@ def register_dataset(value: Any) -> str:
 
 
 def _register(data: UserData) -> str:
-    """Store a dataset in this process and return its content hash."""
+    """Add a dataset to this process's in-memory registry and return its content hash."""
     targets = () if data.targets is None else (data.targets,)
     arrays = hashing.content_arrays(data.items)
     sha = hashing.hash_arrays(*arrays, data.labels, data.testing, data.clients, *targets)
@@ -158,7 +161,7 @@ def inspect_dataset(name: str, options: ReadOptions = DEFAULT_OPTIONS) -> Datase
 
 
 def report_once(name: str, facts: DatasetMetadata, *notes: str) -> None:
-    """Log each note about a dataset at most once per process."""
+    """Log the messages about how a dataset was read, each at most once per process."""
     for note in notes:
         if (facts.sha256, note) not in _said:
             _said.add((facts.sha256, note))
@@ -209,14 +212,21 @@ def load(
 
 
 def _in_memory(sha: str, options: ReadOptions) -> UserData:
-    """Return an in-memory dataset with the read options applied."""
+    """Look up an in-memory dataset by content hash and apply the read options.
+
+    The options can resize the images or reinterpret integer labels as regression targets.
+    """
     data = held[sha]
     if options.label:
         raise BadDataError(
-            f"data.label={options.label} applies only to files; pass (samples, labels)"
+            f"data.label={options.label} applies only to files; pass (samples, labels) as the data "
+            "argument in Python, and remove data.label"
         )
     if options.text:
-        raise BadDataError(f"data.text={options.text} applies only to files; pass (texts, labels)")
+        raise BadDataError(
+            f"data.text={options.text} applies only to files; pass (texts, labels) as the data "
+            "argument in Python, and remove data.text"
+        )
     if sha in _classification_errors and not options.amounts:
         raise BadDataError(_classification_errors[sha])
     if options.amounts and data.facts.labels_are == "classes":

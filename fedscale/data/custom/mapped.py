@@ -30,5 +30,8 @@ def map_array(file: str | Path) -> np.ndarray:
 
 
 def by_value(array: np.ndarray) -> np.ndarray:
-    """Return a view that is pickled by value, for machines that do not have the file."""
+    """Return a view of a memory-mapped array that pickles its data instead of its file path.
+
+    Use it to send the array to machines that do not have the file.
+    """
     return np.asarray(array) if isinstance(array, MappedArray) else array

@@ -94,7 +94,7 @@ class DatasetMetadata:
 
     @staticmethod
     def of(written: dict[str, Any]) -> DatasetMetadata:
-        """Rebuild the metadata from its JSON form."""
+        """Rebuild a `DatasetMetadata` object from its saved JSON fields."""
         values: dict[str, Any] = {
             key: tuple(value) if isinstance(value, list) else value
             for key, value in written.items()

@@ -33,7 +33,10 @@ def read_object(value: Any) -> tuple[RawSplit, RawSplit | None]:
     if isinstance(value, tuple | list) and len(value) in (2, 3):
         if all(map(_is_split, value)):
             if len(value) == 3:
-                raise BadDataError("three splits were passed; pass two, as (train, test)")
+                raise BadDataError(
+                    "three splits were passed; pass two, as (train, test), in the data argument "
+                    "and leave out the third"
+                )
             return _from_splits(*value)
         samples, labels, *clients = value
         for column in (labels, *clients):
@@ -49,7 +52,11 @@ def read_object(value: Any) -> tuple[RawSplit, RawSplit | None]:
 
 
 def _from_mapping(value: Mapping[Any, Any]) -> tuple[RawSplit, RawSplit | None]:
-    """Read named splits, or named arrays as in scikit-learn's and CIFAR's dictionaries."""
+    """Read the training and test splits from a dictionary.
+
+    The dictionary holds whole splits ({"train": …, "test": …}) or sample and label arrays, as in
+    scikit-learn's datasets.
+    """
     named = {n.decode() if isinstance(n, bytes) else str(n): each for n, each in value.items()}
     if named and all(map(_is_stored_table, named.values())):
         return hub.read_splits(named)
@@ -61,7 +68,7 @@ def _from_mapping(value: Mapping[Any, Any]) -> tuple[RawSplit, RawSplit | None]:
 
 
 def _from_splits(*splits: Any) -> tuple[RawSplit, RawSplit | None]:
-    """Read a training split and an optional test split, each of any supported type."""
+    """Convert a training set and an optional test set, given as Python objects, to raw splits."""
     splits = tuple(map(torch_datasets.simplify, splits))
     if all(map(_is_stored_table, splits)):
         return hub.read_splits(dict(zip(("train", "test"), splits, strict=False)))
@@ -73,14 +80,14 @@ def _from_splits(*splits: Any) -> tuple[RawSplit, RawSplit | None]:
 
 
 def _is_split(value: Any) -> bool:
-    """Return whether a value contains both samples and labels."""
+    """Return whether a Python object is a whole dataset split, with both samples and labels."""
     if _is_array_tuple(value) or hub.is_dataset(value):
         return True
     return to_arrow(value) is not None or torch_datasets.is_dataset(value)
 
 
 def _is_stored_table(value: Any) -> bool:
-    """Return whether a value is a Hugging Face dataset that yields its rows as they are stored."""
+    """Return whether a value is a Hugging Face dataset without on-the-fly transforms."""
     return hub.is_dataset(value) and not hub.is_transformed(value)
 
 

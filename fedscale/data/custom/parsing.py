@@ -49,11 +49,11 @@ class FileFormat:
 
     @staticmethod
     def of(table: pa.Table) -> FileFormat:
-        """Return the format attached to a table, or the default format."""
+        """Return the CSV format stored in an Arrow table's schema metadata, or the default one."""
         return FileFormat(**json.loads((table.schema.metadata or {}).get(b"fedscale.csv", "{}")))
 
     def attach(self, table: pa.Table) -> pa.Table:
-        """Return the table with this format in its schema metadata."""
+        """Return the Arrow table with this CSV format stored in its schema metadata."""
         metadata = {**(table.schema.metadata or {}), b"fedscale.csv": json.dumps(vars(self))}
         return table.replace_schema_metadata(metadata)
 
@@ -86,7 +86,8 @@ def detect_decimal_mark(
                         pattern[mark] = f"column {name}: {value}"
     if len(sure) == 2:
         raise BadDataError(
-            f"the file mixes decimal commas and decimal points ({sure[',']}; {sure['.']}); use one"
+            f"the file mixes decimal commas and decimal points ({sure[',']}; {sure['.']}); use one "
+            "decimal mark throughout the file"
         )
     if sure:
         return next(iter(sure)), ""
@@ -103,7 +104,8 @@ def detect_decimal_mark(
         value = either["."].rpartition(" ")[2]
         raise BadDataError(
             f"{either['.']} may mean {value.replace('.', '')} or a decimal number; write "
-            f"{value.replace('.', '')} or {value.replace('.', ',')}"
+            f"{value.replace('.', '')} or {value.replace('.', ',')} in the file to make the value "
+            "unambiguous"
         )
     return ".", ""
 
@@ -174,7 +176,7 @@ def has_decimal_labels(column: pa.ChunkedArray) -> bool:
 
 
 def colliding_labels(column: pa.ChunkedArray) -> list[str]:
-    """Warn if decimal labels may be class codes that are equal as numbers, like 1.1 and 1.10."""
+    """Return a warning if distinct labels, such as 1.1 and 1.10, parse to the same number."""
     distinct = column.unique()
     seen: dict[str, str] = {}
     for label in distinct.to_pylist() if len(distinct) <= _MAX_CODES else ():

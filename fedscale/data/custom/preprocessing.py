@@ -129,7 +129,10 @@ class Preprocessor:
         return table
 
     def _as_table(self, samples: Any) -> pa.Table | None:
-        """Return the samples as a table with the training column names, or None if they are not."""
+        """Convert tabular prediction inputs to an Arrow table; return None for other inputs.
+
+        Unnamed columns get the column names of the training data.
+        """
         import pandas as pd
 
         if hub.is_dataset(samples) and not hub.is_transformed(samples):
@@ -158,15 +161,18 @@ class Preprocessor:
         )
 
     def _is_encoded(self, samples: Any) -> bool:
-        """Return whether an array is already a complete feature matrix of the model's width."""
+        """Return whether prediction inputs are already encoded as the model's features.
+
+        They must be numeric, free of NaN, and shaped like the encoded training samples.
+        """
         array = np.asarray(samples)
         numeric = array.dtype.kind in "buif" and not np.isnan(array).any()
         return numeric and array.shape[1:] == self.shape
 
     def _from_table(self, table: pa.Table, texts: bool) -> Any:
-        """Extract the model's input from a table; columns that it does not need are ignored."""
+        """Convert a table of prediction inputs to model inputs, ignoring unneeded columns."""
         if not len(table):
-            raise BadDataError("the table has no rows")
+            raise BadDataError("the table has no rows; pass at least one row to predict on")
         if parts := self.settings.get("parts"):
             import pyarrow as pa
 
@@ -196,8 +202,8 @@ class Preprocessor:
                 f"the columns {join_first(self.inputs, 8)}" if self.inputs else "a numeric array"
             )
             raise BadDataError(
-                f"the model has no encoding for columns {join_first(table.column_names)}; "
-                f"pass {remedy}"
+                f"the model has no encoding for columns {join_first(table.column_names)}; pass "
+                f"{remedy} as the prediction input, as in training"
             ) from None
 
     def _decimal_mark(self, table: pa.Table) -> str:
@@ -229,7 +235,10 @@ class Preprocessor:
                 source = decoding.lossless_source(image)
                 decoded.append(decoding.decode_image(source, size, shift, shrink))
             except (OSError, ValueError, SyntaxError) as error:
-                raise BadDataError(f"image {index} cannot be read ({error})") from None
+                raise BadDataError(
+                    f"image {index} cannot be read ({error}); pass a valid image, such as a PNG or "
+                    "JPEG file"
+                ) from None
         array = np.stack(decoded)
         # Dark training arrays were stretched to the full range, so dark images must be too.
         return self._from_array(array) if 1 < white < values.DARK > array.max() else array
@@ -237,7 +246,7 @@ class Preprocessor:
     def _from_array(self, array: np.ndarray) -> np.ndarray:
         """Convert an array to the training data's dtype, layout, pixel range and image size."""
         if not array.size:
-            raise BadDataError("no samples were given")
+            raise BadDataError("no samples were given; pass at least one sample to predict on")
         images, single = self.dtype == np.uint8, array.ndim == len(self.shape)
         if images and single:  # it may also be a batch of greyscale images
             single = array.shape[2] in values.CHANNELS or array.shape[0] == 3
@@ -276,11 +285,15 @@ def _is_image_list(samples: Any) -> bool:
 
 
 def _without_labels(source: Any) -> Any:
-    """Return the samples of a dataset, loader or mapping, and any other value unchanged."""
+    """Extract the input samples from a dataset, `DataLoader` or dictionary, dropping labels.
+
+    Any other object, such as an array, is returned unchanged.
+    """
     if isinstance(source, Mapping):
         if (samples := torch_loaders.sample_of(source)) is None:
             raise BadDataError(
-                f"no array of samples was found; name it one of {', '.join(SAMPLES)}"
+                "no array of samples was found in the prediction input; name it one of "
+                f"{', '.join(SAMPLES)}"
             )
         return samples
     if torch_loaders.is_loader(source) or torch_loaders.is_stream(source):

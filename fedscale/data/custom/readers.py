@@ -91,7 +91,10 @@ def _read_zip(place: str, label: str) -> Tables:
         with zipfile.ZipFile(place) as archive:
             archive.extractall(scratch.name)
     except (OSError, RuntimeError, zipfile.BadZipFile, zlib.error) as error:
-        raise BadDataError(f"the archive cannot be unpacked ({str(error)[:80]})") from None
+        raise BadDataError(
+            f"the archive cannot be unpacked ({str(error)[:80]}); unpack it yourself and set "
+            "data.name to the folder"
+        ) from None
     files = list_files(scratch.name)
     inside = files[0].path if len(files) == 1 else scratch.name
     train, test = read_path(inside, list_files(inside), label)
@@ -99,7 +102,10 @@ def _read_zip(place: str, label: str) -> Tables:
 
 
 def _keep_alive(table: RawSplit, scratch: Any) -> RawSplit:
-    """Attach the temporary folder to a split's images, so that it outlives their decoding."""
+    """Return the split with a reference to the temporary folder that holds its image files.
+
+    The reference keeps the folder from being deleted before the images are decoded.
+    """
     if not isinstance(table.items, EncodedImages):
         return table
     return replace(table, items=replace(table.items, folder=scratch))

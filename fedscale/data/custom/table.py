@@ -109,7 +109,7 @@ class RawSplit:
                 )
 
     def with_notes(self, *notes: str) -> RawSplit:
-        """Return a copy of the split with `notes` added to its remarks for the user."""
+        """Return a copy of the split with more messages for the user about how it was read."""
         distinct = [*dict.fromkeys(filter(None, [self.note, *notes]))]
         routine = all(isinstance(note, Info) for note in distinct)
         return replace(self, note=(Info if routine else str)("; ".join(distinct)))

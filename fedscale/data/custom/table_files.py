@@ -83,7 +83,9 @@ def _read_json(path: str, lines: bool) -> tuple[pa.Table, list[str]]:
             return _from_document(json.loads(text)), notes
         except json.JSONDecodeError as error:
             if error.msg != "Extra data":
-                raise BadDataError(f"the file is not valid JSON ({error})") from None
+                raise BadDataError(
+                    f"the file is not valid JSON ({error}); correct the file or export it again"
+                ) from None
     content = text.replace("\n\ufeff", "\n").encode()
     options = pyarrow.json.ReadOptions(block_size=min(len(content) + 1, 1 << 30))
     try:

@@ -30,7 +30,7 @@ _SPLIT_SUFFIX = re.compile(rf"(.+)[\W_]({'|'.join((*TRAINS, *TESTS))})", re.I)
 
 @dataclass
 class _Shard:
-    """One table file, with the split and the client that its path indicates."""
+    """One table file of a dataset folder, with the split and client ID inferred from its path."""
 
     file: File
     split: str
@@ -86,7 +86,7 @@ def _locate(file: File) -> _Shard:
 
 
 def _assign_splits(files: Sequence[File]) -> list[_Shard]:
-    """Give every file a split, and return the training files first."""
+    """Assign each table file to a split (train, test, …) by its path; list training files first."""
     shards = [_locate(file) for file in files]
     if len(shards) == 1 and not split_from_name(os.path.basename(files[0].name)):
         shards[0].split = ""
@@ -137,16 +137,23 @@ def _read_shards(shards: Sequence[_Shard], label: str) -> tuple[list[_Shard], li
 
 
 def _check_has_columns(test: pa.Table, train: pa.Table) -> None:
-    """Reject a test table that withholds a column, as GLUE's withhold their labels."""
+    """Raise `BadDataError` if a test table lacks columns of the training table.
+
+    GLUE's test files, for example, have no labels. The check passes if the client ID column is
+    among the missing ones.
+    """
     present = {*map(name_key, test.column_names)}
     names = columns.select_features(train).columns.column_names
     missing = [name for name in names if name_key(name) not in present]
     if missing and columns.find_column(missing, CLIENTS) is None:
-        raise BadDataError(f"it lacks column {join_first(missing)}")
+        raise BadDataError(f"it lacks column {join_first(missing)}, which the training table has")
 
 
 def _unify_types(shards: Sequence[_Shard], label: str) -> None:
-    """Re-read a column as strings, in place, if another file has it as a string column."""
+    """Make column types agree across a dataset's CSV files, updating `shards` in place.
+
+    A column that holds strings in one file is read again as strings in the other files.
+    """
     import pyarrow as pa
 
     strings = (pa.string(), pa.large_string())
@@ -173,7 +180,11 @@ def _stored_class_names(rows: pa.Table) -> dict[str, list[str]]:
 
 
 def _add_clients(shards: Sequence[_Shard], label: str) -> str:
-    """Add a client column from the file paths unless the tables have one, and return a note."""
+    """Add a client ID column, derived from the file path, to each table in a dataset folder.
+
+    Nothing is added if the tables already have client IDs or the paths name fewer than two clients.
+    Return a message for the user about where the IDs came from, or "".
+    """
     import pyarrow as pa
 
     clients = sorted({shard.client for shard in shards if shard.split in TRAINS})
@@ -195,7 +206,7 @@ def _add_clients(shards: Sequence[_Shard], label: str) -> str:
 
 
 def _concatenate(shards: Sequence[_Shard]) -> pa.Table:
-    """Concatenate the files of one split in the column order of the first."""
+    """Concatenate the tables of one split, using the first table's column order."""
     import pyarrow as pa
 
     first = shards[0]

@@ -61,7 +61,8 @@ def _read_split(files: Sequence[File]) -> RawSplit:
         if any(names) and not all(names):
             row = texts[names.index("")]
             raise BadDataError(
-                f"some texts are in no {what} folder ({row[:40]!r}); move or remove them"
+                f"some texts are in no {what} folder (such as the text {row[:40]!r}); move or "
+                "remove them"
             )
     return RawSplit(
         Texts.of(texts),
@@ -73,12 +74,18 @@ def _read_split(files: Sequence[File]) -> RawSplit:
 
 
 def _client_and_class(name: str) -> tuple[str, str]:
-    """Return the client and the class given by a file's folders, each "" if absent."""
+    """Parse (client ID, class name) from a path like clients/CLIENT/CLASS/FILE.txt.
+
+    A part that the path lacks is returned as "".
+    """
     first, *folders = [*name.split("/")[:-1], ""]
     if f"{first.lower()}/" != CLIENTS_FOLDER:
         return "", first
     if len(folders) < 2:
-        raise BadDataError(f"{name} is misplaced; use {CLIENTS_FOLDER}CLIENT/FILE{EXTENSION}")
+        raise BadDataError(
+            f"{name} is misplaced; use {CLIENTS_FOLDER}CLIENT/FILE{EXTENSION} as the path of each "
+            "client's text files"
+        )
     return folders[0], folders[1]
 
 

@@ -62,7 +62,10 @@ def is_dataset(value: Any) -> bool:
 
 
 def simplify(source: Any) -> Any:
-    """Replace a loader that only selects rows of a Hugging Face dataset by those rows."""
+    """Replace a `DataLoader` over a Hugging Face dataset by the subset of rows that it samples.
+
+    Other inputs, such as loaders with a custom `collate_fn`, are returned unchanged.
+    """
     if not is_loader(source) or not hub.is_dataset(source.dataset):
         return source
     hub.check_not_streamed(source.dataset)
@@ -76,7 +79,10 @@ def simplify(source: Any) -> Any:
 
 
 def read_splits(sources: Sequence[Any]) -> list[RawSplit]:
-    """Read every item of each dataset or loader once. All images share one bit depth."""
+    """Read each PyTorch dataset or `DataLoader` in full and convert it to a raw split.
+
+    The 16-bit images of all splits are scaled to 8 bits by the same factor.
+    """
     splits = [_read(source) for source in sources]
     images = [[_inspect(each) for each in split.samples if is_image(each)] for split in splits]
     brightest = max((value for split in images for _, value in split), default=0)
@@ -109,19 +115,20 @@ def is_image(sample: Any) -> bool:
 
 
 def _inspect(image: Any) -> tuple[tuple[int, int], int]:
-    """Return an image's size and its brightest 16-bit value."""
+    """Return an image's size and its largest pixel value if it is 16-bit (0 if it is 8-bit)."""
     if not isinstance(image, bytes):
         return image.size, decoding.brightest_value(image)
     try:
         return decoding.inspect_image(image)
     except OSError:
         raise BadDataError(
-            "a sample consists of bytes that are not an image; decode it first"
+            "a sample consists of bytes that are not an image; decode it first in the dataset's "
+            "__getitem__, returning a tensor or an array"
         ) from None
 
 
 def _read(source: Any) -> _Items:
-    """Read a dataset or one epoch of a loader."""
+    """Collect the samples and labels of a PyTorch dataset, or of one epoch of a `DataLoader`."""
     if is_stream(source):
         with torch_loaders.seeded(source):
             return _unzip(source, torch_loaders.read_stream(source))
@@ -164,7 +171,7 @@ def _read_collated(loader: Any, epoch: torch_loaders.Epoch) -> _Items:
 
 
 def _unzip(dataset: Any, items: Sequence[Any]) -> _Items:
-    """Separate items into samples and labels."""
+    """Separate a PyTorch dataset's (sample, label) items into samples and labels."""
     samples, labels, notes = [], [], []
     for position, item in enumerate(items):
         if (pair := as_pair(item)) is None:
@@ -180,7 +187,9 @@ def _unzip(dataset: Any, items: Sequence[Any]) -> _Items:
         samples.append(decoding.lossless_source(_to_numpy(pair[0])))
         labels.append(pair[1].item() if getattr(pair[1], "ndim", 1) == 0 else _to_numpy(pair[1]))
     if not samples:
-        raise BadDataError("the dataset has no samples")
+        raise BadDataError(
+            "the dataset has no samples; pass a Dataset or DataLoader that yields at least one item"
+        )
     try:
         return _Items(dataset, samples, np.array(labels), notes)
     except ValueError:
@@ -209,7 +218,10 @@ def _stack(samples: list[Any]) -> np.ndarray | Texts:
 
 
 def _source_of(dataset: Any, index: Any) -> tuple[Any, bool]:
-    """Return the innermost dataset of an item, and whether a wrapper may have changed its label."""
+    """Unwrap `Subset`, `ConcatDataset` and custom wrappers to find the dataset of item `index`.
+
+    Also return whether a custom wrapper was found, since it may have changed the item's label.
+    """
     wrapped = False
     while not (hasattr(dataset, "classes") or hasattr(dataset, "class_to_idx")):
         builtin = type(dataset).__module__ == "torch.utils.data.dataset"
@@ -243,7 +255,10 @@ def _class_names(dataset: Any) -> tuple[str, ...]:
 
 
 def _keeps_labels(dataset: Any, count: int) -> bool:
-    """Return whether a dataset's own transform leaves its `count` class indices unchanged."""
+    """Return whether a dataset's label transform, such as `target_transform`, keeps each class.
+
+    `count` is the number of classes. One-hot encoding counts as keeping the class.
+    """
     try:
         if hub.is_dataset(dataset):
             stored = dataset.with_format("arrow")[:][find_column(dataset.column_names, LABELS)]

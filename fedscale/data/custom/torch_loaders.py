@@ -32,7 +32,7 @@ class Epoch:
 
     @property
     def indices(self) -> list[Any]:
-        """The indices of all batches, in order."""
+        """The dataset indices that the `DataLoader` visits in this epoch, as one flat sequence."""
         return [index for batch in self.batches for index in batch]
 
 
@@ -51,7 +51,7 @@ def is_stream(value: Any) -> bool:
 
 
 def has_default_collate(loader: Any) -> bool:
-    """Return whether a loader batches its items without changing them."""
+    """Return whether a `DataLoader` uses PyTorch's default `collate_fn`."""
     from torch.utils.data import default_collate, default_convert
 
     return loader.collate_fn in (default_collate, default_convert)
@@ -66,7 +66,7 @@ def as_pair(item: Any) -> Pair | None:
 
 
 def sample_of(item: Any) -> Any:
-    """Return the sample in a dictionary item, or None if there is none."""
+    """Return the model input from a dataset item like {"x": …, "label": …}, or None if absent."""
     return _field(item, _INPUT_KEYS)
 
 
@@ -131,7 +131,10 @@ def _draw(sampler: Any) -> Epoch:
 
 
 def plan_epoch(loader: Any) -> Epoch:
-    """Return the indices of one epoch. A shuffled order is sorted, to keep the run ID stable."""
+    """Return the dataset indices that a `DataLoader` visits in one epoch.
+
+    Shuffled indices are sorted, so that the dataset hash and run ID do not depend on the shuffle.
+    """
     from torch.utils.data import BatchSampler
 
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
@@ -158,7 +161,10 @@ def plan_epoch(loader: Any) -> Epoch:
 
 
 def collate(loader: Any, batches: list[list[Any]]) -> list[Any]:
-    """Return the individual items of some batches after the loader's `collate_fn`."""
+    """Load batches of dataset indices and return a flat list of the resulting items.
+
+    A custom `collate_fn` is applied to each batch, and its output is split into single items.
+    """
     items = []
     for batch in batches:
         raw = [loader.dataset[index] for index in batch]

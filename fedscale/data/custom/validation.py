@@ -95,7 +95,10 @@ def _contents(items: np.ndarray | Texts) -> Iterator[str | bytes]:
 
 
 def _leaks_label(train: np.ndarray, labels: np.ndarray) -> np.ndarray:
-    """Return a mask of features that depend only on the class, or are linear in the target."""
+    """Return a mask of the features that reveal the label (target leakage).
+
+    Such a feature is determined by the class, or is a linear function of the regression target.
+    """
     if labels.dtype.kind == "f":
         centred, apart = train - train.mean(0), labels - labels.mean()
         lengths = np.linalg.norm(centred, axis=0) * np.linalg.norm(apart)
@@ -110,7 +113,7 @@ def _leaks_label(train: np.ndarray, labels: np.ndarray) -> np.ndarray:
 
 
 def _has_outlier(train: np.ndarray, mean: np.ndarray, std: np.ndarray) -> np.ndarray:
-    """Return a mask of features whose variance comes almost entirely from one value."""
+    """Return a mask of the features whose variance comes almost entirely from a single outlier."""
     count = len(train)
     deviation = np.abs(train - mean).max(0)
     remaining = np.maximum(

@@ -128,7 +128,10 @@ def read_array(samples: Any, tokens: bool = False) -> Samples:
     with np.errstate(over="ignore"):
         numbers = array.astype(np.float32, copy=False)
     if array.itemsize > 4 and not np.isfinite(numbers).all():
-        raise BadDataError("some values are too large for float32; scale them")
+        raise BadDataError(
+            "some values are too large for float32; scale them so that no feature exceeds 3.4e38 "
+            "in magnitude"
+        )
     return Samples(numbers, _flat_image_hint(array))
 
 
@@ -329,5 +332,5 @@ def match_training_format(
         allowed = "images: integers from 0 to 255, or floats from 0 to 1"
     raise BadDataError(
         f"samples are {array.dtype} from {low:.3g} to {high:.3g}; this model was trained on "
-        f"{allowed if kind == np.uint8 else kind}"
+        f"{allowed if kind == np.uint8 else kind}; convert the samples to that format"
     )
