@@ -1,4 +1,4 @@
-"""The aggregation stage of a round, for a server or for a chunk of gossip clients."""
+"""Aggregate the clients' models, either on a server or for a group of gossip clients."""
 
 from __future__ import annotations
 
@@ -57,7 +57,10 @@ class Upload:
 
 def _check_averageable(name: str, values: torch.Tensor) -> None:
     if name.startswith(SENT) and not values.is_floating_point():
-        raise TypeError(f"{name} is {values.dtype} and is averaged; initialize it with 1.0, not 1")
+        raise TypeError(
+            f"{name} is {values.dtype} and is averaged; initialize it with 1.0, not 1, because "
+            "averaging needs a floating-point tensor"
+        )
 
 
 @dataclass(frozen=True)
@@ -80,9 +83,10 @@ class Exchange:
     means: Block | None = None
 
     def single(self, step: Step, place: int, all_senders: bool) -> Exchange:
-        """Return the aggregation inputs of the single receiver at index `place`.
+        """Return a copy of these aggregation inputs for the one client `receivers[place]`.
 
-        It gets only its neighbours' models, unless `all_senders` is set.
+        The copy contains the models of that client's neighbourhood, or those of all senders if
+        `all_senders` is set.
         """
         receiver = self.receivers[place : place + 1]
         before, after = (
@@ -95,7 +99,10 @@ class Exchange:
 
 
 def aggregate(context: RunContext, step: Step, exchange: Exchange, report: StageReport) -> Block:
-    """Apply the aggregation rule, the `receive` hook and the server optimizer, in this order.
+    """Aggregate the received models into a new model for each receiving client or the server.
+
+    The aggregation rule runs first, then the local update's `receive` hook, then the server
+    optimizer.
 
     Returns:
         The receivers' new parameters and state, by name. Logged values are added to `report`.

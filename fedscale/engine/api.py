@@ -61,7 +61,7 @@ class Run:
 
 
 class _Session:
-    """A wrapper around RoundOrchestrator that can run as a Ray actor."""
+    """Executes one run through a RoundOrchestrator, in this process or as a Ray actor."""
 
     def __init__(
         self, config: RunConfig, problem: tuple[Any], dataset: Dataset, pool: pools.Pool, sink: Sink
@@ -180,7 +180,8 @@ def _with_saved_payload(result: Run, sink: Sink) -> Run:
     saved = checkpoint.read(folder, result.config.run_id)
     if saved is None:
         raise files.StoreError(
-            f"{files.display_path(folder)}: the final checkpoint was deleted; run again"
+            f"{files.display_path(folder)}: the final checkpoint was deleted; run again to "
+            "recreate the trained models"
         )
     return replace(result, payload=PopulationPayload.of(saved.payload).load())
 
@@ -241,7 +242,11 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
 def _report_changed_code(
     config: RunConfig, record: dict[Any, Any], slots: list[str], changed: bool
 ) -> None:
-    """Warn about code that changed since a run; refuse a changed model unless `changed`."""
+    """Warn that the current code differs from the code that produced a saved run.
+
+    If a custom model's code differs although the software versions are the same, raise a
+    ConfigError instead, unless the caller passed `changed=True`.
+    """
     changed_parts = {
         part.slot: f"{part.slot}={part.display_name}"
         for part in config.own_parts
@@ -257,7 +262,8 @@ def _report_changed_code(
         and not provenance.changed_versions(record["versions"])
     ):
         raise ConfigError(
-            f"{text}; pass the original code, or changed=True if it computes the same"
+            f"{text}; pass the original code, or call load_run with changed=True if the edited "
+            "model computes the same outputs"
         )
     warnings.warn(text, stacklevel=3)
 
@@ -296,7 +302,10 @@ def _run_on_ray(config: RunConfig, problem: Any, place: str, sink: Sink, on_meas
 def _drive_session(
     call: Callable[[str], Any], on_measure: Callable[[dict[str, Any]], None] | None
 ) -> Run:
-    """Advance a session until it is complete; `call` invokes a `_Session` method by name."""
+    """Start a run and train it from one evaluation to the next until it is complete.
+
+    `call` invokes a `_Session` method by name, either directly or on a Ray actor.
+    """
     done = call("start")
     while not done:
         record, done = call("advance")

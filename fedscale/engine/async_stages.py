@@ -28,7 +28,8 @@ def _per_row(values: np.ndarray, like: np.ndarray) -> np.ndarray:
 def _sends_difference(worker: Any, name: str) -> bool:
     """Return whether clients upload the change in tensor `name` instead of its new value.
 
-    This is False for FedAsync, and for buffers, whose variances could become negative.
+    FedAsync always uploads values. Buffers are also uploaded as values, because adding a stale
+    change could make a BatchNorm running variance negative.
     """
     return not isinstance(worker.context.run.regime, FedAsync) and not name.startswith(BUFFERS)
 
@@ -121,9 +122,9 @@ def train_peers(worker: Any, step: Step, clients: np.ndarray) -> tuple[Rows, Row
 def mix_peers(
     worker: Any, step: Step, receivers: np.ndarray, private: Rows, *messages: Rows
 ) -> StageReport:
-    """Aggregate the receivers' models with their neighbours' in asynchronous gossip.
+    """Aggregate each receiving client's model with its neighbours' in asynchronous gossip.
 
-    For a client that trained, the result also becomes the start of its next local update.
+    A client that has just finished training starts its next local update from the aggregated model.
     """
     context, state, report = worker.context, worker.state, StageReport()
     ids, senders = receivers, step.mixing.neighbourhood(receivers)

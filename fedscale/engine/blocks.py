@@ -22,7 +22,10 @@ LOSS = f"{KEPT}<loss>"
 
 
 def trained(block: Mapping[str, np.ndarray]) -> Block:
-    """Return the trainable parameters: all arrays not named `sent.*` or `kept.*`."""
+    """Select the trainable parameters from a dict of client arrays.
+
+    This excludes buffers and algorithm state, whose names start with `sent.` or `kept.`.
+    """
     return {key: value for key, value in block.items() if not key.startswith((SENT, KEPT))}
 
 
@@ -44,7 +47,11 @@ def message_bytes(
 
 
 def tensors(block: Mapping[str, np.ndarray], device: str, count: int = -1) -> Payload:
-    """Copy named NumPy arrays to tensors on `device`, repeating single rows for `count` clients."""
+    """Copy a dict of NumPy arrays to PyTorch tensors on `device`.
+
+    The first axis indexes clients. An array with one row, which all clients share, is repeated
+    `count` times.
+    """
     pairs = views(block, device, count).items()
     return Payload({k: v.clone(memory_format=torch.contiguous_format) for k, v in pairs})
 
@@ -91,7 +98,10 @@ def describe_shape_mismatch(
 
 
 def is_ragged(block: Mapping[str, np.ndarray]) -> bool:
-    """Return whether any array is padded because its length, e.g. of prompts, varies by client."""
+    """Return whether any array in `block` is padded to a common length across clients.
+
+    This happens, for example, when clients have different numbers of prompts.
+    """
     return any(key.startswith(ROWS) for key in block)
 
 

@@ -27,7 +27,7 @@ class Workers(Protocol):
         """Call a method of one worker and return a reference to its result."""
 
     def get(self, answer: Any) -> Any:
-        """Wait for the result of a call."""
+        """Wait for a worker method started with `call` and return its result."""
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,11 @@ class Inventory:
 
     @classmethod
     def of(cls, store: ClientStore) -> Inventory:
-        """List a store's array names and the clients that have their own or unsaved state."""
+        """Summarize a worker's client store for checkpointing.
+
+        The summary lists the array names, the clients with individually stored state, and the
+        clients whose state changed since the last checkpoint.
+        """
         clients = store.stateful_clients(), store.changed_clients()
         return cls(list(store.shared), *clients, store.private_row_bytes, store.dropped)
 
@@ -61,7 +65,11 @@ class Checkpointer:
     def __init__(
         self, pool: Workers, layout: Sequence[range], location: tuple[str, str, str]
     ) -> None:
-        """Take the workers, their clients, and the results root, sweep name and run ID."""
+        """Set up checkpointing for the workers in `pool`.
+
+        `layout` gives each worker's range of client IDs, and `location` is the tuple (results root,
+        sweep name, run ID).
+        """
         self.pool, self.layout, self.location = pool, layout, location
         self.shards = Shards()
 
@@ -96,9 +104,10 @@ class Checkpointer:
         facts: Block,
         simulation: Block | None = None,
     ) -> None:
-        """Save a checkpoint by appending the state of the clients that changed since the last.
+        """Save a checkpoint of the run after the given round.
 
-        The whole checkpoint is rewritten if half of the stored data would be outdated.
+        Normally, only the clients whose state changed since the previous checkpoint are appended.
+        The whole checkpoint is rewritten once half of the stored data would be outdated.
         """
         inventories = self._call_all("inventory", True)
         live = sum(len(each.stateful) * each.row_bytes for each in inventories)

@@ -67,7 +67,11 @@ class RunContext:
 
     @cached_property
     def cached_data(self) -> CohortData | None:
-        """The preprocessed samples of this worker's clients, unless most would never be used."""
+        """The preprocessed training samples of this worker's clients, or None if not cached.
+
+        Large datasets are usually not cached under client sampling, where a round uses few of the
+        samples.
+        """
         rows = self.partition[self.clients.start : self.clients.stop]
         reused = "all clients" in self.run.regime.offers or precomputes_features(self.run)
         return (
@@ -77,7 +81,10 @@ class RunContext:
         )
 
     def inputs(self, split: Split, rows: np.ndarray) -> torch.Tensor | OnDemand:
-        """Return model inputs for the given samples: cached if they fit in memory, else lazy."""
+        """Return the preprocessed model inputs for the sample indices `rows` of a data split.
+
+        The inputs are computed now if they fit in memory, and otherwise on each access.
+        """
         share = devices.reserved_share(self.device)
         return load_inputs(split, rows, self.learner.inputs, share, self.warnings.add)
 
@@ -104,7 +111,7 @@ class RunContext:
         return np.full(population, population - 1)
 
     def _labels(self, ids: np.ndarray, rows: Partition) -> torch.Tensor:
-        """Return the clients' training targets, with those of faulty clients relabelled."""
+        """Return the clients' training labels after any label-poisoning attack."""
         labels, attack = torch.as_tensor(self._targets[rows.indices]), self.run.attack
         if attack is not None and overrides_hook(attack, "relabel"):
             faulty = torch.from_numpy(np.repeat(attack.faulty(self.run)[ids], rows.sizes))

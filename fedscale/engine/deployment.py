@@ -1,4 +1,4 @@
-"""Read from the client state the models that are evaluated and exported."""
+"""Extract each client's inference model from its training state, for evaluation and export."""
 
 from __future__ import annotations
 
@@ -19,13 +19,16 @@ from fedscale.updates.attacks import count_honest, is_faulty
 
 
 def model_entries(block: Block) -> Block:
-    """Select the arrays needed for inference: parameters, buffers and unpadded lengths."""
+    """Select the parameters and buffers needed for inference from a dict of client arrays.
+
+    The true lengths of padded arrays, such as each client's number of prompts, are included.
+    """
     untrained = {k: v for k, v in block.items() if k.startswith((ROWS, BUFFERS))}
     return untrained | blocks.trained(block)
 
 
 class ModelReader:
-    """Reads from a store the models that clients are evaluated with.
+    """Builds each client's inference model from its stored parameters and algorithm state.
 
     Attributes:
         names: the names of the arrays on which the models depend.
@@ -40,13 +43,14 @@ class ModelReader:
 
     @property
     def all_equal(self) -> bool:
-        """Whether all clients of the store use the shared model."""
+        """Whether all stored clients are evaluated with one shared model."""
         return not self.individual and self.store.private.keys().isdisjoint(self.names)
 
     def deploy(self, ids: np.ndarray, block: Block) -> Block:
-        """Run the components' `deploy` hooks and return the tensors to evaluate clients with.
+        """Return the tensors that replace the clients' stored tensors during evaluation.
 
-        They replace the stored tensors in `block`, e.g. by a personal model or closed-form head.
+        The components' `deploy` hooks compute the replacements from the client state in `block`.
+        Examples are Ditto's personal model and a ridge-regression classifier.
         """
         entries = Payload()
         if self.hooks:
@@ -74,7 +78,11 @@ class ModelReader:
         return reduce(Moments.combine, parts)
 
     def distinct_models(self) -> tuple[Block, np.ndarray]:
-        """Return the U different models (U, …) of a population and each client's index (M,)."""
+        """Deduplicate the clients' inference models.
+
+        Return the distinct models, stacked along the first axis, and an array with the index of
+        each client's model in that stack.
+        """
         store = self.store
         everyone = np.arange(len(store.clients))
         ids = everyone if self.individual else store.stateful_clients(self.names)

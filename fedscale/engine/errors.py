@@ -36,7 +36,9 @@ WORKER_ERRORS = (DivergedError, ClientFailedError, ConfigError)
 
 @contextmanager
 def error_context(activity: str, clients: Any) -> Iterator[None]:
-    """Add the activity and the IDs of the clients to any exception raised in the block.
+    """Re-raise errors from a `with` block with a message that says where the run failed.
+
+    The message names the `activity`, such as "round 3, aggregation", and the client IDs.
 
     Raises:
         DivergedError: a built-in component found non-finite values.
@@ -53,7 +55,10 @@ def error_context(activity: str, clients: Any) -> Iterator[None]:
 
 
 def failure_text(activity: str, clients: Any, error: Exception) -> str:
-    """Format a one-line message from the activity, the sorted client IDs and the exception."""
+    """Format an exception as one line that names the failed stage and the affected clients.
+
+    `activity` describes the stage, such as "round 3, aggregation". `clients` holds sorted IDs.
+    """
     text = str(error) if isinstance(error, ComponentError) else describe_error(error)
     if error.__cause__ is not None and not isinstance(error, ComponentError):
         text += f": {describe_exception(error.__cause__)}"

@@ -48,7 +48,7 @@ class EvaluationSet:
 
 @dataclass
 class Summary:
-    """A worker's contribution to the metrics of the whole population.
+    """One worker's partial evaluation results, to be combined into metrics over all clients.
 
     Attributes:
         moments: the mean and variance of the models of all of the worker's clients.
@@ -90,7 +90,11 @@ class Evaluator:
         )
 
     def clients(self, ids: np.ndarray) -> tuple[list[dict[str, Any]], Summary]:
-        """Evaluate the given clients; return one report per chunk and the worker's summary."""
+        """Evaluate the models of clients `ids` on the test samples, one group at a time.
+
+        Return each group's per-client metrics, and the `Summary` that this worker contributes to
+        the metrics over all clients.
+        """
         reader, store, reports, summary = self.reader, self.reader.store, [], Summary()
         ragged = blocks.is_ragged(store.shared)
         equal = reader.all_equal and len(ids) > 0
@@ -145,7 +149,7 @@ class Evaluator:
         return weighted.sum(1, dtype=np.float64) / len(self.tests.labels)
 
     def _report(self, ids: np.ndarray, models: Block) -> dict[str, Any]:
-        """Score a chunk of clients, evaluating each distinct model once."""
+        """Return the test metrics of a group of clients, evaluating identical models only once."""
         private = {name: value for name, value in models.items() if len(value) > 1}
         first, which = (
             find_distinct_models(private) if private else (np.arange(1), np.zeros(len(ids), int))
@@ -179,7 +183,11 @@ class Evaluator:
         }
 
     def _local_scores(self, ids: np.ndarray, scores: np.ndarray, which: np.ndarray) -> np.ndarray:
-        """Return each client's score on its own test samples, or on its label distribution."""
+        """Return each client's score on test data that resembles its own training data.
+
+        The client's own test samples are used if the dataset defines them. Otherwise, per-class
+        scores are weighted by the client's training label distribution.
+        """
         origins = self.dataset.train.clients
         if self.tests.clients is None or origins is None:
             labels = self.context.facts["labels"][ids]
@@ -189,7 +197,7 @@ class Evaluator:
         return score_on_local_samples(scores, which, self.tests.clients, np.array(natural))
 
     def _score(self, payload: Payload) -> tuple[Tensor, Tensor, dict[str, np.ndarray]]:
-        """Return the per-sample scores, mean losses and custom metrics of U models."""
+        """Return the per-sample test scores, mean losses and custom metrics of stacked models."""
         learner, metric, task, tests = (
             self.context.learner,
             self.run.metric,
@@ -237,7 +245,9 @@ def score_on_local_labels(scores: np.ndarray, tested: np.ndarray, owned: np.ndar
 def score_on_local_samples(
     scores: np.ndarray, model: np.ndarray, sample_clients: np.ndarray, clients: np.ndarray
 ) -> np.ndarray:
-    """Return each natural client's mean score on its own test samples, or NaN if it has none.
+    """Return each client's mean score on its own test samples, or NaN if it has none.
+
+    This applies to natural clients, which the dataset itself defines, such as writers or hospitals.
 
     Args:
         scores: (U, B), the scores of U models on the test samples.

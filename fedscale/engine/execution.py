@@ -21,7 +21,7 @@ MOVED_CHUNKS = 4
 
 @dataclass
 class PendingStep:
-    """References to the results of a submitted step.
+    """References to the future results of a round that was submitted to the workers.
 
     Attributes:
         reports: the losses, bytes and durations of each call, in the order of submission.
@@ -93,7 +93,11 @@ class StepExecutor:
         return run.regime.server or not hooks
 
     def _submit_to_server(self, step: Step, reports: list[Any]) -> list[Any]:
-        """Train the cohort and aggregate it once; return the arguments of `finish_step`."""
+        """Submit the sampled clients' local training, followed by one server aggregation.
+
+        Return references to the new global model and to the state of clients that trained on
+        another worker. `ClientWorker.finish_step` stores both.
+        """
         movable = step.train and not precomputes_features(self.run)
         moves = MOVED_CHUNKS * self.chunk * len(self.layout) * movable
         shares = scheduling.balance(step.cohort.ids, self.samples, self.layout, moves)
@@ -109,10 +113,10 @@ class StepExecutor:
         return [shared, *returned]
 
     def _submit_to_peers(self, step: Step, reports: list[Any]) -> list[Any]:
-        """Train and aggregate every client; return the arguments of `finish_step`.
+        """Submit local training, followed by a separate aggregation for every client.
 
-        Messages travel in waves of one chunk per worker, so that a worker never holds the rows of
-        all of its clients' neighbours.
+        Each worker aggregates one group of clients at a time, so it need not hold all neighbours'
+        models at once. Return the updates that `ClientWorker.finish_step` must store.
         """
         reports += self._call_all("train_all", step)
         served = {}
@@ -142,7 +146,7 @@ class StepExecutor:
         ]
 
     def collect(self, pending: PendingStep) -> dict[str, Any]:
-        """Wait for a step and return its row of the `rounds` table, without evaluation results."""
+        """Wait for a submitted round and return its training metrics as a `rounds` table row."""
         # Waiting in the order of submission raises the first error, not one that follows from it.
         facts = self.survey(pending.survey) if pending.survey else None
         reports = [report for report in map(self.pool.get, pending.reports) if report is not None]
@@ -153,7 +157,10 @@ class StepExecutor:
         return row
 
     def survey(self, submitted: list[Any] | None = None) -> dict[str, np.ndarray]:
-        """Gather the per-client measurements of the protocol's `survey` hook, such as losses."""
+        """Collect from all workers the client measurements that the protocol requests.
+
+        The protocol's `survey` hook defines the measurements, such as each client's current loss.
+        """
         answers = submitted or self._call_all("survey")
         chunks = [chunk for answer in answers for chunk in self.pool.get(answer)]
         return {key: np.concatenate([chunk[key] for chunk in chunks]) for key in chunks[0]}

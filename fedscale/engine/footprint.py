@@ -1,4 +1,4 @@
-"""A model of the memory and temporary disk space that a run needs."""
+"""Estimate the memory and temporary disk space that a run needs."""
 
 from __future__ import annotations
 
@@ -72,7 +72,10 @@ class MemoryEstimate:
     advice: str
 
     def require(self, needed: int, available: int, resource: str = "memory") -> None:
-        """Raise a ConfigError with the advice if `needed` bytes exceed the available ones."""
+        """Raise a ConfigError if the run needs more bytes of memory or disk than are available.
+
+        The message suggests which settings to change.
+        """
         if needed > available:
             raise ConfigError(
                 f"the run needs about {needed / 1e9:,.1f} GB of {resource}, but only "
@@ -90,7 +93,11 @@ class MemoryEstimate:
 
 
 def dense_reason(run: RunConfig) -> str:
-    """Return why a server must update every client separately, or "" if it need not."""
+    """Explain why a server-based run must store a separate model for every client.
+
+    For example, a custom `receive` hook may change the global model differently on each client.
+    Return "" if the configuration gives no such reason.
+    """
     if not (run.regime.server and run.trains and overrides_hook(run.local, "receive")):
         return ""
     if getattr(run.prompts or run.backbone, "init", "") == "per_client":
@@ -100,7 +107,10 @@ def dense_reason(run: RunConfig) -> str:
 
 
 def spills(run: RunConfig, dense: bool) -> bool:
-    """Return whether per-client state may be kept on disk, as rounds read only sampled clients."""
+    """Return whether the run may offload per-client state from memory to temporary files.
+
+    This suits server-based runs in which a round reads only the sampled clients' state.
+    """
     isolated = getattr(run.regime, "average", "") == "none"
     return run.regime.server and not (dense or isolated or run.serves)
 

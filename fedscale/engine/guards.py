@@ -1,4 +1,4 @@
-"""Restricted views of `me` and `near` that detect when a hook depends on the whole population.
+"""Proxies for the hook arguments `me` and `near` that detect when a hook needs all clients.
 
 Custom hooks may index `near.received` and `near.weights` by client ID, or compute one result
 for every client of a server. The engine gives them only a chunk, so these views raise
@@ -22,7 +22,10 @@ _CLIENT_STATE = frozenset({"ids", "payload", "trained", "before"})
 
 
 class _Guard:
-    """Forwards attribute access to the clients, except for the hidden attributes."""
+    """A proxy for a group of clients that restricts what a custom hook can access.
+
+    Reading an attribute listed in `hidden`, or assigning any attribute, raises DenseLayoutError.
+    """
 
     def __init__(self, clients: Any, hidden: Set[str]) -> None:
         vars(self).update(_clients=clients, _hidden=hidden)
@@ -48,7 +51,7 @@ class AnonymousClients(_Guard):
 
 
 class _Count:
-    """Stands in for `me.ids` and supports only `len`."""
+    """A placeholder for a list of client IDs that reveals its length but not the IDs."""
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -70,7 +73,11 @@ class GuardedNear(_Guard):
 
     @property
     def loss(self) -> torch.Tensor:
-        """The training loss of all M clients; only a server receives all of them."""
+        """The training losses indexed by client ID, with 0 for clients that did not train.
+
+        In gossip, reading this raises DenseLayoutError, because only the neighbours' losses are
+        known.
+        """
         received = self.__getattr__("loss")
         losses = received.new_zeros(self.run.data.clients)
         losses[self._clients.senders] = received
@@ -84,7 +91,10 @@ class GuardedNear(_Guard):
         senders, population = self._clients.senders, self.run.data.clients
         if values is not None:
             if any(len(value) != population for value in values.values()):
-                raise ValueError(f"mean: values must have one row for each of {population} clients")
+                raise ValueError(
+                    f"mean: values must have one row for each of {population} clients; pass "
+                    "tensors whose first axis is indexed by client ID"
+                )
             values = Payload(values).at(senders)
         if by is not None:
             by = torch.as_tensor(by).expand(len(self._clients.ids), population)[:, senders]

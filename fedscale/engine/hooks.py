@@ -92,17 +92,21 @@ def call_hook(
 
 
 def _chunk_unaware(part: Part, method: str, me: Clients) -> list[Part]:
-    """Return the custom components in this hook call that may assume they see all clients."""
+    """Return the custom components in a hook call that may mishandle a subset of the clients.
+
+    These are the components that do not declare `cohort_aware = True`. The list is empty if the
+    clients were not split into subsets.
+    """
     involved = [part, me.run.optimizer] if method == "train" else [part]
     return [each for each in involved if me.chunked and each.origin and not type(each).cohort_aware]
 
 
 @contextmanager
 def _detect_global_draws(part: Part, method: str, me: Clients) -> Iterator[None]:
-    """Raise DenseLayoutError if custom code draws from a global generator on a chunk.
+    """Raise DenseLayoutError if a custom hook uses a global RNG on a subset of the clients.
 
-    Which client gets which number would then depend on the chunk. `deploy` is exempt because
-    exported models call it outside a run.
+    With a call such as `torch.randn`, a client's random numbers would depend on how the clients are
+    grouped. The `deploy` hook is exempt because exported models call it outside a run.
     """
     seeded_per_client = not (part.batched or getattr(me, "on_server", False))
     suspects = [] if seeded_per_client or method == "deploy" else _chunk_unaware(part, method, me)
@@ -124,7 +128,7 @@ def _generator_states(device: torch.device) -> tuple[Any, ...]:
 
 @contextmanager
 def attribute_errors(part: Part, method: str, me: Clients | None = None) -> Iterator[None]:
-    """Attribute an exception raised in the block to a custom component's hook.
+    """Add a custom component's name and method to any exception raised in the `with` block.
 
     Raises:
         ComponentError: names the component, the hook and, if known, the client.
@@ -164,7 +168,10 @@ def _call_per_client(
         rows = tuple(argument.at(slice(place, place + 1)) for argument in arguments)
         entries = _call_batched(part, method, client, rows, guard)
         if not isinstance(entries, Mapping):
-            raise TypeError(f"returned {type(entries).__name__}, not a payload")
+            raise TypeError(
+                f"returned {type(entries).__name__}, not a payload; return a dict that maps names "
+                "to tensors"
+            )
         results.append(entries)
     me.busy = -1
     me.fits += map(_concatenate_fits, zip(*(client.fits for client in clients), strict=True))
@@ -193,29 +200,47 @@ def _concatenate_fits(fits: tuple[Fit, ...]) -> Fit:
 def _validate(part: Part, method: str, me: Clients, entries: Any, adds: NewEntries) -> Payload:
     name, payload = _name(part, method), me.payload
     if not isinstance(entries, Mapping):
-        raise ComponentError(f"{name}: returned {type(entries).__name__}, not a payload")
+        raise ComponentError(
+            f"{name}: returned {type(entries).__name__}, not a payload; return a dict that maps "
+            "names to tensors"
+        )
     for key, value in entries.items():
         if not isinstance(value, torch.Tensor):
-            raise ComponentError(f"{name}: {key} is {type(value).__name__}, not a tensor")
+            raise ComponentError(
+                f"{name}: {key} is {type(value).__name__}, not a tensor; convert the value to a "
+                "torch.Tensor with one row per client"
+            )
         if key not in payload and adds == "nothing":
             known = ", ".join(payload) or "none"
-            raise ComponentError(f"{name}: returned the unknown entry {key}; there are {known}")
+            raise ComponentError(
+                f"{name}: returned the unknown entry {key}; there are {known}; return only these "
+                "names, or create the new tensor in initial()"
+            )
         shape = (len(me.ids), *payload.get(key, value).shape[1:])
         if value.shape != shape and ROWS + key not in payload:
-            raise ComponentError(f"{name}: {key} has the shape {tuple(value.shape)}, not {shape}")
+            raise ComponentError(
+                f"{name}: {key} has the shape {tuple(value.shape)}, not {shape}; return one row "
+                "per client and keep the other dimensions unchanged"
+            )
         # Non-finite results of training are reported separately, as divergence.
         if part.origin is not None and method != "train" and value.is_floating_point():
             broken = ~value.isfinite().reshape(len(value), -1).all(dim=1)
             broken = broken.cpu() & torch.from_numpy(~is_faulty(me.run, np.asarray(me.ids)))
             if broken.any():
                 client = me.ids[int(broken.nonzero()[0])]
-                raise ComponentError(f"client {client}, {name}: {key} is not finite")
+                raise ComponentError(
+                    f"client {client}, {name}: {key} is not finite; check this method for division "
+                    "by zero or overflow"
+                )
         if key in payload and value.is_floating_point() and not payload[key].is_floating_point():
             raise ComponentError(
                 f"{name}: {key} was initialized as {payload[key].dtype} but is now a float; "
                 "initialize it with 1.0, not 1"
             )
         if adds == "beside" and not key.startswith((SENT, KEPT)):
-            raise ComponentError(f"{name}: {key} must be named kept.* or sent.*: it is not trained")
+            raise ComponentError(
+                f"{name}: {key} must be named kept.* or sent.*: it is not trained; use the prefix "
+                "kept. for state that stays on the client, or sent. for state that is aggregated"
+            )
     # Entries keep their dtype and device.
     return Payload({k: v.to(payload[k]) if k in payload else v for k, v in entries.items()})

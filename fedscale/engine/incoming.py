@@ -16,11 +16,11 @@ from fedscale.updates.vectors import checked_vector, flatten, unflatten
 
 
 def craft_messages(near: Near) -> Payload:
-    """Overwrite the models that one receiver gets from Byzantine clients with crafted ones.
+    """Apply an omniscient attack to the models that one client or the server receives.
 
+    The attack crafts a model from the honest senders' updates, and that model replaces every
+    Byzantine sender's model. Nothing changes if the receiver is Byzantine or has no honest sender.
     Return the attack's updated state.
-
-    Faulty clients do not attack each other, and need at least one honest message to work from.
     """
     run, attack = near.run, near.run.attack
     names = attack.attacked(parameters(list(near.received)))
@@ -39,7 +39,10 @@ def craft_messages(near: Near) -> Payload:
         model = origin + checked_vector(update, origin)
     if "robust aggregation" not in run.merge.offers and not model.isfinite().all():
         client = int(near.senders[attackers[0]])
-        raise DivergedError(f"round {near.step.round}, client {client}: payload not finite")
+        raise DivergedError(
+            f"round {near.step.round}, client {client}: payload not finite; the attack crafted a "
+            "model with NaN or infinity, so weaken the attack or use a robust aggregation rule"
+        )
     models[attackers] = model
     near.received = near.received | unflatten(models, near.received, names)
     return state

@@ -1,4 +1,4 @@
-"""Initialize the clients' parameters and state, storing tensors that all share only once."""
+"""Initialize the clients' parameters and state, storing one copy of tensors common to all."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class InitialState:
 
     @classmethod
     def probe(cls, context: RunContext) -> InitialState:
-        """Call the `initial` hooks on a few clients to find out which results are shared."""
+        """Initialize a few clients to determine which tensors start out equal for all clients."""
         try:
             population = len(context.partition)
             state = cls._probe(context, np.arange(min(2, population)))
@@ -89,7 +89,10 @@ def _call_initial(part: Part, me: Clients, guard: Guard = None) -> Payload:
 
 
 def _shared_entries(part: Part, me: Clients) -> Payload | None:
-    """Return the tensors of a component's `initial` hook, or None if they may differ by client."""
+    """Return the initial tensors that a component creates, if all clients get the same values.
+
+    Return None if the values may depend on the client, for example on its ID or data.
+    """
     if part.slot == "backbone" and not has_custom_hook(part, "initial"):
         entries = _call_initial(part, me)
     else:

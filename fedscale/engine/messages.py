@@ -1,4 +1,4 @@
-"""Decide which tensors clients send and which stay local, from `not_sent` hooks."""
+"""Decide which tensors clients send and which, such as personalized layers, stay local."""
 
 from __future__ import annotations
 
@@ -52,9 +52,10 @@ def _module_paths(learner: Any, names: Sequence[str]) -> dict[str, str]:
 
 
 def _must_match(run: RunConfig, part: Part, step: Step, pattern: str) -> bool:
-    """Return whether it is an error for this `not_sent` pattern to match no tensor.
+    """Return whether a layer name pattern must match at least one of the client's tensors.
 
-    That holds for user-written patterns, unless they may refer to state that is created later.
+    The pattern comes from a `not_sent` hook, which lists the tensors that stay local. To catch
+    typos, user-written patterns must match, unless they may refer to state that is created later.
     """
     if not has_custom_hook(part, "not_sent") or pattern.startswith(KEPT):
         return False

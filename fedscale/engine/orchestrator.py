@@ -73,7 +73,10 @@ class Sink:
 
 
 class RoundOrchestrator:
-    """Executes one run. It lives in a Ray actor in sweeps and in runs with workers."""
+    """Coordinates the workers through one run's training, evaluation and checkpointing.
+
+    In sweeps and in runs with Ray workers, the orchestrator itself runs in a Ray actor.
+    """
 
     def __init__(
         self,
@@ -157,7 +160,11 @@ class RoundOrchestrator:
         self.warnings += [text for text in texts if text not in self.warnings]
 
     def _with_recovery(self, work: Callable[[], Any], retry: Callable[[], Any]) -> Any:
-        """Return `work()`, or `retry()` if a worker is lost or a hook needs all clients at once."""
+        """Call `work` and return its result, falling back to `retry` after a recoverable error.
+
+        An error is recoverable if a worker died, or if a custom hook was called on a subset of the
+        clients but needs all of them at once.
+        """
         try:
             return self.workers.guarded(work, retry)
         except DenseLayoutError as error:
@@ -190,11 +197,11 @@ class RoundOrchestrator:
         self.executor = kind(run, self.pool, self.shares["samples"], chunk, bool(reason))
 
     def _accept(self, saved: checkpoint.Checkpoint) -> checkpoint.Checkpoint | None:
-        """Restore the run's progress from a checkpoint and return the checkpoint.
+        """Restore the run's progress from a compatible checkpoint and return the checkpoint.
 
-        If its precision or model shapes differ, delete the partial results and return None.
-
-        Installed packages and files that custom code reads are not part of the run ID.
+        If the checkpoint has a different precision or model shapes, delete the partial results and
+        return None. This can happen under the same run ID when an installed package or a file that
+        custom code reads has changed.
         """
         before, now = saved.past["precision"], self.machine["precision"]
         saved = replace(saved, payload=(payload := PopulationPayload.of(saved.payload)))
@@ -222,7 +229,11 @@ class RoundOrchestrator:
         return saved
 
     def _form_clusters(self) -> None:
-        """Let the protocol cluster the clients, first measuring e.g. their gradients if needed."""
+        """Group the clients into clusters before training, if the protocol uses clusters.
+
+        Any measurements that the clustering needs, such as the clients' gradients, are collected
+        first.
+        """
         run, regime, facts = self.config, self.config.regime, dict(self.shares)
         if regime.needs_survey(run):
             self.checkpoints.restore(None)
@@ -238,7 +249,10 @@ class RoundOrchestrator:
         self.observer = regime.observer(run, facts, groups) if run.diagnostics else None
 
     def _restore(self, saved: checkpoint.Checkpoint | None) -> None:
-        """Bring the workers to the last committed round, replaying rounds that `saved` lacks."""
+        """Restore the workers' state to the last round whose results were recorded.
+
+        The workers load the checkpoint `saved` and then repeat any later rounds up to that one.
+        """
         saved = saved if saved and saved.round <= self.committed else None
         self.checkpoints.restore(saved)
         self.executor.observer = self.observer
@@ -295,7 +309,7 @@ class RoundOrchestrator:
         raise RuntimeError(f"the run has already ended at round {self.committed}")
 
     def _commit(self, step: Step, records: list[dict[str, Any]]) -> dict[str, Any]:
-        """Evaluate, write the results since the last commit, and then write the checkpoint."""
+        """Evaluate the models, save the metrics of all unsaved rounds, then save a checkpoint."""
         ending = {"last_round": step.round} if self.clock and self.clock.out_of_time else {}
         round = self.config.total_steps if ending else step.round  # The last uses all test data.
         reports, population = self.executor.evaluate(round, self.evaluated)
@@ -344,7 +358,10 @@ class RoundOrchestrator:
             raise
 
     def last(self) -> dict[str, Any]:
-        """Return the last committed row of `rounds`, or the chosen clusters if `rounds=0`."""
+        """Return the metrics of the most recently recorded round.
+
+        A run with `rounds=0` does not train, so the result describes its client clustering instead.
+        """
         if not self.config.total_steps:
             return next(row for row in self.tables["clusters"] if row["chosen"])
         if self.tables["rounds"]:

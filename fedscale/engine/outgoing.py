@@ -1,4 +1,4 @@
-"""The sender's stages between training and aggregation: privacy, faulty behaviour, compression."""
+"""Apply differential privacy, attacks and compression to client updates before they are sent."""
 
 from __future__ import annotations
 
@@ -40,21 +40,21 @@ def has_server(run: RunConfig, step: Step) -> bool:
 
 
 def uses_choco(run: RunConfig, step: Step) -> bool:
-    """Return whether a step exchanges compressed estimates of the models between peers."""
+    """Return whether this round uses CHOCO-SGD, that is, compression without a server."""
     return run.compression is not None and not has_server(run, step)
 
 
 def compresses(run: RunConfig, step: Step) -> bool:
-    """Return whether the parameters in a step's messages are compressed."""
+    """Return whether clients compress the parameters that they send in this round."""
     uploads = run.compression is not None and run.regime.server and step.train
     return uploads or uses_choco(run, step)
 
 
 def check_message(run: RunConfig, sent: Sequence[str]) -> None:
-    """Check the names of the sent tensors against the privacy, attack and compression settings.
+    """Check that the tensors that clients send suit the privacy, attack and compression settings.
 
-    Raise a ConfigError if these have nothing to act on, or if a tensor would be sent without
-    privacy protection.
+    Raise a ConfigError if one of these features is enabled but applies to none of the tensors named
+    in `sent`, or if a tensor would bypass differential privacy.
     """
     for part in (run.privacy, run.attack, run.compression):
         if part is not None and not parameters(sent) and not run.head.from_statistics:
@@ -157,8 +157,9 @@ class Outgoing:
             usual = sent_entries(run, self.context.learner, first, self.after)
             if parameters(usual) != parameters(sent):
                 raise ConfigError(
-                    f"{privacy.as_setting}: not_sent changes between steps, which would release "
-                    "unprotected training; keep the same layers local in every step"
+                    f"{privacy.as_setting}: not_sent changes between steps, so a layer trained "
+                    "without clipping or noise could be sent later; keep the same layers local in "
+                    "every step"
                 )
         if not privacy.multiplier(run):
             self.context.warnings.add(
@@ -194,7 +195,10 @@ class Outgoing:
     def _approximate(
         self, values: torch.Tensor, known: Payload, names: list[str], selected: np.ndarray
     ) -> torch.Tensor:
-        """Set each selected client's row of `values` to known + compress(row − known), in place.
+        """Replace the selected clients' flattened models by what receivers would decompress.
+
+        Clients compress only the difference from `known`, a model that the receivers already have.
+        Each selected row of `values` becomes known + compress(row − known), in place.
 
         Return the compression errors.
         """

@@ -50,14 +50,14 @@ class InlinePool:
         return getattr(self.workers[index], method)(*args)
 
     def get(self, answer: Any) -> Any:
-        """Return the result of `call`, which is already computed."""
+        """Return `answer` unchanged, because in-process calls return values instead of futures."""
         return answer
 
     def wait(self) -> None:
         """Return immediately, because the in-process worker is always ready."""
 
     def replace(self) -> list[int]:
-        """Return the indices of replaced workers: none, as an in-process worker cannot be lost."""
+        """Return an empty list of restarted workers; an in-process worker is never restarted."""
         return []
 
     def close(self) -> None:
@@ -98,7 +98,11 @@ class RayPool:
         timeout_s: float = START_TIMEOUT_S,
         room_s: float = START_TIMEOUT_S,
     ) -> None:
-        """Start the workers. `timeout_s` limits their start, and `room_s` that of replacements."""
+        """Start `count` Ray actors, each with the given number of CPUs and GPUs.
+
+        `timeout_s` is the number of seconds to wait for the initial workers to start, and `room_s`
+        the number to wait for replacements of lost workers.
+        """
         self.cpus, self.gpus, self.timeout_s, self.room_s = cpus, gpus, timeout_s, room_s
         self.workers: list[Any] = [self._worker() for _ in range(count)]
 

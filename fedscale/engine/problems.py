@@ -79,7 +79,10 @@ def learner_key(run: RunConfig, precision: str) -> tuple[Any, ...]:
 
 
 def precomputes_features(run: RunConfig) -> bool:
-    """Return whether preprocessing runs a frozen backbone, and so costs more than training."""
+    """Return whether preprocessing extracts features with a frozen backbone.
+
+    In such runs, preprocessing a sample costs more than training on it.
+    """
     return run.backbone.frozen and not (run.prompts and run.prompts.count)
 
 
@@ -133,7 +136,7 @@ def check_partition(run: RunConfig, dataset: Dataset) -> None:
 
 @with_float32_default
 def check_data(run: RunConfig, problem: Problem) -> None:
-    """Try the model and the metric on the data before any worker starts.
+    """Check that the model and the evaluation metric accept the data before workers start.
 
     Raises:
         ConfigError: either one fails; for custom code, the message names the file and line.

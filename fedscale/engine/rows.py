@@ -59,7 +59,10 @@ class StageReport:
 def step_row(
     step: Step, reports: Sequence[StageReport], always_rho: bool = False
 ) -> dict[str, Any]:
-    """Return a step's row of the `rounds` table, without evaluation results."""
+    """Combine the workers' reports into one round's training loss, traffic and timing metrics.
+
+    The result is a row of the `rounds` table, to which evaluation metrics are added later.
+    """
     loss = np.concatenate([losses for report in reports for losses in report.losses])
     scalars = extra_scalars(step, reports) * step.message_counts.values.sum()
     rho = None
@@ -91,7 +94,7 @@ def extra_scalars(step: Step, reports: Sequence[StageReport]) -> int:
 
 
 def _mean_notes(notes: Sequence[dict[str, np.ndarray]]) -> dict[str, float | None]:
-    """Return the mean over clients of every column that components recorded, ignoring NaN."""
+    """Average over clients each metric that components logged with `note()`, ignoring NaN."""
     means: dict[str, float | None] = {}
     for column in dict.fromkeys(column for note in notes for column in note):
         values = np.concatenate([note[column] for note in notes if column in note])
@@ -103,7 +106,10 @@ def _mean_notes(notes: Sequence[dict[str, np.ndarray]]) -> dict[str, float | Non
 def evaluation_columns(
     reports: Sequence[dict[str, Any]], population: dict[str, Any]
 ) -> dict[str, Any]:
-    """Return the evaluation columns of the `rounds` table from `StepExecutor.evaluate`'s result."""
+    """Combine per-client and population test metrics into columns of the `rounds` table.
+
+    The arguments are the two results of `StepExecutor.evaluate`.
+    """
     chunks = [chunk for report in reports for chunk in report["chunks"]]
     scores, local, prompts = (
         np.concatenate([chunk[key] for chunk in chunks])
@@ -131,7 +137,10 @@ def evaluation_columns(
 def new_warnings(
     reports: Sequence[dict[str, Any]], known: Sequence[str], rounds: Sequence[dict[str, Any]] = ()
 ) -> list[str]:
-    """Return the workers' new warnings, and a warning if the loss exploded in any of `rounds`."""
+    """Return the workers' warnings that are not already in `known`.
+
+    A warning is added if the training loss exploded in any of the result rows in `rounds`.
+    """
     texts = [text for report in reports for text in report["warnings"]]
     if any((row["loss"] or 0) > LOSS_WARNING_THRESHOLD for row in rounds):
         texts.append(

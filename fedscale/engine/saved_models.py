@@ -306,9 +306,10 @@ def pack_models(
 def _worker(
     run: RunConfig, samples: Any, device: str, facts: Facts, weights: Weights | None = None
 ) -> ClientWorker:
-    """Build a worker for a run from placeholder data: two random samples per domain.
+    """Create a worker that rebuilds a run's model without loading the training data.
 
-    `weights` are the backbone's pretrained weights; None loads them.
+    Two random samples per data domain stand in for the dataset. `weights` holds the backbone's
+    pretrained weights, which are loaded here if it is None.
     """
     rng, images = np.random.default_rng(0), []
     for kind, shape in samples["kinds"]:

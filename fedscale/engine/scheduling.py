@@ -1,4 +1,4 @@
-"""Split a cohort into memory-bounded chunks and balance it over the workers."""
+"""Split a round's clients into groups that fit in memory, and balance them across workers."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ def chunks(ids: Ids, size: int) -> list[Ids]:
 
 
 def by_owner(ids: np.ndarray, layout: Sequence[range]) -> list[np.ndarray]:
-    """Split sorted client IDs by the worker that stores their private state."""
+    """Split sorted client IDs into one array per worker, by where their state is stored.
+
+    `layout` gives the range of client IDs that each worker stores.
+    """
     return np.split(ids, np.searchsorted(ids, [clients.start for clients in layout[1:]]))
 
 

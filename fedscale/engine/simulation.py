@@ -28,7 +28,7 @@ from fedscale.timing.synchronous import SynchronousClock
 
 
 def clock_class(run: RunConfig) -> type[Clock]:
-    """Return the kind of clock for a run's protocol and devices."""
+    """Return the `Clock` subclass that simulates time for the run's protocol and devices."""
     if isinstance(run.regime, AsyncServer | AsyncGossip):
         return AsyncServerClock if run.regime.server else AsyncGossipClock
     if effective_devices(run).drops_clients:
@@ -40,7 +40,10 @@ def clock_class(run: RunConfig) -> type[Clock]:
 
 
 def timing_warnings(run: RunConfig) -> list[str]:
-    """Return a warning if much of a timed method's computation happens during aggregation."""
+    """Return a warning if the simulated time will omit part of the method's training.
+
+    Some methods train during aggregation, e.g. by distillation, which the simulation does not time.
+    """
     if run.devices is None or not (run.serves or run.merge.key == "ntk"):
         return []
     return ["sim_seconds leaves out the training that this method does during aggregation"]
@@ -60,11 +63,15 @@ class TimedExecutor(StepExecutor):
     versions: dict[int, Any] = field(default_factory=dict)
 
     def restore(self, facts: Facts, saved: Checkpoint | None) -> None:
-        """Start the clock, or continue that of a checkpoint. The workers must be restored."""
+        """Create the simulated clock, resuming from the checkpoint `saved` if there is one.
+
+        Call this after the workers' client state has been initialized or restored.
+        """
         if self.dense and isinstance(self.run.regime, AsyncServer):
             raise SimulationError(
-                f"{self.run.regime.as_setting}: a custom hook needs all clients at once; declare "
-                "it cohort_aware (docs/scaling.md) or use regime.name=server"
+                f"{self.run.regime.as_setting}: a custom hook needs all clients at once, which an "
+                "asynchronous server cannot provide; set cohort_aware = True on its class "
+                "(docs/scaling.md) or use regime.name=server"
             )
         kind, self.versions = clock_class(self.run), {}
         arrays = dict(saved.simulation) if saved else {}
@@ -82,7 +89,11 @@ class TimedExecutor(StepExecutor):
             self.versions.setdefault(int(number), {})[name] = value
 
     def state(self) -> Block:
-        """Return the clock, as JSON bytes, and the model versions for a checkpoint."""
+        """Return the simulation's state as named arrays for a checkpoint.
+
+        The arrays hold the JSON-encoded clock and the older global models from which asynchronous
+        clients are still training.
+        """
         text = json.dumps(self.clock.state() | {"initial": vars(self.initial)})
         arrays = {"clock": np.frombuffer(text.encode(), np.uint8)}
         for number, version in self.versions.items():
@@ -91,7 +102,10 @@ class TimedExecutor(StepExecutor):
         return arrays
 
     def submit(self, step: Step) -> PendingStep:
-        """Submit a round to the workers; an asynchronous one runs as batches of client updates."""
+        """Submit one round's training and aggregation to the workers, without waiting.
+
+        An asynchronous round is submitted as consecutive batches of independent client updates.
+        """
         if not step.waves:
             return super().submit(step)
         pending = PendingStep(step)
@@ -130,7 +144,10 @@ class TimedExecutor(StepExecutor):
                 reports.append(call(index, "mix_peers", step, ids, private[index], *messages))
 
     def collect(self, pending: PendingStep) -> dict[str, Any]:
-        """Wait for a step, advance the clock, and return the step's row with its time."""
+        """Wait for a submitted round and return its metrics, including the simulated time.
+
+        This advances the simulated clock to the end of the round.
+        """
         row, step = super().collect(pending), pending.step
         reports = [report for report in map(self.pool.get, pending.reports) if report is not None]
         work = np.hstack([np.empty((4, 0)), *(chunk for each in reports for chunk in each.work)])

@@ -40,7 +40,7 @@ def steps(
     look: Callable[[], Facts] | None = None,
     clock: Clock | None = None,
 ) -> Iterator[Step]:
-    """Yield the validated steps from round `start` to the end of the run.
+    """Yield the protocol's validated `Step` for each round from `start` to the end of the run.
 
     Args:
         run, facts, start: see `Regime.steps`.
@@ -71,12 +71,16 @@ def steps(
             due = round % run.eval_every == 0 or round == total
             step = step.replace(measure=due)
         elif round == total and not step.measure:
-            raise ClientFailedError(f"round {round}, {name}: the last step must have measure=True")
+            raise ClientFailedError(
+                f"round {round}, {name}: the last step must have measure=True so that the final "
+                "model is evaluated; set it on the last Step that steps() yields"
+            )
         described = described or step.describe
         if step.measure and not described:
             raise ClientFailedError(
                 f"round {round}, {name}: {run.head.as_setting} needs statistics before it is "
-                "evaluated; yield a step with describe=True"
+                "evaluated; yield a step with describe=True first, which makes the clients "
+                "compute their feature statistics"
             )
         yield step if run.trains else step.replace(train=False)
 

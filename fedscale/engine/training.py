@@ -52,7 +52,10 @@ class LocalResult:
 
 
 class LocalTrainer:
-    """Runs a round's local training group by group, collecting losses and traffic in `report`."""
+    """Trains clients for one round, one group per call of `run`.
+
+    The training losses and communicated bytes of all groups accumulate in `report`.
+    """
 
     def __init__(self, context: RunContext, step: Step) -> None:
         self.context, self.step, self.report = context, step, StageReport()
@@ -90,7 +93,7 @@ class LocalTrainer:
         return result
 
     def _transform(self, ids: np.ndarray, block: Block, result: LocalResult) -> None:
-        """Apply privacy, faulty behaviour and compression to the result of training."""
+        """Apply differential privacy, attacks and compression to the updates in `result`."""
         run, step = self.context.run, self.step
         if run.privacy is None and run.attack is None and run.compression is None:
             return
@@ -113,7 +116,10 @@ class LocalTrainer:
             report.work.append(work[:, self.step.cohort.at(ids)])
 
     def _find_culprit(self, ids: np.ndarray, block: Block) -> np.ndarray:
-        """Return the first client whose training fails on its own, or all of `ids`."""
+        """Identify which client caused a training error by retraining the clients one by one.
+
+        Return an array with the first failing client's ID, or all of `ids` if none is identified.
+        """
         if not self.step.train or not devices.is_usable(self.context.device):
             return ids
         for client in ids[self.step.cohort.at(ids), None]:
@@ -167,7 +173,11 @@ def _modified_in_place(me: Clients, block: Block, returned: Payload) -> Block:
 
 
 def _scale_update(block: Block, result: LocalResult, scales: np.ndarray) -> None:
-    """Multiply each client's change to the parameters that it sends by its factor."""
+    """Scale each client's local update: new = old + scale · (trained − old).
+
+    `block` holds the old parameters and `scales` one factor per client, as push-sum requires. Only
+    the parameters that clients send are scaled, and `result` is modified in place.
+    """
     for name in blocks.trained(result.changed).keys() & result.sent:
         update = result.changed[name] - block[name]
         update *= scales.reshape(-1, *[1] * (update.ndim - 1))

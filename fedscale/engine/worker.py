@@ -64,7 +64,7 @@ class ClientWorker:
     mix_peers = async_stages.mix_peers
 
     def __init__(self, threads: int = 1, device: str = "cpu") -> None:
-        """Use `threads` CPUs; 0 leaves torch's thread settings unchanged."""
+        """Create a worker on `device` with `threads` CPU threads; 0 keeps PyTorch's setting."""
         if threads:
             passes.use_threads(threads)
         self.threads = threads if device == "cpu" else 1
@@ -142,7 +142,10 @@ class ClientWorker:
             return PayloadSizes.of(context.run, shared, sent, self.learner)
 
     def reset(self, shared: Block | None) -> None:
-        """Reset all clients to a checkpoint's shared tensors, or to the initial state if None."""
+        """Discard all client state and give every client the checkpoint's tensors in `shared`.
+
+        If `shared` is None, initialize the clients as at the start of a run.
+        """
         context = self.context
         with error_context("before round 1", context.clients):
             self.outbox = ClientStore(range(0))
@@ -164,13 +167,16 @@ class ClientWorker:
         self.state.write(rows)
 
     def shared(self, names: Sequence[str]) -> Block:
-        """Return the named arrays' shared values, which apply to clients without their own copy."""
+        """Return the named arrays of the state that clients share, such as the global model.
+
+        A client uses these values unless individual values are stored for it.
+        """
         return {name: self.state.shared[name] for name in names}
 
     def inventory(self, saving: bool) -> Inventory:
-        """Return the stored array names and the clients that have their own or unsaved state.
+        """Return a summary of this worker's client state, to decide what a checkpoint writes.
 
-        With `saving`, mark all state as saved afterwards.
+        If `saving` is True, also mark the state of all clients as saved.
         """
         inventory = Inventory.of(self.state)
         if saving:
@@ -178,7 +184,10 @@ class ClientWorker:
         return inventory
 
     def survey(self) -> list[Block]:
-        """Run the protocol's `survey` hook, which measures e.g. losses, on the stored clients."""
+        """Measure what the protocol needs to know about this worker's clients, such as losses.
+
+        Return the results of the protocol's `survey` hook, one dict per group of clients.
+        """
         context, results = self.context, []
         for ids in context.chunks(context.ids, self.state.row_bytes):
             with error_context("survey", ids):
@@ -293,7 +302,9 @@ class ClientWorker:
         return report
 
     def finish_step(self, drop_moments: bool, shared: Block, *returned: list[Rows]) -> None:
-        """End a round: store the new global tensors and the state of clients trained elsewhere.
+        """End a round by storing the new global model `shared` on this worker.
+
+        `returned` holds the new state of clients that other workers trained for load balancing.
 
         With `drop_moments`, also discard the clients' optimizer state.
         """
@@ -315,7 +326,9 @@ class ClientWorker:
     def watch(
         self, measure: Callable[..., dict[str, Any]], step: Step, *snapshots: Rows
     ) -> dict[str, Any]:
-        """Return `measure(step, before, after)` for all clients' parameters around a step.
+        """Compute diagnostics from all clients' parameters before and after a round.
+
+        The result is `measure(step, before, after)`.
 
         `snapshots` holds every worker's state before the step, followed by those after it.
         """
@@ -324,7 +337,10 @@ class ClientWorker:
         return measure(step, blocks.trained(before), blocks.trained(after))
 
     def serve(self, *snapshots: Rows) -> Block:
-        """Build the global model from all clients with `serve` hooks, e.g. by distillation."""
+        """Build the final global model from all clients' models, for example by distillation.
+
+        The components' `serve` hooks do the work. `snapshots` holds each worker's client state.
+        """
         ids, served = np.arange(self.context.run.data.clients), Payload()
         with error_context(f"round {self.step.round}, server", ids):
             me = self.context.view(ids, blocks.tensors(self._join(snapshots), self.device))
@@ -335,12 +351,16 @@ class ClientWorker:
             return blocks.arrays(served)
 
     def evaluator(self, round: int) -> Evaluator:
-        """Return an evaluator for the current state."""
+        """Return an `Evaluator` that tests the current models of this worker's clients."""
         reader = ModelReader(self.context, self.state)
         return Evaluator(reader, self.test_inputs, self.test_labels, round)
 
     def evaluate(self, round: int, ids: np.ndarray) -> tuple[dict[str, Any], Summary]:
-        """Evaluate some of the worker's clients; return their report and the worker's summary."""
+        """Evaluate the models of this worker's clients `ids` on the test data.
+
+        Return the per-client metrics, and a `Summary` from which `summarize` computes the metrics
+        over all clients.
+        """
         context, started = self.context, time.perf_counter()
         with error_context(f"round {round}, evaluation", context.clients):
             chunks, summary = self.evaluator(round).clients(ids)
@@ -349,7 +369,10 @@ class ClientWorker:
         return {"chunks": chunks, "warnings": warnings, "seconds": seconds}, summary
 
     def summarize(self, round: int, ids: np.ndarray, *summaries: Summary) -> dict[str, Any]:
-        """Return the metrics of the whole population from all workers' summaries."""
+        """Combine the workers' evaluation summaries into metrics over all clients.
+
+        These include the average model's score and the disagreement between the clients' models.
+        """
         started = time.perf_counter()
         with error_context(f"round {round}, evaluation", ids):
             result = self.evaluator(round).population(ids, summaries)

@@ -15,7 +15,7 @@ MAX_WORKER_LOSSES = 5
 
 
 class WorkerGroup:
-    """Calls all workers of a run, and retries work during which one of them was lost."""
+    """Calls methods on all workers of a run; if a worker dies, replaces it and retries."""
 
     def __init__(self, pool: Pool, setups: Sequence[tuple[Any, ...]]) -> None:
         """Wait for the workers to start; `setups` has the arguments of each worker's `setup`."""
@@ -30,7 +30,9 @@ class WorkerGroup:
         return [self.pool.get(answer) for answer in answers]
 
     def guarded(self, work: Callable[[], Any], again: Callable[[], Any] | None = None) -> Any:
-        """Call `work`; after each worker loss, replace the worker and call `again` (or `work`).
+        """Return `work()`, replacing any worker that dies and then retrying.
+
+        Retries call `again` if it is given, and `work` otherwise.
 
         Every random draw is seeded by round and client, so retries do not change the result.
 
@@ -61,9 +63,10 @@ class WorkerGroup:
                 self._count(error)
 
     def _count(self, error: WorkerLostError) -> None:
-        """Count a worker loss, and raise WorkerLostError if it exceeds the limit."""
+        """Record a worker's death; raise WorkerLostError after too many without a checkpoint."""
         self.losses += 1
         if self.losses > MAX_WORKER_LOSSES:
             raise WorkerLostError(
-                f"{self.losses} worker losses in a row, the last: {error}"
+                f"{self.losses} worker losses in a row, the last: {error}; check the nodes' memory "
+                "and Ray logs, then rerun"
             ) from None

@@ -64,7 +64,10 @@ def count_flops(work: Callable[[], Any]) -> int:
 
 
 def _flops_per_sample(context: RunContext, block: Block) -> tuple[float, float]:
-    """Return the FLOPs per sample of a gradient and of feature extraction, with frozen layers."""
+    """Return the FLOPs per sample for (computing a gradient, extracting features).
+
+    Both counts include frozen layers. A count is 0 if the run does not perform that operation.
+    """
     run, learner, dataset = context.run, context.learner, context.problem.dataset
     size = min(PROBE_SAMPLES, len(dataset.train), run.local.batch_size if run.trains else 4)
     rows = np.linspace(0, len(dataset.train) - 1, size).astype(np.int64)
@@ -90,7 +93,8 @@ def _flops_per_sample(context: RunContext, block: Block) -> tuple[float, float]:
     if run.trains and not gradient:
         raise SimulationError(
             f"{run.backbone.as_setting}: the model has no matrix product or convolution to count; "
-            "set devices.sample_flops"
+            "set devices.sample_flops to the FLOPs of one sample's gradient so that training time "
+            "can be simulated"
         )
     return gradient / size, forward / size
 

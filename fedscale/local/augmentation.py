@@ -40,7 +40,7 @@ class Augmenter:
         samples: Sequence[np.ndarray],
         order: np.ndarray,
     ) -> None:
-        """Prepare one round of training.
+        """Set up the clients' image augmentation for one round of training.
 
         Args:
             me: the clients that train.

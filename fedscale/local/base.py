@@ -57,7 +57,10 @@ class Local(Part):
     """Flip each training image horizontally with probability 0.5."""
 
     def rate(self, name: str, round: int) -> float:
-        """Return a parameter's learning rate in a round or cycle (from 1), before the schedule."""
+        """Return the learning rate of parameter `name`, before applying `schedule_factor`.
+
+        `round` counts from 1. In protocols that group rounds into cycles, it is the cycle number.
+        """
         prompts = name in ("prompts", "own.prompts")  # Shared and personal prompts.
         start = self.prompt_lr or self.lr if prompts else self.lr
         return start * self.decay ** (round - 1)

@@ -1,4 +1,4 @@
-"""Mini-batch schedules for a whole cohort, computed with array operations."""
+"""Split the samples of many clients into shuffled mini-batches with vectorized operations."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ _MIX_LEFT, _MIX_RIGHT = np.uint32(0xCA01F9DD), np.uint32(0x4973F715)
 
 
 class BatchSchedule:
-    """The mini-batches of C clients in one round, equal to those of `cohort.batches`.
+    """The shuffled mini-batches of C clients for one round of local training.
+
+    The result equals calling `cohort.batches` for each client separately.
 
     Attributes:
         steps: (C,) number of mini-batches per client; 0 for inactive and empty clients.
@@ -56,7 +58,10 @@ class BatchSchedule:
         self._layout = np.stack([lengths.cumsum() - lengths, sizes, per_epoch])[:, self.order]
 
     def __iter__(self) -> Iterator[tuple[np.ndarray, list[int]]]:
-        """Yield each step's concatenated sample indices and batch sizes, clients in `order`."""
+        """Yield (sample indices, batch size per client) for each local optimizer step.
+
+        The clients' mini-batches are concatenated in the order given by `self.order`.
+        """
         for step in range(self.steps.max(initial=0)):
             offsets, sizes, per_epoch = self._layout[:, : np.count_nonzero(self.steps > step)]
             epoch, batch = np.divmod(step, per_epoch)
@@ -69,7 +74,7 @@ class BatchSchedule:
 def client_streams(
     seed: int, purpose: str, round: int, clients: Sequence[int]
 ) -> Iterator[np.random.Generator]:
-    """Yield `seeds.stream(seed, purpose, round, client)` for each client, but faster.
+    """Yield one seeded random generator per client, as `seeds.stream` would, but faster.
 
     Building one SeedSequence per client takes longer than training a small model. The client ID is
     the last word of the key, so NumPy hashes the common prefix once, and only the remaining steps
@@ -88,7 +93,10 @@ def client_streams(
 
 
 def _hash(words: np.ndarray, initial: int, multiplier: int, skip: int) -> np.ndarray:
-    """Apply SeedSequence's hash to each column, as if `skip` words had been hashed before."""
+    """Apply the 32-bit hash of NumPy's SeedSequence to each column of `words`.
+
+    The hash constant changes with every word, so `skip` gives the number of words already hashed.
+    """
     powers = range(skip, skip + words.shape[1] + 1)
     constants = np.array([initial * multiplier**n % 2**32 for n in powers], np.uint32)
     mixed = (words ^ constants[:-1]) * constants[1:]

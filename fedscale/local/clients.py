@@ -1,4 +1,7 @@
-"""The implementations of `me` and `near`, the arguments that component hooks receive."""
+"""The objects through which component hooks access the clients' models and data.
+
+Training hooks receive a `Clients` object as `me`; aggregation hooks receive a `Near` as `near`.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +86,9 @@ class Clients(protocols.Clients):
 
     @property
     def share(self) -> Tensor:
-        """(C,), the reciprocal of each client's column sum in the mixing matrix.
+        """Each client's factor for contributing to a mean over all clients, as in SCAFFOLD.
+
+        The factor is the reciprocal of the client's column sum in the mixing matrix.
 
         With a server and equal weights, this is the fraction of the clients that were sampled.
         """
@@ -102,7 +107,8 @@ class Clients(protocols.Clients):
         """Run local training; `part.Clients.fit` documents the arguments."""
         if not self.trains:
             raise ValueError(
-                "fit() can only be called in train(); store the model under kept.* to use it later"
+                "fit() can only be called in train(); to use a trained model in another hook, "
+                "return its tensors from train() under kept.* names"
             )
         fixed = fixed or {}
         if start is None:
@@ -110,7 +116,8 @@ class Clients(protocols.Clients):
         start = Payload(start)
         if not start:
             raise ValueError(
-                f"fit() has nothing to train; select some of {', '.join(self.trained)}"
+                f"fit() has nothing to train; select some of {', '.join(self.trained)} "
+                "and pass these parameters as start="
             )
         untrained = {k: value for k, value in self.payload.items() if k.startswith((ROWS, BUFFERS))}
         if self.personalizes and personal.is_personal(start, self.payload):
@@ -137,7 +144,7 @@ class Clients(protocols.Clients):
 
     @property
     def personalizes(self) -> bool:
-        """Whether the local update evaluates a personal model in place of the shared one."""
+        """Whether clients are evaluated with personal models, as in Ditto, via a `deploy` hook."""
         return overrides_hook(self.run.local, "deploy")
 
     def _carried_moments(self, start: Payload) -> Payload | None:
@@ -158,20 +165,24 @@ class Clients(protocols.Clients):
         if loss is None:
             if models:
                 names = ", ".join(models)
-                raise ValueError(f"fit() got models ({names}) without a loss; also pass loss=")
+                raise ValueError(
+                    f"fit() got models ({names}) without a loss; also pass loss=, a custom loss "
+                    "function that uses these models' outputs"
+                )
             return None
         for model, params in models.items():
             for name in params.keys() & self.trained.keys():
                 if params[name].shape != self.trained[name].shape:
                     raise ValueError(
-                        f"fit(): {name} of the model {model} must have its shape in me.trained"
+                        f"fit(): {name} of the model {model} has the wrong shape; each tensor in "
+                        "models= must have the same shape as that parameter in me.trained"
                     )
         return CustomLoss(
             loss, {name: self.trained | untrained | params for name, params in models.items()}
         )
 
     def features(self, place: int) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield one client's features and labels."""
+        """Yield batches of (backbone features, labels) for the data of client `ids[place]`."""
         index = torch.from_numpy(self.data.rows[place])
         inputs, labels = self.data.inputs, self.data.labels
         payload = Payload({k: v.to(self.model.device) for k, v in self.payload.items()})
@@ -196,10 +207,16 @@ class Clients(protocols.Clients):
         entries = payload or Payload()
         for name, value in entries.items():
             if name not in self.payload:
-                raise ValueError(f"losses() got the entry {name}, which is not in me.payload")
+                raise ValueError(
+                    f"losses() got the entry {name}, which is not in me.payload; pass only tensors "
+                    "named like the clients' existing parameters or state"
+                )
             if value.shape != self.payload[name].shape:
                 expected, got = tuple(self.payload[name].shape), tuple(value.shape)
-                raise ValueError(f"losses(): {name} has the shape {got}, but must have {expected}")
+                raise ValueError(
+                    f"losses(): {name} has the shape {got}, but must have {expected}; pass one row "
+                    "per client, as in me.payload"
+                )
         state = {name: entries.get(name, value).to(value) for name, value in self.payload.items()}
         models = Payload({name: value.to(labels.device) for name, value in state.items()})
         totals = torch.zeros(len(self.ids), dtype=torch.float64)
@@ -226,10 +243,14 @@ class Clients(protocols.Clients):
         )
 
     def note(self, column: str, values: Tensor | np.ndarray) -> None:
-        """Log one value per client for a result column."""
+        """Log a custom metric with one value per client; the results store the clients' mean.
+
+        `column` names the metric and must be listed in the component's `columns` attribute.
+        """
         if column not in self.part.columns:
             raise ValueError(
-                f"note(): {column!r} is not among the columns {self.part.columns}; declare it there"
+                f"note(): {column!r} is not among the columns {self.part.columns}; add the name to "
+                "the `columns` attribute of your component class"
             )
         numbers = np.asarray(torch.as_tensor(values).detach().cpu(), dtype=np.float64)
         if numbers.shape != (len(self.ids),):
@@ -259,12 +280,17 @@ class Near(Clients, protocols.Near):
 
     @property
     def loss(self) -> Tensor:
-        """(S,), each sender's mean training loss in this round."""
+        """The mean training loss of each sending client in this round; 0 if it did not train."""
         if self.run.privacy is not None:
-            raise ValueError("near.loss: privacy does not cover training losses; do not read them")
+            raise ValueError(
+                "near.loss: privacy does not cover training losses, so reading them would leak "
+                "client data; remove near.loss from your component or disable privacy"
+            )
         if self.reported is None:
             raise ValueError(
-                "near.loss: no client trained before sending; check near.step.train and .order"
+                "near.loss: this round's models were sent without prior training, so there are no "
+                "losses; read near.loss only if near.step.train is True and near.step.order is "
+                "'adapt'"
             )
         self.asked.add("loss")
         return self.reported.double().nan_to_num(nan=0.0)
@@ -277,7 +303,10 @@ class Near(Clients, protocols.Near):
         return replace(client, before=self.before.at(selected), weights=self.weights[selected])
 
     def heard(self, place: int) -> Tensor:
-        """Return the indices into `received` of the senders that client `ids[place]` aggregates."""
+        """Return which of the received models client `ids[place]` aggregates.
+
+        The result holds the row indices in `received` of the senders with a non-zero mixing weight.
+        """
         row = self.weights[place].nonzero()[:, 0]
         if self.step.alike:
             return row
@@ -285,7 +314,11 @@ class Near(Clients, protocols.Near):
         return torch.cat([row[is_self], row[~is_self]])
 
     def mean(self, values: Payload | None = None, by: Tensor | None = None) -> Payload:
-        """Return each client's weighted mean of the senders' values."""
+        """Return each client's average of the received parameters, using its mixing weights.
+
+        Pass `values`, with one row per sender, to average other tensors. `by` multiplies the
+        weights, which are then normalized again.
+        """
         entries = self.received.trained if values is None else values
         weights = self.weights if by is None else self._weighted(by)
         return Payload({name: mean_merge(weights, value) for name, value in entries.items()})
@@ -305,7 +338,11 @@ class Near(Clients, protocols.Near):
         return torch.where(sums > 0, weights / sums, self.weights)
 
     def each(self, merge: Callable[[Tensor], Tensor]) -> Payload:
-        """Aggregate each parameter tensor separately over each client's neighbourhood."""
+        """Aggregate each parameter tensor separately over each client's neighbourhood.
+
+        `merge` takes the neighbourhood's tensors, stacked along the first axis, and returns one
+        tensor.
+        """
         trained = self.received.trained
         merged: dict[str, list[Tensor]] = {name: [] for name in trained}
         for client, heard in self._neighbourhoods():
@@ -314,12 +351,18 @@ class Near(Clients, protocols.Near):
                 value = values[heard[0]] if alone else merge(values[heard])
                 if not isinstance(value, Tensor):
                     called = getattr(merge, "__name__", "merge")
-                    raise TypeError(f"{called} returned {type(value).__name__}, not a tensor")
+                    raise TypeError(
+                        f"{called} returned {type(value).__name__}, not a tensor; the function "
+                        "passed to near.each() must return the aggregated tensor"
+                    )
                 merged[name].append(value)
         return Payload({name: torch.stack(rows) for name, rows in merged.items()})
 
     def choose(self, pick: Callable[[Tensor], int | Tensor]) -> Payload:
-        """Select one complete model from each client's neighbourhood."""
+        """Select for each client one of the models that it received, as Krum does.
+
+        `pick` takes the flattened models, one per row, and returns the index of the chosen row.
+        """
         trained = self.received.trained
         flat = torch.cat([value.flatten(1) for value in trained.values()], 1)
         chosen = [heard[int(pick(flat[heard]))] for _, heard in self._neighbourhoods()]

@@ -82,10 +82,11 @@ class Fit:
 
     @property
     def slope(self) -> Payload:
-        """The average update direction, (start − params) / (reach · learning rate).
+        """Each client's average gradient, recovered from its parameter change in training.
 
-        With SGD this is the mean gradient after `correct`; with momentum, early gradients weigh
-        more. It is 0 for a client that took no steps.
+        It is (start − params) / (effective number of steps · learning rate), or 0 for a client that
+        took no steps. With SGD, this equals the mean gradient including any gradient correction;
+        with momentum, early gradients weigh more.
         """
         moved = (self.start - self.params) / self.reach
         return Payload({name: value / self.rates[name] for name, value in moved.items()})
@@ -229,7 +230,10 @@ def _clip(grads: Payload, limit: float) -> Payload:
 
 
 def _select(value: Any, clients: Tensor | slice | None) -> Any:
-    """Index the client dimension of a payload, tensor or array; None copies all clients."""
+    """Select the given clients' rows from a tensor, an array or a dict of tensors.
+
+    If `clients` is None, return a copy of all rows.
+    """
     if isinstance(value, Payload):
         return Payload({name: _select(entry, clients) for name, entry in value.items()})
     if clients is not None:
@@ -266,7 +270,10 @@ def _batch_gradients(
     params: Payload,
     batch: tuple[Any, ...],
 ) -> tuple[Payload, Tensor]:
-    """Return one step's gradients and losses, with a second pass if the optimizer perturbs."""
+    """Return the clients' gradients and losses for one mini-batch.
+
+    For an optimizer such as SAM, the gradients are recomputed at the perturbed parameters.
+    """
     snapshot = {}
     if overrides_hook(
         optimizer, "perturb"

@@ -28,7 +28,10 @@ class CustomLoss:
     models: Mapping[str, Payload]
 
     def beside(self) -> Payload:
-        """Return the reference models' tensors in one dict, named `kept.models.NAME.*`."""
+        """Return the tensors of all reference models, such as a teacher, in one flat dict.
+
+        The tensor names of the model NAME get the prefix `kept.models.NAME.`.
+        """
         entries = Payload()
         for name, model in self.models.items():
             entries |= model.under(f"{MODELS}.{name}")

@@ -22,10 +22,17 @@ class D2(Local):
     needs: ClassVar[Set[str]] = {"gossip", "lazy mixing", "all clients", "one graph"}
 
     def initial(self, me: Clients) -> Payload:
-        """Store the initial model as the previous round's result, so round 1 is plain gossip."""
+        """Initialize D²'s record of the previous locally trained model with the initial model.
+
+        The D² correction is then zero in round 1, which makes that round plain decentralized SGD.
+        """
         return me.trained.under("kept.last")
 
     def train(self, me: Clients) -> Payload:
-        """Train, and send the current model plus the difference of the last two trained models."""
+        """Train locally and return the D²-corrected model x + p − p₋ for gossip averaging.
+
+        x is the model before training, p the trained model, and p₋ the previous round's trained
+        model.
+        """
         new = me.fit(me.trained).params
         return (me.trained + new - me.payload.inside("kept.last")) | new.under("kept.last")

@@ -26,7 +26,10 @@ class Ditto(Local):
         return {**super().search_space(run), "lam": "0.01..2:log"}
 
     def train(self, me: Clients) -> Payload:
-        """Train the personal model towards the received global model, then the global model."""
+        """Train each client's personal model, and then its copy of the global model.
+
+        A proximal term pulls the personal model towards the global model that the client received.
+        """
         shared, personal = me.trained, me.payload.inside("kept.own")
         personal = me.fit(personal, lambda g, v, w: g + self.lam * (v - w), w=shared).params
         return me.fit(shared).params | personal.under("kept.own")

@@ -24,7 +24,7 @@ class FedDyn(Local):
     """Strength α of the dynamic regularizer."""
 
     def initial(self, me: Clients) -> Payload:
-        """Initialize the clients' linear terms g_u and the server state h to zero."""
+        """Initialize FedDyn's client gradient estimates g_u and server correction h to zero."""
         zero = 0 * me.trained
         return zero.under("kept.slope") | zero.under("kept.h")
 
@@ -33,7 +33,7 @@ class FedDyn(Local):
         return {**super().search_space(run), "alpha": "0.001..1:log"}
 
     def train(self, me: Clients) -> Payload:
-        """Train on the regularized loss and update the linear term g_u."""
+        """Train on FedDyn's regularized loss, then update each client's gradient estimate g_u."""
         w, slope = me.trained, me.payload.inside("kept.slope")
         new = me.fit(
             w, lambda g, p, w, slope: g - slope + self.alpha * (p - w), w=w, slope=slope
@@ -41,7 +41,7 @@ class FedDyn(Local):
         return new | (slope - self.alpha * (new - w)).under("kept.slope")
 
     def receive(self, near: Near, merged: Payload) -> Payload:
-        """Update the server state h and correct the averaged model with it."""
+        """Update FedDyn's server correction h and subtract h/α from the averaged model."""
         if not near.step.train:
             return Payload()
         share = len(near.step.cohort.ids) / near.run.data.clients

@@ -20,7 +20,11 @@ class FedProx(Local):
     """Parameters that the proximal term applies to: all, or only prompts (FedOPAL, equation 6)."""
 
     def check(self, run: RunSettings) -> None:
-        """Reject protocols with multi-step cycles, and `on=prompts` for a model without prompts."""
+        """Raise a ValueError if the proximal term does not suit the run's protocol or model.
+
+        In protocols with cycles of several steps, such as SSD-FL, the term would reset at every
+        step. `local.on=prompts` requires a model with prompts.
+        """
         if run.regime.cycles:
             raise ValueError(
                 "local.name=fedprox: the proximal term would reset in every step of regime.name="

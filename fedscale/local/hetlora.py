@@ -32,11 +32,16 @@ class HetLoRA(Local):
         return [int(rank) for rank in self.ranks.split("-")]
 
     def check(self, run: RunSettings) -> None:
-        """Reject privacy, compression, and a largest client rank other than `backbone.rank`."""
+        """Raise a ValueError if the run's settings do not support per-client LoRA ranks.
+
+        Differential privacy and compression must be off, and the largest client rank must equal
+        `backbone.rank`.
+        """
         super().check(run)
         if other := run.privacy or run.compression:  # They would treat truncation as an update.
             raise ValueError(
-                f"{self.as_setting}: cannot be combined with {other.as_setting}; remove either"
+                f"{self.as_setting}: cannot be combined with {other.as_setting}, which does not "
+                "support per-client LoRA ranks; remove either setting"
             )
         if max(self._ranks) != run.backbone.rank:
             raise ValueError(
@@ -45,7 +50,10 @@ class HetLoRA(Local):
             )
 
     def train(self, me: Clients) -> Payload:
-        """Train the adapters with all components beyond each client's rank held at zero."""
+        """Train each client's LoRA adapters at that client's own rank.
+
+        The rows of A and the columns of B beyond that rank are held at zero.
+        """
         ranks = torch.tensor(self._ranks)[np.asarray(me.ids) % len(self._ranks)]
         return me.fit(
             _truncate(me.trained, ranks),
@@ -54,7 +62,10 @@ class HetLoRA(Local):
         ).params
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
-        """Return each client's bytes for a LoRA factor without zero padding, otherwise None."""
+        """Return the bytes that each client needs to send the LoRA matrix `name` at its rank.
+
+        Zero padding is not counted. Return None for other tensors, which count at their full size.
+        """
         if not name.startswith("lora."):
             return None
         components = values.movedim(_rank_axis(name), 1).flatten(2)

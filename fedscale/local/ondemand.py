@@ -132,7 +132,10 @@ def select_inputs(inputs: Tensor | OnDemand, index: Tensor) -> Tensor | OnDemand
 
 
 def iter_slices(inputs: Tensor | OnDemand) -> Iterator[slice]:
-    """Yield slices small enough to load at once; a tensor needs only one slice."""
+    """Yield index slices that split the model inputs into batches that fit in memory.
+
+    Inputs that are already stored as a tensor are covered by a single slice.
+    """
     step = ON_DEMAND_BATCH if isinstance(inputs, OnDemand) else max(1, len(inputs))
     for start in range(0, len(inputs), step):
         yield slice(start, min(start + step, len(inputs)))
@@ -160,5 +163,8 @@ def evaluate(
 
 
 def _keep_argument(keep: Tensor | None) -> dict[str, Any]:
-    """Return the `keep` keyword argument, which is passed only if a metric needs the logits."""
+    """Return the keyword arguments that make `Learner.evaluate` keep logits for a metric.
+
+    The dict is empty if no metric needs the logits.
+    """
     return {} if keep is None else {"keep": keep}

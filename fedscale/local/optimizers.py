@@ -58,7 +58,11 @@ class Optimizer(Part):
     """Clip each client's mini-batch gradient to this L2 norm; 0 disables clipping."""
 
     def decayed(self, params: Payload, grads: Payload) -> Payload:
-        """Add weight decay to the gradients, unless a subclass redefines `weight_decay`."""
+        """Return the gradients with the L2 weight decay term added.
+
+        A subclass that declares its own `weight_decay` setting gets the gradients unchanged and
+        must apply the decay itself.
+        """
         if not self.weight_decay or declaring_class(type(self), "weight_decay") is not Optimizer:
             return grads
         return grads + params * self.weight_decay
@@ -141,7 +145,7 @@ class AdamW(Adam):
     def update(
         self, params: Tensors, grads: Tensors, moments: Payload, rates: Rates, step: Steps
     ) -> None:
-        """Shrink the parameters, then take an Adam step."""
+        """Apply decoupled weight decay to the parameters, then take an Adam step."""
         for name, p in params.items():
             p.mul_(1 - rates[name] * self.weight_decay)
         super().update(params, grads, moments, rates, step)
@@ -167,7 +171,11 @@ class SGD(Optimizer):
         return frozenset() if self.carry else {"mean gradients"}
 
     def reach(self, steps: torch.Tensor) -> torch.Tensor:
-        """Return the effective step count: with momentum m, a gradient counts 1 + m + m² + …."""
+        """Return each client's effective number of steps after `steps` steps with momentum.
+
+        With momentum m, each gradient also acts in later steps, so its total weight is 1 + m + m² +
+        …. The result is the sum of these weights.
+        """
         m = self.momentum
         return (steps - m * (1 - m**steps) / (1 - m)) / (1 - m) if m else steps
 
@@ -213,7 +221,7 @@ class SAM(SGD):
         return {"rho": "0.001..1:log"}
 
     def perturb(self, params: Payload, grads: Payload) -> Payload:
-        """Return the adversarially perturbed parameters p + e."""
+        """Return the parameters after SAM's ascent step, where the gradient is recomputed."""
         squares = [(p.abs() * grads[k]).flatten(1).square().sum(1) for k, p in params.items()]
         scale = self.rho / (torch.stack(squares).sum(0).sqrt() + 1e-12)
         return Payload(
@@ -231,7 +239,7 @@ class Mixed(Optimizer):
     key: ClassVar[str] = "mixed"
 
     def check(self, run: RunSettings) -> None:
-        """Reject `carry`, because SSD-FL resets the optimizer state in every phase."""
+        """Reject `optimizer.carry=True`, as SSD-FL resets the optimizer state in every phase."""
         if self.carry:
             raise ValueError(
                 "optimizer.carry=True: optimizer.name=mixed resets its state in every phase; set "
@@ -239,7 +247,11 @@ class Mixed(Optimizer):
             )
 
     def init(self, params: Tensors, me: Clients | None = None) -> Payload:
-        """Return each client's momentum buffer and factor, proximal weight and start parameters."""
+        """Return the initial state of each client's randomly assigned SGD variant.
+
+        The state holds the momentum buffer, the momentum and proximal coefficients, and the
+        starting parameters towards which the proximal term pulls.
+        """
         assert me is not None, "the mixed optimizer is for clients only"
         assigned = assign_optimizers(me.run.seed, me.ids)
         moments = Payload({f"b.{name}": torch.zeros_like(p) for name, p in params.items()})

@@ -30,7 +30,10 @@ def is_personal(params: Mapping[str, Tensor], entries: Mapping[str, Tensor]) -> 
 
 
 def current_buffers(payload: Payload) -> Payload:
-    """Return the personal model's buffers, or the shared ones for clients that never trained."""
+    """Return the buffers, such as BatchNorm statistics, of each client's personal model.
+
+    A client that has not yet trained its personal model gets the shared model's buffers.
+    """
     if TRAINED not in payload:
         return Payload()
     return Payload(

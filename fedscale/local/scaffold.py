@@ -26,7 +26,10 @@ class Scaffold(Local):
         return zero.under("kept.own") | zero.under("sent.all")
 
     def train(self, me: Clients) -> Payload:
-        """Train with the correction, then update the control variates (option II)."""
+        """Train with SCAFFOLD's gradient correction, then update the control variates.
+
+        The new variates are derived from the parameter change (option II in the paper).
+        """
         c_u, c = me.payload.inside("kept.own"), me.payload.inside("sent.all")
         fit = me.fit(me.trained, lambda g, p, c_u, c: g - c_u + c, c_u=c_u, c=c)
         change = (fit.slope - c) * (fit.steps > 0)  # c_u⁺ − c_u, with c_u⁺ = c_u − c + slope

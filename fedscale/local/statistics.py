@@ -17,7 +17,9 @@ from torch import Tensor
 
 
 class Statistics(NamedTuple):
-    """Sums over a client's samples; float64, so that a mean over clients is exact enough.
+    """One client's feature Gram matrix, per-class feature sums and class counts, in float64.
+
+    Below, h is a sample's d-dimensional feature vector and y its one-hot label over K classes.
 
     Attributes:
         gram: (d(d+1)/2,), Σ h hᵀ as packed by `pack_symmetric`.
@@ -31,7 +33,9 @@ class Statistics(NamedTuple):
 
 
 def sufficient_statistics(h: Tensor, y: Tensor, num_classes: int) -> tuple[Tensor, Tensor]:
-    """Return R = Σ h hᵀ (d, d) and C = Σ h yᵀ (d, K), y one-hot, in float64.
+    """Return the feature Gram matrix and the per-class feature sums, in float64.
+
+    These are R = Σ h hᵀ (d, d) and C = Σ h yᵀ (d, K), with y one-hot encoded.
 
     Args:
         h: (N, d) features of any floating type; N may be 0.
@@ -55,7 +59,7 @@ def sufficient_statistics(h: Tensor, y: Tensor, num_classes: int) -> tuple[Tenso
 def client_statistics(
     chunks: Iterable[tuple[Tensor, Tensor]], width: int, num_classes: int
 ) -> Statistics:
-    """Sum one client's statistics over a stream of features; one chunk is held at a time.
+    """Accumulate one client's Gram matrix, class sums and class counts over feature batches.
 
     Args:
         chunks: (n, d) features and (n,) labels.

@@ -60,7 +60,11 @@ class ServerOptimizer(Part):
         return Payload(self.init(me.trained)).under(SERVER_STATE)
 
     def apply(self, me: Clients, before: Payload, merged: Payload) -> Payload:
-        """Take a server step along `merged` − `before`; return new parameters and state."""
+        """Update the global model and return its new parameters and the new optimizer state.
+
+        The update direction is the aggregated client model `merged` minus the previous global model
+        `before`.
+        """
         params = Payload({name: before[name].clone() for name in merged.trained})
         personal = {name for name in before.trained if name not in params}
         state = Payload()

@@ -50,7 +50,7 @@ class AdaptiveServer(ServerOptimizer):
     """Adaptivity τ, added to the denominator; smaller values adapt more."""
 
     def init(self, params: Payload) -> Payload:
-        """Start the first moment at zero and the second at τ²."""
+        """Initialize the first moment to zero and the second to τ², the squared adaptivity."""
         zero = 0 * params
         return zero.under("m") | (zero + self.tau**2).under("v")
 
@@ -61,7 +61,10 @@ class AdaptiveServer(ServerOptimizer):
     def update(
         self, params: Payload, delta: Payload, state: Payload, round: int
     ) -> tuple[Payload, Payload]:
-        """Update both moments and take one step."""
+        """Take one adaptive step along the aggregated client update `delta`.
+
+        Return the new global parameters and the updated first and second moment estimates.
+        """
         m = self.momentum * state.inside("m") + (1 - self.momentum) * delta
         v = Payload({k: self.second_moment(state[f"v.{k}"], d.square()) for k, d in delta.items()})
         scale = {name: value.sqrt() + self.tau for name, value in v.items()}

@@ -43,7 +43,10 @@ class SparseVector:
         return self.values.dtype
 
     def at(self, clients: Any) -> np.ndarray:
-        """Return the values of the given clients, zeros included."""
+        """Return the vector's elements at the given client IDs, like `dense_vector[clients]`.
+
+        The result is 0 for a client that has no stored element.
+        """
         clients = np.asarray(clients)
         result = np.zeros(len(clients), self.dtype)
         if len(self.ids):
@@ -61,7 +64,9 @@ class SparseVector:
 
 @dataclass(frozen=True, eq=False)
 class Mixing:
-    """An (M, M) mixing matrix W in one of two compact forms.
+    """The mixing matrix W of M clients, stored as a sparse matrix or as one repeated row.
+
+    W[u, v] is the weight that client u gives to client v's model during aggregation.
 
     Attributes:
         matrix: W as a SciPy CSR array, for peer-to-peer steps.
@@ -73,7 +78,10 @@ class Mixing:
 
     @classmethod
     def of(cls, weights: Any) -> Mixing:
-        """Convert a dense or sparse (M, M) matrix, or the (M,) weights of a server."""
+        """Build a `Mixing` from a dense or sparse matrix, or from a server's weight vector.
+
+        A vector has one aggregation weight per client and stands for every row of the matrix.
+        """
         if isinstance(weights, Mixing):
             return weights
         if not hasattr(weights, "toarray"):
@@ -91,7 +99,7 @@ class Mixing:
 
     @classmethod
     def identity(cls, clients: int) -> Mixing:
-        """Return the weights of a step without communication."""
+        """Return the identity mixing matrix, with which every client keeps its own model."""
         from scipy.sparse import eye_array
 
         return cls(eye_array(clients, format="csr"))
@@ -128,7 +136,7 @@ class Mixing:
         return SparseVector.of(counts - (self.matrix.diagonal() != 0))
 
     def row_sums(self) -> np.ndarray:
-        """Return the sum of each row; a broadcast has a single row."""
+        """Return the mixing matrix's row sums, or a single sum for a server's weight vector."""
         return self.matrix.sum(axis=1) if self.row is None else self.row.values.sum(keepdims=True)
 
     def neighbourhood(self, receivers: range | np.ndarray) -> np.ndarray:
@@ -148,7 +156,10 @@ class Mixing:
         return rows, np.arange(len(rows)) + (stops - np.cumsum(stops - starts))[rows]
 
     def submatrix(self, receivers: range | np.ndarray, senders: np.ndarray) -> np.ndarray:
-        """Return W[receivers, senders]; the sorted `senders` must cover all non-zero weights."""
+        """Return the mixing matrix's rows `receivers` and columns `senders` as a dense array.
+
+        `senders` must be sorted and include every client with a non-zero weight in those rows.
+        """
         if self.row is not None:
             return np.tile(self.row.at(senders), (len(receivers), 1))
         rows, links = self._links(receivers)

@@ -101,7 +101,11 @@ class Step:
 
     @property
     def seed_round(self) -> int:
-        """The round number used for seeding, distinct for each batch of asynchronous updates."""
+        """The number that identifies this step when random generators are seeded.
+
+        It is normally the round number. Each batch of updates within an asynchronous round gets a
+        different number, so a client that trains twice does not repeat its random draws.
+        """
         return self.round + (self.wave << 17) % 2**32
 
     @cached_property

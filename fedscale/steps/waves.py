@@ -1,4 +1,4 @@
-"""Waves: the events of an asynchronous round that are independent and can train as one batch."""
+"""Waves: batches of independent client updates that run together in an asynchronous round."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from fedscale.steps.step import Step
 
 @dataclass(frozen=True)
 class ServerWave:
-    """A batch of asynchronous client updates that can train together, and their server updates.
+    """A batch of asynchronous client updates, and the server updates that aggregate them.
+
+    The client updates do not depend on each other, so they are computed together.
 
     Attributes:
         step: the training step; its cohort has C clients.

@@ -16,7 +16,10 @@ from fedscale.timing.events import ARRIVED, COMPUTED, EventClock
 
 
 class Meeting(NamedTuple):
-    """A client that has trained, the neighbours that it contacts, and their mixing weights."""
+    """One model exchange in asynchronous gossip, started by a client that finished training.
+
+    It records that client, the neighbours contacted, and the neighbours' mixing weights.
+    """
 
     client: int
     partners: list[int]
@@ -62,7 +65,10 @@ class AsyncGossipClock(EventClock):
         return self._step(round, 0, meetings).replace(waves=waves)
 
     def _contact(self, client: int, matrix: Any) -> None:
-        """Choose among the online neighbours and schedule the end of the exchange."""
+        """Start a client's model exchange and schedule the event for its completion.
+
+        The client contacts all of its online neighbours, or a random one in pairwise gossip.
+        """
         fleet, row = self.fleet, slice(*matrix.indptr[client : client + 2])
         links = zip(matrix.indices[row].tolist(), matrix.data[row].tolist(), strict=True)
         online = {

@@ -14,7 +14,11 @@ from fedscale.timing.events import ARRIVED, COMPUTED, STARTED, EventClock
 
 
 class Arrival(NamedTuple):
-    """An update's client, the global model version it trained from, and the version on arrival."""
+    """A client update that has reached the asynchronous server.
+
+    `base` is the global model version from which the client trained, and `version` is the server's
+    version on arrival. Their difference is the update's staleness.
+    """
 
     client: int
     base: int
@@ -68,10 +72,17 @@ class AsyncServerClock(EventClock):
                 self.vacancies += 1
                 self._push(self.now, STARTED)
                 return Arrival(client, base, self.version)
-        raise self.fleet.error("too few clients are ever available to fill regime.buffer; lower it")
+        raise self.fleet.error(
+            "too few clients are ever available to fill regime.buffer; lower it or give more "
+            "clients an availability above 0"
+        )
 
     def _fill_vacancies(self, busy: set[int]) -> None:
-        """Start idle clients; if too few are online, try again when the next one is."""
+        """Start training on random idle clients until the target concurrency is reached.
+
+        If too few clients are online, schedule another attempt for when the next client comes
+        online.
+        """
         fleet, retry = self.fleet, math.inf
         for client in fleet.shuffled(self.rng) if self.vacancies else ():
             online = math.inf if client in busy else fleet.next_online(client, self.now)
@@ -90,7 +101,10 @@ class AsyncServerClock(EventClock):
             self._push(retry, STARTED)
 
     def _transfer(self, client: int, upload: bool) -> float:
-        """Queue a message on the server's link now, and return when it arrives."""
+        """Simulate a client's upload or download starting now, and return its arrival time.
+
+        The transfer queues behind earlier transfers that use the server's bandwidth.
+        """
         device, work = self.fleet.device(client), self.workload
         size = work.message_bytes if upload else work.model_bytes
         free = max(self.now, self.link_free[upload]) + size / self.fleet.server_rate

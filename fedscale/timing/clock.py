@@ -15,7 +15,9 @@ from fedscale.timing.fleet import Fleet, Workload
 
 
 class Clock:
-    """The simulated time of one run. The engine alternates between `steps` and `finish`.
+    """Tracks the time that a run would take on the simulated client devices.
+
+    The engine takes each round from `steps`, executes it, and calls `finish` to advance the time.
 
     Attributes:
         now: the simulated seconds at the end of the last step.
@@ -34,14 +36,17 @@ class Clock:
         self._initialize()
 
     def _initialize(self) -> None:
-        """Set the subclass's state before round 1."""
+        """Initialize simulation state, such as an event queue; subclasses override this."""
 
     def steps(self, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield the steps from round `start` on; each may depend on the clock at that point."""
+        """Yield the `Step` that describes each round, beginning with round `start`.
+
+        Subclasses adapt the steps to the simulated time, for example by removing offline clients.
+        """
         yield from self.run.regime.steps(self.run, facts, start)
 
     def finish(self, step: Step, ids: np.ndarray, measured: Workload) -> dict[str, Any]:
-        """Advance simulated time past an executed step and return its timing result columns.
+        """Advance the simulated time to the end of a round and return its timing metrics.
 
         Args:
             step: the step.
@@ -57,7 +62,10 @@ class Clock:
         return {"sim_seconds": self.now, **self.columns}
 
     def _advance(self, step: Step, ids: np.ndarray, measured: Workload) -> float:
-        """Move `now` past an executed step; return the time that all active clients reached."""
+        """Set the simulated time `now` to the end of the round that was just executed.
+
+        Return the time up to which every active client has been simulated.
+        """
         return self.now
 
     @property
@@ -66,11 +74,11 @@ class Clock:
         return 0 < self.fleet.settings.budget <= self.now * (1 + 1e-12)
 
     def state(self) -> dict[str, Any]:
-        """Return everything that `restore` needs, as JSON values."""
+        """Return the clock's state as a JSON-serializable dict for a checkpoint."""
         state = {name: getattr(self, name) for name in self.saved_attributes}
         return state | {"workload": vars(self.workload), "timeline": vars(self.timeline)}
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Continue from the result of `state`."""
+        """Restore the clock from a checkpointed dict that `Clock.state` produced."""
         vars(self).update({name: state[name] for name in self.saved_attributes})
         self.workload, self.timeline = Workload(**state["workload"]), Timeline(**state["timeline"])

@@ -1,4 +1,4 @@
-"""Devices from a CSV file with one row per device."""
+"""Read the clients' simulated compute speeds and network properties from a CSV file."""
 
 from __future__ import annotations
 
@@ -49,7 +49,11 @@ class DeviceTable(Devices):
         return rows[client if self.assign == "order" else int(rng.integers(len(rows)))]
 
     def check(self, run: RunSettings) -> None:
-        """Validate the file. A stored run still opens after its file has changed."""
+        """Check that the CSV file has enough devices and that at least one can be online.
+
+        The check is skipped if the file no longer matches its recorded hash, so that saved runs can
+        still be loaded.
+        """
         if not self.file:
             raise ValueError("devices.name=csv: set devices.file to the path of the CSV file")
         if file_hash(self.file) != self.sha256:
@@ -85,7 +89,10 @@ def _parse(lines: list[Line]) -> list[Device]:
     for number, cells in body:
         try:
             if any(cells[len(header) :]):
-                raise ValueError("there are more cells than columns; write decimals with a point")
+                raise ValueError(
+                    "there are more cells than columns; write decimals with a point (1.5, not "
+                    "1,5) and give every column a header"
+                )
             cells = cells + [""] * len(header)
             values = {name: _number(name, cells[i], unit) for name, (i, unit) in columns.items()}
             devices.append(Device(**values))
@@ -102,7 +109,10 @@ def _parse(lines: list[Line]) -> list[Device]:
 
 
 def _columns(header: list[str]) -> dict[str, tuple[int, float]]:
-    """Return the position and the unit factor of each known column."""
+    """Parse a device CSV header into {column name: (column index, unit conversion factor)}.
+
+    For example, "latency (ms)" gets the factor 0.001, which converts its values to seconds.
+    """
     columns: dict[str, tuple[int, float]] = {}
     for position, title in enumerate(header):
         name, _, unit = re.sub(r"[\s_()\[\]]+", " ", title.lower()).strip().partition(" ")
@@ -130,7 +140,10 @@ def _columns(header: list[str]) -> dict[str, tuple[int, float]]:
 
 def _number(name: str, cell: str, factor: float) -> float:
     if re.fullmatch(r"[1-9]\d{0,2},\d{3}", cell):
-        raise ValueError(f"{name} is {cell!r}, which is ambiguous; write it without a comma")
+        raise ValueError(
+            f"{name} is {cell!r}, which is ambiguous; write it without a comma, e.g. 1500 or 1.5 "
+            "instead of 1,500"
+        )
     if name == "availability" and cell.endswith("%"):
         cell, factor = cell[:-1], 0.01
     try:

@@ -89,7 +89,11 @@ class Devices(Part):
         raise NotImplementedError(f"{type(self).__name__} must implement device()")
 
     def slowdown(self, client: int, rng: np.random.Generator) -> float:
-        """Return the factor on the compute time of one local update; `rng` is new for each."""
+        """Return a random multiplier for the compute time of one of a client's local updates.
+
+        For example, 2 makes the update take twice as long. `rng` is seeded separately for every
+        update.
+        """
         return float(rng.lognormal(0, self.jitter))
 
     @property
@@ -116,12 +120,18 @@ class Devices(Part):
 
 
 def selects_cohort(run: RunSettings) -> bool:
-    """Return whether the run has a synchronous server whose cohort the clock may change."""
+    """Return whether the device simulation may change which clients take part in a round.
+
+    Offline or late clients can be left out only with the built-in synchronous server protocol.
+    """
     return type(run.regime).steps is Server.steps and run.regime.average != "none"
 
 
 def effective_devices(run: RunSettings) -> Devices:
-    """Return the run's devices, with the settings that it cannot use at their defaults."""
+    """Return a copy of `run.devices` with inapplicable settings reset to their defaults.
+
+    For example, `deadline` is reset in a gossip run, which has no server to enforce it.
+    """
     devices: Devices = run.devices
     fields = type(devices).model_fields
     return devices.model_copy(update={k: fields[k].default for k in devices.ignored_settings(run)})
@@ -144,12 +154,12 @@ class Uniform(Devices):
     """Probability that a client is online in each period."""
 
     def device(self, client: int, rng: np.random.Generator) -> Device:
-        """Return the device that the settings describe."""
+        """Return a device with the configured speed, bandwidth, latency and availability."""
         download = self.download or self.bandwidth
         return Device(self.speed, self.bandwidth, download, self.latency, self.availability)
 
     def check(self, run: RunSettings) -> None:
-        """Reject clients that are never online, and a deadline that latency alone exceeds."""
+        """Reject an availability near zero, or a deadline no longer than the round-trip latency."""
         if self.availability < MIN_AVAILABILITY:
             raise ValueError(
                 f"devices.availability={self.availability:g}: no client would ever be available; "
@@ -173,7 +183,11 @@ class LogNormalDevices(Uniform):
     """Standard deviation of the logarithm of the bandwidth, one factor for both directions."""
 
     def device(self, client: int, rng: np.random.Generator) -> Device:
-        """Scale the median device by one factor for compute and one for the network."""
+        """Sample a client's device, with log-normally distributed speed and bandwidth.
+
+        One random factor scales the median speed, and another scales both upload and download
+        bandwidth.
+        """
         speed, upload, download, *others = super().device(client, rng)
         compute, link = rng.lognormal(0, self.speed_sigma), rng.lognormal(0, self.bandwidth_sigma)
         return Device(speed * compute, upload * link, download * link, *others)

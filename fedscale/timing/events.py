@@ -15,7 +15,9 @@ ARRIVED, COMPUTED, STARTED = range(3)
 
 
 class EventClock(Clock):
-    """Builds each round from the next events, before any of its training is executed.
+    """Base class of the discrete-event simulations that time asynchronous protocols.
+
+    The order of a round's client updates is simulated first; the actual training runs afterwards.
 
     Attributes:
         queue: a heap of [time, kind, random tie-breaker, client, details].
@@ -42,12 +44,12 @@ class EventClock(Clock):
         heapq.heappush(self.queue, [time, kind, self.rng.random(), client, details])
 
     def _pop(self) -> tuple[int, int, Any]:
-        """Advance to the next event and return its kind, client and details."""
+        """Pop the earliest event, advance to its time, and return (kind, client, details)."""
         self.now, kind, _, client, details = heapq.heappop(self.queue)
         return kind, client, details
 
     def _start_update(self, client: int, samples: float) -> float:
-        """Count a new local update and return its compute time."""
+        """Record that a client starts local training, and return the simulated seconds it takes."""
         self.started += 1
         flops = max(1, self.workload.passes) * self.workload.gradient_flops * samples
         return float(flops / self.fleet.speed(client, self.started))

@@ -1,4 +1,4 @@
-"""The devices of one run, drawn when they are first needed, and the cost of their work."""
+"""The clients' simulated devices, and the computation and communication cost of training."""
 
 from __future__ import annotations
 
@@ -20,12 +20,14 @@ CACHED_DEVICES = 2**17
 
 
 class SimulationError(ConfigError):
-    """The simulated devices cannot carry out the run."""
+    """Raised when a run cannot be simulated, e.g. because no client can meet the deadline."""
 
 
 @dataclass(frozen=True)
 class Workload:
-    """What a local update costs. Sizes and passes are scalars or one value per client.
+    """The computation and communication cost of one round of a client's local training.
+
+    `passes` and the byte counts are either scalars or arrays with one value per client.
 
     Attributes:
         gradient_flops, forward_flops: the operations per sample in training and in inference.
@@ -42,7 +44,10 @@ class Workload:
 
 
 class Rates(NamedTuple):
-    """A `Device` in FLOP/s, bytes per second and seconds; fields are scalars or arrays."""
+    """Device properties converted to FLOP/s (speed), bytes/s (bandwidth) and seconds (latency).
+
+    Each field is a scalar for one client, or an array for several clients.
+    """
 
     speed: Any
     upload: Any
@@ -55,7 +60,7 @@ class Fleet:
     """The clients' simulated devices, whose speed and availability are sampled on first use."""
 
     def __init__(self, run: RunSettings, samples: np.ndarray) -> None:
-        """Take the run and the number of training samples of every client."""
+        """Set up a run's simulated devices; `samples` holds each client's training set size."""
         self.run, self.samples, self.settings = run, samples, effective_devices(run)
         self.server_rate = self.settings.server_bandwidth * BYTES_PER_MBIT or math.inf
         self.device = lru_cache(CACHED_DEVICES)(self._draw)
@@ -65,7 +70,10 @@ class Fleet:
         try:
             device = self.settings.device(client, self.stream("hardware", 0, client))
             if not isinstance(device, Device):
-                raise TypeError(f"device() returned {type(device).__name__}, not an fs.Device")
+                raise TypeError(
+                    f"device() returned {type(device).__name__}, not an fs.Device; return "
+                    "fs.Device(speed=..., upload=..., download=...)"
+                )
             device.validate()
         except Exception as error:
             raise self.error(f"client {client}: {error}") from error
@@ -73,25 +81,31 @@ class Fleet:
         return Rates(speed * 1e9, upload * BYTES_PER_MBIT, download * BYTES_PER_MBIT, *others)
 
     def stream(self, purpose: str, index: int = 0, client: int = 0) -> np.random.Generator:
-        """Return a random generator that is independent of all draws in training."""
+        """Return a seeded generator for the device simulation, separate from those of training."""
         return seeds.component_stream(self.run.seed, f"timing.{purpose}", index, client)
 
     def error(self, text: str) -> SimulationError:
-        """Return an error that names the devices component."""
+        """Return a SimulationError with the message `text`, prefixed by `devices.name=...`."""
         return SimulationError(f"{self.settings.as_setting}: {text}")
 
     def devices(self, ids: np.ndarray) -> Rates:
-        """Return the devices of several clients, with one array per field."""
+        """Return the speed, bandwidth, latency and availability of clients `ids` as arrays."""
         return Rates(*np.array([*map(self.device, ids.tolist())]).reshape(-1, 5).T)
 
     def speed(self, client: int, update: int) -> float:
-        """Return a client's FLOP/s during the local update with the given number."""
+        """Return a client's compute speed in FLOP/s, including any random slowdown.
+
+        `update` numbers the local update and seeds its slowdown.
+        """
         factor = 1.0
         if self._varies:
             try:
                 factor = float(self.settings.slowdown(client, self.stream("load", update, client)))
                 if not 0 < factor < math.inf:
-                    raise ValueError(f"slowdown() returned {factor:g}, not a positive number")
+                    raise ValueError(
+                        f"slowdown() returned {factor:g}, not a positive number; return a finite "
+                        "multiplier for the compute time, such as 1.0 for no slowdown"
+                    )
             except Exception as error:
                 raise self.error(f"client {client}: {error}") from error
         return float(self.device(client).speed / factor)
@@ -114,7 +128,10 @@ class Fleet:
     def require_available(self) -> None:
         """Raise a SimulationError if no client is ever online."""
         if not any(self.device(client).availability for client in range(len(self.samples))):
-            raise self.error("no client is ever available; give one an availability above 0")
+            raise self.error(
+                "no client is ever available; give at least one client's device an availability "
+                "above 0"
+            )
 
     def shuffled(self, rng: np.random.Generator) -> Iterator[int]:
         """Yield all clients in random order at constant cost each (a lazy Fisher–Yates shuffle)."""
@@ -137,7 +154,10 @@ class Fleet:
         return np.minimum(epochs * sizes + batches * local.batch_size, sizes * local.epochs)
 
     def steps_within(self, ids: np.ndarray, samples: np.ndarray) -> np.ndarray:
-        """Return how many of their mini-batches the clients complete within `samples` samples."""
+        """Return how many whole mini-batches each client completes within a sample budget.
+
+        `samples` is the number of training samples that each client has time to process.
+        """
         sizes, batch = np.maximum(1, self.samples[ids]), self.run.local.batch_size
         allowed = np.clip(samples + 1e-6, 0, self.processed(ids)).astype(np.int64)
         epochs, rest = np.divmod(allowed, sizes)
@@ -145,7 +165,11 @@ class Fleet:
 
 
 def queue_ends(starts: np.ndarray, durations: Any) -> np.ndarray:
-    """Return when each message has passed a link that serves them first come, first served."""
+    """Return the time at which each transfer finishes on a shared network link.
+
+    Transfers are ready at the times `starts` and occupy the link for `durations`, one at a time in
+    order of arrival.
+    """
     order = np.argsort(starts, kind="stable")
     durations = np.broadcast_to(durations, starts.shape)[order]
     busy, ends = durations.cumsum(), np.empty(len(starts))

@@ -19,7 +19,7 @@ TOLERANCE = 1 + 1e-12
 
 
 class SamplingClock(SynchronousClock):
-    """A server that samples its cohort among the clients that are online."""
+    """Simulates the timing of a synchronous server that samples only online clients."""
 
     def steps(self, facts: Facts, start: int) -> Iterator[Step]:
         """Yield the server's steps with offline or late clients replaced or removed."""
@@ -34,7 +34,10 @@ class SamplingClock(SynchronousClock):
         return planned
 
     def _invite(self, step: Step, count: int) -> np.ndarray:
-        """Return up to `count` online clients, preferring the sampled ones; wait if none is."""
+        """Select up to `count` online clients for a round, preferring those already sampled.
+
+        If all clients are offline, advance the simulated time until one comes online.
+        """
         fleet, invited = self.fleet, []
         online: dict[int, float] = {}
         others = fleet.shuffled(fleet.stream("invitations", step.round))
@@ -71,7 +74,10 @@ class DeadlineClock(SamplingClock):
             )
 
     def _shortest_trip(self, client: int) -> float:
-        """Return the seconds that a client needs for the least work that the server accepts."""
+        """Return the shortest time in which a client can download, train and upload, in seconds.
+
+        Training counts as one mini-batch if the server accepts partial work, and otherwise in full.
+        """
         fleet, work, device = self.fleet, self.workload, self.fleet.device(client)
         samples = fleet.processed(client, 1 if fleet.settings.late == "partial" else None)
         speed = max(device.speed, fleet.speed(client, 1))

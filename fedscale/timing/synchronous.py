@@ -1,4 +1,4 @@
-"""The clock of synchronous protocols, derived from who sends to whom in each step."""
+"""Simulate the duration of synchronous rounds from the clients' training and transfer times."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from fedscale.timing.fleet import Workload, queue_ends
 
 
 class RoundTrip(NamedTuple):
-    """Per-client times at which a round starts and its download, training and upload end."""
+    """The simulated timestamps of each client's round with a server.
+
+    They mark the start of the round and the ends of the download, local training and upload.
+    """
 
     start: np.ndarray
     received: np.ndarray
@@ -87,7 +90,10 @@ class SynchronousClock(Clock):
         return np.asarray(flops / self._speeds(step, ids))
 
     def _server_transfer(self, starts: np.ndarray, sizes: Any, rates: np.ndarray) -> np.ndarray:
-        """Return when messages have passed both the client's link and the server's queue."""
+        """Return the completion time of each transfer between a client and the server.
+
+        A transfer is limited both by the client's bandwidth and by the server's shared bandwidth.
+        """
         queued = queue_ends(starts, sizes / self.fleet.server_rate)
         return np.asarray(np.maximum(starts + sizes / rates, queued))
 
@@ -98,7 +104,10 @@ class SynchronousClock(Clock):
     def _upload(
         self, step: Step, ids: np.ndarray, starts: np.ndarray, work: Workload
     ) -> np.ndarray:
-        """Return when the messages reach the server, and `starts` for clients that send none."""
+        """Return the simulated time at which each client's upload reaches the server.
+
+        A client that uploads nothing gets its start time from `starts`.
+        """
         devices, sends = self.fleet.devices(ids), step.message_counts.at(ids) > 0
         sent = self._server_transfer(starts, work.message_bytes * sends, devices.upload)
         return np.where(sends, sent + devices.latency, starts)
@@ -106,7 +115,10 @@ class SynchronousClock(Clock):
     def _relay(
         self, step: Step, ids: np.ndarray, starts: np.ndarray, work: Workload, ready: np.ndarray
     ) -> None:
-        """Advance the clients' `ready` times past an upload to a server and its broadcast."""
+        """Simulate the clients' uploads to a server, followed by the server's broadcast.
+
+        `ready`, the time at which each client can start its next round, is updated in place.
+        """
         arrived = self._upload(step, ids, starts, work)
         collected = np.full(len(ready), arrived[step.message_counts.at(ids) > 0].max(initial=0))
         everyone = np.arange(len(ready))
@@ -118,7 +130,10 @@ class SynchronousClock(Clock):
     def _exchange(
         self, step: Step, ids: np.ndarray, starts: np.ndarray, work: Workload, ready: np.ndarray
     ) -> None:
-        """Advance each client's `ready` time until it has exchanged models with its neighbours."""
+        """Simulate the time that clients take to exchange models with their neighbours.
+
+        `ready`, the time at which each client can start its next round, is updated in place.
+        """
         devices = self.fleet.devices(ids)
         sent = starts + step.message_counts.at(ids) * work.message_bytes / devices.upload
         self._record(ids, SENDING, starts, sent)
