@@ -1,24 +1,12 @@
-"""Server, gossip, cluster and one-shot methods on one simulated time axis, on two networks.
-
-All methods tune prompts on the same frozen backbone and data. The multi-round methods share their
-local settings and get 64 local updates each.
-"""
+"""Server, gossip, cluster and one-shot prompt tuning on one simulated time axis."""
 
 from fedscale.sweep import Point, Sweep
 
-LOCAL = {
-    "optimizer.name": "adam",
-    "optimizer.carry": True,
-    "local.lr": 0.01,
-    "local.prompt_lr": 0.03,
-    "local.decay": 1.0,
-    "local.batch_size": 4,
-    "local.steps": 8,
-    "rounds": 8,
-    "eval_every": 2,
-}
+LOCAL = {"optimizer.name": "adam", "optimizer.carry": True, "rounds": 8, "eval_every": 2}
+LOCAL |= {"local.lr": 0.01, "local.prompt_lr": 0.03, "local.decay": 1.0}
+LOCAL |= {"local.batch_size": 4, "local.steps": 8}
 GRAPH = {"graph.name": "regular", "graph.degree": 3, "graph.resample": False}
-SETTINGS = {
+SETTINGS = {  # Every multi-round method gets 64 local updates.
     "fedavg": LOCAL | {"regime.participation": 1.0},
     "fedbuff": LOCAL | {"regime.concurrency": 8, "regime.buffer": 4, "rounds": 16, "eval_every": 4},
     "dfrost": LOCAL | GRAPH,
@@ -26,6 +14,9 @@ SETTINGS = {
     "ssdfl": LOCAL | GRAPH | {"regime.tau_a": 2, "rounds": 4, "eval_every": 1},
     "fedopal": {},
 }
+MODEL = {"backbone.name": "skills", "prompts.count": 8, "precision": "float32"}
+DATA = {"data.name": "scenes", "data.partition": "dirichlet", "data.alpha": 0.5, "data.clients": 8}
+DATA |= {"data.train_size": 150, "data.test_size": 50, "data.eval_size": 0, "data.eval_clients": 2}
 
 
 class PerMethod(Sweep):
@@ -46,21 +37,7 @@ SWEEP = PerMethod(
         "fast network": {"devices.bandwidth": 100.0, "devices.latency": 0.005},
         "slow network": {"devices.bandwidth": 0.1, "devices.latency": 0.1},
     },
-    overrides={
-        "devices.name": "lognormal",
-        "devices.speed": 2.0,
-        "backbone.name": "skills",
-        "prompts.count": 8,
-        "precision": "float32",
-        "data.name": "scenes",
-        "data.partition": "dirichlet",
-        "data.alpha": 0.5,
-        "data.clients": 8,
-        "data.train_size": 150,
-        "data.test_size": 50,
-        "data.eval_size": 0,
-        "data.eval_clients": 2,
-    },
+    overrides={"devices.name": "lognormal", "devices.speed": 2.0, **MODEL, **DATA},
 )
 
 if __name__ == "__main__":

@@ -230,6 +230,7 @@ def check_columns(part: Part, settings: Iterable[str]) -> None:
             "because `columns` must list the names of the metrics that the component logs"
         )
     known = {*settings, *(name for each in SCHEMAS.values() for name in each.names)}
+    known -= {*OPTIONAL_SLOTS}  # Only their dotted keys are columns.
     for kind in type(part).__mro__:
         if kind.__module__.startswith("fedscale."):
             known -= {*getattr(kind, "columns", ())}

@@ -50,7 +50,7 @@ BAD = {
     "lambda negative": (["dfrost", "merge.lam=-0.1"], "merge.lam=-0.1", "0"),
     "sigma2 zero": (["dfrost", "merge.sigma2=0"], "merge.sigma2=0", "greater than 0"),
     "no merge steps": (["dfrost", "merge.steps=0"], "merge.steps=0", "1"),
-    "unknown merge": (["dfrost", "merge.name=median"], "merge.name=median", ", mean,"),
+    "unknown merge": (["dfrost", "merge.name=mode"], "merge.name=mode", ", mean,"),
     "unknown start": (["dfrost", "merge.start=zero"], "merge.start=zero", "'previous'"),
     "anneal upwards": (
         ["dfrost", "merge.schedule=anneal", "merge.epsilon=2"],
@@ -120,7 +120,7 @@ BAD = {
     "negative seed": (["dfrost", "seed=-1"], "seed=-1", "0"),
     "huge seed": (["dfrost", f"seed={2**63}"], f"seed={2**63}", str(2**62)),
     "no rounds": (["dfrost", "rounds=0"], "rounds=0", "1"),
-    "no prompts": (["dfrost", "prompts.count=0"], "prompts.count=0", "1"),
+    "no prompts": (["dfrost", "prompts.count=0"], "prompts.count=0", "at least one"),
     "unknown backbone": (["dfrost", "backbone.name=resnet"], "backbone.name=resnet", ", nano,"),
     "weights not there": (
         ["dfrost", "backbone.weights=/nowhere/w.safetensors"],
@@ -226,7 +226,7 @@ BAD = {
     "a setting of another part": (
         ["dpsgd_pt", "merge.epsilon=0.1"],
         "merge.epsilon=0.1: merge.name=mean",
-        "epsilon belongs to merge.name=ot",
+        "epsilon belongs to merge.name=barycenter or ot",
     ),
     "a setting of a slot without use": (
         ["fedavg", "graph.degree=3"],
@@ -426,7 +426,7 @@ def test_num_samples_without_a_search_is_refused(capsys):
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (("dpsgd_pt", "merge.epsilon=0.01..1"), "epsilon belongs to merge.name=ot"),
+        (("dpsgd_pt", "merge.epsilon=0.01..1"), "epsilon belongs to merge.name=barycenter or ot"),
         (("dfrost", "merge.epsilon=0.1..inf"), "merge.epsilon=0.1..inf: invalid range"),
         (("dfrost", "merge.epsilon=-1..1"), "merge.epsilon=-1: input should be greater than 0"),
         (("dfrost", "merge.epsilon=0.1..1", "regime.tau_a=2"), "regime.tau_a=2"),

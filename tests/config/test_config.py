@@ -29,7 +29,7 @@ from fedscale.local.base import Train
 from fedscale.local.fedprox import FedProx
 from fedscale.methods import METHODS
 from fedscale.models.base import FROZEN_BACKBONES
-from fedscale.records.keys import ALWAYS_CONNECTED
+from fedscale.records.keys import ALWAYS_CONNECTED, OPTIONAL_SLOTS
 
 
 @pytest.mark.parametrize("scale", ["offline", "paper"])  # test_pretrained.py has the third
@@ -109,6 +109,11 @@ EXAMPLES = {  # where neither the type nor the default says what else is allowed
     "data.name": ["domains40", "mnist", "cifar100"],
     "backbone.channels": ["4-8"],
     "backbone.weights": ["random"],
+    "devices.file": ["fast.csv"],
+    "graph.file": ["star.txt"],
+    "graph.edges": [" ".join(f"0-{client} {client}-0" for client in range(1, 8))],
+    "local.ranks": ["1-4"],
+    "lora.target_modules": ["1"],
 }
 
 
@@ -133,14 +138,44 @@ ONE_VALUE += [(name, "head") for name in ("ntk", "dense", "coboosting")]
 SHARED = ("dirichlet", "extreme", "iid", "labels_per_client", "lognormal")
 ONE_VALUE += [(name, key) for name in SHARED for key in ("label", "scale", "text")]  # custom data
 ONE_VALUE += [(name, "connect") for name in ALWAYS_CONNECTED]
+ONE_VALUE += product(("directed_ring", "exponential"), ("resample", "connect"))
+ONE_VALUE += [("label_flip", "on"), ("hetlora", "prompt_lr")]
 """Inherited settings for which a component accepts only one value."""
 NEEDS = {
     "linear": {"backbone.train": "lora"},
     "mlp": {"backbone.train": "lora"},
-    "products": {"backbone.name": "mlp", "backbone.train": "lora"},
+    **{
+        name: {"backbone.name": "mlp", "backbone.train": "lora"}
+        for name in ("products", "standard", "hetlora")
+    },
+    "csv": {"devices.file": "slow.csv"},
+    "edge_list": {"graph.file": "ring.txt"},
     **{name: {"diagnostics": True} for name in ("cstc", "sdfl", "pdfl", "stc")},
 }
 """Overrides that a component needs before its other settings apply."""
+SETTING_NEEDS = {
+    "devices.late": {"devices.deadline": 1000},
+    "graph.directed": {"regime.name": "push_sum"},
+    "graph.edges": {"graph.file": "", "graph.edges": " ".join(f"{u}-7 7-{u}" for u in range(7))},
+    "local.lr_step_rounds": {"local.lr_schedule": "step"},
+    "local.lr_step_factor": {"local.lr_schedule": "step"},
+    "regime.staleness_b": {"regime.staleness": "hinge"},
+}
+"""Overrides without which a setting has no effect."""
+
+
+@pytest.fixture(scope="module")
+def example_files(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("settings")
+    for name, speed in (("slow", 1), ("fast", 2)):
+        rows = f"{speed},1,1,0,1\n" * 20
+        (folder / f"{name}.csv").write_text(f"speed,upload,download,latency,availability\n{rows}")
+    (folder / "ring.txt").write_text(
+        "".join(f"{u} {(u + 1) % 8}\n{(u + 1) % 8} {u}\n" for u in range(8))
+    )
+    (folder / "star.txt").write_text("".join(f"0 {u}\n{u} 0\n" for u in range(1, 8)))
+    return folder
+
 
 SETTINGS = [
     (slot, name, setting)
@@ -148,7 +183,7 @@ SETTINGS = [
     for name, kind in choices(base).items()
     for setting in kind.model_fields
     if setting not in (*kind.derived, "sha256", "label", "scale")  # tested with custom data
-    and name not in ("natural", "lstm")  # tested with custom data
+    and name not in ("natural", "lstm", "generation")  # tested with custom data
     and not setting.startswith("synthetic_")  # tested below
     and (name, setting) not in ONE_VALUE
 ]
@@ -174,16 +209,24 @@ def configs_using(slot, name):
 @pytest.mark.parametrize(
     ("slot", "name", "setting"), SETTINGS, ids=["-".join(each) for each in SETTINGS]
 )
-def test_every_component_setting_changes_the_run_id(slot, name, setting):
+def test_every_component_setting_changes_the_run_id(
+    slot, name, setting, example_files, monkeypatch
+):
+    monkeypatch.chdir(example_files)
     key = f"{slot}.{setting}"
     for c in configs_using(slot, name):
+        try:
+            c = c.replace(SETTING_NEEDS.get(key, {}))
+        except ConfigError:
+            continue
         part = getattr(c, slot)
         for value in other_values(key, type(part), setting, getattr(part, setting)):
             try:
                 changed = c.replace({key: value})
             except ConfigError:
                 continue
-            assert getattr(getattr(changed, slot), setting) == value
+            expected = str(example_files / value) if setting == "file" else value
+            assert getattr(getattr(changed, slot), setting) == expected
             assert changed.run_id != c.run_id
             return
     pytest.fail(f"{key}: no other value was allowed")
@@ -237,7 +280,7 @@ def test_settings_of_unused_slots_are_rejected(method):
     assert {slot for slot in BASES if getattr(c, slot) is None} == {
         *EMPTY[method],
         "metric",
-        "server",
+        *OPTIONAL_SLOTS,
     }
     for slot, word in EMPTY[method].items():
         with pytest.raises(ConfigError, match=f"^{word}: a run with .* has no use for {slot}$"):
@@ -265,7 +308,7 @@ def test_ten_thousand_runs_are_planned_without_torch_or_ray():
         print(len(plan.run_ids), *{name.split(".")[0] for name in sys.modules} & {"torch", "ray"})
     """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.split() == ["10000"]
+    assert done.stdout.splitlines()[-1] == "10000"  # Progress lines may precede it.
 
 
 @settings(deadline=None, derandomize=True, max_examples=50)
@@ -375,6 +418,7 @@ def test_overriding_with_the_default_changes_nothing(method):
     skipped += ["graph.degree"] * (
         run.graph is not None and run.graph.display_name == "erdos_renyi"
     )
+    skipped += [key for key in run.ignored_settings if key.startswith(("regime.", "devices."))]
     for key, value in run.flat().items():
         if key not in skipped and value is not None:
             assert preset(method, overrides={key: value}) == run, key
@@ -428,3 +472,10 @@ def test_standard_task_names_are_aliases_of_the_stored_ones(tmp_path):
 def test_an_unknown_key_suggests_the_closest_three(key, closest):
     with pytest.raises(ConfigError, match=rf"did you mean {closest}\? Other close keys: \S+, \S+$"):
         preset("dfrost", **{key: 1})
+
+
+def test_custom_columns_may_be_named_like_optional_slots():
+    class Noting(BASES["local"]):
+        columns = ("compression", "privacy")
+
+    assert preset("fedavg", local=Noting()).local.columns == ("compression", "privacy")
