@@ -235,11 +235,15 @@ class _Degree(Graph):
     def check_degree(self, clients: int) -> None:
         """Check that the degree is smaller than the number of clients."""
         if clients < 2:
-            raise ValueError(f"data.clients={clients}: {self.as_setting} needs at least 2 clients")
+            raise ValueError(
+                f"data.clients={clients}: {self.as_setting} needs at least 2 clients"
+                "; raise data.clients"
+            )
         if self.degree >= clients:
             raise ValueError(
                 f"graph.degree={self.degree}: {self.key} on {clients} clients needs an integer "
                 f"from 1 to {clients - 1}"
+                " as the number of neighbours per client"
             )
 
 
@@ -333,6 +337,7 @@ class BarabasiAlbert(Graph):
             raise ValueError(
                 f"graph.attachments={self.attachments}: barabasi_albert on {clients} clients needs "
                 f"an integer from 1 to {max(1, clients - 1)}"
+                " as the number of links that each new node adds"
             )
         super().check(run)
 

@@ -71,7 +71,7 @@ def spectrum(A: Matrix) -> Spectrum:
 
 
 def _normalised(A: Matrix) -> tuple[Matrix, np.ndarray]:
-    """Return D^(−½) A D^(−½) and the diagonal of D^½."""
+    """Return the normalized matrix D^(−½) A D^(−½) and diag(D^½), where D holds A's row sums."""
     root = np.sqrt(np.asarray(A.sum(axis=1)).ravel())
     isolated = root == 0
     scale = 1 / np.where(isolated, 1.0, root)

@@ -22,7 +22,7 @@ def optimizer_score(optimizers: Sequence[Optimizer]) -> float:
     """Return how much a cluster's optimizers differ (SSD-FL paper, Eqs. 38–39 with ζ = 1).
 
     Raises:
-        ValueError: μ or ρ that are not finite.
+        ValueError: a proximal coefficient or momentum is not finite.
     """
     kinds = np.unique([kind for kind, _, _ in optimizers], return_inverse=True)[1]
     numbers = np.array([[mu, rho] for _, mu, rho in optimizers], dtype=np.float64)
@@ -115,5 +115,8 @@ def _stacked(samples: Sequence[np.ndarray]) -> np.ndarray:
         )
     stacked = np.stack(arrays)
     if not ((stacked >= 0) & (stacked <= 1)).all():
-        raise ValueError("samples: pixel values must be from 0 to 1")
+        raise ValueError(
+            "samples: pixel values must be from 0 to 1"
+            " to measure data heterogeneity; divide 8-bit images by 255"
+        )
     return stacked

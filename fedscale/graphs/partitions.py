@@ -58,7 +58,10 @@ class Partitions:
         if not isinstance(graph, nx.Graph) or graph.is_directed():
             raise ValueError(f"graph={type(graph).__name__}: must be an undirected NetworkX graph")
         if not len(graph) or set(graph) != set(range(len(graph))):
-            raise ValueError(f"graph={graph}: must have the nodes 0 … N−1, with N at least 1")
+            raise ValueError(
+                f"graph={graph}: must have the nodes 0 … N−1, with N at least 1"
+                "; renumber them with networkx.convert_node_labels_to_integers"
+            )
         self.devices, self.lazy = len(graph), lazy
         self.links = EdgeList.of(graph).pairs
         self._parts: dict[tuple[int, ...], Subgraph] = {}

@@ -55,6 +55,8 @@ class EdgeList:
         if graph.is_directed() or set(graph) != set(range(len(graph))):
             raise ValueError(
                 f"graph={graph}: only undirected graphs on the nodes 0 … M-1 are supported"
+                ", for M clients; use to_undirected() and "
+                "networkx.convert_node_labels_to_integers"
             )
         endpoints = np.fromiter(chain.from_iterable(graph.edges()), np.int64)
         return EdgeList.from_pairs(len(graph), endpoints)

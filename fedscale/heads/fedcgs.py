@@ -44,7 +44,10 @@ def fit_head(sums: Tensor, counts: Tensor, gram: Tensor, gamma: float) -> tuple[
     d, K = sums.shape
     total = counts.sum()
     if not float(total) > 1:
-        raise ValueError(f"FedCGS needs more than 1 training sample, got {float(total):g}")
+        raise ValueError(
+            f"FedCGS needs more than 1 training sample, got {float(total):g}"
+            "; add training data so that the feature covariance can be estimated"
+        )
     A = sums.sum(dim=1)
     mean = A / total
     cross = torch.outer(mean, A)

@@ -75,6 +75,7 @@ class Metric(Part):
             )
             raise ValueError(
                 f"measure returned {got}; return a dict with the keys {', '.join(self.columns)}"
+                " from the custom metric's measure() method"
             )
         for name, value in values.items():
             if not isinstance(value, int | float | np.number) and getattr(value, "ndim", 1):

@@ -55,7 +55,8 @@ def barycenter(sets: np.ndarray, weights: np.ndarray, epsilon: float, steps: int
     Args:
         sets: (S, n, d). A single set is returned unchanged.
         weights: (S,), summing to 1.
-        epsilon, steps: see `Barycenter`.
+        epsilon: the strength of the entropic regularization.
+        steps: the number of barycenter iterations.
     """
     import ot
 

@@ -39,11 +39,13 @@ class Distilled(Merge):
             raise ValueError(
                 f"merge.head=local: must be mixed when {self.as_setting}, because the server "
                 "distills whole models, including their classifier heads"
+                "; set merge.head=mixed"
             )
         if run.local.batch_size < 2:
             raise ValueError(
                 f"local.batch_size={run.local.batch_size}: must be at least 2 when "
                 f"{self.as_setting} (the generator uses batch normalization)"
+                "; raise local.batch_size"
             )
 
     def _distil(self, module: Any, everyone: Clients) -> Payload:

@@ -69,6 +69,7 @@ class NTK(Merge):
             raise ValueError(
                 "merge.head=local: must be mixed when merge.name=ntk, because NTK-DFL averages "
                 "whole models, including their classifier heads"
+                "; set merge.head=mixed"
             )
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
@@ -135,7 +136,7 @@ def evolve(
     applied by backpropagation, so the Jacobian is never materialized.
 
     Args:
-        start: w̄ in the order of `LAYERS`.
+        start: the averaged model weights at which to linearize, in the order of `LAYERS`.
         x: (N, d) samples.
         y: (N,) labels.
         time: the longest t.

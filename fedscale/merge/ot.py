@@ -65,11 +65,13 @@ class OT(Merge):
             raise ValueError(
                 f"merge.epsilon_init={self.epsilon_init:g}: must be at least "
                 f"merge.epsilon={self.epsilon:g} when merge.schedule=anneal"
+                ", because annealing lowers the regularization; raise merge.epsilon_init"
             )
         if self.schedule == "anneal" and self.tolerance:
             raise ValueError(
                 f"merge.tolerance={self.tolerance:g}: must be 0 when merge.schedule=anneal "
                 "(an early stop would end the schedule before its last ε)"
+                "; set merge.tolerance=0"
             )
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
@@ -222,7 +224,9 @@ def sample_starts(
     """Sample each client's n initial prompts from its neighbourhood, without replacement.
 
     Args:
-        support, updated, own: see `merge_neighbourhoods`. The draws are seeded by client ID, so
+        support: (C, M) mask of which of the M senders each of the C clients receives from.
+        updated: (M, n, d) the senders' prompts after local training.
+        own: (C,) each client's row in `updated`. The draws are seeded by client ID, so
             they do not depend on the other clients in the call.
         senders: the client ID of each row of `updated`, if the rows are not all M clients.
 

@@ -190,7 +190,8 @@ def merge(
 
     Args:
         sets: one (n_v, d) per client of the neighbourhood, finite, n_v at least 1.
-        loops, seed, round: as `merge_neighbourhoods`.
+        loops: the number of matching iterations.
+        seed, round: the run's seed and the communication round.
         client: the aggregating client, which seeds the networks together with `seed` and `round`.
 
     Returns:
@@ -252,7 +253,8 @@ def scores(
         prompts: w (n, d) of one client.
         candidates: φ (I, d).
         columns: (n,) the client's assignment so far, which sets c; None means c = 0.
-        scale, use: the networks of s and b.
+        scale: the network that predicts a candidate's standard deviations s.
+        use: the network that predicts the probability b that a client uses a candidate.
     """
     log_s, logit = F.logsigmoid(_apply(candidates, scale)), _apply(candidates, use)[:, 0]
     taken = torch.zeros(len(candidates), dtype=torch.bool)
@@ -303,7 +305,7 @@ def initial_networks(width: int, *, seed: int, round: int, client: int) -> tuple
 
 
 def _apply(x: torch.Tensor, layers: Layers) -> torch.Tensor:
-    """Return the network's output before its sigmoid, (I, out)."""
+    """Apply the MLP with weights `layers` to each row of `x` and return the logits."""
     weight, bias, last_weight, last_bias = layers
     return F.linear(F.relu(F.linear(x, weight, bias)), last_weight, last_bias)
 
@@ -340,7 +342,9 @@ def _check(
             "receivers and M senders"
         )
     if loops < 0:
-        raise ValueError(f"loops={loops}: must be at least 0")
+        raise ValueError(
+            f"loops={loops}: must be at least 0, because it counts PFPT's matching iterations"
+        )
     if limit < 1:
         raise ValueError(f"merge.limit={limit}: must be at least 1")
     for row, client in zip(support, clients, strict=True):

@@ -64,7 +64,7 @@ def ot_merge(
         omega: (…, N, d) prompts of the neighbourhood, equal mass each.
         phi0: (…, n, d) initial representatives, with the same leading axes, dtype and device.
         steps: S, the number of alternations.
-        lam: 0 or more; Theorem 1 needs more than 0.
+        lam: the L2 regularization weight, at least 0; the convergence bound needs lam > 0.
         mask: (…, N) bool, False for padding, whose values are ignored.
         schedule: "fixed", or "anneal": geometric from epsilon_init at the first step to epsilon
             at the last.
@@ -195,7 +195,11 @@ def _largest(name: str, values: torch.Tensor) -> float:
     largest = max(float(high), -float(low))
     if not math.isfinite(float(high) - float(low)) and not values.isfinite().all():
         where = tuple((~values.isfinite()).nonzero()[0].tolist())
-        raise ValueError(f"{name}: {float(values[where])} at {where}; all values must be finite")
+        raise ValueError(
+            f"{name}: {float(values[where])} at {where}; all values must be finite"
+            " to aggregate prompts by optimal transport; if training diverged, lower "
+            "local.prompt_lr"
+        )
     return largest
 
 

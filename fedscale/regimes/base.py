@@ -40,6 +40,7 @@ class Groups:
         if (numbers < 0).any() or sum(map(len, self.members)) != clients:
             raise ValueError(
                 f"clusters={self.members!r:.80}: must contain each of {clients} clients once"
+                "; fix the clusters that the custom protocol returns"
             )
         return numbers
 
@@ -87,7 +88,7 @@ class Regime(Part):
         return always | {"cycles" if self.cycles else "gossip"}
 
     def total(self, run: RunSettings) -> int:
-        """Return the total number of steps in the run."""
+        """Return the number of communication rounds (`Step` objects) in the run."""
         return run.rounds
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
@@ -98,7 +99,8 @@ class Regime(Part):
 
         Args:
             run: the run configuration.
-            facts: `samples` (M,), `labels` (M, K) and the results of `survey`. With
+            facts: statistics of the M clients: sample counts `samples` (M,), class counts
+                `labels` (M, K) and any measurements returned by `survey`. With
                 `survey_each_step`, the mapping is updated before every step.
             start: the first step, which is greater than 1 when a run resumes.
         """
@@ -119,7 +121,10 @@ class Regime(Part):
         return Payload()
 
     def groups(self, run: RunSettings, facts: Facts) -> Groups | None:
-        """Cluster the clients before round 1; `facts["cluster"]` then holds the assignment."""
+        """Cluster the clients before round 1, given the per-client statistics in `facts`.
+
+        The protocol can later read each client's cluster index from `facts["cluster"]`.
+        """
         return None
 
     def observer(self, run: RunSettings, facts: Facts, groups: Groups | None) -> Any:

@@ -54,7 +54,7 @@ class Centralized(Regime):
                 )
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield steps in which the first client with data trains and all others adopt its model."""
+        """Yield rounds in which the first client with data trains and the rest copy its model."""
         clients, trainer = run.data.clients, np.flatnonzero(facts["samples"])[:1]
         for round in range(start, run.rounds + 1):
             yield Step(

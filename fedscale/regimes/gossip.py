@@ -61,10 +61,11 @@ class Gossip(SamplingRegime):
                 f"regime.train_rounds={self.train_rounds}: must be 1 when "
                 f"{run.head.as_setting} and regime.name=gossip (statistics are computed once, "
                 "after training)"
+                "; set regime.train_rounds=1"
             )
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield one step per round, with the active clients and their mixing matrix."""
+        """Yield each round's plan (a `Step`): the active clients and their mixing matrix."""
         for round in range(start, self.total(run) + 1):
             active = self.sample_cohort(run, round).toarray()
             yield Step(

@@ -51,7 +51,7 @@ class PushSum(Regime):
         require_strongly_connected(run)
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield one step per round from `start`, with the de-biased push-sum mixing matrix.
+        """Yield each round's plan (a `Step`), with the de-biased push-sum mixing matrix.
 
         A resumed run recomputes the push-sum weights, which depend only on the graphs.
         """

@@ -79,7 +79,7 @@ class Server(SamplingRegime):
                 setting = f"regime.clients_per_round={self.clients_per_round}: must be 0"
             raise ValueError(
                 f"{setting} with {reason}, which requires every client to participate in every "
-                "round"
+                "round; turn off client sampling"
             )
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
@@ -97,7 +97,7 @@ class Server(SamplingRegime):
         return run.rounds + self.restat
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield one step per round, with the sampled cohort and its aggregation weights."""
+        """Yield each round's plan (a `Step`): the sampled clients and aggregation weights."""
         sampler = run.privacy if _samples_privately(run) else self
         for round in range(start, self.total(run) + 1):
             yield self._cohort_step(run, facts, round, sampler.sample_cohort(run, round))

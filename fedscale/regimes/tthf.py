@@ -51,7 +51,7 @@ class TTHF(SSDFL):
         return {name: axis for name, axis in super().search_space(run).items() if name != "tau_r"}
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield SSD-FL's steps, replacing inter-cluster gossip with server aggregation."""
+        """Yield SSD-FL's rounds, replacing inter-cluster gossip with server aggregation."""
         cluster, identity = facts["cluster"], Mixing.identity(run.data.clients)
         for step in super().steps(run, facts, start):
             if step.train:

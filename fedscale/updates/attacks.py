@@ -140,7 +140,7 @@ class SignFlip(Attack):
     """Factor on the negated update."""
 
     def corrupt(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
-        """Return −scale · update."""
+        """Return the faulty client's model update, negated and multiplied by `scale`."""
         return -self.scale * update
 
 
@@ -164,7 +164,7 @@ class GaussianAttack(Attack):
     """Standard deviation of each value."""
 
     def corrupt(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
-        """Return a sample of N(0, scale² I)."""
+        """Return Gaussian noise with standard deviation `scale` to send instead of the update."""
         return self.scale * torch.from_numpy(rng.standard_normal(len(update), np.float32))
 
 

@@ -46,7 +46,7 @@ def measure_step(
     Args:
         clusters: S groups of devices.
         eta: learning rate η.
-        step: the step; during training its mixing matrix is the intra-cluster matrix Ã.
+        step: the communication round; in training, its matrix is the intra-cluster matrix Ã.
         before, after: the trainable parameters of all M devices, before and after the step.
 
     Returns:
@@ -123,7 +123,7 @@ class Bounds:
         the training steps of the current cycle.
 
         Args:
-            step: the step.
+            step: the `Step` that describes this communication round.
             watched: the measurements returned by `watch`.
             rho: largest absolute eigenvalue of the step's weights below 1.
             facts: the client statistics measured before the first step of a cycle.

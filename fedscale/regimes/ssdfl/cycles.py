@@ -62,6 +62,7 @@ class Cycles(Regime):
             raise ValueError(
                 f"graph.resample=True: must be False when {self.as_setting} (clusters are "
                 "formed once, on one graph)"
+                "; set graph.resample=False"
             )
         if run.head.from_statistics:
             raise ValueError(
@@ -72,6 +73,7 @@ class Cycles(Regime):
             raise ValueError(
                 f"local.decay={run.local.decay:g}: must be 1 when diagnostics=True (the bounds "
                 "assume a constant learning rate)"
+                "; set local.decay=1 or diagnostics=False"
             )
         if run.diagnostics and (run.local.lr_schedule != "constant" or run.local.warmup_rounds):
             raise ValueError(
@@ -82,6 +84,7 @@ class Cycles(Regime):
             raise ValueError(
                 f"graph.link_drop={run.graph.link_drop:g}: must be 0 when "
                 f"{self.as_setting} (this protocol already drops half of the links)"
+                "; set graph.link_drop=0"
             )
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
@@ -103,7 +106,7 @@ class Cycles(Regime):
         return {"tau_r": "1..5", **({"tau_a": f"1..{longest}"} if longest > 1 else {})}
 
     def total(self, run: RunSettings) -> int:
-        """Return the total number of steps over all cycles."""
+        """Return the number of communication rounds, for training or mixing, over all cycles."""
         return run.rounds * (self.tau_a + self.tau_r)
 
     def needs_survey(self, run: RunSettings) -> bool:

@@ -129,7 +129,7 @@ def form_groups(run: RunSettings, facts: Facts) -> Groups:
     """Cluster the clients with Algorithm 1 of the SSD-FL paper.
 
     Raises:
-        ValueError: as `graphs.clusters.form_clusters`.
+        ValueError: a clustering option or a measured client statistic is invalid.
     """
     from fedscale.graphs.clusters import form_clusters
 
