@@ -99,7 +99,7 @@ class RoundOrchestrator:
 
         Raises:
             ConfigError: the run does not fit into the workers' memory.
-            DivergedError, ClientFailedError: as in `advance`.
+            DivergedError, ClientFailedError: a client's computation diverged or failed.
         """
         self.config, self.pool, self.sink, self.layout = run, pool, sink, run.blocks()
         self.machine: dict[str, Any] = dict.fromkeys(("device", "threads", "precision"))
@@ -306,7 +306,10 @@ class RoundOrchestrator:
                 records.append(self.executor.collect(in_flight.popleft()))
             if step.measure or (self.clock and self.clock.out_of_time):
                 return self._commit(step, records)
-        raise RuntimeError(f"the run has already ended at round {self.committed}")
+        raise RuntimeError(
+            f"the run has already ended at round {self.committed}"
+            "; start a run with more rounds to train longer"
+        )
 
     def _commit(self, step: Step, records: list[dict[str, Any]]) -> dict[str, Any]:
         """Evaluate the models, save the metrics of all unsaved rounds, then save a checkpoint."""

@@ -132,6 +132,7 @@ class RayPool:
                 f"{len(waiting)} of {count} workers (each {self.cpus} CPUs, {self.gpus:g} GPUs) "
                 f"did not start within {timeout_s:.0f} s; the cluster has "
                 f"{ray.cluster_resources()}"
+                "; request fewer workers or add nodes"
             )
 
     def call(self, index: int, method: str, *args: Any, returns: int = 1) -> Any:

@@ -202,6 +202,7 @@ def _load_client(
         text = str(error).partition("\n")[0]
         raise ConfigError(
             f"backbone={run.backbone.display_name}: differs from the saved model: {text}"
+            "; pass the model that was trained as backbone="
         ) from None
     return worker.learner, payload, samples, run
 

@@ -43,7 +43,9 @@ def steps(
     """Yield the protocol's validated `Step` for each round from `start` to the end of the run.
 
     Args:
-        run, facts, start: see `Regime.steps`.
+        run: the run's configuration.
+        facts: what the protocol knows about the clients, such as their sample counts.
+        start: the number of the first round to yield.
         look: returns up-to-date per-client measurements; it is called before every step.
         clock: in runs with devices, the clock that adapts or generates the steps.
 
@@ -86,7 +88,7 @@ def steps(
 
 
 def _find_step_error(step: object, round: int, clients: int, columns: tuple[str, ...]) -> str:
-    """Describe why a step is invalid, or return "" if it is valid."""
+    """Explain why a protocol's `Step` (its plan for a round) is invalid; return "" if valid."""
     if step is None:
         return "nothing; it must yield as many steps as `total` returns"
     if not isinstance(step, Step):

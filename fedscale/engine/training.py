@@ -198,4 +198,5 @@ def _check_finite(
         raise DivergedError(
             f"round {step.round}, client {ids[first]}: loss {loss[first]:.4g}"
             + ", payload not finite" * bool(np.isfinite(loss[first]))
+            + "; local training diverged (NaN or infinity), so try a lower learning rate"
         )

@@ -38,7 +38,7 @@ class Clients(protocols.Clients):
         busy: the ID of the client being processed, for error messages; -1 means all.
         trains: whether `fit` may be called.
         noticed: detects state that custom components keep outside the payload.
-        chunked: whether these are only some of the clients that the dense layout would show.
+        chunked: whether these are a subset of the worker's clients instead of all of them.
         buffers: the model buffers that this step's training updated.
     """
 
@@ -256,6 +256,7 @@ class Clients(protocols.Clients):
         if numbers.shape != (len(self.ids),):
             raise ValueError(
                 f"note(): {column} has the shape {numbers.shape}; pass one number per client"
+                " in me.ids to log this custom metric"
             )
         self.notes[column] = np.where(self.active, numbers, np.nan) if self.trains else numbers
 
@@ -291,6 +292,7 @@ class Near(Clients, protocols.Near):
                 "near.loss: this round's models were sent without prior training, so there are no "
                 "losses; read near.loss only if near.step.train is True and near.step.order is "
                 "'adapt'"
+                " in a custom hook"
             )
         self.asked.add("loss")
         return self.reported.double().nan_to_num(nan=0.0)

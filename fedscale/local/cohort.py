@@ -256,7 +256,10 @@ def _write_back(*pairs: tuple[Payload, Payload]) -> None:
     for entries, updated in pairs:
         for name, value in updated.items():
             if name not in entries:
-                raise ValueError(f"update() added the optimizer state {name}; create it in init()")
+                raise ValueError(
+                    f"update() added the optimizer state {name}; create it in init()"
+                    ", where a custom optimizer must define all of its state tensors"
+                )
             if value is not entries[name]:
                 assigned.append((entries[name], value.clone()))  # it may be a view of another entry
     for entry, value in assigned:

@@ -52,7 +52,8 @@ def gradients(
         learner: runs the models.
         loss: the custom loss; one call may receive the samples of several clients.
         payload: the clients' state, including the reference models.
-        inputs, labels, counts: see `Learner.gradients`.
+        inputs, labels: the clients' mini-batches, concatenated.
+        counts: the size of each client's mini-batch.
 
     Raises:
         ValueError: the loss does not return one value per sample.

@@ -10,7 +10,7 @@ from fedscale.payload import Payload
 
 
 class Ditto(Local):
-    """Evaluate personal models v that are regularized towards the global model w: g + λ (v − w)."""
+    """Ditto: train and evaluate a personal model per client, pulled towards the global model."""
 
     key: ClassVar[str] = "ditto"
 

@@ -13,6 +13,9 @@ from fedscale.payload import Payload
 class FedDyn(Local):
     """Dynamic regularization: each client adds −⟨g_u, θ⟩ + α/2 ‖θ − w‖² to its loss.
 
+    θ is the model being trained, θ_u its final value on client u, w the global model, g_u the
+    client's gradient estimate, h the server's correction, and M the number of clients.
+
     This aligns the local optima with the global one. The updates are g_u ← g_u − α (θ_u − w) on the
     clients, and h ← h − α (1/M) Σ (θ_u − w) and w ← mean θ_u − h/α on the server.
     """

@@ -10,7 +10,7 @@ from fedscale.payload import Payload
 
 
 class FedProx(Local):
-    """Add a proximal term that pulls towards the round's initial model w: g + μ (p − w)."""
+    """FedProx: add `mu` × (parameters − the round's initial parameters) to each gradient."""
 
     key: ClassVar[str] = "fedprox"
 

@@ -91,7 +91,9 @@ def load_inputs(
     """Return preprocessed inputs: cached if they fit in memory, otherwise computed on demand.
 
     Args:
-        split, rows, prepare: see `OnDemand`.
+        split: the dataset split with the raw samples.
+        rows: the indices of the samples to load.
+        prepare: the function that converts raw samples to model inputs.
         gpu_share: the fraction of its GPU that this worker reserved. A cache may use a quarter of
             that memory. Free memory is no guide, because workers fill their caches concurrently.
         warn: called if a GPU worker can cache the inputs neither on the GPU nor on the host.

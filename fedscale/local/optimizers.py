@@ -200,7 +200,7 @@ class SAM(SGD):
     """Adaptive sharpness-aware minimisation over `sgd` (Kwon et al. 2021, arXiv:2102.11600).
 
     The gradient is taken at p + e on the same batch, e = ρ·p²⊙g / (‖|p|⊙g‖ + 1e-12); the norm is
-    over all trained entries of one client.
+    over all trained parameters p of one client. g is the gradient at p, and ρ the radius `rho`.
     """
 
     key: ClassVar[str] = "sam"

@@ -13,6 +13,9 @@ from fedscale.payload import Payload
 class Scaffold(Local):
     """Control variates c_u correct each client's gradients: g − c_u + c.
 
+    g is the mini-batch gradient, c_u the variate of client u (c_u⁺ after training), c the global
+    variate, and M the number of clients.
+
     With a server, the global variate c changes by (1/M) Σ (c_u⁺ − c_u) over the sampled clients.
     In gossip, c is mixed like the model and tracks the population's mean gradient.
     """

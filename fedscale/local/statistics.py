@@ -50,7 +50,10 @@ def sufficient_statistics(h: Tensor, y: Tensor, num_classes: int) -> tuple[Tenso
     if not gram.diagonal().isfinite().all():
         bad = (~features.isfinite().all(dim=1)).nonzero()
         if len(bad):
-            raise ValueError(f"features[{int(bad[0])}]: contains NaN or infinity; check the data")
+            raise ValueError(
+                f"features[{int(bad[0])}]: contains NaN or infinity; check the data"
+                " for missing values, or lower the learning rate if training diverged"
+            )
         largest = float(features.abs().max())
         raise ValueError(f"features={largest:.3g}: too large to square; scale them below 1e150")
     return gram, features.T @ F.one_hot(y.long(), num_classes).double()

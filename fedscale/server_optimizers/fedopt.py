@@ -15,7 +15,11 @@ from fedscale.server_optimizers.base import ServerOptimizer
 
 
 class ServerSGD(ServerOptimizer):
-    """SGD with momentum on the server: m ← β m + Δ, x ← x + η m. The defaults give FedAvg."""
+    """SGD with momentum on the server: m ← β m + Δ, x ← x + η m. The defaults give FedAvg.
+
+    Δ is the aggregated client update, m the momentum buffer, β the momentum coefficient, x the
+    global model, and η the server learning rate.
+    """
 
     key: ClassVar[str] = "sgd"
 
@@ -56,7 +60,10 @@ class AdaptiveServer(ServerOptimizer):
 
     def second_moment(self, v: torch.Tensor, squared: torch.Tensor) -> torch.Tensor:
         """Return the new second moment from the old one and the squared update."""
-        raise NotImplementedError(f"{type(self).__name__} must implement second_moment()")
+        raise NotImplementedError(
+            f"{type(self).__name__} must implement second_moment()"
+            ", which returns the server optimizer's new second moment estimate"
+        )
 
     def update(
         self, params: Payload, delta: Payload, state: Payload, round: int

@@ -38,7 +38,7 @@ class GossipWave:
     """A batch of asynchronous gossip exchanges that are independent and can run together.
 
     Attributes:
-        step: its cohort trains, and its mixing matrix has the rows of the receivers.
+        step: specifies which clients train, and the aggregation weights of the receivers.
         receivers: the sorted IDs of the clients that aggregate.
     """
 
@@ -52,7 +52,7 @@ def count_clients(clients: int, ids: object) -> SparseVector:
 
 
 def uniform_step(round: int, clients: int, ids: object, wave: int = 0) -> Step:
-    """Return a step in which the given clients train and a server weights them equally."""
+    """Return a round's plan (`Step`) in which clients `ids` train and are averaged equally."""
     counts = count_clients(clients, ids)
     return Step(
         round=round,

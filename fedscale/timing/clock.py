@@ -41,6 +41,7 @@ class Clock:
     def steps(self, facts: Facts, start: int) -> Iterator[Step]:
         """Yield the `Step` that describes each round, beginning with round `start`.
 
+        `facts` is what the protocol knows about the clients, such as their sample counts.
         Subclasses adapt the steps to the simulated time, for example by removing offline clients.
         """
         yield from self.run.regime.steps(self.run, facts, start)
@@ -49,7 +50,7 @@ class Clock:
         """Advance the simulated time to the end of a round and return its timing metrics.
 
         Args:
-            step: the step.
+            step: the description of the round that was just executed.
             ids: the sorted IDs of its active clients.
             measured: their actual workload, one value per client.
         """

@@ -104,7 +104,10 @@ def _parse(lines: list[Line]) -> list[Device]:
         return devices
     ids = np.array(clients, dtype=np.float64)
     if ids.min() > 1 or (np.diff(np.sort(ids)) != 1).any():
-        raise ValueError("the client column must count from 0 or 1 without gaps or repetitions")
+        raise ValueError(
+            "the client column must count from 0 or 1 without gaps or repetitions"
+            "; renumber the rows or remove that column"
+        )
     return [devices[index] for index in np.argsort(ids)]
 
 

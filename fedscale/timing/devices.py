@@ -86,7 +86,10 @@ class Devices(Part):
 
     def device(self, client: int, rng: np.random.Generator) -> Device:
         """Return a client's device. `rng` depends only on the seed and the client."""
-        raise NotImplementedError(f"{type(self).__name__} must implement device()")
+        raise NotImplementedError(
+            f"{type(self).__name__} must implement device()"
+            ", which returns the fs.Device of one client"
+        )
 
     def slowdown(self, client: int, rng: np.random.Generator) -> float:
         """Return a random multiplier for the compute time of one of a client's local updates.

@@ -32,7 +32,7 @@ class EventClock(Clock):
         self.started, self.rng = 0, self.fleet.stream("events")
 
     def steps(self, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield one step per round, built from the next client updates in simulated time."""
+        """Simulate each round from `start` on, and yield a `Step` listing its client updates."""
         for round in range(start, self.run.rounds + 1):
             self.rng = self.fleet.stream("events", round)
             yield self._plan(round)

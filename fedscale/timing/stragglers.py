@@ -22,7 +22,7 @@ class SamplingClock(SynchronousClock):
     """Simulates the timing of a synchronous server that samples only online clients."""
 
     def steps(self, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield the server's steps with offline or late clients replaced or removed."""
+        """Yield each round's plan (a `Step`), with offline or late clients replaced or removed."""
         return (self._plan(s) if len(s.cohort.ids) else s for s in super().steps(facts, start))
 
     def _plan(self, step: Step) -> Step:
