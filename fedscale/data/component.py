@@ -133,7 +133,7 @@ class Data(Part):
     def _resolve_scale(self, facts: loading.DatasetMetadata | None) -> Data:
         """Replace `scale="auto"` by "standard" if the features need standardizing, else "none".
 
-        The result does not count as set by the user.
+        `facts` is the dataset's metadata. The chosen value is not recorded as set by the user.
         """
         if self.scale == "auto":
             self.__dict__["scale"] = "standard" if facts and not facts.in_scale else "none"

@@ -24,8 +24,8 @@ LETTERS = "ABCDEFGHIJ"
 class RawSplit(NamedTuple):
     """One split as read from disk: uint8 images (N, H, W, 3) and int64 labels (N,).
 
-    `there` is the number of images on disk. It exceeds N if only a subset was read or some files
-    were unreadable.
+    The attribute `there` counts the images on disk. The count exceeds N if only a subset was read
+    or some files were unreadable.
     """
 
     images: Images

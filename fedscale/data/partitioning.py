@@ -113,7 +113,7 @@ def _chunks(parts: Partition, width: int = 1) -> Iterator[tuple[slice, Partition
 
 
 def sort_rows(parts: Partition) -> Partition:
-    """Sort each client's (non-negative) indices in place and return the partition."""
+    """Sort each client's (non-negative) sample indices in place and return the partition."""
     span = int(parts.indices.max(initial=0)) + 1
     for _, chunk in _chunks(parts):
         shift = np.repeat(np.arange(len(chunk)) * span, chunk.sizes)

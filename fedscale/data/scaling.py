@@ -39,7 +39,7 @@ class Scale:
 
     @staticmethod
     def read(saved: dict[str, Any]) -> Scale:
-        """Restore feature means and standard deviations from the dictionary made by `written`."""
+        """Restore feature means and standard deviations from their saved JSON dictionary."""
         return Scale(*(np.array(saved[key]).reshape(saved["shape"]) for key in ("mean", "std")))
 
 

@@ -32,7 +32,7 @@ def read_lines(path: str) -> list[Line]:
         if line.strip(' \t,;"') and not re.match(r'\s*"?(#|sep=)', line)
     ]
     if not lines:
-        raise ValueError("the file is empty")
+        raise ValueError("the file is empty; add the rows of the CSV table, or choose another file")
     first = lines[0][1].partition("{")[0]  # NetworkX appends a dictionary of attributes.
     delimiter = next((mark for mark in "\t;," if mark in first), " ")
     rows = csv.reader((line for _, line in lines), delimiter=delimiter, skipinitialspace=True)
@@ -41,7 +41,9 @@ def read_lines(path: str) -> list[Line]:
         for row in rows:
             result.append((lines[rows.line_num - 1][0], [cell.strip() for cell in row]))
     except csv.Error as error:
-        raise ValueError(f"the file is not a valid CSV table ({error})") from None
+        raise ValueError(
+            f"the file is not a valid CSV table ({error}); correct the file or export it again"
+        ) from None
     return result
 
 
@@ -71,7 +73,7 @@ def with_file_hash(values: Any, slot: str) -> Any:
 
 
 def read_unchanged(path: str, digest: str) -> list[Line]:
-    """Like `read_lines`, but raise ValueError unless the file still has the given hash."""
+    """Read a text table's rows, raising ValueError if the file's SHA-256 is not `digest`."""
     if file_hash(path) != digest:
         raise ValueError("the file has changed or is missing on this machine; restore it and retry")
     return read_lines(path)

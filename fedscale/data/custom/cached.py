@@ -63,6 +63,7 @@ def ensure_cached(
     if options.label and not train.label:
         raise BadDataError(
             f"data.label={options.label}: this dataset has no columns; remove the setting"
+            ", which selects the label column of a table"
         )
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)

@@ -103,7 +103,7 @@ def content_arrays(items: np.ndarray | Frame | Texts) -> Iterator[np.ndarray]:
 
 
 def hash_splits(tables: tuple[RawSplit, RawSplit | None]) -> str:
-    """Return the content hash of raw splits. Images are hashed without being decoded."""
+    """Return the content hash of a dataset's training and test data, without decoding images."""
     content = hashlib.sha256()
     for table in tables:
         if table is None:

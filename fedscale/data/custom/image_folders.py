@@ -111,6 +111,7 @@ def read(files: Sequence[File], label: str = "") -> tuple[RawSplit, RawSplit | N
     if loose := [file.name for file in [*train, *(test or ())] if "/" not in file.name]:
         raise BadDataError(
             f"some images are in no class folder: {join_first(loose)}; move or remove them"
+            ", since each image is labelled by its folder"
         )
     test_split, hidden = _test_split(images, train, test, tables)
     notes = [

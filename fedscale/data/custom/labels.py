@@ -37,7 +37,9 @@ class EncodedLabels:
         names: the class names.
         numbers: (N,) the class index of each sample.
         notes: messages for the user.
-        anew, revision: see `RawSplit`.
+        anew: whether the earliest releases read these labels differently, so that their
+            results must not be reused.
+        revision: the number of the latest reader bug fix that affects this data, or 0 if none does.
         targets: regression targets (N,) or multi-label indicators (N, K); None for classification.
     """
 
@@ -252,6 +254,7 @@ def encode_regression(
     if not np.isfinite(values).all():
         raise BadDataError(
             f"label {values[~np.isfinite(values)][0]:g} is not finite; remove the sample"
+            " or correct its regression target"
         )
     if not training:
         raise BadDataError(
@@ -380,7 +383,10 @@ def _validate_labels(column: Any) -> np.ndarray:
     if labels.dtype.kind in "bu":
         labels = labels.astype(np.int64)
     if labels.dtype.kind not in "ifU":
-        raise BadDataError(f"the labels have type {labels.dtype}; use either numbers or strings")
+        raise BadDataError(
+            f"the labels have type {labels.dtype}; use either numbers or strings"
+            " as the class labels of the dataset"
+        )
     return labels
 
 

@@ -92,7 +92,9 @@ def _read_users(files: Sequence[File]) -> RawSplit:
     try:
         targets = np.array(labels)
     except ValueError:
-        raise BadDataError("the labels differ in shape; use one label per sample") from None
+        raise BadDataError(
+            "the labels differ in shape; use one label per sample in the y lists of the LEAF files"
+        ) from None
     return RawSplit(items, targets, np.array(clients), note, tokens=bool(note))
 
 

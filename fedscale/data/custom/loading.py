@@ -161,7 +161,10 @@ def inspect_dataset(name: str, options: ReadOptions = DEFAULT_OPTIONS) -> Datase
 
 
 def report_once(name: str, facts: DatasetMetadata, *notes: str) -> None:
-    """Log the messages about how a dataset was read, each at most once per process."""
+    """Log the notes on how a dataset was read, each at most once per process.
+
+    `facts` is the dataset's metadata; its content hash identifies the dataset.
+    """
     for note in notes:
         if (facts.sha256, note) not in _said:
             _said.add((facts.sha256, note))
@@ -252,13 +255,16 @@ def _open_files(path: str, options: ReadOptions) -> tuple[float, str, Callable[[
     """
     started = time.monotonic()
     if not os.path.exists(path):
-        raise BadDataError("no such file or folder")
+        raise BadDataError("no such file or folder; check the dataset path")
     try:
         files = list_files(path)
         duration = time.monotonic() - started + 0.002  # plus the fixed cost of a cache look-up
         sha = hashing.hash_files(path, files, cached.root())
     except OSError as error:
-        raise BadDataError(f"the files cannot be read: {error.strerror or error}") from None
+        raise BadDataError(
+            f"the files cannot be read: {error.strerror or error}"
+            "; check that the dataset files exist and that you may read them"
+        ) from None
     return duration, sha, lambda: readers.read_path(path, files, options.label)
 
 

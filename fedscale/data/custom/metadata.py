@@ -107,14 +107,14 @@ class UserData:
     """A converted custom dataset: the N samples of both splits, in their original order.
 
     Attributes:
-        facts: the metadata.
+        facts: the dataset's metadata, such as its class names, split sizes and sample shape.
         items: (N, …) the samples.
         labels: (N,) int64 class indices.
         clients: (N,) int64 client indices, −1 if the client is unknown or has no training samples;
             None if the dataset has no client IDs.
         testing: (N,) mask of the test samples.
         targets: regression or multi-label targets; None for classification.
-        revision: see `RawSplit`.
+        revision: the number of the latest reader bug fix that affects this data, or 0 if none does.
     """
 
     facts: DatasetMetadata

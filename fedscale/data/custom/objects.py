@@ -126,7 +126,7 @@ def _to_frame(samples: Any) -> Frame | None:
 
 
 def _check_order(samples: Any, labels: Any) -> None:
-    """Reject pandas objects whose indexes contain the same rows in different orders."""
+    """Raise an error if pandas samples and labels list the same index in different orders."""
     if not all(hasattr(getattr(each, "index", None), "sort_values") for each in (samples, labels)):
         return
     rows, labelled = samples.index, labels.index

@@ -36,7 +36,7 @@ class FileFormat:
     Attributes:
         separator: the delimiter; empty if the table did not come from a delimited file.
         numbered: the number of columns if the file has no header, or else 0.
-        revision: see `RawSplit`.
+        revision: the number of the latest reader bug fix that affects this data, or 0 if none does.
         decimal: the decimal mark.
         dates: the `strptime` format of each date column.
     """
@@ -94,7 +94,7 @@ def detect_decimal_mark(
     if "," in either and "." in either:
         raise BadDataError(
             f"the decimal mark is ambiguous ({either[',']}; {either['.']}); remove the thousands "
-            "separators"
+            "separators from the numbers in the file"
         )
     if "," in either:
         value = either[","].rpartition(" ")[2]
@@ -287,7 +287,7 @@ def date_format(column: pa.ChunkedArray, default: str = "") -> str:
 
 
 def parse_dates(text: pa.ChunkedArray, default: str = "") -> pa.ChunkedArray | None:
-    """Parse strings as dates with optional times, or return None. See `date_format`."""
+    """Parse strings as dates with optional times, or return None if they are not dates."""
     import pandas as pd
     import pyarrow as pa
 

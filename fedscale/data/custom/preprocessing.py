@@ -110,7 +110,9 @@ class Preprocessor:
     def _read(self, path: str) -> Any:
         """Read prediction inputs from a path, as a table, named arrays or a list of image paths."""
         if not os.path.exists(path):
-            raise BadDataError(f"{path[:200]}: no such file or folder")
+            raise BadDataError(
+                f"{path[:200]}: no such file or folder; check the path of the prediction input"
+            )
         extension = delimited.file_extension(path)
         if os.path.isdir(path) or extension in IMAGE_EXTENSIONS:
             return [
@@ -351,5 +353,6 @@ def _encode(encoder: ColumnEncoder, column: pa.ChunkedArray, decimal_mark: str) 
             f"column {name} must contain {'dates' if dates else 'numbers'}, as it did in training, "
             f"but it has "
             f"{join_first([str(value)[:40] for value in column.drop_null()[:3].to_pylist()])}"
+            "; correct that column in the prediction input"
         )
     return encoder.encode(column)

@@ -39,7 +39,10 @@ def read_table(path: str, label: str = "") -> tuple[pa.Table, list[str]]:
     else:
         raise BadDataError(f"the file type is not supported; use {SUPPORTED_FILES}")
     if len({*table.column_names}) < table.num_columns:
-        raise BadDataError("several columns have the same name; rename them")
+        raise BadDataError(
+            "several columns have the same name; rename them"
+            " so that every column of the table has a unique name"
+        )
     return table, notes
 
 

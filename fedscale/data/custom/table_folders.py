@@ -146,7 +146,10 @@ def _check_has_columns(test: pa.Table, train: pa.Table) -> None:
     names = columns.select_features(train).columns.column_names
     missing = [name for name in names if name_key(name) not in present]
     if missing and columns.find_column(missing, CLIENTS) is None:
-        raise BadDataError(f"it lacks column {join_first(missing)}, which the training table has")
+        raise BadDataError(
+            f"it lacks column {join_first(missing)}, which the training table has"
+            "; add the column to this test table"
+        )
 
 
 def _unify_types(shards: Sequence[_Shard], label: str) -> None:

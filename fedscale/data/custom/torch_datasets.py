@@ -193,7 +193,10 @@ def _unzip(dataset: Any, items: Sequence[Any]) -> _Items:
     try:
         return _Items(dataset, samples, np.array(labels), notes)
     except ValueError:
-        raise BadDataError("the labels differ in shape; use one label per sample") from None
+        raise BadDataError(
+            "the labels differ in shape; use one label per sample"
+            ", with the same shape in every item of the dataset"
+        ) from None
 
 
 def _to_numpy(value: Any) -> Any:

@@ -67,7 +67,9 @@ class Samples:
         notes: messages for the user.
         about: summaries of the used and the ignored columns.
         names: the feature names of a table.
-        anew, revision: see `RawSplit`.
+        anew: whether the earliest releases read these samples differently, so that their
+            results must not be reused.
+        revision: the number of the latest reader bug fix that affects this data, or 0 if none does.
         black_white: the original pixel range of images that were given as arrays.
         preprocessing: the settings that `Preprocessor` needs to repeat the conversion.
     """
