@@ -78,9 +78,10 @@ class Backbone(Part):
         return False
 
     def fetch_model_files(self, run: RunSettings) -> ModelFiles | None:
-        """Download and verify the model files that workers load from disk themselves.
+        """Download and verify the pretrained model's files before training starts.
 
-        The default returns None, which means that workers receive the weights as arrays.
+        Override this if workers load the model from disk. The default does nothing and returns
+        None, so workers receive the weights as NumPy arrays.
         """
         return None
 
@@ -140,7 +141,10 @@ class Backbone(Part):
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
         """Create the `Learner`, which computes gradients and predictions for many clients."""
-        raise NotImplementedError(f"{type(self).__name__} must implement learner()")
+        raise NotImplementedError(
+            f"the custom backbone {type(self).__name__} must implement learner(); define "
+            "that method to return a Learner, which computes gradients and predictions"
+        )
 
     def check_data(self, run: RunSettings, problem: Problem) -> None:
         """Raise a one-line ValueError if the model does not support the data."""
@@ -382,7 +386,10 @@ class Frozen(Stored):
         return run.prompts.learner(run, problem, module, precision, device)
 
     def initial(self, me: Clients) -> Payload:
-        """Return the clients' initial parameters: random prompts and zero heads."""
+        """Return random prompts and all-zero classifier heads for a group of clients.
+
+        `me` identifies the clients to initialize and holds the run's configuration.
+        """
         prompts = me.run.prompts
         params = me.model.initial(
             list(me.ids),

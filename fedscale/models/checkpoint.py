@@ -96,12 +96,18 @@ def _convert_names(state: State, module: nn.Module) -> State:
     for name, value in state.items():
         # timm would silently resize the patch and position embeddings of a different model.
         if RESIZED.search(name) and value.untyped_storage().data_ptr() not in before:
-            raise WeightsMismatchError(f"{name} was trained for a different image or patch size")
+            raise WeightsMismatchError(
+                f"{name} was trained for a different image or patch size; use weights saved from"
+                " a model with the same image and patch size"
+            )
     return state
 
 
 def _compare(state: State, module: nn.Module, spare: bool) -> None:
-    """Raise an error if tensors are missing, unexpected or have the wrong shape."""
+    """Check that the loaded state dict `state` has the tensor names and shapes of `module`.
+
+    Raise a WeightsMismatchError otherwise. Extra tensors are allowed if `spare` is true.
+    """
     expected, needed = module.state_dict(), _required_names(module)
     shapes = [
         f"{name} is {tuple(state[name].shape)} instead of {tuple(value.shape)}"

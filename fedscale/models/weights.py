@@ -168,7 +168,7 @@ def _download(network: VisionModelSpec, sha256: str) -> Path:
         file = hub.fetch(network.repo, network.file)
     except hub.HubError as error:
         raise WeightsUnavailableError(
-            f"weights of {network.name}: {error}; or {_manual_download_hint(network)}"
+            f"cannot get {network.name}: {error}; or {_manual_download_hint(network)}"
         ) from None
     verify_checksum(network.name, file, sha256, network.repo)
     return file

@@ -107,9 +107,10 @@ class Cnn(Learner):
     def initial(
         self, clients: Sequence[int], *, seed: int, init: Literal["shared", "per_client"] = "shared"
     ) -> Payload:
-        """Initialize weights and biases from U(−v, v) with v = 1 / √fan_in, as PyTorch does.
+        """Return random initial CNN weights, stacked with one row per client ID in `clients`.
 
-        The payload has one row per ID in `clients`. With init="shared" all rows are equal.
+        Values are uniform within ±1/√fan_in, as in PyTorch. With init="shared", all clients get the
+        same weights.
         """
         draws = [
             self._random_weights(rng)

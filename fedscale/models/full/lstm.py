@@ -91,7 +91,7 @@ class LSTM(Made):
         from fedscale.models.language.full import FlattenedLinear
 
         class Characters(torch.nn.Module):
-            """Maps tokens (B, T) to flattened next-token logits (B, (T − 1)·V)."""
+            """An LSTM that returns one flat row of next-character logits per input sequence."""
 
             def __init__(self, width: int) -> None:
                 super().__init__()

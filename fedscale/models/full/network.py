@@ -250,7 +250,10 @@ class Network:
         return Adapter(a, params[f"{low}.b"], residual, self.lora.scale(self.rank), dropout)
 
     def _trace_layers(self, x: Tensor, classes: int) -> tuple[str | None, int]:
-        """Return the name of the output layer and the number of activations per sample."""
+        """Run the model on the samples `x` to find its output layer and estimate memory use.
+
+        Return the output layer's name and the number of activation values per sample.
+        """
         outputs: list[tuple[str, Any]] = []
         hooks = [
             each.register_forward_hook(lambda _m, _i, out, name=name: outputs.append((name, out)))

@@ -19,10 +19,10 @@ _close = partial(torch.allclose, rtol=1e-3, atol=1e-4)
 
 
 def probe_model(learner: Any, kept: Tensor, x: Tensor) -> None:
-    """Run a custom model on a few samples to decide how to batch clients and to find mistakes.
+    """Run a custom model on a few samples to check for common bugs and for vmap support.
 
-    This sets flags and warnings on `learner`. `kept` and `x` are the same samples before and after
-    preprocessing.
+    The findings are stored on `learner`, the object that will train the model. `kept` holds the
+    samples before preprocessing, and `x` the same samples after preprocessing.
     """
     ModelProbe(learner, kept, x).run()
 
@@ -96,7 +96,8 @@ class ModelProbe:
         learner.evaluate(payload, cached, y[:count])
         if not losses.isfinite().all():
             raise UnsupportedModelError(
-                "the loss is not finite before training; check the loss and the data"
+                "the loss is not finite before training; check the loss and the data for NaN "
+                "values, division by zero or log(0)"
             )
         return Payload(grads) | buffers
 
@@ -206,7 +207,10 @@ class ModelProbe:
             return rng_state(self.device) != before
 
     def _seeded_logits(self, x: Tensor, seed: int = 0) -> Tensor:
-        """Return the first client's logits (B, K) in training mode, with a fixed random seed."""
+        """Run the first dummy client's model on `x` in training mode and return the logits.
+
+        `seed` fixes the random numbers, such as dropout masks, so that calls can be compared.
+        """
         with preserve_rng_state(self.device):
             torch.manual_seed(seed)
             return self._train_logits(x, self._params()).detach()

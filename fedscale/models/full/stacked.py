@@ -319,7 +319,10 @@ class Stacked(Learner):
 
     @torch.no_grad()
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Return every client's logits (C, B, K) for the same samples, in eval mode."""
+        """Run every client's model in eval mode on one shared batch, `inputs`.
+
+        `payload` holds the clients' stacked weights. Return logits (clients, batch, classes).
+        """
         self.network.set_mode(False, len(inputs))
         count, x = len(next(iter(payload.values()))), self.ready(inputs)
         buffers = self.buffers(payload, torch.arange(count, device=self.device))

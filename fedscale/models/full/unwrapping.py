@@ -110,7 +110,10 @@ def check_shapes_match(own: Mapping[str, Any], other: Mapping[str, Any]) -> None
             mismatches.append(f"{name} has shape {actual}, but the model expects {expected}")
     if mismatches:
         count = len({*own, *other})
-        raise ValueError(f"{len(mismatches)} of {count} tensors do not match: {min(mismatches)}")
+        raise ValueError(
+            f"{len(mismatches)} of {count} tensors do not match: {min(mismatches)}; load the"
+            " weights into the architecture that they were saved from"
+        )
 
 
 def _uninitialized(module: nn.Module) -> list[str]:

@@ -20,7 +20,10 @@ def token_ids(tokens: Tensor) -> Tensor:
 
 
 def embed_with_prompts(model: Any, tokens: Tensor, prompts: Tensor) -> Tensor:
-    """Embed tokens (B, T) and prepend prompts, which are (B, n, d) or (1, n, d)."""
+    """Embed a batch of token IDs and prepend soft prompts to each sequence.
+
+    `prompts` has shape (batch, prompts, width), or (1, prompts, width) if shared by the batch.
+    """
     words = model.get_input_embeddings()(token_ids(tokens))
     return torch.cat([prompts.to(words).expand(len(words), -1, -1), words], 1)
 
@@ -58,12 +61,15 @@ class FlattenedLinear(nn.Linear):
     """A linear output layer that flattens the logits of all positions into one row per sample."""
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return logits (B, T·V) for hidden states (B, T, d)."""
+        """Map hidden states (batch, length, width) to logits (batch, length × vocabulary)."""
         return super().forward(x).flatten(1)
 
 
 class CausalLM(nn.Module):
-    """A causal language model that returns flattened next-token logits, (B, (T − 1)·V)."""
+    """A causal language model that returns one flat row of next-token logits per sequence.
+
+    The output shape is (batch, (sequence length − 1) × vocabulary size).
+    """
 
     def __init__(self, model: Any) -> None:
         super().__init__()

@@ -178,7 +178,11 @@ class LanguageLearner(Learner):
         chunk: int | None = None,
         keep: Tensor | None = None,
     ) -> tuple[Tensor, Tensor]:
-        """Return per-sample scores (C, B) and mean losses (C,); see `Learner.evaluate`."""
+        """Evaluate every client's model on one shared batch of token sequences.
+
+        Return each sample's score, such as token accuracy, with shape (clients, batch), and each
+        client's mean loss. `payload` holds the clients' stacked parameters.
+        """
         self.shared_model.eval()
         if not self.chunks_logits:
             return super().evaluate(payload, inputs, labels, chunk=chunk, keep=keep)
@@ -216,7 +220,10 @@ class LanguageLearner(Learner):
 
     @torch.no_grad()
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Return each client's logits (C, B, K) on one shared batch."""
+        """Run every client's model on one shared batch of token IDs and return the logits.
+
+        `payload` holds the clients' stacked parameters. The result is (clients, batch, outputs).
+        """
         clients = len(next(iter(payload.values())))
         return self.outputs(payload, inputs.expand(clients, *inputs.shape)).logits
 

@@ -125,7 +125,9 @@ def _from_pretrained(
         model, info = kind.from_pretrained(folder, config=_config(source), **options)
     except (OSError, SafetensorError, RuntimeError, ValueError, KeyError) as error:
         text = str(error).partition("\n")[0][:160]
-        raise WeightsUnavailableError(f"{source.name}: cannot load the weights: {text}") from None
+        raise WeightsUnavailableError(
+            f"{source.name}: cannot load the weights: {text}; download or save the model again"
+        ) from None
     if missing := sorted(name for name in info["missing_keys"] if "pooler" not in name):
         raise WeightsUnavailableError(
             f"{source.name}: the weights lack {len(missing)} parameters, such as {missing[0]}; "
@@ -138,7 +140,9 @@ def _download(source: LanguageModelSpec) -> list[Path]:
     try:
         return [hub.fetch(source.repo, name) for name in hub.weight_files(source.repo)]
     except hub.HubError as error:
-        raise WeightsUnavailableError(f"{source.name}: {error}") from None
+        raise WeightsUnavailableError(
+            f"{source.name}: cannot fetch the pretrained weights: {error}"
+        ) from None
 
 
 def fetch_files(source: LanguageModelSpec, sha256: str) -> ModelFiles:
@@ -245,4 +249,7 @@ def load_tokenizer(source: LanguageModelSpec) -> Any:
         ) from None
     except (OSError, ValueError, KeyError, json.JSONDecodeError) as error:
         text = str(error).partition("\n")[0][:160]
-        raise WeightsUnavailableError(f"{source.name}: cannot load the tokenizer: {text}") from None
+        raise WeightsUnavailableError(
+            f"{source.name}: cannot load the tokenizer: {text}; download or save the "
+            "tokenizer files again"
+        ) from None

@@ -83,7 +83,7 @@ class LanguageNetwork(nn.Module):
         return captured[0][:, -tokens.shape[1] :]
 
     def token_logits(self, hidden: Tensor) -> Tensor:
-        """Return a causal model's float32 logits (n, V) for hidden states (n, d)."""
+        """Convert hidden states (tokens, width) to float32 logits (tokens, vocabulary size)."""
         if not self.rescales_logits:
             logits: Tensor = self.model.get_output_embeddings()(hidden)
             return logits.float()

@@ -22,7 +22,10 @@ from fedscale.payload import Payload
 def sample_prompts(
     model: Any, clients: Sequence[int], count: int, init: Literal["shared", "per_client"], seed: int
 ) -> Tensor:
-    """Return initial prompts (C, n, d): the embeddings of randomly sampled tokens."""
+    """Initialize soft prompts with the embeddings of randomly sampled vocabulary tokens.
+
+    The result has shape (clients, prompts per client, embedding width).
+    """
     embed = model.get_input_embeddings()
     streams = seeds.initialization_streams(seed, "prompts", clients, init)
     rows = [rng.integers(len(embed.weight), size=count) for rng in streams]
@@ -86,7 +89,10 @@ class PromptedLanguageModel:
         init: Literal["shared", "per_client"],
         seed: int,
     ) -> Tensor:
-        """Return initial prompts (C, n, d): the embeddings of randomly sampled tokens."""
+        """Initialize soft prompts with the embeddings of randomly sampled vocabulary tokens.
+
+        The result has shape (clients, prompts per client, embedding width).
+        """
         return sample_prompts(self.model, clients, count, init, seed)
 
 

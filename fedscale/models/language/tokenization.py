@@ -206,7 +206,8 @@ def next_token_dataset(
                 sources.append(members[0])
         if not sequences:
             raise ValueError(
-                "there is too little text; the training and test sets each need at least two tokens"
+                "there is too little text; the training and test sets each need at least two "
+                "tokens, so add more text to the dataset"
             )
         splits.append(
             _split_from_sequences(split.at(np.array(sources)), sequences, length)
