@@ -179,7 +179,8 @@ def session(address: str) -> Iterator[None]:
     except (ConnectionError, RuntimeError) as error:
         cause = " ".join(str(error).split())[:300]
         raise ConfigError(
-            f"address={address}: the cluster refused the connection: {cause}"
+            f"address={address}: the cluster refused the connection: {cause}; "
+            "check that it is running with the same Ray and Python versions as this process"
         ) from None
     try:
         yield

@@ -69,10 +69,11 @@ def split_label(score: Measure, records: pd.DataFrame) -> str:
 
 
 def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
-    """Choose the metrics for a figure's two panels.
+    """Choose the metrics to plot in a figure's two panels.
 
-    Primary metrics come first, then the `metric` component, then `beside` and other diagnostics
-    that are not constant, and finally the local score.
+    In order of preference, these are the primary metrics (such as accuracy), the metric that the
+    `metric` setting adds, non-constant diagnostics (starting with the column named by `beside`),
+    and the score on each client's local data.
     """
     tasks = scores.primary_metrics(done)
     candidates = [Panel(s.name, s.mean, s.factor, split_label(s, done), True) for s in tasks[:2]]

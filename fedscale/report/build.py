@@ -145,8 +145,8 @@ def compare_report(
     figure: Callable[..., Figure] | None = None,
     order: Sequence[object] = (),
 ) -> Callable[[str, str], list[str]]:
-    """Return a function `(results, sweep)` that writes a sweep's summary table and figures.
+    """Create a report function that compares runs across the values of the setting `key`.
 
-    They compare the values of the setting `key`.
+    The function takes a results folder and a sweep name, and writes a summary table and figures.
     """
     return lambda results, sweep: report(results, sweep, key, figure, order)

@@ -104,10 +104,10 @@ def prompts_curve(
 
 
 def decay_rate(error: pd.Series) -> float:
-    """Fit the per-round decay factor of an error, indexed by round, over the later half of a run.
+    """Estimate the factor by which an error shrinks per round; 0.9 means 10 % less each round.
 
-    Values below 1e-6 are float32 rounding noise and are ignored. With fewer than two points, the
-    result is NaN.
+    `error` is a series indexed by round, and the fit uses its later half. Values below 1e-6 are
+    ignored as float32 rounding noise. With fewer than two points, the result is NaN.
     """
     late = error[error.index > (error.index.min() + error.index.max()) / 2]
     late = late[late > 1e-6]

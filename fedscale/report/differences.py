@@ -78,8 +78,9 @@ def _methods_overlap(runs: pd.DataFrame, keys: Sequence[str]) -> bool:
 def _matching_keys(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     """Return the settings that must be equal for a run to be compared with a baseline.
 
-    These are the conditions, plus any key for which several methods were run at every value. If no
-    two methods share their conditions, only the data settings must be equal.
+    These are the settings that define the experiment (such as the data), plus any swept setting for
+    which several methods were run at every value. If no two methods were run on the same
+    experiment, only the data settings must be equal.
     """
     conditions = _condition_keys(runs, keys)
     if not _methods_overlap(runs, keys):

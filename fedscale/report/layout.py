@@ -78,7 +78,10 @@ def render(table: pd.DataFrame, title: str = "", width: int = 140) -> Table:
 
 
 def _tuning_cells(table: pd.DataFrame) -> dict[str, list[str]]:
-    """Return the chosen values and validation scores of a tuned sweep, by column heading."""
+    """Return table columns with the hyperparameters that `--tune` chose and their scores.
+
+    The result maps column headings to formatted cells. The scores are on the validation set.
+    """
     if "tuned" not in table.attrs:
         return {}
     chosen = [
@@ -114,7 +117,7 @@ def _target_cells(table: pd.DataFrame) -> dict[str, list[str]]:
 
 
 def _option_notes(table: pd.DataFrame) -> list[str]:
-    """Return the caption's sentences about tuning and the target score."""
+    """Return sentences for the summary table's caption that explain tuning and the target score."""
     notes = []
     if "tuned" in table.attrs:
         notes.append(
@@ -132,7 +135,10 @@ def _option_notes(table: pd.DataFrame) -> list[str]:
 
 
 def new_table(title: str, caption: str, headings: Sequence[str]) -> Table:
-    """Return an empty table with literal headers. Numeric columns are right-aligned."""
+    """Return an empty Rich table whose headings are shown as plain text, not parsed as markup.
+
+    Numeric columns are right-aligned.
+    """
     shown = Table(
         title=Text(title, "table.title") if title else None,
         caption=Text(caption, "table.caption"),
@@ -244,7 +250,10 @@ def _score(row: Mapping[Any, Any], name: str, score: Measure) -> str:
 
 
 def _difference(mean: float, half: float, score: Measure) -> str:
-    """Format a paired difference, with a star if its confidence interval excludes 0."""
+    """Format the mean score difference between a configuration and its baseline.
+
+    A star marks a difference whose confidence interval, `mean` ± `half`, excludes 0.
+    """
     star = "*" if abs(mean) > half else ""
     return star + _mean_std(score.factor * mean, score.factor * half, 1 if score.percent else 3)
 

@@ -76,8 +76,8 @@ def records_of(
 ) -> pd.DataFrame:
     """Select the result rows of one plot line: those whose columns `names` equal `values`.
 
-    `reference` selects labelled baseline runs instead of swept runs. The column "name" stands for
-    the baseline's label or the method.
+    If `reference` is true, select among the baseline runs, and otherwise among the swept runs. The
+    special column "name" is a baseline's label or a swept run's method.
     """
     chosen = (records["label"] != "") == reference
     for name, value in zip(names, values, strict=True):

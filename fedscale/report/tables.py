@@ -134,10 +134,10 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
 
 
 def _differing_conditions(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
-    """Return experimental conditions that differ between methods but are missing from `keys`.
+    """Return experimental settings that differ between methods and are not listed in `keys`.
 
-    These are the number of rounds, the precision and a minimal set of data settings. They can
-    differ when two sweeps share a folder.
+    Only the number of rounds, the numerical precision and a minimal set of data settings are
+    returned. Such differences can arise when two sweeps write to the same folder.
     """
     swept = runs[runs["label"] == ""]
     where = [name for name in ("case",) if name in keys]

@@ -49,7 +49,10 @@ class Axis:
         for name in ("low", "high"):
             bound = getattr(self, name)
             if not math.isfinite(bound):
-                raise ConfigError(f"{name}={bound}: the bounds of an Axis must be finite numbers")
+                raise ConfigError(
+                    f"{name}={bound}: the bounds of an Axis must be finite numbers; "
+                    "give a search range such as Axis(low=0.001, high=1)"
+                )
             object.__setattr__(self, name, int(bound) if bound == int(bound) else float(bound))
 
     @staticmethod
@@ -271,8 +274,8 @@ class Space:
     def _accepts(self, run: RunConfig, key: str) -> bool:
         """Return whether the searched setting `key` can be applied to the configuration `run`.
 
-        If the setting belongs to an optional component that is disabled in `run`, it applies when
-        one of the searched values would enable that component.
+        A setting of a disabled optional component also counts, provided that assigning one of the
+        values in the search space would switch the component on.
         """
         slot, axis = key.partition(".")[0], self.axes[key]
         if slot not in OPTIONAL_SLOTS or getattr(run, slot) is not None:

@@ -69,7 +69,7 @@ def preview(plan: Plan, max_parallel: float = math.inf) -> list[str]:
 
 
 def expected(plan: Plan) -> list[str]:
-    """Return a message with the grid's duration, if it can be estimated without training."""
+    """Return a message with the sweep's estimated duration, if that needs no trial training."""
     examples = _examples(plan, [config for config, _ in plan.grid])
     seconds = _saved_durations(plan, {*examples}) if examples and plan.request.until is None else {}
     if not seconds or examples.keys() - seconds.keys():

@@ -127,10 +127,11 @@ class Ledger:
 
 
 def _is_extendable(run: RunConfig) -> bool:
-    """Return whether a run's early rounds are independent of its total number of rounds.
+    """Return whether a run can continue from the checkpoint of a run with fewer rounds.
 
-    This is false if the server trains after the last round, and for a cosine schedule. It is also
-    assumed to be false for custom components other than models.
+    This requires that early rounds do not depend on the total number of rounds. The result is False
+    with a cosine schedule, with server training after the last round, and (as a precaution) with
+    custom components other than models.
     """
     if getattr(getattr(run, "devices", None), "budget", 0):  # The run may have ended early.
         return False

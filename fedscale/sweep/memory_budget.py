@@ -38,7 +38,10 @@ class MemoryBudget:
     def estimate(
         cls, runs: Sequence[RunConfig], load: Callable[[RunConfig], Problem]
     ) -> MemoryBudget:
-        """Estimate every run and keep the maxima; `load` returns a run's data and weights."""
+        """Estimate the memory use of each run and return a budget that suffices for any of them.
+
+        `load` is a function that returns a run's dataset and pretrained weights.
+        """
         from fedscale.engine import memory
 
         needs: list[tuple[RunConfig, MemoryEstimate]] = []

@@ -162,10 +162,10 @@ class Plan:
         return self.sweep.mode or self._direction or "max"
 
     def _metric_notes(self) -> Iterator[str]:
-        """Yield warnings about the metric that the user chose for the sweep.
+        """Yield warnings about the metric that the user chose for ranking the sweep's runs.
 
-        One says that a metric of unknown direction is maximized. The other says that `--until` adds
-        seeds based on the task's primary metric, not the chosen one.
+        Warn if the metric is maximized only because its direction is unknown, and if `--until`
+        decides when to add seeds from the task's primary metric instead of the chosen metric.
         """
         if not self.sweep.mode and not self._direction:
             yield (
@@ -212,7 +212,7 @@ class Plan:
 
     @property
     def count(self) -> int:
-        """Total number of runs, including reused ones."""
+        """The total number of runs in the sweep, including those whose saved results are reused."""
         return self.planned + self.searched
 
     def check_storage(self) -> None:

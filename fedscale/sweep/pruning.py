@@ -38,7 +38,10 @@ class Pruning(FIFOScheduler):
         self.search, self.pruned = search, pruned
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return an empty state for Ray Tune to pickle; the search resumes from its own log."""
+        """Give Ray Tune an empty state to pickle when it checkpoints this scheduler.
+
+        No state is needed because the search resumes from its history in the results folder.
+        """
         return {}
 
     def on_trial_result(self, controller: Any, trial: Any, result: dict[str, Any]) -> str:

@@ -22,7 +22,10 @@ def write(written: str, path: str) -> None:
     """
     target = Path(path).expanduser()
     if target.suffix != ".py":
-        raise ConfigError(f"--save {path}: the file name must end in .py")
+        raise ConfigError(
+            f"--save {path}: the file name must end in .py because the sweep is saved as a "
+            "Python script; use a name such as my_sweep.py"
+        )
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
         with target.open("x", encoding="utf-8") as file:

@@ -196,7 +196,8 @@ class Study:
                 return True
             if is_new:
                 raise SearchJournalError(
-                    f"{files.display_path(self.place)}: another version of Optuna suggested "
+                    f"{files.display_path(self.place)}: cannot resume the search because "
+                    "another version of Optuna suggested "
                     f"{before} where this one ({optuna.__version__}) suggests {point}; "
                     f"{journal.RESTART_HINT}"
                 )
@@ -204,7 +205,10 @@ class Study:
         return False
 
     def _untried(self) -> Iterator[Point]:
-        """Yield untried combinations of discrete values; Optuna fills in the continuous ones."""
+        """Yield combinations of integer and categorical hyperparameters not yet tried.
+
+        Continuous hyperparameters are left for Optuna to sample.
+        """
         return (
             point
             for point, is_discrete in combinations(self.space, self.applies)
@@ -267,7 +271,8 @@ class Study:
     def _apply(self, kind: str, number: int, value: Any) -> bool:
         """Pass a trial's score, pruning or failure to Optuna; return whether to prune the trial.
 
-        The pruner is queried during replay too, because it records which trials passed each rung.
+        The pruner is also called when a resumed search replays its saved history, because it must
+        rebuild its record of which trials survived each pruning stage.
         """
         if kind == "report":
             self.reported.add((number, value[0]))
@@ -285,10 +290,11 @@ class Study:
         return False
 
     def _rank_last(self, number: int) -> None:
-        """Make the sampler treat a failed trial as worse than any other, whatever the metric.
+        """Make Optuna's sampler treat the failed trial `number` as worse than all other trials.
 
-        TPE ignores failed trials and would keep sampling near them. It ranks pruned trials without
-        intermediate values last, and pruners ignore those, so the point is added again as one.
+        The TPE sampler ignores failed trials and would keep sampling near them. The hyperparameters
+        are therefore added again as a pruned trial without scores, which TPE ranks last and pruners
+        ignore.
         """
         trial, states = self.trials[number], optuna.trial.TrialState
         self.told[number] = -math.inf if self.about["mode"] == "max" else math.inf
@@ -349,7 +355,10 @@ class StudySearcher(Searcher):
         """Point index of each running trial, by trial ID."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return an empty state for Ray Tune to pickle; the search resumes from its own log."""
+        """Give Ray Tune an empty state to pickle when it checkpoints this searcher.
+
+        No state is needed because the search resumes from its history in the results folder.
+        """
         return {}
 
     def set_search_properties(self, *_: Any, **__: Any) -> bool:

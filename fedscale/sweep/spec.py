@@ -14,7 +14,7 @@ Report = Callable[[str, str], Sequence[str]]
 
 
 class SweepSpec(Protocol):
-    """The members of `fedscale.Sweep` that planning and execution use; see there for details."""
+    """The attributes and methods of `fedscale.Sweep` needed to plan and execute its runs."""
 
     name: str
     methods: tuple[str, ...]

@@ -193,7 +193,10 @@ class Sweep:
         if type(request.tune) is not int or request.tune < 0:
             raise ConfigError(f"tune={request.tune!r}: must be the number of trials, such as 16")
         if type(self.tune_seeds) is not int or self.tune_seeds < 1:
-            raise ConfigError(f"tune_seeds={self.tune_seeds!r}: must be an integer of at least 1")
+            raise ConfigError(
+                f"tune_seeds={self.tune_seeds!r}: must be an integer of at least 1; "
+                "give the number of seeds to average in each tuning trial, such as 2"
+            )
         if request.tune and request.search != "grid":
             raise ConfigError(
                 f"tune={request.tune}: tuning runs its own search per method; remove the search "

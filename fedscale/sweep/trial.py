@@ -134,11 +134,11 @@ class Trial(tune.Trainable):
                 os._exit(1)
 
     def step(self) -> dict[str, Any]:
-        """Train up to the next evaluation and return the result for Tune.
+        """Train the current run up to its next evaluation and return a result dict for Ray Tune.
 
-        `latest` is the current run's metric and `score` its mean over the seeds so far.
+        In the dict, `latest` is the run's metric and `score` is the mean over the seeds so far.
         `conclusive` is False after an infrastructure failure, such as a dead worker or a full disk,
-        which says nothing about the point's quality.
+        which says nothing about the hyperparameters.
         """
         config = self.waiting[0]
         before, reached, status, reason = 0, config.total_steps, "running", ""

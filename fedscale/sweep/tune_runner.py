@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 
 
 def execute(plan: Plan, console: Console, stop: StopHandler) -> None:
-    """Execute the unfinished runs of a plan; see `TuneRunner.run`."""
+    """Execute a sweep's unfinished runs with Ray Tune until all end or the user interrupts."""
     TuneRunner(plan, console, stop).run()
 
 
 class TuneRunner:
-    """Runs a plan's grid, then its search, as Ray Tune trials."""
+    """Executes a sweep as Ray Tune trials: first the grid, then any hyperparameter search."""
 
     shared: TrialContext
     progress: Display
@@ -300,9 +300,10 @@ class TuneRunner:
         return self._prepare_runs(self.plan.runs(point), self.plan.base)
 
     def _prepare_runs(self, runs: list[RunConfig], assumed: RunConfig) -> list[RunConfig]:
-        """Prepare runs to start or resume, update the progress bar's total, and return them.
+        """Prepare `runs` to start or resume, and return them.
 
-        The total had counted each run with the number of rounds of the configuration `assumed`.
+        Also correct the progress bar's total number of rounds, which was estimated as if every run
+        had as many rounds as the configuration `assumed`.
         """
         plan = self.plan
         prepared = plan.done | plan.started

@@ -55,7 +55,7 @@ class TuningSpace(Space):
 
     @property
     def base(self) -> RunConfig:
-        """The untuned configuration."""
+        """The run configuration before any tuned hyperparameter values are applied."""
         return next(iter(self.bases.values()))
 
     def default_point(self) -> dict[str, Any]:
@@ -69,8 +69,8 @@ class TuningSpace(Space):
     def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:
         """Return the run configuration with the hyperparameter values in `point`.
 
-        If the cycle length `regime.tau_a` is tuned, `rounds` is adjusted to keep the training
-        budget.
+        Tuning `regime.tau_a` changes the length of a training cycle, so `rounds` is then adjusted
+        to keep the same budget of training steps.
         """
         run = super().run(point, seed)
         if "regime.tau_a" not in point or not run.regime.cycles:
