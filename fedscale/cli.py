@@ -329,7 +329,10 @@ def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> in
     try:
         shares.figure().savefig(path, dpi=200)
     except OSError as error:
-        raise ConfigError(f"--out {path}: {error.strerror or error}") from None
+        raise ConfigError(
+            f"--out {path}: {error.strerror or error}; "
+            "the plot could not be saved, so choose a writable path"
+        ) from None
     print(*shares.lines(), *example, f"wrote {path}", sep="\n")
     return 0
 

@@ -123,10 +123,10 @@ class Clients(Protocol):
 
     Attributes:
         run: the run configuration.
-        step: the current step; a placeholder with round 0 in `initial`, `survey` and `deploy`.
+        step: describes the communication round; round 0 in `initial`, `survey` and `deploy`.
         ids: the C client IDs, sorted but not necessarily consecutive.
         payload: the clients' parameters and other state, (C, …).
-        facts: sample counts `samples` (M,) and label counts `labels` (M, K) of the population.
+        facts: data statistics of all clients: counts of `samples` (M,) and `labels` (M, classes).
         model: the learner, which computes gradients, features and scores of many clients at once.
         data: the preprocessed training samples: `inputs`, `labels` and each client's `rows`.
         dataset, rows: the raw dataset, and each client's indices into its training split.
@@ -149,15 +149,16 @@ class Clients(Protocol):
 
     @property
     def active(self) -> np.ndarray:
-        """A (C,) mask of the clients that participate in this step."""
+        """A boolean mask, one element per client, of the clients that take part in this round."""
         ...
 
     @property
     def share(self) -> torch.Tensor:
-        """Per-client factors (C,) that turn a mean over senders into a mean over all M clients.
+        """Per-client factors (C,) that correct an aggregate for partial participation.
 
-        A client's factor is the reciprocal of its column sum in the mixing matrix: k/M if a server
-        averages k of M clients uniformly, 1 in gossip, and 0 if the column is all zero.
+        Scaling each sent update by its factor turns the mean over senders into a mean over all M
+        clients. The factor is the reciprocal of the client's column sum in the mixing matrix: k/M
+        if a server averages k of M clients uniformly, 1 in gossip, and 0 for an all-zero column.
         """
         ...
 
@@ -193,7 +194,10 @@ class Clients(Protocol):
         ...
 
     def features(self, place: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield batches of features (n, d) and labels (n,) of the client `ids[place]`."""
+        """Yield the model's features and the labels of one client's samples, in batches.
+
+        `place` is the client's position in `ids`. Features have the shape (samples, width).
+        """
         ...
 
     def losses(self, payload: Payload | None = None) -> torch.Tensor:
@@ -385,9 +389,10 @@ class Part(BaseModel):
         """Raise a one-line ValueError if the component is incompatible with the configuration."""
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Return the kinds of component, such as "graph", that this one makes unnecessary.
+        """Return the kinds of component that a run does not need when it uses this component.
 
-        `run` maps each kind to the chosen component. By default, none is unnecessary.
+        For example, server-based training needs no "graph". `run` maps each kind to the chosen
+        component. The default result is empty.
         """
         return ()
 

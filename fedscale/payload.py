@@ -61,7 +61,10 @@ class Payload(dict[str, "torch.Tensor"]):
         start = f"{prefix}."
         entries = {k[len(start) :]: v for k, v in self.items() if k.startswith(start)}
         if not entries:
-            raise KeyError(f"no entry {start}*; the payload has {', '.join(self) or 'none'}")
+            raise KeyError(
+                f"no entry {start}*; the payload has {', '.join(self) or 'none'}; "
+                "pass inside() the prefix of one of these tensor names"
+            )
         return Payload(entries)
 
     def only(self, *names: str) -> Payload:
@@ -167,12 +170,16 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
     if matrix.ndim != 2 or received.ndim < 1 or matrix.shape[1] != received.shape[0]:
         raise ValueError(
             f"weights {tuple(matrix.shape)} and received {tuple(received.shape)}: "
-            "expected the shapes (C, M) and (M, ...)"
+            "expected the shapes (C, M) and (M, ...), "
+            "to average the tensors of M senders for C receiving clients"
         )
     error = (matrix.sum(dim=1) - 1).abs().nan_to_num(nan=torch.inf)
     if error.numel() and float(error.max()) > 1e-6:
         row = int(error.argmax())
-        raise ValueError(f"weights: row {row} sums to {float(matrix[row].sum()):g}, not to 1")
+        raise ValueError(
+            f"weights: row {row} sums to {float(matrix[row].sum()):g}, not to 1; "
+            "normalize each row of the aggregation weight matrix"
+        )
     flat = received.reshape(received.shape[0], -1)
     if not flat.sum().isfinite() and not (finite := flat.isfinite().all(dim=1)).all():
         raise ValueError(

@@ -55,7 +55,10 @@ def stream(seed: int, purpose: str, round: int = 0, client: int = 0) -> np.rando
     if purpose not in _PURPOSE_INDEX:
         raise ValueError(f"purpose={purpose!r} is unknown; choose from {', '.join(PURPOSES)}")
     if min(seed, round, client) < 0:
-        raise ValueError(f"seed, round and client must be >= 0, got {seed}, {round}, {client}")
+        raise ValueError(
+            f"seed, round and client must be >= 0, got {seed}, {round}, {client}; "
+            "a random generator cannot be seeded with negative values"
+        )
     key = (_PURPOSE_INDEX[purpose], round, client)
     if max(seed, round, client) < 2**32:
         # These are the words that SeedSequence assembles, more slowly, from a seed and a spawn key.

@@ -178,7 +178,10 @@ def _build_leniently(
 
 
 def check_key(original: Any, key: str, value: Any = "") -> None:
-    """Validate a setting key with `original`, unless it is the old name of a renamed setting."""
+    """Reject an unknown setting key, but accept the old names of renamed settings.
+
+    `original` is the current validation function, which knows only the new names.
+    """
     if settings.current_key(key) == key:
         original(key, value)
 
@@ -243,7 +246,9 @@ def part_attribute(original: Any, part: Any, name: str) -> Any:
         return value
     new_key = settings.current_key(f"{part.slot}.{name}")
     if new_key != f"{part.slot}.{name}":
-        raise AttributeError(f"{part.slot}.{name} is now {new_key}")
+        raise AttributeError(
+            f"{part.slot}.{name} is now {new_key}; this setting was renamed, so use the new name"
+        )
     return original(part, name)
 
 
@@ -325,7 +330,10 @@ def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto"
 
     method, A = method if order == "auto" else order, _matrix(A)
     if method not in ("auto", "exact", "sweep"):
-        raise ValueError(f"method={method!r}: unknown; use auto, exact or sweep")
+        raise ValueError(
+            f"method={method!r}: unknown; use auto, exact or sweep "
+            "as the method for computing the graph's conductance"
+        )
     if method == "exact" and A.shape[0] > 20:
         raise ValueError(
             f"method='exact': supports at most 20 nodes, not {A.shape[0]}; use 'sweep'"

@@ -106,9 +106,10 @@ def part(original: Any, slot: str, written: Any, own: Any = None) -> Any:
 
 
 def content(original: Any, run: Any) -> dict[str, Any]:
-    """Return the settings that the run ID hashes, with SSD-FL's clustering under its old keys.
+    """Return the settings from which a run's ID is computed, in the form of older releases.
 
-    This keeps the run IDs of older releases.
+    SSD-FL's `regime.clustering` is converted to `regime.rule` and `regime.accept`, so that stored
+    runs keep their IDs.
     """
     from fedscale.regimes.ssdfl.cycles import SSDFL
 

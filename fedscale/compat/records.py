@@ -92,7 +92,10 @@ def _set_column(rows: pa.Table, name: str, values: Any) -> pa.Table:
 def write_columns(
     original: Any, system: fs.FileSystem, folder: str, table: str, columns: pa.Schema
 ) -> None:
-    """Update the schema files for external Parquet readers, including old-format runs' columns."""
+    """Write the schema files that tell external Parquet readers a result table's columns.
+
+    The columns of runs that are still stored in an older release's format are included.
+    """
     place = f"{folder}/{table}"
     if system.get_file_info(f"{place}/{ALL_COLUMNS}").type == fs.FileType.NotFound:
         chosen = fs.FileSelector(place, recursive=True, allow_not_found=True)

@@ -60,7 +60,11 @@ def load(text: str, base: type[Part]) -> type[Part]:
     """
     location, _, name = text.rpartition(":")
     if not location or not name.isidentifier():
-        raise ConfigError(f"expected FILE.py:{base.__name__} or package.module:{base.__name__}")
+        raise ConfigError(
+            f"expected FILE.py:{base.__name__} or package.module:{base.__name__} "
+            "as the reference to a custom component (its file or module, then its class "
+            "name)"
+        )
     module = _from_file(location) if location.endswith(".py") else _from_package(location)
     kind = getattr(module, name, None)
     if kind is None:
@@ -124,7 +128,10 @@ def _from_file(location: str) -> types.ModuleType:
     try:
         content = path.read_bytes()
     except OSError as error:
-        raise ConfigError(f"{location}: {error.strerror or error}") from None
+        raise ConfigError(
+            f"{location}: {error.strerror or error}; "
+            "check the path of the custom component's Python file"
+        ) from None
     if str(path) in _files and not _files[str(path)].changed:
         return _files[str(path)].module
     code = hashlib.sha256(content).hexdigest()
@@ -159,7 +166,10 @@ def _from_package(location: str) -> types.ModuleType:
     except SystemExit:
         raise ConfigError(f"{location}: {_EXITS_ON_IMPORT}") from None
     except Exception as error:
-        raise ConfigError(f"{location}: {type(error).__name__}: {error}") from None
+        raise ConfigError(
+            f"{location}: {type(error).__name__}: {error}; "
+            "check that this module is installed and imports without errors"
+        ) from None
 
 
 def register_custom_class(kind: type[Part]) -> None:

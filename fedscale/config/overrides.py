@@ -72,7 +72,10 @@ def parse_overrides(words: Iterable[str]) -> dict[str, str]:
         if not sign or not key:
             raise ConfigError(f"{word!r}: {_advice(word)}")
         if key in overrides:
-            raise ConfigError(f"{key}={value}: the key is given twice (first as {overrides[key]})")
+            raise ConfigError(
+                f"{key}={value}: the key is given twice (first as {overrides[key]}); "
+                "remove one of the two"
+            )
         _check(key, value)
         overrides[key] = value
     return overrides

@@ -115,10 +115,10 @@ def preset(
 def _still_applies(
     key: str, parts: Mapping[str, Any], dotted: Mapping[str, Any], changes: Mapping[str, Any]
 ) -> bool:
-    """Return whether to keep the preset's value for `key`, such as `merge.epsilon`.
+    """Return whether a preset's setting, such as `merge.epsilon`, survives the user's overrides.
 
-    The value is dropped if the user's overrides (`changes`) replace the component that the setting
-    belongs to, unless they pass an instance of the same class that leaves the setting unset.
+    If the overrides (`changes`) replace the setting's component, the preset's value is dropped. The
+    exception is a replacement object of the same class that leaves the setting unset.
     """
     slot, _, name = key.partition(".")
     selector = f"{slot}.{BASES[slot].selector}"

@@ -86,7 +86,10 @@ def from_json(text: str, **own: Any) -> RunConfig:
     try:
         tree = json.loads(text)
         if not isinstance(tree, dict):
-            raise ConfigError("the text is not a configuration; expected a JSON object")
+            raise ConfigError(
+                "the text is not a configuration; expected a JSON object "
+                "as returned by RunConfig.json_text()"
+            )
         tree = fill_added_settings(tree) if isinstance(tree.get("data"), dict) else tree
         if unexpected := sorted(own.keys() - (tree.keys() & BASES.keys())):
             raise ConfigError(

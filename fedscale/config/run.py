@@ -171,7 +171,7 @@ class RunConfig(PortableModel):
     def _check(self) -> RunConfig:
         self._identify(self.own_parts)
         if not self.case.isprintable():
-            raise ValueError(f"case={self.case!a}: use printable characters only")
+            raise ValueError(f"case={self.case!a}: use printable characters only in this run label")
         if self.rounds == 0 and not self.regime.forms_clusters:
             raise ValueError(
                 f"rounds=0: must be at least 1 when {self.regime.as_setting} (0 is only "
@@ -439,10 +439,10 @@ def build(
 
 
 def _ignored_overrides(run: RunConfig, overrides: Mapping[str, Any]) -> list[str]:
-    """Return the keys of the overrides that have no effect on this run.
+    """Return the keys of the user's overrides that have no effect on this run.
 
-    A setting that older releases lacked is not reported if its value reproduces their behaviour, so
-    that programs can pass the output of `RunConfig.flat()` as overrides.
+    A recently added setting is not reported if its value reproduces the behaviour of older
+    releases. Programs can therefore pass the whole output of `RunConfig.flat()` as overrides.
     """
     keys = sorted(overrides.keys() & run.ignored_settings.keys())
     return [key for key in keys if key not in LATER or run.flat().get(key) != LATER[key]]
@@ -495,16 +495,18 @@ def _switch_optional_slots(
             spare += ignored
         elif ignored:
             raise ConfigError(
-                f"{ignored[0]}={overrides[ignored[0]]}: has no effect with {selector}=none"
+                f"{ignored[0]}={overrides[ignored[0]]}: has no effect with {selector}=none, "
+                "which disables that component; remove one of the two settings"
             )
         overrides = {key: value for key, value in overrides.items() if key not in keys}
     return values, overrides
 
 
 def _is_supported(slot: str, parts: Mapping[str, Part]) -> bool:
-    """Return whether the run's components (`parts`) allow adding a component of the kind `slot`.
+    """Return whether an optional component, such as a server optimizer, can be added to a run.
 
-    Each capability in the `needs` of that kind's base class must be offered by one of `parts`.
+    `slot` names the kind of component. The run's existing components (`parts`) must provide every
+    capability listed in the `needs` attribute of that kind's base class.
     """
     return {*BASES[slot].needs} <= {offer for part in parts.values() for offer in part.offers}
 

@@ -168,9 +168,9 @@ def inherited_settings(old: Part, kind: type[Part], new: Mapping[str, Any]) -> d
 
 
 def combine(old: Part | None, new: Part) -> Part:
-    """Return the component `new`, completed with settings of the component `old` that it replaces.
+    """Carry shared settings over when the component `new` replaces the component `old`.
 
-    Settings that were given explicitly for `new` are kept.
+    Return `new` with the inherited values. Settings given explicitly for `new` take precedence.
     """
     if old is None:
         return new
@@ -232,10 +232,10 @@ def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
 
 
 def _setting_that_offers(part: Part, capability: str) -> str:
-    """Find a `key=value` override that adds `capability` to the component's `offers`.
+    """Find a `key=value` override that makes a component provide a feature another one needs.
 
-    Each setting is tried with its default, its `Literal` options and, if boolean, True. Return ""
-    if none works.
+    `capability` names the feature. Each setting of `part` is tried with its default, its `Literal`
+    options and, if boolean, True. Return "" if none works.
     """
     for name, field in type(part).model_fields.items():
         options = get_args(field.annotation) if get_origin(field.annotation) is Literal else ()

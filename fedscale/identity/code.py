@@ -106,7 +106,10 @@ def _add(
 
 
 def _steps(code: CodeType) -> tuple[list[Instruction], list[Any]]:
-    """Return the instructions, with jump targets as indices, and the exception table."""
+    """Disassemble a code object into its bytecode instructions and its exception table.
+
+    Jump targets are given as instruction indices rather than byte offsets.
+    """
     instructions = list(dis.get_instructions(code))
     kept = [i for i, each in enumerate(instructions) if each.opname not in NO_OPS]
     skipped = {
@@ -179,7 +182,10 @@ def _exception_table(code: CodeType, numbers: dict[int, int], end: int) -> list[
 
 
 def _imported(steps: Sequence[Instruction]) -> Iterator[tuple[str, Reference]]:
-    """Yield each local variable that the bytecode binds by an import, with the import's target."""
+    """Find the import statements in a function's bytecode instructions (`steps`).
+
+    For each one, yield the local variable that it assigns and a reference to what it imports.
+    """
     for number, (name, module) in enumerate(steps):
         if name != "IMPORT_NAME":
             continue

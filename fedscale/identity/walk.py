@@ -184,7 +184,10 @@ class Walk:
         return Description(f"function {[name for name, _ in parts]} {body.text}", parts)
 
     def _read(self, read: Reference, namespace: Mapping[str, Any]) -> tuple[str, Any]:
-        """Resolve a function's reference to a global or an import, as (name, value)."""
+        """Look up a global variable or import used by a function that is being hashed.
+
+        Return its name and current value, so that the value becomes part of the hash.
+        """
         value, owner = self._start(read, namespace), id(namespace)
         name = read.name
         for attribute in read.attributes:

@@ -54,18 +54,25 @@ def _validate(search: Mapping[str, Any]) -> dict[str, Any]:
         if kind == "ask" and number == asked and isinstance(value, dict):
             asked += 1
         elif kind not in ("tell", "report", "prune", "fail") or number >= asked:
-            raise ValueError(f"unexpected event {kind!r} for trial {number}")
+            raise ValueError(
+                f"unexpected event {kind!r} for trial {number} "
+                "in the saved hyperparameter search log"
+            )
         elif kind != "fail" and not math.isfinite(
             value[1] + int(value[0]) if kind == "report" else value
         ):
             raise ValueError(
-                f"the {kind!r} event of trial {number} has the non-finite value {value}"
+                f"the {kind!r} event of trial {number} has the non-finite value {value}; "
+                "scores in the hyperparameter search log must be finite"
             )
     return {"about": dict(search["about"]), "events": search["events"]}
 
 
 def write(place: files.Place, searches: Sequence[Mapping[str, Any]]) -> None:
-    """Write a sweep's searches, in the format that `read` returns."""
+    """Save the log of a sweep's hyperparameter searches as JSON in the folder `place`.
+
+    Each search holds its settings (`about`) and its trials' suggestions and results (`events`).
+    """
     files.write_bytes(place, NAME, json.dumps(searches).encode())
 
 

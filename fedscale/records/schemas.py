@@ -122,7 +122,11 @@ def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
             [pa.array(c, f.type) for c, f in zip(columns, schema, strict=True)], schema=schema
         )
     except (pa.ArrowException, OverflowError) as error:
-        raise ValueError(f"{table}: {one_line(error)}") from None
+        raise ValueError(
+            f"{table}: {one_line(error)}; "
+            "the rows cannot be saved, so check that their values fit this result table's"
+            " column types"
+        ) from None
 
 
 def run_table(record: Mapping[str, Any]) -> pa.Table:
@@ -206,7 +210,10 @@ def _checked_value(table: str, field: pa.Field, value: Any) -> Any:
     if value is None and field.nullable:
         return None
     if not isinstance(value, kind) or isinstance(value, bool):
-        raise ValueError(f"{table}.{field.name}={value!r}: expected {field.type}")
+        raise ValueError(
+            f"{table}.{field.name}={value!r}: expected {field.type} "
+            "for this result column; convert the value before saving it"
+        )
     return value
 
 
@@ -216,14 +223,20 @@ def _parse_config(text: str) -> Mapping[str, Any]:
     except ValueError:
         tree = None
     if not isinstance(tree, dict):
-        raise ValueError(f"runs.config={text[:80]!r}: expected a JSON object")
+        raise ValueError(
+            f"runs.config={text[:80]!r}: expected a JSON object "
+            "with the run's settings, as returned by RunConfig.json_text()"
+        )
     return tree
 
 
 def _leaf_type(key: str, value: Any) -> pa.DataType:
     kinds = {bool: pa.bool_(), int: _LONG, float: _FLOAT, str: _TEXT}
     if type(value) not in kinds:
-        raise ValueError(f"runs.config: {key}={value!r}: expected a bool, int, float or str")
+        raise ValueError(
+            f"runs.config: {key}={value!r}: expected a bool, int, float or str, "
+            "since each setting is saved as a result column; convert the value"
+        )
     return kinds[type(value)]
 
 

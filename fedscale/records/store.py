@@ -105,7 +105,10 @@ def write_rows(
     numbers = [row["round"] for row in rows] if "round" in ROW_KEYS[table] else [0]
     first, last = min(numbers), max(numbers)
     if table == "rounds" and len(rows) <= last - first:
-        raise ValueError(f"rounds: expected one row for each round {first}..{last}, got {numbers}")
+        raise ValueError(
+            f"rounds: expected one row for each round {first}..{last}, got {numbers}; "
+            "add the missing rounds before saving these results"
+        )
     system, folder = _run_folder(root, sweep, run_id)
     path = f"{folder}/{file_name(table, first, last)}"
     superseded = []

@@ -37,9 +37,10 @@ def describe_data(
 
 
 def deploy(config: Any, block: Arrays, clients: int) -> Arrays:
-    """Return the arrays in `block` plus classifier weights solved in closed form.
+    """Solve each client's linear classifier in closed form from feature statistics.
 
-    `block` holds feature sums, such as the Gram matrix, averaged over `clients` clients.
+    `block` maps names to arrays and holds the statistics, such as the Gram matrix, averaged over
+    `clients` clients. Return these arrays together with the classifier weights.
     """
     cohort = _cohort(config, None, block, samples=np.ones(clients))
     return {**block, **_arrays(config.head.deploy(cohort))}

@@ -49,7 +49,10 @@ def build(name: str, n: int, *, seed: Seed, connected: bool = False, **settings:
 
 def _sampler(name: str, n: int, settings: dict[str, Any]) -> Sampler:
     if unknown := settings.keys() - _SETTINGS:
-        raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+        raise TypeError(
+            f"unexpected keyword argument {min(unknown)!r}; "
+            "it is not a graph topology setting, so remove it or check its spelling"
+        )
     if n < 1:
         raise ValueError(f"data.clients={n}: a graph needs at least 1 client")
     cls = find_component_class(Graph, name)
