@@ -456,7 +456,7 @@ BEFORE = [
     ("merge.name=imports.py:A", "imports.py:1: ModuleNotFoundError: No module named 'nowhere'"),
     ("merge.name=untyped.py:A", "trim needs a type"),
     ("merge.name=no.such.module:A", "No module named 'no'"),
-    ("merge.name=trimed", "merge.name=trimed: unknown; allowed:"),
+    ("merge.name=trimed", "merge.name=trimed: unknown; did you mean trimmed_mean? allowed:"),
     ("merge.name=trimmed.py:Trimmed merge.trim=x", "merge.trim=x: input should be a valid integer"),
     (f"merge.name=trimmed.py:Trimmed merge.trim={10**20}", "must fit in a 64-bit integer"),
     ("merge.name=trimmed.py:Trimmed merge.epsilon=1", "has no such setting; it has head, trim"),
