@@ -85,4 +85,6 @@ def client_sample_note(rounds: pd.DataFrame) -> str:
         return ""
     sizes = ", ".join(f"{n:,.0f} of {total:,.0f}" for n, total in sampled.to_numpy()[:3])
     sizes += ", …" * (len(sampled) > 3)
+    if "attack.name" in rounds and rounds["attack.name"].notna().any():
+        return f"Per-client metrics cover {sizes} clients: the honest ones among those evaluated."
     return f"Per-client metrics cover a fixed random sample of {sizes} clients (data.eval_clients)."
