@@ -122,12 +122,11 @@ def test_old_keys_map_to_current_settings(method, before, now):
 
 def test_old_module_paths_resolve():
     from fedscale.cluster import cpu_count
+    from fedscale.config import KEYS, from_flat
     from fedscale.parts import DataConfig, LocalConfig
     from fedscale.presets import METHODS, preset
     from fedscale.store import StoreError, load, sweeps
     from fedscale.worker import ClientFailed, Diverged
-
-    from fedscale.config import KEYS, from_flat
 
     assert cpu_count() and "dfrost" in METHODS and preset is fedscale.preset
     assert load is fedscale.load and sweeps and issubclass(StoreError, Exception)

@@ -4,7 +4,6 @@ import json
 
 import numpy as np
 import torch
-from fedscale.server import analytic, fedcgs
 
 import fedscale
 from fedscale import heads, metrics
@@ -12,6 +11,7 @@ from fedscale.data import partition
 from fedscale.graphs import topology
 from fedscale.local import optimizers
 from fedscale.regimes import gossip, server
+from fedscale.server import analytic, fedcgs
 
 
 def optimize(optimizer):

@@ -1,16 +1,16 @@
 """Components that use fedscale's modules directly, and fields that later became built-in."""
 
 import numpy as np
-from fedscale.models.whole.augment import crops_and_flips
-from fedscale.models.whole.mlp import MLP
-from fedscale.tasks.numbers import Numbers
 
 import fedscale as fs
 from fedscale.data import shares
 from fedscale.data.base import Dirichlet
 from fedscale.lazy import torch
+from fedscale.models.whole.augment import crops_and_flips
+from fedscale.models.whole.mlp import MLP
 from fedscale.part import NotNegative, writes
 from fedscale.regimes.server import Server
+from fedscale.tasks.numbers import Numbers
 
 TEMPLATES = Server(), Dirichlet(), MLP(), Numbers(), fs.preset("dpsgd")
 
