@@ -63,7 +63,7 @@ class Payload(dict[str, "torch.Tensor"]):
         if not entries:
             raise KeyError(
                 f"no entry {start}*; the payload has {', '.join(self) or 'none'}; "
-                "pass inside() the prefix of one of these tensor names"
+                "call Payload.inside() with a prefix of one of these tensor names"
             )
         return Payload(entries)
 

@@ -209,7 +209,7 @@ class Clients(protocols.Clients):
             if name not in self.payload:
                 raise ValueError(
                     f"losses() got the entry {name}, which is not in me.payload; pass only tensors "
-                    "named like the clients' existing parameters or state"
+                    "with the exact names of the clients' parameters or state"
                 )
             if value.shape != self.payload[name].shape:
                 expected, got = tuple(self.payload[name].shape), tuple(value.shape)

@@ -72,7 +72,7 @@ class Devices(Part):
     period: Positive = 60.0
     """Seconds for which a device stays online or offline before its state is drawn again."""
     jitter: Sigma = 0.0
-    """σ of a log-normal factor on the compute time, drawn anew for every local update."""
+    """σ of a log-normal factor on the compute time, sampled again for every local update."""
     sample_flops: NotNegative = 0.0
     """Floating-point operations of one sample's gradient; 0 counts them on the model."""
     budget: NotNegative = 0.0

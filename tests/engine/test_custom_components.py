@@ -657,7 +657,7 @@ def test_weights_may_follow_the_clients_losses():
 
     near = object.__new__(Near)
     near.ids, near.weights = range(2), torch.tensor([[0.5, 0.5, 0], [0, 1, 0]]).double()
-    near.senders = torch.arange(3)
+    near.senders, near.run = torch.arange(3), fedscale.preset("fedavg")
     near.reported, near.asked = torch.tensor([1.0, 3.0, torch.nan]), set()
     values = fedscale.Payload(x=torch.tensor([0.0, 1.0, 9.0]))
     assert near.mean(values, by=near.loss)["x"].tolist() == [0.75, 1]
@@ -673,7 +673,7 @@ def test_unmet_needs_are_reported_before_the_run():
         needs = {"server"}  # noqa: RUF012
 
     assert small("fedavg", merge=Needs())
-    with pytest.raises(fedscale.ConfigError, match=r"Needs: needs regime.name=server$"):
+    with pytest.raises(fedscale.ConfigError, match=r"Needs: needs .* or regime.name=server$"):
         small("dpsgd", merge=Needs())
 
 

@@ -103,6 +103,7 @@ METHOD = {
     "fedbuff": {},
     "adpsgd": {},
     "sgp": {},
+    "centralized": {},
     "tracking": {},
     "d2": {},
     "dfedavgm": {},
@@ -141,7 +142,9 @@ def test_method_completes_and_is_reproducible(method):
     assert [row["round"] for row in rounds] == list(range(1, c.total_steps + 1))
     last = rounds[-1]
     assert 0 <= last["accuracy_min"] <= last["accuracy_mean"] <= last["accuracy_max"] <= 1
-    assert last["bytes_sent"] >= 0 and (last["bytes_sent"] > 0 or method == "local")
+    assert last["bytes_sent"] >= 0 and (
+        last["bytes_sent"] > 0 or method in ("local", "centralized")
+    )
     payload = session.payload()
     assert all(np.isfinite(value).all() for value in payload.values())
     assert {len(value) for value in payload.values()} == {c.data.clients}

@@ -14,7 +14,7 @@ FOLDER = Path(__file__).parents[2] / "benchmarks"
 @pytest.mark.parametrize("script", sorted(path.name for path in FOLDER.glob("*.py")))
 def test_every_benchmark_imports(script, monkeypatch):
     monkeypatch.syspath_prepend(FOLDER)
-    runpy.run_path(str(FOLDER / script), run_name="benchmark")
+    assert runpy.run_path(str(FOLDER / script), run_name="benchmark")["__doc__"]
 
 
 @pytest.fixture

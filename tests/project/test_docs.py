@@ -3,6 +3,7 @@
 test_published.py checks the commands in docs/results/.
 """
 
+import json
 import os
 import re
 import runpy
@@ -20,7 +21,7 @@ import fedscale
 from fedscale.cli import cli
 from fedscale.records import packs
 from fedscale.sweep.options import run_command
-from tests.support import records
+from tests.support import languages, records
 
 ROOT = Path(__file__).parents[2]
 PAGES = {
@@ -47,7 +48,12 @@ SHOWN = [(page, line) for page, text in PAGES.items() for line in commands(text)
 FEDSCALE_COMMANDS = [
     (page, line) for page, line in SHOWN if re.match(r"fedscale |python sweeps/", line)
 ]
-RUNNABLE = [(page, line) for page, line in FEDSCALE_COMMANDS if not re.search(r"\bNAME\b", line)]
+DOLLY_COMMANDS = [line for _, line in FEDSCALE_COMMANDS if re.search(r"dolly(-15k|\.safe)", line)]
+RUNNABLE = [
+    (page, line)
+    for page, line in FEDSCALE_COMMANDS
+    if not re.search(r"\bNAME\b", line) and line not in DOLLY_COMMANDS
+]
 """The commands without a placeholder that the reader has to fill in."""
 
 
@@ -124,6 +130,23 @@ def test_documented_command_is_accepted(page, line, reader, monkeypatch, capsys)
         status = run_command(cli, words)
     output = capsys.readouterr()
     assert not status, (page, output.err)
+
+
+def test_the_dolly_commands_train_and_export_an_adapter(cache, tmp_path, capsys):
+    """Run them in order, with a tiny model and dataset in place of the downloads."""
+    model = languages.write_architecture(tmp_path / "model", "llama", max_position_embeddings=512)
+    pairs = enumerate((a, b) for a in languages.WORDS for b in languages.WORDS[:10])
+    rows = [
+        {"instruction": f"{a} {b}", "context": "", "response": b, "category": f"topic {n % 4}"}
+        for n, (a, b) in pairs
+    ]
+    Path("dolly.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    for line in DOLLY_COMMANDS:
+        line = re.sub(
+            r"hf:HuggingFaceTB/\S+", model, re.sub(r"hf:databricks/\S+", "dolly.jsonl", line)
+        )
+        assert not run_command(cli, shlex.split(line)[1:]), capsys.readouterr().err
+    assert Path("adapter/adapter_model.safetensors").is_file()
 
 
 CODE = {
