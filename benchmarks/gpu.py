@@ -61,13 +61,13 @@ from steps import (
 )
 
 import fedscale as fs
+from fedscale.config import preset
+from fedscale.engine.problems import load_problem
 from fedscale.local import cohort
 from fedscale.local.base import Train
-from fedscale.models.language.prompted import NextToken, PromptedLanguageModel
 from fedscale.models.prompted.fast import has_native_bfloat16
 from fedscale.payload import Payload
 from fedscale.placement import sessions
-from fedscale.tasks.causal_lm import Tokens
 
 ROOT = Path(__file__).resolve().parent.parent
 GPU = torch.cuda.is_available()
@@ -274,6 +274,23 @@ def steps(
         torch.cuda.empty_cache()
 
 
+def language_learner(model: Any, precision: str) -> Any:
+    """Return the prompt-tuning learner that a run builds for a causal language model."""
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    words = Tokenizer(models.WordLevel({"word": 0, "end": 1}, "word"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    data = [f"this is sample number {n}" for n in range(200)], [n % 2 for n in range(200)]
+    with tempfile.TemporaryDirectory() as folder:
+        model.save_pretrained(folder)
+        PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end").save_pretrained(folder)
+        run = preset("fedprompt", data=data, **{"backbone.name": f"hf:{folder}"})
+        learner = run.backbone.learner(run, load_problem(run), precision, DEVICE)
+        _ = learner.shared_model  # Load the weights before the folder is deleted.
+    return learner
+
+
 def texts(small: bool) -> Iterator[Row]:
     """Time a prompt-tuning step of a causal language model, per client and batched."""
     from transformers import GPT2Config, GPT2LMHeadModel
@@ -300,8 +317,7 @@ def texts(small: bool) -> Iterator[Row]:
     ends = [0, clients - 1]
     expected = Payload({"prompts": torch.stack([exact_gradient(client) for client in ends])})
     precision = "bfloat16" if GPU or has_native_bfloat16() else "float32"
-    frozen = PromptedLanguageModel(copy.deepcopy(model), precision=precision, device=DEVICE)
-    learner, x = NextToken(frozen, Tokens()), x.to(DEVICE)
+    learner, x = language_learner(model, precision), x.to(DEVICE)
     payload, peak_flops = Payload({"prompts": initial.to(DEVICE)}), peak(256 if small else 8192)
 
     def step(at_once: int) -> Payload:

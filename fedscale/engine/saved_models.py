@@ -222,6 +222,13 @@ def export_adapter(source: Run | str | Path, folder: str | Path, client: int = 0
     Examples:
         >>> import fedscale as fs
         >>> fs.export_adapter("model.safetensors", "adapter")  # doctest: +SKIP
+
+        Other models have no PEFT adapter:
+
+        >>> run = fs.run(fs.preset("fedavg", rounds=1, **{"backbone.name": "linear"}))
+        >>> fs.export_adapter(run, "adapter")
+        Traceback (most recent call last):
+        fedscale.part.ConfigError: backbone.name=linear: only the LoRA adapters and prompts ...
     """
     learner, payload, _, run = _load_client(source, client, None, "cpu")
     has_adapter = "lora" in run.backbone.offers or (run.prompts and run.prompts.held)

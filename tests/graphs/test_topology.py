@@ -67,7 +67,7 @@ def test_erdos_renyi_has_the_expected_degree():
 
 
 def test_equal_seeds_give_equal_graphs_and_others_differ():
-    for name in choices(Graph).keys() - {"complete"}:
+    for name in choices(Graph).keys() - {"complete", "directed_ring", "exponential", "edge_list"}:
         one, same, other = (sorted(draw(name, 30, seed=seed).edges) for seed in (1, 1, 2))
         assert one == same
         assert one != other

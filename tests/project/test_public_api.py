@@ -31,4 +31,7 @@ def test_the_reference_lists_every_exported_name():
 
 def test_every_method_has_a_summary_and_a_paper():
     assert not [name for name, method in METHODS.items() if not method.summary]
-    assert [name for name, method in METHODS.items() if not method.paper] == ["local"]
+    assert [name for name, method in METHODS.items() if not method.paper] == [
+        "local",
+        "centralized",
+    ]

@@ -8,6 +8,7 @@ from fedscale.config.settings import choices
 from fedscale.engine import steps
 from fedscale.graphs import mixing
 from fedscale.graphs.base import Graph
+from fedscale.graphs.directed import Directed
 
 BASE = {"data.clients": 12, "rounds": 7, "eval_every": 3, "graph.degree": 3, "seed": 5}
 LOSSY = {"graph.link_drop": 0.3, "regime.participation": 0.5}
@@ -40,7 +41,9 @@ def test_rounds_start_at_one_and_the_last_is_evaluated():
     assert [step.round for step in stream({"eval_every": 100}) if step.measure] == [7]
 
 
-@pytest.mark.parametrize("graph", choices(Graph))
+@pytest.mark.parametrize(
+    "graph", [name for name, kind in choices(Graph).items() if not issubclass(kind, Directed)]
+)
 def test_every_round_is_doubly_stochastic(graph):
     for step in stream({"graph.name": graph, **LOSSY, "regime.participation": 0.7}):
         assert np.array_equal(step.weights, step.weights.T)
