@@ -59,7 +59,7 @@ def test_invalid_settings_are_rejected(changes, text):
 
 
 def test_statistics_are_not_weighted_by_samples_again():
-    with pytest.raises(ConfigError, match=r"^regime\.average=samples: statistics count every"):
+    with pytest.raises(ConfigError, match=r"^regime\.average=samples: a closed-form head"):
         preset("fedcgs", overrides={"regime.average": "samples"})
 
 
