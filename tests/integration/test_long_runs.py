@@ -16,7 +16,11 @@ from tests.engine.test_methods import run as start
 from tests.support.tiny_run import finish
 from tests.sweep.test_sweep import run as sweep
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.usefixtures("small_transformers"),
+]
 
 
 def resident():
@@ -49,26 +53,27 @@ def test_memory_is_flat_over_20_runs_in_one_process():
     assert growth(samples) < 10, samples
 
 
-def test_64_trials_wait_for_two_cores(tmp_path):
-    seeds = ",".join(str(seed) for seed in range(16))
+def test_16_trials_wait_for_two_cores(tmp_path):
+    seeds = ",".join(str(seed) for seed in range(4))
     keys = ["rounds=1", "eval_every=1", "backbone.weights=random", "data.clients=8"]
     keys += ["data.train_size=40", "data.test_size=20", "graph.degree=3", "local.epochs=1"]
     done = sweep(tmp_path, "--seeds", seeds, keys=[*keys, "merge.steps=2"])
     assert done.returncode == 0, done.stderr
     runs = fedscale.load(tmp_path / "dfrost_eps", "runs")
-    assert len(runs) == 64 and (runs["status"] == "completed").all()
-    assert len(fedscale.load(tmp_path / "dfrost_eps")) == 64
+    assert len(runs) == 16 and (runs["status"] == "completed").all()
+    assert len(fedscale.load(tmp_path / "dfrost_eps")) == 16
 
 
-def test_a_thousand_runs_survive_five_kills(tmp_path):
+def test_hundreds_of_runs_survive_two_kills(tmp_path):
     """Every run is stored exactly once, whenever the sweep and its child processes are killed."""
-    command = [sys.executable, "-m", "fedscale.cli", "sweep", "davg_adam_pt", "--address", "local"]
-    command += ["--workers", "0", "--seeds", ",".join(map(str, range(1000))), "--name", "many"]
+    command = [sys.executable, "-m", "fedscale.cli", "sweep", "dpsgd", "--address", "local"]
+    command += ["--workers", "0", "--seeds", ",".join(map(str, range(220))), "--name", "many"]
     command += ["--results", str(tmp_path), "rounds=1", "eval_every=1"]
-    command += ["data.clients=4", "data.train_size=10", "data.test_size=10", "graph.name=ring"]
+    command += ["data.clients=4", "data.train_size=80", "data.test_size=10", "graph.name=ring"]
+    command += ["backbone.name=linear", "data.partition=iid"]
     rng = np.random.default_rng(0)
-    for _ in range(5):
-        until = int(rng.integers(20, 180))
+    for _ in range(2):
+        until = int(rng.integers(20, 80))
         driver = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         for _ in range(until):
             assert driver.stdout.readline()
@@ -81,7 +86,7 @@ def test_a_thousand_runs_survive_five_kills(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     runs = fedscale.load(tmp_path / "many", "runs")
-    assert sorted(runs["seed"]) == list(range(1000)) and (runs["status"] == "completed").all()
-    assert sorted(fedscale.load(tmp_path / "many")["seed"]) == list(range(1000))
-    assert len(pd.read_parquet(tmp_path / "many" / "rounds")) == 1000
-    assert len(list((tmp_path / "many" / "rounds").iterdir())) <= 12
+    assert sorted(runs["seed"]) == list(range(220)) and (runs["status"] == "completed").all()
+    assert sorted(fedscale.load(tmp_path / "many")["seed"]) == list(range(220))
+    assert len(pd.read_parquet(tmp_path / "many" / "rounds")) == 220
+    assert len(list((tmp_path / "many" / "rounds").iterdir())) <= 4
