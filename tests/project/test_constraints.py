@@ -68,6 +68,7 @@ def resolve(python, machine):
     command = [uv, "pip", "compile", "--no-config", "--no-python-downloads", "--all-extras"]
     command += ["--python-version", python, "--python-platform", f"{machine}-unknown-linux-gnu"]
     command += ["--only-binary", ":all:", "--constraint", "constraints.txt", "pyproject.toml"]
+    command += ["--no-binary", "rouge-score"]  # Pure Python, but published only as source.
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=250)
     if result.returncode and "No solution found" not in result.stderr:
         pytest.skip(f"needs the package index: {result.stderr[:300]}")

@@ -187,4 +187,5 @@ def test_every_documentation_page_opens(browser, site):
             assert tab.locator("h1").count(), address
             assert tab.evaluate("[...document.images].every((i) => i.naturalWidth > 0)"), address
             tab.set_viewport_size({"width": 1280, "height": 900})
-            assert tab.evaluate("document.documentElement.scrollWidth") <= 1280, address
+            # The theme animates its layout after a resize.
+            tab.wait_for_function("document.documentElement.scrollWidth <= 1280")
