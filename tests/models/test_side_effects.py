@@ -84,5 +84,5 @@ class Changing(fs.Local):
 def test_assigning_to_a_component_explains_where_to_store_state():
     with pytest.raises(ClientFailedError, match=r"self.seen cannot be changed: .* as kept.seen"):
         run_warnings(local=Changing())
-    with pytest.raises(TypeError, match="make another"):
+    with pytest.raises(TypeError, match="create a new one"):
         Changing().lr = 0.1
