@@ -15,6 +15,7 @@ from torch import Tensor
 
 from fedscale import part as protocols
 from fedscale import seeds
+from fedscale.data.partitioning import Partition
 from fedscale.local import cohort, personal
 from fedscale.local.custom_loss import CustomLoss, Loss
 from fedscale.local.ondemand import ON_DEMAND_BATCH, OnDemand
@@ -40,6 +41,8 @@ class Clients(protocols.Clients):
         noticed: detects state that custom components keep outside the payload.
         chunked: whether these are a subset of the worker's clients instead of all of them.
         buffers: the model buffers that this step's training updated.
+        partition: the training sample indices of every client in the run.
+        max_samples: the number of training samples of the largest client in the run.
     """
 
     run: RunSettings
@@ -59,6 +62,8 @@ class Clients(protocols.Clients):
     noticed: StateWatcher = field(default_factory=StateWatcher)
     chunked: bool = False
     buffers: Payload = field(default_factory=Payload)
+    partition: Partition = field(default_factory=lambda: Partition.of([]))
+    max_samples: int = 0
 
     def one(self, place: int) -> Clients:
         """Return a copy of this client group that contains only the client `ids[place]`."""
