@@ -10,6 +10,9 @@ from functools import lru_cache
 from importlib import metadata
 from pathlib import Path
 
+import fedscale
+from fedscale.install import DISTRIBUTION
+
 
 def now() -> str:
     """Return the time in UTC, ISO 8601."""
@@ -19,8 +22,9 @@ def now() -> str:
 @lru_cache(maxsize=1)
 def versions() -> str:
     """Return the versions of Python and of the packages that affect results, as JSON."""
-    names = ("fedscale-sweeps", "torch", "ray", "timm", "numpy", "scipy", "scikit-learn", "optuna")
+    names = ("torch", "ray", "timm", "numpy", "scipy", "scikit-learn", "optuna")
     installed = {"python": platform.python_version(), "machine": platform.machine()}
+    installed[DISTRIBUTION] = fedscale.__version__  # An editable install has stale metadata.
     for name in names:
         try:
             installed[name] = metadata.version(name)
@@ -33,6 +37,18 @@ def changed_versions(text: str) -> str:
     """Given stored output of `versions`, list the entries that differ from this environment."""
     now, stored = json.loads(versions()), json.loads(text)
     return ", ".join(f"{name} {value}" for name, value in stored.items() if now.get(name) != value)
+
+
+def started_before_0_4(versions: object, warnings: object) -> bool:
+    """Return whether a release older than 0.4.0 trained any round of a stored run.
+
+    The arguments are the run's values in the `runs` table. If a newer release resumed the run,
+    only its warnings name the original version.
+    """
+    old = ("0.1.0", "not installed")
+    stored = json.loads(versions) if isinstance(versions, str) and versions else {}
+    resumed = any(f"{DISTRIBUTION} {version}" in str(warnings) for version in old)
+    return resumed or stored.get(DISTRIBUTION, old[0]) in old
 
 
 @lru_cache(maxsize=1)
