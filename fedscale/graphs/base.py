@@ -44,9 +44,9 @@ class Graph(Part):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability tags that other components can require of this one through `needs`.
+        """Return the properties of this topology that other components may require.
 
-        The only one is "one graph", if the topology is the same in every round.
+        The result is {"one graph"} if the graph is the same in every round, and empty otherwise.
         """
         return frozenset() if self.resample or self.link_drop else {"one graph"}
 
@@ -62,14 +62,15 @@ class Graph(Part):
 
     @classmethod
     def settings_for(cls, value: Any) -> Mapping[str, Any]:
-        """Convert a NetworkX graph on the client IDs to the settings of an `edge_list` topology."""
+        """Convert a user's NetworkX graph to `graph.*` settings that list its edges as text."""
         if not isinstance(value, nx.Graph):
             return super().settings_for(value)
         weighted = any(weight != 1 for *_, weight in value.edges(data="weight", default=1))
         if weighted or set(value) != set(range(len(value))) or not value.number_of_edges():
             raise ValueError(
-                f"graph={value}: use the nodes 0 to {len(value) - 1} and unweighted edges (at "
-                "least one); networkx.convert_node_labels_to_integers renumbers the nodes"
+                f"graph={value}: this NetworkX graph cannot serve as a topology; use the nodes 0 "
+                f"to {len(value) - 1} (see networkx.convert_node_labels_to_integers), at least one "
+                "edge, and no edge weights"
             )
         order: Any = tuple if value.is_directed() else sorted
         edges = " ".join(f"{u}-{v}" for u, v in sorted(map(order, value.edges())))
@@ -77,7 +78,10 @@ class Graph(Part):
 
     def _draw_edges(self, clients: int, rng: np.random.Generator) -> EdgeList:
         """Sample the edges of a built-in topology without building a NetworkX graph."""
-        raise NotImplementedError(f"{type(self).__name__} must implement draw()")
+        raise NotImplementedError(
+            f"{type(self).__name__} must implement draw(), which returns the clients' "
+            "communication graph"
+        )
 
     def _mean_degree(self, clients: int) -> float:
         """Estimate the mean node degree, which is used to reject graphs with too many edges.
@@ -87,15 +91,16 @@ class Graph(Part):
         return 0
 
     def among(self, clients: int) -> Graph | None:
-        """Return the topology to sample when only this many clients participate in a round.
+        """Return the topology to use in a round with only `clients` participating clients.
 
-        None means that the full graph is sampled and the edges of idle clients are removed, which
-        is equivalent if edges are independent.
+        The default, None, samples a graph on all clients and removes the edges of the idle ones.
         """
         return None
 
     def network(self, run: RunSettings, round: int = 0) -> nx.Graph:
-        """Return a round's NetworkX graph without its failed links; none fail in round 0.
+        """Return a round's communication graph in NetworkX format, without its failed links.
+
+        Training rounds count from 1. With `round=0`, no link fails.
 
         Raises:
             NotConnectedError: `connect` is "resample" and none of 100 draws was connected.
@@ -104,7 +109,7 @@ class Graph(Part):
         return drawn if isinstance(drawn, nx.Graph) else EdgeList.of(drawn).to_networkx()
 
     def check(self, run: RunSettings) -> None:
-        """Check the number of edges and, if required, that a connected graph can be sampled."""
+        """Reject a graph that is too large, or that `connect=resample` cannot make connected."""
         clients = run.data.clients
         edges = clients * self._mean_degree(clients) / 2
         if edges > MAX_EDGES:
@@ -133,7 +138,8 @@ def draw_graph(graph: Graph, clients: int, rng: np.random.Generator) -> Any:
         return drawn
     raise ValueError(
         f"{type(graph).__name__}.draw: returned {type(drawn).__name__}, but must return a graph on "
-        f"the nodes 0 to {clients - 1} or a {clients} × {clients} matrix"
+        f"the nodes 0 to {clients - 1} or a {clients} × {clients} matrix, with one node or row per "
+        "client"
     )
 
 
@@ -176,7 +182,7 @@ class _Placed(Graph):
     """A fixed graph structure on whose nodes the clients are placed at random."""
 
     def shape(self, clients: int) -> nx.Graph:
-        """Return the graph before the clients are assigned to its nodes."""
+        """Return the ring or grid structure, before clients are randomly assigned to its nodes."""
         return self._shape_edges(clients).to_networkx()
 
     def _shape_edges(self, clients: int) -> EdgeList:
@@ -236,14 +242,13 @@ class _Degree(Graph):
         """Check that the degree is smaller than the number of clients."""
         if clients < 2:
             raise ValueError(
-                f"data.clients={clients}: {self.as_setting} needs at least 2 clients"
-                "; raise data.clients"
+                f"data.clients={clients}: the topology {self.as_setting} needs at least 2 clients; "
+                "increase data.clients"
             )
         if self.degree >= clients:
             raise ValueError(
-                f"graph.degree={self.degree}: {self.key} on {clients} clients needs an integer "
-                f"from 1 to {clients - 1}"
-                " as the number of neighbours per client"
+                f"graph.degree={self.degree}: with {clients} clients, no client can have that many "
+                f"neighbours; set graph.degree to an integer from 1 to {clients - 1}"
             )
 
 
@@ -258,8 +263,9 @@ class Regular(_Degree):
         self.check_degree(clients)
         if clients * self.degree % 2:
             raise ValueError(
-                f"graph.degree={self.degree}: regular on {clients} clients needs an even degree "
-                f"from 2 to {clients - 1}, because degree × clients must be even"
+                f"graph.degree={self.degree}: no regular graph on {clients} clients has this "
+                "degree, because degree × clients must be even; choose an even degree from 2 to "
+                f"{clients - 1}"
             )
         super().check(run)
 
@@ -290,10 +296,10 @@ class ErdosRenyi(_Degree):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the graph settings that carry over when a configuration is overridden.
+        """Return the graph settings to keep when the user overrides a configuration.
 
-        If the overrides `new` set `degree`, the old edge `probability` is dropped, because it would
-        take precedence over the degree.
+        `found` holds the previous settings and `new` the overrides. If the user sets `degree`, the
+        previous edge `probability` is dropped, because it would take precedence over the degree.
         """
         return {k: v for k, v in found.items() if k != "probability" or "degree" not in new}
 
@@ -315,9 +321,11 @@ class ErdosRenyi(_Degree):
         return self.probability * (clients - 1) or self.degree
 
     def among(self, clients: int) -> Graph | None:
-        """Return the topology to sample on a round's participants, keeping the expected degree.
+        """Return the topology to use in a round with only `clients` participating clients.
 
-        With a fixed edge probability or one client, return None to restrict the full graph instead.
+        This is `self`, so that the participants keep the expected degree. With a fixed edge
+        probability or one participant it is None, which tells the caller to sample a graph on all
+        clients and remove the edges of the idle ones.
         """
         return None if self.probability or clients < 2 else self
 
@@ -331,13 +339,13 @@ class BarabasiAlbert(Graph):
     """Number of edges added with each new client; 1 gives a tree."""
 
     def check(self, run: RunSettings) -> None:
-        """Check that `attachments` is smaller than the number of clients."""
+        """Check that each new node adds fewer edges (`attachments`) than there are clients."""
         clients = run.data.clients
         if self.attachments >= max(2, clients):
             raise ValueError(
-                f"graph.attachments={self.attachments}: barabasi_albert on {clients} clients needs "
-                f"an integer from 1 to {max(1, clients - 1)}"
-                " as the number of links that each new node adds"
+                f"graph.attachments={self.attachments}: a Barabási–Albert graph on {clients} "
+                "clients cannot add that many edges per node; set graph.attachments to an integer "
+                f"from 1 to {max(1, clients - 1)}"
             )
         super().check(run)
 

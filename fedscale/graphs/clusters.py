@@ -1,13 +1,13 @@
-"""Cluster formation for SSD-FL (Algorithms 1 and 2 of arXiv:2606.06687).
+"""Group clients into well-connected clusters for SSD-FL (arXiv:2606.06687, Algorithms 1 and 2).
 
-Algorithm 1 starts from the connected components and repeatedly splits a cluster; every intermediate
-partition is a candidate. `rule="sound"` recovers planted clusters, and `rule="literal"` follows the
-paper as printed (see `RULES`). Isolated devices form singleton clusters that are exempt from the
-conductance threshold and are not counted in its N and S.
+The algorithm starts from the connected components of the communication graph and repeatedly splits
+a cluster in two. It then selects one of the intermediate clusterings in which every cluster's
+conductance, a measure of connectivity, reaches a threshold. `rule="literal"` follows the paper as
+printed; the default, `rule="sound"`, modifies it to recover known clusters in synthetic graphs. A
+client without links forms a separate cluster and is exempt from the threshold.
 
-The result does not depend on edge order or rounding noise. It depends on device IDs only through
-ties: a repeated λ₂ (as in rings and grids), equal or mirrored eigenvector entries, or clusters with
-equal conductance.
+The result does not depend on edge order or rounding noise. Client IDs only break ties, which occur
+in symmetric graphs such as rings and grids.
 """
 
 from __future__ import annotations
@@ -72,14 +72,13 @@ COLUMNS = (
 
 @dataclass(frozen=True)
 class Clusters:
-    """The selected clustering and all candidates that were considered.
+    """The clustering of clients that SSD-FL selected, and all candidates that it considered.
 
     Attributes:
-        members: the sorted devices of each cluster, ordered by first device.
-        candidates: one row per candidate, by increasing number S of clusters. It lists the clusters
-            and each one's conductance Φ, lower bound (1 − λ₂)/2 and threshold, then the score
-            (equation 28 or 33) and whether the candidate is feasible and chosen. Isolated devices
-            appear only in `clusters`.
+        members: the sorted client IDs of each cluster, ordered by their first client.
+        candidates: one row per candidate clustering, by increasing number `S` of clusters. A row
+            has each cluster's conductance, a lower bound on it and its required minimum, the
+            candidate's convergence bound (`score`), and whether it is `feasible` and `chosen`.
         warnings: caveats about the result, which are also logged at INFO level.
     """
 
@@ -106,22 +105,22 @@ def form_clusters(
     rule: str = "sound",
     **rules: str,
 ) -> Clusters:
-    """Partition the devices of a communication graph into well-connected clusters.
+    """Partition the clients (devices) of a graph into well-connected clusters, as in SSD-FL.
 
     Args:
         graph: an undirected graph on the nodes 0 … N−1; self-loops are ignored.
-        labels: each device's labels (N_i,); None = identical label distributions.
-        samples: per device (D̂, features) pixels in 0 … 1, for the energy distance; None = equal.
-        optimizers: per device (kind, μ, ρ); None = homogeneous.
-        eta: learning rate η.
-        tau_a, tau_r: training steps and mixing steps (`accept="cycle"`) per cycle.
-        B: bound on the norm of a device's gradient.
-        gamma: smoothness γ_i of the devices' losses, a scalar or one per device.
-        tolerance: Δtol of the threshold (37).
-        loss: loss of the devices at the common initial point, a scalar or one per device.
-        gradients: (N, P) gradients at the initial point (`accept="cycle"`).
-        lazy: mixing by (I + W)/2; conductances and gaps are then doubled before they are compared.
-        rule: "sound" or "literal".
+        labels: each device's class labels; None assumes identical label distributions.
+        samples: each device's (images, pixels) array in 0 … 1; None assumes identical inputs.
+        optimizers: each device's (name, proximal coefficient, momentum); None if all are equal.
+        eta: the learning rate.
+        tau_a, tau_r: the intra-cluster training steps and global gossip steps per cycle.
+        B: a bound on the norm of a device's gradient.
+        gamma: the smoothness constant of the loss, as a scalar or one per device.
+        tolerance: the tolerated disagreement between models; larger values allow weaker clusters.
+        loss: the loss at the initial model, as a scalar or one per device.
+        gradients: the (devices, parameters) initial gradients, needed only by `accept="cycle"`.
+        lazy: whether gossip uses (I + W)/2 instead of the mixing matrix W.
+        rule: "literal" follows the paper; "sound" takes the fewest well-connected clusters.
         rules: overrides of individual options; see `CHOICES`.
 
     Raises:
@@ -153,7 +152,10 @@ def form_clusters(
 def _candidates(
     partitions: Partitions, inputs: ScoreInputs, options: dict[str, str]
 ) -> list[dict[str, Any]]:
-    """Split clusters by Algorithm 1 of the SSD-FL paper; return a row per candidate partition."""
+    """Repeatedly split the clusters of clients, following Algorithm 1 of the SSD-FL paper.
+
+    Return a dict for each intermediate clustering, with its clusters, conductances and score.
+    """
     current, isolated = partitions.start()
     counted = sum(len(part.devices) for part in current)
     singletons = [partitions.part((device,)) for device in isolated]
@@ -204,8 +206,8 @@ def _algorithm2(
 ) -> tuple[Subgraph, tuple[Subgraph, Subgraph]]:
     """Return the next cluster to split and its halves, by Algorithm 2 of the SSD-FL paper.
 
-    This is the first cluster whose halves both reach the conductance threshold, or else the first
-    cluster. The threshold uses the current S, or each half's size if `threshold_size="cluster"`.
+    `ascending` lists the clusters by increasing conductance. The first one whose halves both reach
+    the conductance threshold is chosen. If there is none, the least connected cluster is chosen.
     """
     scale = 2.0 if partitions.lazy else 1.0
     for part in ascending:
@@ -242,7 +244,8 @@ def _select(
         best = max(rows, key=lambda row: (round(min(row["conductances"]), 12), -row["S"]))
         warnings.append(
             f"no partition reaches its conductance threshold ({rows[0]['thresholds'][0]:.3g} at "
-            f"S = {rows[0]['S']}): using the one whose worst cluster is best connected"
+            f"{rows[0]['S']} clusters), so the clustering whose worst cluster is best connected "
+            "is used"
         )
     elif rows:
         best = feasible[0]
@@ -265,12 +268,20 @@ def _select(
 
 def _rules(rule: str, changes: dict[str, str]) -> dict[str, str]:
     if rule not in RULES:
-        raise ValueError(f"rule={rule!r}: choose from {', '.join(RULES)}")
+        raise ValueError(
+            f"rule={rule!r}: this clustering rule is unknown; choose from {', '.join(RULES)}"
+        )
     options = {"threshold": "plain", "threshold_size": "network", **RULES[rule]}
     for key, value in changes.items():
         if key not in CHOICES:
-            raise ValueError(f"{key}={value!r}: unknown rule; choose from {', '.join(CHOICES)}")
+            raise ValueError(
+                f"{key}={value!r}: form_clusters() has no option of that name; choose from "
+                f"{', '.join(CHOICES)}"
+            )
         if value not in CHOICES[key]:
-            raise ValueError(f"{key}={value!r}: choose from {', '.join(CHOICES[key])}")
+            raise ValueError(
+                f"{key}={value!r}: this clustering option does not accept that value; choose from "
+                f"{', '.join(CHOICES[key])}"
+            )
         options[key] = value
     return options

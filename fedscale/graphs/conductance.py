@@ -1,8 +1,7 @@
-"""Conductance of weighted graphs: exact for small graphs, a sweep bound for large ones.
+"""Compute a weighted graph's conductance, which is low if the graph has a bottleneck.
 
-A graph is represented by its symmetric mixing matrix A, including self-loops (SSD-FL, section V-A).
-If the rows sum to 1, I − A is the normalized Laplacian, and Cheeger's inequality reads Φ²/2 ≤ 1 −
-λ₂ ≤ 2Φ.
+The result is exact for small graphs and an upper bound for large ones. A graph is given as its
+symmetric mixing matrix A, including self-loops (SSD-FL paper, section V-A).
 """
 
 from __future__ import annotations
@@ -25,15 +24,16 @@ NOISE = 1e-12
 
 @backward_compatible("calls.conductance")
 def conductance(A: Matrix, order: np.ndarray) -> float:
-    """Return the conductance Φ = min_V cut(V) / min(vol V, vol V̄) (SSD-FL paper, Eqs. 2–3).
+    """Return the conductance of the graph with weight matrix A (SSD-FL paper, Eqs. 2–3).
 
-    Volumes are row sums, self-loops included; with mixing weights all rows sum to 1, and Φ is the
-    smallest cut per node of the smaller side. A single node and a disconnected graph have Φ = 0.
-    Φ is not monotone: one more link can lower it.
+    Conductance is the minimum, over all splits of the nodes into two sets, of the edge weight
+    between the sets divided by the smaller set's volume (the sum of its rows of A). It is 0 for a
+    single node or a disconnected graph. With mixing weights, adding a link can lower it.
 
     Args:
         A: (n, n) symmetric, non-negative, dense or sparse.
-        order: the Fiedler order. Above 14 nodes only its prefixes are tried: an upper bound.
+        order: the nodes sorted by the Fiedler vector. Above 14 nodes, only splits along this order
+            are tried, which gives an upper bound.
     """
     if not connected(A):
         return 0.0
@@ -41,7 +41,7 @@ def conductance(A: Matrix, order: np.ndarray) -> float:
 
 
 def connected(A: Matrix) -> bool:
-    """Return whether the graph of A is connected, ignoring entries that are rounding noise."""
+    """Return whether the graph with weight matrix A is connected, ignoring negligible weights."""
     links = abs(A) > NOISE * A.max()
     if issparse(links):
         return int(connected_components(links, directed=False)[0]) == 1
@@ -71,10 +71,10 @@ def sweep_conductance(A: Matrix, order: np.ndarray) -> float:
 
 
 def cuts(A: Matrix, order: np.ndarray) -> np.ndarray:
-    """Return the conductance of the cut after the first k nodes of `order`, for k = 1 … n − 1.
+    """Return the conductance of each split of a graph into its first k nodes and the rest.
 
-    A cut's conductance is its edge weight divided by the smaller side's volume. The cost is
-    O(edges).
+    `A` is the weight matrix, `order` sorts its n nodes, and k runs from 1 to n − 1. A split's
+    conductance is the edge weight between its sides divided by the smaller side's total weight.
     """
     n = len(order)
     volume, loops = np.asarray(A.sum(axis=1)).ravel(), A.diagonal()
@@ -105,7 +105,10 @@ def connected_prefixes(A: Matrix, order: np.ndarray) -> np.ndarray:
 
 
 def _prefix_connectivity(n: int, a: np.ndarray, b: np.ndarray) -> np.ndarray:
-    """Return for each i whether the subgraph on the nodes 0 … i is connected, using union–find."""
+    """Return for each i whether the subgraph on the nodes 0 … i is connected, using union–find.
+
+    The graph has `n` nodes and the edges (a[k], b[k]).
+    """
     earlier = b < a
     a, b = a[earlier], b[earlier]
     by_node = np.argsort(a, kind="stable")
@@ -127,7 +130,7 @@ def _prefix_connectivity(n: int, a: np.ndarray, b: np.ndarray) -> np.ndarray:
 
 
 def _entries(A: Matrix) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return rows, columns and values of the entries that are not 0."""
+    """Return the row indices, column indices and values of a matrix's non-zero entries."""
     if issparse(A):
         entries = A.tocoo()
         return *entries.coords, entries.data

@@ -25,7 +25,7 @@ CONNECTING_ROUNDS = 64
 
 
 class Directed(Graph):
-    """The base of built-in topologies whose arcs are given rather than sampled."""
+    """Base class of built-in topologies with deterministic, possibly one-way edges."""
 
     def arcs(self, clients: int, round: int) -> np.ndarray:
         """Return the directed edges of a round as (sender, receiver) rows; rounds count from 1."""
@@ -48,7 +48,7 @@ class Directed(Graph):
         return dict.fromkeys(names, f"{self.as_setting} is not random")
 
     def check(self, run: RunSettings) -> None:
-        """Reject protocols that would treat one-way links as symmetric."""
+        """Reject a graph with one-way edges unless the run uses push-sum, which supports them."""
         if run.regime.key != "push_sum" and self.readable:
             links = _adjacency(run.data.clients, self.arcs(run.data.clients, 1))
             if (links != links.T).nnz:
@@ -75,9 +75,9 @@ class Exponential(Directed):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability tags that other components can require of this one through `needs`.
+        """Return the properties of this topology that other components may require.
 
-        With `one_peer` there are none, because the graph changes from round to round.
+        With `one_peer`, the graph changes every round, so the property "one graph" is absent.
         """
         return frozenset() if self.one_peer else super().offers
 
@@ -118,7 +118,7 @@ class GivenEdges(Directed):
         return file_hash(self.file) == self.sha256
 
     def arcs(self, clients: int, round: int) -> np.ndarray:
-        """Return the listed edges, and their reverses unless the list is directed."""
+        """Return the user's edges as (sender, receiver) rows, in both directions if undirected."""
         if bool(self.file) == bool(self.edges):
             raise ValueError(
                 f"{self.as_setting}: set either graph.file or graph.edges, but not both; for "
@@ -139,14 +139,17 @@ def _read_edges(path: str, digest: str, text: str, clients: int) -> np.ndarray:
         lines = read_unchanged(path, digest)
         lines = lines if re.match(r"-?\d", lines[0][1][0]) else lines[1:]  # Skip a header.
     for number, cells in lines:
-        where = f"{'line' if path else 'edge'} {number}"
+        line_or_edge = "line" if path else "edge"
         if len(cells) < 2 or not all(c.isdecimal() and int(c) < clients for c in cells[:2]):
             raise ValueError(
-                f"{where} must have two client IDs from 0 to {clients - 1}; renumber the clients "
-                "or change data.clients"
+                f"in the edge list, {line_or_edge} {number} must have two client IDs from 0 to "
+                f"{clients - 1}; renumber the clients or change data.clients"
             )
         if "".join(cells[2:]) not in ("", "{}", "1", "1.0"):
-            raise ValueError(f"{where} has more than two values; remove weights and attributes")
+            raise ValueError(
+                f"in the edge list, {line_or_edge} {number} has more than two values; remove "
+                "weights and attributes, and keep only the two client IDs"
+            )
     return np.array([[int(cell) for cell in row[:2]] for _, row in lines], np.int64).reshape(-1, 2)
 
 
@@ -165,15 +168,15 @@ def _adjacency(clients: int, arcs: np.ndarray) -> csr_array:
 
 
 def _directed_arcs(run: RunSettings, round: int) -> np.ndarray | None:
-    """Return a round's arcs before link failures, or None for an undirected topology."""
+    """Return a round's (sender, receiver) pairs before link failures; None if undirected."""
     graph, clients = run.graph, run.data.clients
     if type(graph).draw is Graph.draw:
         return graph.arcs(clients, round) if isinstance(graph, Directed) else None
     drawn = draw_graph(graph, clients, run.stream("graph", round if graph.resample else 0))
     if not isinstance(drawn, nx.Graph):
         raise ValueError(
-            f"{graph.as_setting}: {run.regime.as_setting} chooses its own weights; return a "
-            "networkx.DiGraph from draw() instead of a matrix"
+            f"{graph.as_setting}: draw() returned a matrix, but {run.regime.as_setting} computes "
+            "its own mixing weights; return a networkx.DiGraph instead"
         )
     return np.array([*drawn.edges()], np.int64).reshape(-1, 2) if drawn.is_directed() else None
 
@@ -224,7 +227,10 @@ def require_strongly_connected(run: RunSettings) -> None:
 
 
 def require_undirected(run: RunSettings) -> None:
-    """Raise a ValueError if a built-in protocol gets a `DiGraph` from a custom topology."""
+    """Raise a ValueError if a custom topology is directed but the protocol needs two-way links.
+
+    Custom protocols are not checked.
+    """
     if not run.regime.origin and type(run.graph).network is Graph.network:
         drawn = first_custom_draw(run)
         if hasattr(drawn, "is_directed") and drawn.is_directed():
@@ -234,5 +240,6 @@ def require_undirected(run: RunSettings) -> None:
 def _needs_symmetry(run: RunSettings) -> ValueError:
     return ValueError(
         f"{run.graph.as_setting}: the graph is directed, but {getattr(run, 'method', 'this run')} "
-        f"({run.regime.as_setting}) needs symmetric weights; use sgp or an undirected graph"
+        f"({run.regime.as_setting}) needs symmetric weights; use sgp (stochastic gradient "
+        "push) or an undirected graph"
     )

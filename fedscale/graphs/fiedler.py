@@ -1,4 +1,8 @@
-"""Extreme eigenvalues and the Fiedler ordering of weighted graphs, robust to rounding noise."""
+"""Compute the eigenvalues and the node order needed for spectral bisection of a graph.
+
+Nodes are sorted by the Fiedler vector, the eigenvector of the second largest eigenvalue λ₂ of the
+normalized weight matrix.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +28,14 @@ _DEFLATED = 3.0
 
 @dataclass(frozen=True, eq=False)
 class Spectrum:
-    """Spectral properties of the normalized matrix D^(−½) A D^(−½), where D holds the row sums.
+    """Eigenvalues of a graph's normalized weight matrix, and a node order for bisecting it.
+
+    The normalized matrix is D^(−½) A D^(−½), where A holds the weights and D its row sums.
 
     Attributes:
         lambda2: its second largest eigenvalue; 1 on a disconnected graph and on a single node.
         lambda_min: its smallest eigenvalue.
-        order: (n,) nodes sorted by their entry in the eigenvector of λ₂, see `spectrum`.
+        order: the nodes, sorted by their entries in the eigenvector of `lambda2`.
     """
 
     lambda2: float
@@ -38,17 +44,14 @@ class Spectrum:
 
 
 def spectrum(A: Matrix) -> Spectrum:
-    """Return λ₂, λ_min and the Fiedler ordering of a symmetric non-negative matrix.
+    """Return a graph's second largest and smallest eigenvalues, and its spectral node order.
 
-    The eigenvector v is made unique so that rounding noise cannot change the ordering. If λ₂ is
-    repeated (within 1e-9), v is the projection of the centered node indices onto the eigenspace or,
-    if that vanishes, the projector's first nonzero column. If λ₂ is simple, the sign makes Σ v³
-    positive, with the node indices as a tie-break. The entries of the normalized D^(−½) v are
-    rounded to 9 decimals, and ties are broken by index. Node labels therefore matter only in ties,
-    as in rings and grids.
+    The eigenvalues are those of the weight matrix A after normalization by its row sums. Nodes are
+    sorted by the Fiedler vector, the eigenvector of the second largest eigenvalue. To make that
+    order reproducible, the vector is chosen by `_direction`, its entries are rounded to 9 decimals,
+    and ties are broken by node index.
 
-    Above 200 nodes, Lanczos iteration is tried first. A full decomposition is used if it does not
-    converge or λ₂ is repeated.
+    Above 200 nodes, Lanczos iteration is tried before a full eigendecomposition.
 
     Args:
         A: (n, n), dense or sparse. A row of zeros is an isolated node.
@@ -86,7 +89,11 @@ def _normalised(A: Matrix) -> tuple[Matrix, np.ndarray]:
 
 
 def _lanczos(B: Matrix, index: np.ndarray) -> tuple[float, float, np.ndarray] | None:
-    """Return λ₂, λ_min and the Fiedler vector by Lanczos iteration, or None if inconclusive."""
+    """Return B's second largest and smallest eigenvalues, and the eigenvector of the former.
+
+    Lanczos iteration starts from the vector `index`. Return None if it does not converge or the
+    second largest eigenvalue is repeated.
+    """
     n = len(index)
     perturbation = np.cos(np.arange(n) + 1.0)
     # Lanczos only finds eigenspaces that overlap the start vector. The perturbation exposes those
@@ -105,7 +112,12 @@ def _lanczos(B: Matrix, index: np.ndarray) -> tuple[float, float, np.ndarray] | 
 
 
 def _direction(space: np.ndarray, index: np.ndarray) -> np.ndarray:
-    """Return a unit vector in an eigenspace (n, m), independent of the choice of basis."""
+    """Choose a unit eigenvector that does not depend on the basis that the eigensolver returned.
+
+    The columns of `space` span an eigenspace. The result is the projection of the centred node
+    indices `index` onto that space, or of a coordinate axis if the former is zero. In a
+    one-dimensional eigenspace, the sign is chosen so that the cubed entries have a positive sum.
+    """
     vector = space @ (space.T @ index)
     if np.linalg.norm(vector) < _TIE * np.linalg.norm(index):
         first = np.flatnonzero(np.linalg.norm(space, axis=1) > _TIE)[0]

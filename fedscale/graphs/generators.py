@@ -20,7 +20,10 @@ def complete(nodes: int) -> EdgeList:
 
 
 def erdos_renyi(nodes: int, probability: float, rng: np.random.Generator) -> EdgeList:
-    """Sample G(n, p); up to 10,000 nodes the result equals `networkx.gnp_random_graph`."""
+    """Sample an Erdős–Rényi graph, in which each edge exists with the given probability.
+
+    Up to 10,000 nodes, the result equals that of `networkx.gnp_random_graph`.
+    """
     total = nodes * (nodes - 1) // 2
     if probability >= 1 or not total:
         return complete(nodes)
@@ -93,7 +96,8 @@ def _shuffle(values: np.ndarray, rng: np.random.Generator) -> None:
 def _is_stuck(unpaired: list[int], keys: np.ndarray, nodes: int) -> bool:
     """Return whether sampling a regular graph must restart because no new edge can be added.
 
-    It examines the same pairs of `unpaired` nodes as NetworkX.
+    `unpaired` lists the nodes that still need edges, and `keys` encodes each existing edge (u, v)
+    as u × nodes + v. The same node pairs are examined as in NetworkX, to give identical graphs.
     """
     for low in unpaired:
         for other in unpaired:

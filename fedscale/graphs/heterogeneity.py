@@ -1,4 +1,4 @@
-"""SSD-FL's measures of optimizer (eq. 38–39) and data (eq. 40–41) heterogeneity in a cluster."""
+"""Measure how much the optimizers and data of a cluster's clients differ (SSD-FL, Eqs. 38–41)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ Optimizer = tuple[str, float, float]
 
 
 def optimizer_score(optimizers: Sequence[Optimizer]) -> float:
-    """Return how much a cluster's optimizers differ (SSD-FL paper, Eqs. 38–39 with ζ = 1).
+    """Measure how much the optimizers of a cluster's clients differ (SSD-FL paper, Eqs. 38–39).
+
+    Differences in optimizer type, proximal coefficient and momentum count equally.
 
     Raises:
         ValueError: a proximal coefficient or momentum is not finite.
@@ -28,8 +30,8 @@ def optimizer_score(optimizers: Sequence[Optimizer]) -> float:
     numbers = np.array([[mu, rho] for _, mu, rho in optimizers], dtype=np.float64)
     if not np.isfinite(numbers).all():
         raise ValueError(
-            "optimizers: each must be (kind, μ, ρ) with finite numbers, where μ is the proximal "
-            "coefficient and ρ the momentum"
+            "optimizers: a client's proximal coefficient or momentum is NaN or infinite; pass one "
+            "(name, proximal coefficient, momentum) tuple with finite numbers per client"
         )
     beta = float((kinds[:, None] != kinds).mean())
     beta += float(np.abs(numbers[:, None] - numbers).mean(axis=(0, 1)).sum())
@@ -47,12 +49,12 @@ def link_divergences(
     2E‖x − y‖ − E‖x − x'‖ − E‖y − y'‖ divided by the number of features.
 
     Args:
-        links: (E, 2) pairs of devices.
-        labels: each device's integer labels; None omits the first term.
-        samples: each device's (D̂, features) pixels in 0 … 1; None omits the second term.
+        links: the pairs of client IDs, with shape (edges, 2).
+        labels: each client's integer labels; None omits the first term.
+        samples: each client's (images, pixels) array in 0 … 1; None omits the second term.
 
     Returns:
-        (E,) divergences, with NaN where a device has no labels.
+        One divergence per edge, which is NaN if either client has no labels.
 
     Raises:
         ValueError: the labels or samples have an invalid shape or range.
@@ -71,14 +73,19 @@ def link_divergences(
 
 
 def label_frequencies(labels: Sequence[np.ndarray]) -> np.ndarray:
-    """Return relative frequencies of the labels, (N, distinct labels); NaN without labels.
+    """Return each client's label distribution as a row of a (clients, classes) array.
+
+    The row of a client without samples is NaN.
 
     Raises:
         ValueError: a device's labels are not a 1-D integer array.
     """
     arrays = [np.asarray(array) for array in labels]
     if any(array.ndim != 1 or (len(array) and array.dtype.kind not in "iub") for array in arrays):
-        raise ValueError("labels: must be one 1-D integer array per device")
+        raise ValueError(
+            "labels: a client's class labels have the wrong shape or dtype; pass one 1-D integer "
+            "array per client"
+        )
     owner = np.repeat(np.arange(len(arrays)), [len(array) for array in arrays])
     known, kind = np.unique(
         np.concatenate([array.astype(int) for array in arrays]), return_inverse=True
@@ -97,9 +104,10 @@ def jensen_shannon(p: np.ndarray, q: np.ndarray) -> np.ndarray:
 
 
 def data_score(divergences: np.ndarray) -> float:
-    """Return a cluster's data heterogeneity (SSD-FL paper, Eq. 41), or 0 if it has no links.
+    """Return the data heterogeneity of a cluster of clients (SSD-FL paper, Eq. 41).
 
-    NaN entries are left out.
+    It is the scaled mean of `divergences`, which has one value per pair of linked clients. NaN
+    values are ignored, and a cluster without links scores 0.
     """
     known = divergences[~np.isnan(divergences)]
     return float(known.mean()) * MAX_SCORE if len(known) else 0.0
@@ -110,8 +118,9 @@ def _stacked(samples: Sequence[np.ndarray]) -> np.ndarray:
     shapes = {array.shape for array in arrays}
     if len(shapes) > 1 or len(arrays[0].shape) != 2 or not arrays[0].size:
         raise ValueError(
-            f"samples: shapes {sorted(shapes)!s:.60}; must all be (D̂, features), with the same "
-            "number D̂ of samples on every device"
+            f"samples: the clients' arrays have the shapes {sorted(shapes)!s:.60}; to measure data "
+            "heterogeneity, pass a non-empty (samples, features) array of the same shape for "
+            "every client"
         )
     stacked = np.stack(arrays)
     if not ((stacked >= 0) & (stacked <= 1)).all():

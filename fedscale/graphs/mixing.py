@@ -19,7 +19,7 @@ LANCZOS_STEPS = 48
 
 
 def metropolis(graph: nx.Graph | EdgeList, lazy: bool = False) -> np.ndarray:
-    """Return the Metropolis mixing matrix of a graph as a dense (M, M) float64 array.
+    """Return a graph's Metropolis mixing matrix as a dense (M, M) float64 array, for M clients.
 
     An edge has weight 1 / (1 + max(deg u, deg v)), and the diagonal completes each row to 1. The
     matrix is symmetric and doubly stochastic on every undirected graph, whereas uniform weights are
@@ -77,7 +77,9 @@ def _edge_weights(edges: EdgeList) -> np.ndarray:
 
 
 def mixing_factor(W: np.ndarray | sparray) -> float:
-    """Return ρ = ‖W − 11ᵀW/M‖₂, the worst-case fraction of disagreement left after one mixing step.
+    """Return ρ, the worst-case fraction of model disagreement left after one gossip step.
+
+    For the mixing matrix W of M clients, ρ = ‖W − 11ᵀW/M‖₂.
 
     ρ is 0 for a complete graph or a server. It is 1 for a disconnected graph, which includes any
     gossip round with an idle client.
@@ -98,7 +100,10 @@ def mixing_factor(W: np.ndarray | sparray) -> float:
 
 
 def _estimate_mixing_factor(W: csr_array) -> float:
-    """Estimate the norm of A = W − 11ᵀW/M by Lanczos iteration on AᵀA from a fixed start."""
+    """Estimate the worst-case fraction of disagreement left after gossip with mixing matrix W.
+
+    This is the spectral norm of W minus its column means, found by deterministic Lanczos iteration.
+    """
     from scipy.linalg import eigvalsh_tridiagonal
     from scipy.sparse.csgraph import connected_components
 

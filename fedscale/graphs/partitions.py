@@ -27,14 +27,16 @@ TIE_TOLERANCE = 1e-12
 
 @dataclass(frozen=True, eq=False)
 class Subgraph:
-    """A cluster, with properties of the Metropolis matrix Ã of its induced subgraph.
+    """A cluster of clients (devices), with measures of how well it is connected.
+
+    The measures refer to Ã, the Metropolis mixing matrix of the links inside the cluster.
 
     Attributes:
         devices: the sorted device IDs.
         phi: conductance of Ã; 0 for one device and for a disconnected cluster.
-        exact: whether phi is exact (at most 14 devices), not the best of a sweep.
-        lambda2, lambda_min: eigenvalues of Ã; both 1 for one device.
-        order: positions in `devices` in Fiedler order.
+        exact: whether phi is exact (at most 14 devices), rather than an upper bound.
+        lambda2, lambda_min: the second largest and smallest eigenvalues of Ã; 1 for one device.
+        order: indices into `devices`, sorted by the eigenvector of `lambda2`.
     """
 
     devices: tuple[int, ...]
@@ -46,21 +48,25 @@ class Subgraph:
 
 
 class Partitions:
-    """A communication graph with a cache of results for its subgraphs.
+    """Splits a communication graph into clusters and caches each cluster's connectivity.
 
     Attributes:
-        devices: the number of devices N.
-        links: (E, 2), sorted, the smaller device first.
-        lazy: whether devices mix by (I + W)/2.
+        devices: the number of clients.
+        links: the sorted edges as rows of two client IDs, with the smaller ID first.
+        lazy: whether gossip uses (I + W)/2 instead of the mixing matrix W.
     """
 
     def __init__(self, graph: nx.Graph, lazy: bool) -> None:
         if not isinstance(graph, nx.Graph) or graph.is_directed():
-            raise ValueError(f"graph={type(graph).__name__}: must be an undirected NetworkX graph")
+            raise ValueError(
+                f"graph={type(graph).__name__}: clients cannot be clustered on this type of graph; "
+                "pass an undirected NetworkX graph"
+            )
         if not len(graph) or set(graph) != set(range(len(graph))):
             raise ValueError(
-                f"graph={graph}: must have the nodes 0 … N−1, with N at least 1"
-                "; renumber them with networkx.convert_node_labels_to_integers"
+                f"graph={graph}: clustering needs a non-empty graph whose nodes are the client IDs "
+                "0, 1, 2 and so on; renumber the nodes with "
+                "networkx.convert_node_labels_to_integers"
             )
         self.devices, self.lazy = len(graph), lazy
         self.links = EdgeList.of(graph).pairs
@@ -69,13 +75,16 @@ class Partitions:
         self._values: dict[tuple[str, tuple[int, ...]], float] = {}
 
     def start(self) -> tuple[list[Subgraph], list[int]]:
-        """Return the connected components with at least two devices, and the isolated devices."""
+        """Return the initial clusters (the graph's connected components) and the isolated clients.
+
+        A client without links appears only in the second list.
+        """
         groups = EdgeList(self.devices, self.links).components()
         isolated = [int(rows[0]) for rows in groups if len(rows) == 1]
         return [self.part(tuple(rows.tolist())) for rows in groups if len(rows) > 1], isolated
 
     def part(self, devices: tuple[int, ...]) -> Subgraph:
-        """Return the subgraph induced by a sorted tuple of devices."""
+        """Return the `Subgraph` of a cluster, given its sorted client IDs; the result is cached."""
         if devices not in self._parts:
             self._parts[devices] = _analyze(devices, self.weights(devices))
         return self._parts[devices]
@@ -87,14 +96,17 @@ class Partitions:
         return np.flatnonzero(member[self.links].all(axis=1))
 
     def weights(self, devices: tuple[int, ...]) -> Matrix:
-        """Return the Metropolis matrix of a sorted tuple of devices; sparse above 200 devices."""
+        """Return the Metropolis mixing matrix of the cluster with the sorted client IDs `devices`.
+
+        The matrix is sparse for more than 200 clients.
+        """
         position = np.zeros(self.devices, dtype=int)
         position[list(devices)] = np.arange(len(devices))
         u, v = position[self.links[self.inside(devices)]].T
         return metropolis(len(devices), u, v, self.lazy)
 
     def remembered(self, name: str, part: Subgraph, compute: Callable[[], float]) -> float:
-        """Return the quantity `name` of the cluster `part`, calling `compute()` only once."""
+        """Return `compute()`, caching the result under `name` for the cluster `part`."""
         key = name, part.devices
         if key not in self._values:
             self._values[key] = compute()
@@ -108,11 +120,10 @@ class Partitions:
 
         Args:
             part: the cluster.
-            how: "maxmin": the prefix with the largest min(Φ of the two parts), as SSD-FL
-                has it; above 64 devices only the 16 smallest cuts with connected parts of at
-                least 2 are tried. "cut": the smallest cut ratio among prefixes with both
-                parts connected and of at least 2 devices (all prefixes if there is none); ties
-                go to the most balanced, then to the smallest prefix.
+            how: "cut" chooses the split with the weakest connection between the halves, preferring
+                connected halves of at least two devices and, in a tie, equal sizes. "maxmin"
+                maximizes the conductance of the worse half, as in the SSD-FL paper; above 64
+                devices it tries only the 16 weakest cuts.
         """
         key = part.devices, how
         if key not in self._splits:
@@ -180,7 +191,7 @@ def _smallest_cut(ratios: np.ndarray, usable: np.ndarray, n: int) -> int:
 
 
 def _halves(part: Subgraph, size: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Sort a cluster's devices by the Fiedler vector; return the first `size` and the rest."""
+    """Split a cluster into its first `size` clients and the rest, in spectral (Fiedler) order."""
     devices = np.array(part.devices)
     first, second = np.sort(devices[part.order[:size]]), np.sort(devices[part.order[size:]])
     return tuple(first.tolist()), tuple(second.tolist())

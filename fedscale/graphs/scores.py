@@ -23,11 +23,14 @@ _CHUNK_COLUMNS = 65536
 
 @dataclass(frozen=True, eq=False)
 class ScoreInputs:
-    """The constants in SSD-FL's convergence bounds; `form_clusters` describes most of them.
+    """The constants in SSD-FL's convergence bounds, such as the learning rate `eta`.
+
+    The bounds are used to compare clusterings of clients. Attributes that are not listed here are
+    described under the arguments of `form_clusters`.
 
     Attributes:
-        divergences: (E,) the data divergence across each link; None means 0.
-        gram: (N, N) the Gram matrix of the initial gradients, if available.
+        divergences: how much the data of the two clients on each edge differ; None means 0.
+        gram: the pairwise inner products of the clients' initial gradients, if available.
     """
 
     eta: float
@@ -62,17 +65,25 @@ def make_score_inputs(
     gradients: np.ndarray | None = None,
     cycle: bool = False,
 ) -> ScoreInputs:
-    """Validate and collect the constants of SSD-FL's convergence bounds; see `form_clusters`.
+    """Validate and collect the constants of SSD-FL's convergence bounds.
 
-    `cycle=True` also prepares `cycle_score`, which requires `gradients`.
+    `form_clusters` describes the arguments. `cycle=True` also computes the inner products of the
+    clients' initial `gradients`, which `cycle_score` needs.
 
     Raises:
         ValueError: an argument has an invalid value or length.
     """
     n = partitions.devices
-    for name, each in (("labels", labels), ("samples", samples), ("optimizers", optimizers)):
-        if each is not None and len(each) != n:
-            raise ValueError(f"{name}: {len(each)} entries for {n} devices; give one per device")
+    for argument, per_client in (
+        ("labels", labels),
+        ("samples", samples),
+        ("optimizers", optimizers),
+    ):
+        if per_client is not None and len(per_client) != n:
+            raise ValueError(
+                f"{argument}: this list has {len(per_client)} entries, but the graph has {n} "
+                "clients; pass one entry per client"
+            )
     divergences = None
     if labels is not None or samples is not None:
         divergences = heterogeneity.link_divergences(partitions.links, labels, samples)
@@ -95,15 +106,14 @@ def make_score_inputs(
 def threshold(inputs: ScoreInputs, size: int, devices: int, clusters: int) -> float:
     """Return the minimum conductance that a cluster must have (Eq. 37 of the SSD-FL paper).
 
-    It is sqrt(2η + 4ηB·sqrt(⌊N/S⌋)/Δtol), for learning rate η, gradient norm bound B and tolerated
-    consensus gap Δtol.
+    It is sqrt(2η + 4ηB·sqrt(n)/Δtol), for learning rate η, gradient norm bound B, tolerated
+    disagreement between models Δtol, and mean cluster size n, rounded down.
 
     Args:
-        inputs: η, B, Δtol and the variants: `with_tau_a` restores the factor τ_a that the paper
-            drops between (31) and (35), and `per_cluster` substitutes N_s for ⌊N/S⌋.
-        size: N_s, devices of the cluster.
-        devices: N, isolated devices not counted.
-        clusters: S, isolated devices not counted.
+        inputs: the constants. Its option `with_tau_a` multiplies B by the training steps per
+            cycle, a factor that the paper drops after Eq. 31, and `per_cluster` sets n to `size`.
+        size: the number of clients in this cluster.
+        devices, clusters: the total numbers of clients and clusters, excluding isolated clients.
     """
     mean = size if inputs.per_cluster else devices // clusters
     scale = inputs.tau_a if inputs.with_tau_a else 1
@@ -133,21 +143,24 @@ def amplification(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -
 def stationarity_score(
     inputs: ScoreInputs, partitions: Partitions, parts: Sequence[Subgraph]
 ) -> float:
-    """Return the clusters' mean gradient norm bound (SSD-FL paper, Eq. 28), or +inf if invalid.
+    """Score a clustering by its mean bound on the squared gradient norms; lower is better.
 
-    A cluster's loss is the sum of its devices' losses at the shared initial model.
+    The bound (SSD-FL paper, Eq. 28) is evaluated at the initial model for each cluster in `parts`.
+    It is +inf if the learning rate is too large for the bound to hold.
     """
     return sum(_stationarity(inputs, partitions, part) for part in parts) / len(parts)
 
 
 def cycle_score(inputs: ScoreInputs, partitions: Partitions, parts: Sequence[Subgraph]) -> float:
-    """Return a cycle's convergence bound (SSD-FL paper, Eq. 33), summed over graph components.
+    """Score a clustering of clients by SSD-FL's convergence bound (Eq. 33); lower is better.
 
-    It uses τ_r in place of τ_r − 1, and γ^eff from the intra-cluster matrix Ã (26). Isolated
-    devices are omitted because they contribute equally to all candidates. The consensus gap before
-    mixing is estimated from the initial gradients g as η‖(Σ_{q<τ_a} Ã^q − τ_a J) g‖, where J
-    averages each component. The result is +inf if the denominator is not positive or the bound
-    overflows.
+    The bound covers one cycle: training within the clusters `parts`, then averaging between them.
+    It is summed over the graph's connected components, ignoring isolated clients, and is +inf if
+    the learning rate is too large for it to hold.
+
+    Unlike the paper, this counts all `tau_r` averaging steps instead of `tau_r` − 1, takes the
+    effective smoothness (Eq. 26) from the intra-cluster mixing matrix, and estimates the
+    disagreement between models from the initial gradients.
     """
     eta, tau_a, tau_r, B = inputs.eta, inputs.tau_a, inputs.tau_r, inputs.B
     total = 0.0
@@ -172,11 +185,11 @@ def cycle_score(inputs: ScoreInputs, partitions: Partitions, parts: Sequence[Sub
 
 
 def gram_matrix(gradients: np.ndarray, groups: Sequence[Sequence[int]]) -> np.ndarray:
-    """Return the inner products of gradients centred in each group of devices, (N, N) float64.
+    """Return all pairwise inner products of client gradients, after subtracting group means.
 
     Args:
-        gradients: (N, P).
-        groups: disjoint groups of devices; gradients of the others count as 0.
+        gradients: an array of shape (clients, parameters).
+        groups: disjoint lists of client IDs; the gradients of unlisted clients count as 0.
     """
     gram = np.zeros((len(gradients), len(gradients)))
     for first in range(0, gradients.shape[1], _CHUNK_COLUMNS):
@@ -198,9 +211,9 @@ def stationarity_bound(
     Args:
         inputs: the constants of the bound.
         partitions: the communication graph.
-        part: the cluster s.
-        loss: the cluster's loss L̃_s at the start of the intra-cluster phase.
-        instances: the number of training steps that the left-hand side sums over, at most τ_a.
+        part: the cluster.
+        loss: the cluster's loss at the start of the intra-cluster phase.
+        instances: the number of training steps whose squared gradient norms are summed.
     """
     eta = inputs.eta
     constant = smoothness(inputs, part)
@@ -233,10 +246,10 @@ def _effective(inputs: ScoreInputs, devices: Sequence[int], lambda_min: float) -
 
 
 def _drift(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float:
-    """Estimate how far a cluster's models drift from the mean during τ_a training steps.
+    """Estimate how far a cluster's models drift from the mean during `tau_a` training steps.
 
-    The result is ‖Σ_{q<τ_a} Ã^q (g − ḡ)‖², for the cluster's mixing matrix Ã, its initial gradients
-    g, and the mean gradient ḡ of its connected component.
+    The result is ‖(I + A + … + A^(tau_a − 1)) (g − ḡ)‖², for the cluster's mixing matrix A, its
+    clients' initial gradients g, and the mean gradient ḡ of its connected component.
     """
     assert inputs.gram is not None, "checked by form_clusters"
     gram, members = inputs.gram, list(part.devices)
@@ -254,13 +267,16 @@ def _drift(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float
 
 def _count(name: str, value: int) -> int:
     if not isinstance(value, Integral) or value < 1:
-        raise ValueError(f"{name}={value!r:.40}: must be a positive integer")
+        raise ValueError(f"{name}={value!r:.40}: this number of steps must be a positive integer")
     return int(value)
 
 
 def _positive(name: str, value: float) -> float:
     if not (isinstance(value, Real) and value > 0 and math.isfinite(value)):
-        raise ValueError(f"{name}={value!r:.40}: must be a finite number above 0")
+        raise ValueError(
+            f"{name}={value!r:.40}: this constant of SSD-FL's convergence bound must be a finite "
+            "number above 0"
+        )
     return float(value)
 
 
@@ -268,8 +284,8 @@ def _per_device(name: str, values: float | Sequence[float], n: int) -> np.ndarra
     array = np.asarray(values, dtype=np.float64)
     if array.shape not in ((), (n,)) or not (np.isfinite(array).all() and (array >= 0).all()):
         raise ValueError(
-            f"{name}: shape {array.shape}; must be finite and non-negative, a scalar or one "
-            f"for each of {n} devices"
+            f"{name}: the array of shape {array.shape} has the wrong size or an invalid value; "
+            f"pass one finite, non-negative number, or one for each of the {n} clients"
         )
     return np.broadcast_to(array, (n,))
 
@@ -277,13 +293,14 @@ def _per_device(name: str, values: float | Sequence[float], n: int) -> np.ndarra
 def _gram(partitions: Partitions, gradients: np.ndarray | None) -> np.ndarray:
     if gradients is None:
         raise ValueError(
-            "gradients=None: accept=cycle needs them, (N, P), one row per device; pass the "
-            "flattened initial gradients as form_clusters(gradients=...)"
+            "gradients=None: the clustering option accept='cycle' needs the clients' initial "
+            "gradients; pass them to form_clusters() as a (clients, parameters) array"
         )
     array = np.asarray(gradients)
     if array.ndim != 2 or len(array) != partitions.devices or not np.isfinite(array).all():
         raise ValueError(
-            f"gradients: shape {array.shape}; must be a finite (N, P) array, one row for each "
-            f"of {partitions.devices} devices"
+            f"gradients: the array of shape {array.shape} has the wrong size or a non-finite "
+            "value; pass one row of finite, flattened gradients for each of the "
+            f"{partitions.devices} clients"
         )
     return gram_matrix(array, [part.devices for part in partitions.start()[0]])

@@ -43,7 +43,7 @@ class EdgeList:
 
     @staticmethod
     def of(graph: nx.Graph | EdgeList | csr_array) -> EdgeList:
-        """Convert a NetworkX graph or the nonzero pattern of a sparse matrix.
+        """Build an `EdgeList` from a NetworkX graph or the non-zero entries of a sparse matrix.
 
         Raises:
             ValueError: the graph is directed, or its nodes are not 0 … n−1.
@@ -54,8 +54,8 @@ class EdgeList:
             return EdgeList.from_pairs(graph.shape[0], np.transpose(graph.nonzero()))
         if graph.is_directed() or set(graph) != set(range(len(graph))):
             raise ValueError(
-                f"graph={graph}: only undirected graphs on the nodes 0 … M-1 are supported"
-                ", for M clients; use to_undirected() and "
+                f"graph={graph}: only undirected graphs whose nodes are the client IDs 0, 1, 2 and "
+                "so on are supported; convert the graph with to_undirected() and "
                 "networkx.convert_node_labels_to_integers"
             )
         endpoints = np.fromiter(chain.from_iterable(graph.edges()), np.int64)

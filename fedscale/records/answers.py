@@ -20,7 +20,10 @@ def write_answers(root: str, sweep: str, run_id: str, reports: Sequence[dict[str
 
 
 def read_answers(folder: files.Place, run_id: str) -> list[list[str]]:
-    """Return a run's saved language-model answers as rows of text; [] if missing or damaged."""
+    """Return a run's saved text generations as [prompt, reference answer, model answer] lists.
+
+    The result is empty if the file is missing or damaged.
+    """
     content = files.read_bytes(files.join(folder, "answers"), f"{run_id}.json")
     try:
         return [[str(row[name]) for name in FIELDS] for row in json.loads(content or b"[]")]

@@ -1,11 +1,11 @@
-"""Checkpoints as safetensors files, which hold arrays and text but never code.
+"""Save and load training checkpoints as safetensors files, which cannot contain code.
 
-`_state/RUN_ID.safetensors` has the arrays common to all clients (`shared.NAME`), and for a small
-run also the per-client state (`rows.INDEX.NAME`, `ids.INDEX.NAME`) and the clients' sample and
-label counts (`facts.NAME`). A large run keeps the latter two in immutable files under
-`_state/RUN_ID.shards/`, which the main file lists. The main file is replaced atomically after the
-shards and the results of the same round, so a crash leaves a complete checkpoint. Formats 1 to 3
-store every array as `NAME` with one row per client.
+The main file, `_state/RUN_ID.safetensors`, holds the tensors that all clients share. For a small
+run it also holds each client's private state and its sample and label counts. A large run stores
+those in additional files (shards) under `_state/RUN_ID.shards/`.
+
+The main file lists the shards and is replaced last and atomically, so a crash always leaves a
+complete checkpoint. Older formats, which store every tensor once per client, can still be read.
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ class Shards:
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """The content of a checkpoint.
+    """Everything needed to resume a run or rebuild its trained models.
 
     Attributes:
-        round: the last committed round.
-        payload: the state of all clients after that round, as (M, …) arrays.
+        round: the last saved round.
+        payload: the model and algorithm state after that round, as arrays with a row per client.
         past: the run's history: start time, seconds, precision, versions and notes.
         samples: the description of the data that is needed to rebuild the model.
         facts: the number of samples and labels of every client.
         shards: the files that the checkpoint was read from, besides the main file.
-        simulation: in runs with devices, the clock and the past models that are still in use.
+        simulation: in runs with simulated time, the clock and the stale models still in use.
     """
 
     round: int
@@ -73,13 +73,15 @@ def _shard_folder(folder: files.Place, run_id: str) -> str:
 def write(
     root: str, sweep: str, run_id: str, saved: Checkpoint, base: Shards | None = None
 ) -> Shards:
-    """Replace a run's checkpoint atomically and return its shard files.
+    """Save a run's checkpoint atomically, replacing the previous one.
+
+    Return the names and sizes of its shards, the additional files that hold large per-client state.
 
     Args:
         root, sweep, run_id: identify the run.
-        saved: the content.
-        base: existing shard files to keep. If it lists rows, the payload needs to contain only the
-            per-client state that changed since.
+        saved: the checkpoint to write.
+        base: existing shard files to keep. If they hold per-client state, `saved` needs to contain
+            only the state that changed since they were written.
 
     Raises:
         StoreError: a file cannot be written.
@@ -138,8 +140,8 @@ def _read_shard(folder: str, name: str) -> State:
         return load(files.read_bytes(folder, name) or b"")
     except SafetensorError:
         raise files.StoreError(
-            f"{files.display_path(folder)}: a checkpoint shard is damaged or was just replaced; "
-            "try again, or delete this folder to restart the run"
+            f"{files.display_path(folder)}: a checkpoint shard is damaged, or a running sweep just "
+            "replaced it; try again, or delete this folder to restart the run"
         ) from None
 
 
@@ -216,7 +218,9 @@ def _rows_in(arrays: State) -> list[Rows]:
 
 
 def resumable(root: str, sweep: str, run_id: str) -> Checkpoint | None:
-    """Return the checkpoint to resume from, or None if it or any earlier results are missing.
+    """Return the checkpoint from which a run can resume, or None if the run must restart.
+
+    Resuming requires both a checkpoint and the saved metrics of all rounds up to it.
 
     Raises:
         StoreError: the checkpoint or the results cannot be read.
@@ -226,7 +230,7 @@ def resumable(root: str, sweep: str, run_id: str) -> Checkpoint | None:
 
 
 def branch(root: str, sweep: str, run_id: str, new: str) -> None:
-    """Copy a run's checkpoint to the run ID `new`, with a note about its origin.
+    """Copy a run's checkpoint to the run ID `new`, so that a longer run can continue from it.
 
     Raises:
         StoreError: the checkpoint cannot be read or written.

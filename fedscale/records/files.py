@@ -57,25 +57,26 @@ def absolute_path(place: Place) -> str:
     Raises:
         StoreError: The path is empty, names an unknown user, or is not visible to other processes.
     """
-    text = os.fspath(place)
-    if not text:
-        raise StoreError("the path is empty; give a folder or a URI (s3://…, gs://…)")
-    if text.startswith("file://"):
-        text = locate(text)[1]
-    if text.startswith(_UNSHARED_SCHEMES):
+    location = os.fspath(place)
+    if not location:
         raise StoreError(
-            f"{display_path(text)}: not visible to other processes or machines; "
-            f"use a plain path or an "
-            "object-store URI"
+            "the path is empty; give a folder or a URI (s3://…, gs://…) for the results"
         )
-    if "://" in text:
-        locate(text)
-        return text
-    path = os.path.expanduser(text)
+    if location.startswith("file://"):
+        location = locate(location)[1]
+    if location.startswith(_UNSHARED_SCHEMES):
+        raise StoreError(
+            f"{display_path(location)}: results stored under this URI scheme are not visible to "
+            "other processes or machines; use a plain path or an object-store URI"
+        )
+    if "://" in location:
+        locate(location)
+        return location
+    path = os.path.expanduser(location)
     if path.startswith("~"):
         raise StoreError(
-            f"{display_path(text)}: no such user; "
-            f"write ./{display_path(text)} for a folder of that name"
+            f"{display_path(location)}: '~' refers to a user's home folder, but there is no such "
+            f"user; write ./{display_path(location)} for a folder of that name"
         )
     path = os.path.abspath(path)
     _check_utf8(path)
@@ -91,22 +92,26 @@ def locate(place: Place) -> tuple[fs.FileSystem, str]:
     Raises:
         StoreError: The URI is malformed or its scheme is not supported.
     """
-    text = os.fspath(place)
-    _check_utf8(text)
-    if "://" not in text:
-        return fs.LocalFileSystem(), os.path.abspath(os.path.expanduser(text))
-    uri = quote(text, safe="%/:?&=+,;@~!$'()*[]")
+    location = os.fspath(place)
+    _check_utf8(location)
+    if "://" not in location:
+        return fs.LocalFileSystem(), os.path.abspath(os.path.expanduser(location))
+    uri = quote(location, safe="%/:?&=+,;@~!$'()*[]")
     if uri.startswith(("gs://", "gcs://")) and "retry_limit_seconds=" not in uri:
         uri += f"{'&' if '?' in uri else '?'}retry_limit_seconds={GCS_RETRY_SECONDS}"
     try:
         files, path = fs.FileSystem.from_uri(uri)
         if files.type_name == "s3":
-            files = _limit_retries(files, text)
+            files = _limit_retries(files, location)
     except (pa.ArrowException, OSError, ImportError, ValueError) as error:
-        raise StoreError(f"{display_path(text)}: {one_line(error)}") from None
-    if not path.strip("/") and files.type_name in ("s3", "gcs", "abfs"):
         raise StoreError(
-            f"{display_path(text)}: the URI has no bucket; use {text.partition(':')[0]}://BUCKET/PATH"
+            f"{display_path(location)}: this URI cannot be opened ({one_line(error)}); use a local "
+            "path or a URI such as s3://BUCKET/PATH"
+        ) from None
+    if not path.strip("/") and files.type_name in ("s3", "gcs", "abfs"):
+        scheme = location.partition(":")[0]
+        raise StoreError(
+            f"{display_path(location)}: the URI has no bucket; use {scheme}://BUCKET/PATH"
         )
     return files, path.rstrip("/")
 
@@ -135,7 +140,8 @@ def _check_utf8(text: str) -> None:
         text.encode()
     except UnicodeEncodeError:
         raise StoreError(
-            f"{display_path(text)}: the path is not UTF-8; rename it or use another"
+            f"{display_path(text)}: the path is not UTF-8 text; rename the folder or choose "
+            "another one"
         ) from None
 
 
@@ -276,7 +282,10 @@ def check_writable(root: Place) -> None:
             files.delete_file(probe)
     except StoreError as error:
         reason = str(error).removeprefix(f"{probe}: ")
-        raise StoreError(f"{display_path(root)}: cannot be written to: {reason}") from None
+        raise StoreError(
+            f"{display_path(root)}: cannot be written to: {reason}; check that you have write "
+            "access to this results folder, or choose another one"
+        ) from None
     finally:
         for path in missing:
             with contextlib.suppress(OSError):
@@ -295,7 +304,7 @@ def as_store_error(path: str) -> Iterator[None]:
 
 
 def one_line(error: BaseException) -> str:
-    """Return an error's text as one line of at most 300 characters."""
+    """Return an exception's message as one line of at most 300 characters."""
     return " ".join(str(error).split())[:300]
 
 

@@ -1,4 +1,4 @@
-"""The search journal: a JSON log of suggestions and results, stored in the sweep's folder."""
+"""Save a hyperparameter search's suggestions and results as JSON, so that it can resume."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class SearchJournalError(files.StoreError):
 
 
 def read(place: files.Place) -> list[dict[str, Any]]:
-    """Return a sweep's searches, with the most recently active one last.
+    """Read the logs of a sweep's hyperparameter searches, with the most recently active last.
 
     Each search has `about`, the settings that determine its results, and `events`, a list of
     `[kind, trial number, value]`. The kinds and their values are "ask" (the suggested settings),
@@ -44,7 +44,9 @@ def read(place: files.Place) -> list[dict[str, Any]]:
         ]
     except (ValueError, TypeError, KeyError) as error:
         raise SearchJournalError(
-            f"{files.display_path(place)}/{NAME}: damaged ({files.one_line(error)}); {RESTART_HINT}"
+            f"{files.display_path(place)}/{NAME}: the log of the hyperparameter search is damaged "
+            f"({files.one_line(error)}); remove {NAME} to restart the search; its completed runs "
+            "are kept"
         ) from None
 
 
@@ -55,8 +57,8 @@ def _validate(search: Mapping[str, Any]) -> dict[str, Any]:
             asked += 1
         elif kind not in ("tell", "report", "prune", "fail") or number >= asked:
             raise ValueError(
-                f"unexpected event {kind!r} for trial {number} "
-                "in the saved hyperparameter search log"
+                f"the hyperparameter search log has an unknown or out-of-order event {kind!r} for "
+                f"trial {number}, so the search cannot be resumed"
             )
         elif kind != "fail" and not math.isfinite(
             value[1] + int(value[0]) if kind == "report" else value
@@ -77,7 +79,10 @@ def write(place: files.Place, searches: Sequence[Mapping[str, Any]]) -> None:
 
 
 def load_study(place: files.Place) -> optuna.Study | None:
-    """Return the latest search with finished trials as an in-memory Optuna study, or None."""
+    """Load a sweep's latest hyperparameter search as an in-memory Optuna study.
+
+    Searches without a finished trial are skipped. Return None if no search remains.
+    """
     import optuna
 
     for search in reversed(read(place)):

@@ -1,4 +1,8 @@
-"""Configuration keys that both run IDs and stored results depend on."""
+"""Lists of settings that need special handling in run IDs and stored results.
+
+For example, worker counts are left out of run IDs, and settings added in later releases need a
+default value when older results are read.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +91,7 @@ ALWAYS_CONNECTED = ("barabasi_albert", "complete", "grid", "ring")
 
 
 def selector_key(slot: str) -> str:
-    """Return the setting key that chooses a kind of component: "merge" gives `merge.name`."""
+    """Return the key of the setting that selects a component, such as `graph.name` for "graph"."""
     return "data.partition" if slot == "data" else f"{slot}.name"
 
 

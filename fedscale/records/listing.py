@@ -1,4 +1,4 @@
-"""List a sweep's result files: packs, which hold many runs, and per-run files."""
+"""List a sweep's Parquet result files, both per-run files and multi-run files ("packs")."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ _RUN_FILE = re.compile(
 
 
 class RunFile(NamedTuple):
-    """A result file and the range of rounds that it covers.
+    """The path of a Parquet result file, with the run and the range of rounds that it covers.
 
-    `run_id` is "" for a file of many runs. `first` and `last` are 0 for tables with one file per
-    run.
+    `run_id` is "" if the file holds several runs. The round numbers `first` and `last` are 0 if the
+    file is not specific to a range of rounds.
     """
 
     path: str
@@ -61,16 +61,19 @@ def folder_of(place: Place, sweep: str) -> tuple[fs.FileSystem, str]:
 
 
 def file_name(table: str, first: int = 0, last: int = 0) -> str:
-    """Return the name of a per-run file, including its range of rounds if one is given."""
+    """Return the file name for one run's rows of a table, such as `rounds-00001-00005.parquet`.
+
+    `first` and `last` are the rounds that the file covers; omit them for a table without rounds.
+    """
     name = next(name for name, known in _TABLES.items() if known == table)
     return f"{name}-{first:05d}-{last:05d}.parquet" if last else f"{name}.parquet"
 
 
 def list_results(system: fs.FileSystem, folder: str) -> Listing:
-    """List the result files in a sweep's folder.
+    """List the Parquet result files in a sweep's folder.
 
-    Packing writes the packs, `runs` last, before it deletes per-run files. Listing `_live` first
-    and `runs` second therefore never misses a run that is being packed concurrently.
+    Per-run files are listed before multi-run files, so no run is missed if another process is
+    moving its results from the former to the latter.
 
     Raises:
         StoreError: The folder cannot be listed or contains an unrecognized file.
@@ -88,8 +91,8 @@ def list_results(system: fs.FileSystem, folder: str) -> Listing:
                 table, file = _run_file(path, f"{folder}/{name}")
                 if table != name:
                     raise StoreError(
-                        f"{path}: not a file of the {name} table; move it elsewhere, "
-                        "since this folder may contain only that table's Parquet files"
+                        f"{path}: this is not a file of the {name} table; move it elsewhere, since "
+                        "this folder may contain only that result table's Parquet files"
                     )
                 listing.run_files[name].append(file)
     return listing
@@ -120,8 +123,9 @@ def without_overlaps(run_files: Iterable[RunFile], run_ids: Collection[str]) -> 
             continue
         if 0 < file.first <= previous.last:
             raise DamagedFileError(
-                f"{file.path}: rounds {file.first}..{previous.last} are also in {previous.path}; "
-                "delete the run's folder to rerun it"
+                f"{file.path}: the results of rounds {file.first}..{previous.last} are also in "
+                f"{previous.path}, but each round may be stored only once; delete the run's folder "
+                "to rerun it"
             )
         latest[file.run_id] = file
         kept.append(file)
@@ -129,7 +133,10 @@ def without_overlaps(run_files: Iterable[RunFile], run_ids: Collection[str]) -> 
 
 
 def _paths(system: fs.FileSystem, folder: str) -> list[str]:
-    """Return the sorted paths of the committed files under a folder, which may be missing."""
+    """List the files under a folder recursively, skipping names that start with "." or "_".
+
+    The paths are sorted. A missing folder gives an empty list.
+    """
     with files.as_store_error(folder):
         infos = system.get_file_info(fs.FileSelector(folder, recursive=True, allow_not_found=True))
     return sorted(
@@ -144,10 +151,10 @@ def _run_file(path: str, folder: str) -> tuple[str, RunFile]:
     match = _RUN_FILE.fullmatch(path.removeprefix(f"{folder}/"))
     if match is None:
         table = folder.rpartition("/")[2]
-        where = "stored results" if table == LIVE else f"{table} table"
+        expected_content = "stored results" if table == LIVE else f"{table} table"
         raise StoreError(
-            f"{path}: not a file of the {where}; move it elsewhere, "
-            "since this folder may contain only result files written by fedscale"
+            f"{path}: this is not a file of the {expected_content}; move it elsewhere, since this "
+            "folder may contain only result files written by fedscale"
         )
     run_id, name, first, last = match.groups()
     return _TABLES[name], RunFile(path, run_id, int(first or 0), int(last or 0))

@@ -1,4 +1,4 @@
-"""`fedscale.load`: read a sweep's results into pandas, hiding superseded runs."""
+"""`fedscale.load`: read a sweep's results into pandas, omitting runs that a rerun replaced."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def load(
     Args:
         path_or_uri: The sweep's folder, such as `results/dfrost_eps` or `s3://bucket/dfrost_eps`.
         table: "rounds", "clients", "runs" or "clusters".
-        where: Row filter, as column → value or list of values. `{"label": ""}` excludes reference
+        where: Row filter, as column → value or list of values. `{"label": ""}` excludes baseline
             runs.
         replaced: Also return runs that were superseded by a rerun with changed component code or
             evaluation settings.
@@ -84,15 +84,15 @@ def prefer_code(folder: Place, configs: Sequence[str]) -> None:
 
 
 def drop_superseded(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.DataFrame:
-    """Drop runs that a rerun with the same settings has superseded.
+    """Remove outdated runs from the `runs` table when a configuration was run more than once.
 
-    Code versions are never mixed within a configuration: a seed that has not been rerun with the
-    newest code is dropped. Among runs that differ only in evaluation interval or sample size, the
-    latest completed one is kept.
+    If a custom component's code changed, only the runs with the newest code are kept, even if they
+    cover fewer seeds. Among runs that differ only in how often or on how many samples they were
+    evaluated, the latest completed one is kept.
 
     Args:
         runs: The `runs` table.
-        preferred: Values of `RerunKey.code` that take priority over start time, highest last.
+        preferred: Code versions (`RerunKey.code`) to treat as the newest, with the newest last.
     """
     import pandas as pd
 
@@ -107,7 +107,7 @@ def drop_superseded(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.D
 
 
 class RerunKey(NamedTuple):
-    """A configuration split into settings, seed and code, to recognize reruns."""
+    """A run's settings, seed and code hashes, used to detect reruns of the same experiment."""
 
     settings: str
     """JSON of the settings that affect the final result, excluding seed and code."""

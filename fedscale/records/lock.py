@@ -65,7 +65,7 @@ def hold_lock(place: files.Place, give_way: Callable[[], None]) -> Iterator[None
 
 
 def is_locked(place: files.Place) -> bool:
-    """Return whether a process currently holds the folder's lock or an unexpired lease."""
+    """Return whether a running sweep currently holds the write lock on a results folder."""
     system, folder = files.locate(files.absolute_path(place))
     if system.type_name == "local" and _has_lock(f"{folder}/_lock"):
         return True
@@ -102,9 +102,8 @@ def _lock(folder: str) -> int | None:
         handle = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
     except OSError as error:
         raise SweepLockedError(
-            f"{files.display_path(path)} cannot be locked ({error.strerror}); "
-            f"remove it or choose another "
-            "folder"
+            f"{files.display_path(path)} cannot be locked ({error.strerror}); remove this lock "
+            "file or choose another results folder"
         ) from None
     for _ in range(5):  # `is_locked` holds the lock briefly.
         locked = _try_lock(handle, fcntl.LOCK_EX)
@@ -121,9 +120,9 @@ def _lock(folder: str) -> int | None:
     if locked is None:
         return None
     raise SweepLockedError(
-        f"another sweep is writing to {files.display_path(folder)}{_holder_suffix(holder)}; "
-        f"wait for it "
-        f"or choose another folder; if that process is gone, remove {files.display_path(path)}"
+        f"another sweep is writing to {files.display_path(folder)}{_process_and_host(holder)}; "
+        "wait for it or choose another folder; if that process is gone, remove "
+        f"{files.display_path(path)}"
     )
 
 
@@ -131,7 +130,7 @@ def _holder_name() -> bytes:
     return f"process {os.getpid()} on {socket.gethostname()}".encode()
 
 
-def _holder_suffix(holder: bytes | None) -> str:
+def _process_and_host(holder: bytes | None) -> str:
     """Describe the process that holds a lock, for the end of an error message; "" if unknown."""
     text = " ".join((holder or b"").decode(errors="replace").split())
     return f", {text}" if text.startswith("process ") else ""
@@ -139,11 +138,12 @@ def _holder_suffix(holder: bytes | None) -> str:
 
 @contextlib.contextmanager
 def _hold_lease(
-    system: fs.FileSystem, folder: str, shown: str, give_way: Callable[[], None]
+    system: fs.FileSystem, folder: str, folder_name: str, give_way: Callable[[], None]
 ) -> Iterator[None]:
     """Lock a folder with a periodically renewed lease file, for storage without file locks.
 
-    `shown` is the folder's name in errors. `give_way` is called if the lease is lost.
+    `folder_name` is used in error messages. The callback `give_way` should stop the sweep; it is
+    called if another process takes over the folder.
     """
     lease = f"{folder}/_writer-{uuid.uuid4().hex}"
     files.put(system, lease, _holder_name())
@@ -151,10 +151,12 @@ def _hold_lease(
         ages = _lease_ages(system, folder, lease)
         if active := {path: age for path, age in ages.items() if age < LEASE_SECONDS}:
             last = min(active, key=active.__getitem__)
+            process_and_host = _process_and_host(files.get(system, last))
+            idle_seconds = max(0.0, active[last])
             raise SweepLockedError(
-                f"another sweep is writing to {shown}{_holder_suffix(files.get(system, last))} "
-                f"(last active {max(0.0, active[last]):.0f} s ago); wait for it or choose another "
-                f"folder; if it was killed, its lease expires after {LEASE_SECONDS:.0f} s"
+                f"another sweep is writing to {folder_name}{process_and_host} (last active "
+                f"{idle_seconds:.0f} s ago); wait for it or choose another folder; if it was "
+                f"killed, its lock expires after {LEASE_SECONDS:.0f} s"
             )
         for expired in ages:
             with contextlib.suppress(files.MissingResultError), files.as_store_error(expired):

@@ -102,11 +102,11 @@ Rows = dict[str, list[pa.Table]]
 def write_pack(
     system: fs.FileSystem, folder: str, name: str, there: set[str], ended: dict[str, Rows]
 ) -> int:
-    """Move finished runs' results into each table's multi-run Parquet file called `name`.
+    """Move the results of finished runs into multi-run Parquet files; return the number of runs.
 
-    `ended` maps the run IDs to add to their result tables. `there` lists the runs already in the
-    file; rows of any other run are leftovers of an interrupted write and are dropped. Return the
-    number of runs added.
+    Each result table has one such file called `name`. `ended` maps the IDs of the runs to add to
+    their results. `there` holds the IDs of the runs to keep from the existing files; any other rows
+    were left by an interrupted write and are dropped.
     """
     for table in ORDER if ended else ():
         path = f"{folder}/{table}/{name}"
@@ -152,7 +152,7 @@ def _read_finished(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows
 
 
 def _status(runs: pa.Table) -> str:
-    """Return the status in a one-row `runs` table."""
+    """Return a run's status, such as "completed", given its single row of the `runs` table."""
     return str(runs["status"][0].as_py())
 
 
@@ -219,9 +219,9 @@ def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
 
 
 def read_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
-    """Read a group of compacted runs and return {table name: Arrow table}.
+    """Read the multi-run Parquet file called `name` from every result table's folder.
 
-    `name` is the file name that the group has in each table's folder, such as `pack-00001.parquet`.
+    Return {table name: Arrow table}. An example of `name` is `pack-00001.parquet`.
     """
     return {
         table: read_file(listing.system, table, listing.packs[table][name])

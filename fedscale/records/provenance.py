@@ -34,7 +34,10 @@ def versions() -> str:
 
 
 def changed_versions(text: str) -> str:
-    """Given stored output of `versions`, list the entries that differ from this environment."""
+    """List the package versions of a stored run that differ from the installed ones.
+
+    `text` is the JSON saved with the run. The result looks like "numpy 1.26.4, torch 2.3.0".
+    """
     now, stored = json.loads(versions()), json.loads(text)
     return ", ".join(f"{name} {value}" for name, value in stored.items() if now.get(name) != value)
 

@@ -40,7 +40,10 @@ def load(
 ) -> pd.DataFrame:
     """Read a result table like `fedscale.load`, but keep runs that a later rerun has replaced."""
     if table not in SCHEMAS:
-        raise ValueError(f"table={table!r}: unknown table; choose from {', '.join(SCHEMAS)}")
+        raise ValueError(
+            f"table={table!r}: there is no result table of that name; choose from "
+            f"{', '.join(SCHEMAS)}"
+        )
     return _retry_read(lambda: _load(path_or_uri, table, where))
 
 
@@ -71,9 +74,10 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
         rows = ()  # This is a results root, whose sweep named `runs` looks like a table.
     if not len(rows):
         entries = sweeps(place)
-        hint = f"; sweeps in it: {', '.join(entries)}" if entries else ""
+        available_sweeps = f"; sweeps in it: {', '.join(entries)}" if entries else ""
         raise StoreError(
-            f"{files.display_path(place)}: not the folder of a sweep (it has no runs table){hint}"
+            f"{files.display_path(place)}: this is not the folder of a sweep (it has no runs "
+            f"table); pass a path such as results/SWEEP_NAME{available_sweeps}"
         )
     runs = _sort_runs(_with_defaults(rows))
     leaves = [name for name in runs.columns if name not in SCHEMAS["runs"].names]
@@ -85,16 +89,20 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
     }
     for name in wanted:
         if name not in columns:
-            raise ValueError(f"where: unknown column {name!r}; {table} has {', '.join(columns)}")
+            raise ValueError(
+                f"where: the filter uses the unknown column {name!r}; the {table} table has the "
+                f"columns {', '.join(columns)}"
+            )
     settings = _filter(settings, wanted).reset_index(drop=True)
     if table == "runs":
         return settings
     known = packed | {file.run_id for file in listing.run_files["runs"]}
     for file in listing.run_files[table]:
         if file.run_id not in known:
+            run_folder = file.path.rpartition("/")[0]
             raise DamagedFileError(
-                f"{file.path}: there is no record of this run; remove "
-                f"{file.path.rpartition('/')[0]} to rerun it"
+                f"{file.path}: these results belong to a run that is missing from the runs table; "
+                f"remove {run_folder} to rerun it"
             )
     tables = _rows(listing, table, packed, set(settings["run_id"]))
     frame = concatenate_tables(tables or [SCHEMAS[table].empty_table()]).to_pandas()
@@ -180,7 +188,7 @@ def _rows(
 
 
 def completed_run_ids(root: Place, sweep: str) -> frozenset[str]:
-    """Return the IDs of completed runs whose rounds and final client rows are all stored."""
+    """Return the IDs of a sweep's completed runs, excluding any with missing result rows."""
     return _retry_read(lambda: _completed(list_results(*folder_of(root, sweep))))
 
 
@@ -227,7 +235,7 @@ def sweeps(root: Place) -> list[str]:
 
 
 def tables(folder: Place) -> list[str]:
-    """Return the names of the tables that exist in a sweep's folder."""
+    """Return the names of the result tables, such as "rounds", that exist in a sweep's folder."""
     system, path = files.locate(folder)
     with files.as_store_error(path):
         infos = system.get_file_info([f"{path}/{name}" for name in SCHEMAS])

@@ -22,7 +22,11 @@ from fedscale.records.tables import concatenate_tables, read_file, select_runs, 
 
 
 def rename(root: Place, sweep: str, names: Mapping[str, tuple[str, str]]) -> None:
-    """Update the `case` and `label` columns of stored runs; `names` maps run IDs to both values."""
+    """Change the names under which stored runs appear in tables and figures.
+
+    `names` maps each run ID to its new (scenario name, baseline label), which are stored in the
+    columns `case` and `label`.
+    """
     system, folder = folder_of(root, sweep)
     listing = list_results(system, folder)
     for file in [*listing.packs["runs"].values(), *listing.run_files["runs"]]:
@@ -58,7 +62,7 @@ def copy(
         sources: Names of the sweeps to copy from.
         sweep: Name of the destination sweep.
         configs: Run ID → JSON configuration in the destination sweep.
-        labels: Run ID → label in the destination sweep, for reference runs.
+        labels: Run ID → label in the destination sweep, for baseline runs.
     """
     system, folder = folder_of(root, sweep)
     existing = packs.members(list_results(system, folder))
@@ -111,7 +115,9 @@ def _packs_containing(
 def branch(
     root: Place, sweep: str, starts: Mapping[str, str], configs: Mapping[str, str]
 ) -> set[str]:
-    """Copy finished runs' results as the first rounds of longer runs; return the new run IDs.
+    """Start longer runs from the results of finished shorter ones; return the new run IDs.
+
+    For example, the results of a 10-round run become the first 10 rounds of a 20-round run.
 
     Args:
         root: The results folder or URI.

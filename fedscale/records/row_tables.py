@@ -14,7 +14,7 @@ import numpy as np
 
 
 def pad_rows(values: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
-    """Zero-pad every row of `values` to `shape`."""
+    """Zero-pad each client's tensor `values[i]` to `shape`."""
     if values.shape[1:] == shape:
         return values
     widths = [(0, new - old) for new, old in zip(shape, values.shape[1:], strict=True)]
@@ -28,7 +28,7 @@ class RowTable(ABC):
     """
 
     def __init__(self, size: int, example: np.ndarray) -> None:
-        """Create an empty table for `size` rows with the shape and dtype of `example`'s rows."""
+        """Create empty storage for `size` clients, each with a tensor like `example[0]`."""
         self.present = np.zeros(size, bool)
         self.shape, self.dtype = example.shape[1:], example.dtype
 
@@ -89,10 +89,10 @@ class MemoryTable(RowTable):
 
 
 class SpillFile:
-    """An unnamed temporary file, which the operating system deletes even after a crash.
+    """A temporary file for client state that does not fit in memory.
 
-    Rows are read and written instead of memory-mapped. The page cache then keeps recent rows
-    without counting towards the process's memory, and a full disk raises an ordinary error.
+    The operating system deletes the file even after a crash. It is not memory-mapped, so cached
+    pages do not count towards the process's memory, and a full disk raises an ordinary error.
     """
 
     def __init__(self) -> None:
@@ -101,7 +101,7 @@ class SpillFile:
 
     @cached_property
     def handle(self) -> Any:
-        """The open file, created on first use."""
+        """The open temporary file, which is created on first use."""
         handle = tempfile.TemporaryFile(prefix="fedscale-state-")  # noqa: SIM115
         weakref.finalize(self, handle.close)
         return handle

@@ -21,7 +21,10 @@ _FLOAT, _LONG, _INT, _TEXT = pa.float64(), pa.int64(), pa.int32(), pa.string()
 
 
 def _schema(*columns: tuple[pa.DataType, str]) -> pa.Schema:
-    """Build a schema from (type, space-separated names). A trailing "!" means not nullable."""
+    """Build an Arrow schema from pairs of a type and space-separated column names.
+
+    A name that ends in "!" denotes a column that must not contain nulls.
+    """
     return pa.schema(
         pa.field(name.rstrip("!"), kind, nullable=not name.endswith("!"))
         for kind, names in columns
@@ -123,21 +126,23 @@ def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
         )
     except (pa.ArrowException, OverflowError) as error:
         raise ValueError(
-            f"{table}: {one_line(error)}; "
-            "the rows cannot be saved, so check that their values fit this result table's"
-            " column types"
+            f"the rows cannot be saved in the {table} result table ({one_line(error)}); check that "
+            "their values fit the column types"
         ) from None
 
 
 def run_table(record: Mapping[str, Any]) -> pa.Table:
-    """Return a one-row `runs` table, with an extra column for each setting in the configuration.
+    """Convert a run's metadata to a one-row Arrow table, adding a column for each setting.
 
     Raises:
         ValueError: A field or the status is invalid, or a setting is not a bool, int, float or str.
     """
     table = to_table("runs", [record])
     if record["status"] not in STATUSES:
-        raise ValueError(f"runs.status={record['status']!r}: expected one of {', '.join(STATUSES)}")
+        raise ValueError(
+            f"runs.status={record['status']!r}: a run cannot be saved with this status; use one of "
+            f"{', '.join(STATUSES)}"
+        )
     built_in = SCHEMAS["runs"].names
     reserved = {
         name for schema in SCHEMAS.values() for name in schema.names if name not in built_in
@@ -145,8 +150,8 @@ def run_table(record: Mapping[str, Any]) -> pa.Table:
     for key, value in _leaves(_parse_config(record["config"])):
         if key in reserved:
             raise ValueError(
-                f"runs.config: {key}={value!r}: the name is a result column, so a setting "
-                "cannot use it; rename the setting"
+                f"{key}={value!r}: this setting cannot be saved because a result column has the "
+                "same name; rename the setting"
             )
         if key not in built_in:
             table = table.append_column(key, pa.array([value], _leaf_type(key, value)))
@@ -154,12 +159,15 @@ def run_table(record: Mapping[str, Any]) -> pa.Table:
 
 
 def update_run_row(row: Mapping[str, Any], **changes: Any) -> pa.Table:
-    """Return a one-row `runs` table: the stored `row` with the given fields replaced."""
+    """Apply `changes` to a run's stored metadata `row` and return it as a one-row Arrow table."""
     return run_table({name: row[name] for name in SCHEMAS["runs"].names} | changes)
 
 
 def unify_schemas(schemas: Iterable[pa.Schema]) -> pa.Schema:
-    """Return the union of the schemas. Conflicting types are promoted, or become strings."""
+    """Return an Arrow schema with the columns of all the given schemas.
+
+    A column with conflicting types gets a common wider type, or string if there is none.
+    """
     columns: dict[str, pa.Field] = {}
     for column in (column for schema in schemas for column in schema):
         known = columns.setdefault(column.name, column)
@@ -234,8 +242,8 @@ def _leaf_type(key: str, value: Any) -> pa.DataType:
     kinds = {bool: pa.bool_(), int: _LONG, float: _FLOAT, str: _TEXT}
     if type(value) not in kinds:
         raise ValueError(
-            f"runs.config: {key}={value!r}: expected a bool, int, float or str, "
-            "since each setting is saved as a result column; convert the value"
+            f"{key}={value!r}: this setting cannot be saved as a result column; convert its value "
+            "to a bool, int, float or str"
         )
     return kinds[type(value)]
 

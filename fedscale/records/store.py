@@ -54,7 +54,7 @@ __all__ = [
 
 
 def write_run(root: Place, sweep: str, record: Mapping[str, Any]) -> str:
-    """Write or replace a run's row in `runs` and return the file's path.
+    """Save a run's configuration and status in the `runs` table and return the file's path.
 
     Args:
         root: The results folder or URI.
@@ -76,7 +76,7 @@ def write_run(root: Place, sweep: str, record: Mapping[str, Any]) -> str:
 def write_rows(
     root: Place, sweep: str, run_id: str, table: str, rows: Sequence[Mapping[str, Any]]
 ) -> str:
-    """Write rows of a running experiment and return the file's path.
+    """Save new result rows, such as per-round metrics, of a run; return the file's path.
 
     No round is stored twice. A file with the same range of rounds is overwritten, files within the
     new range are deleted afterwards, and nothing is written if a larger file covers the range.
@@ -118,8 +118,10 @@ def write_rows(
         if other.first <= first and last <= other.last:
             return other.path
         if not (first <= other.first and other.last <= last):
-            text = f"{other.path}: overlaps the rounds {first}..{last}; discard the run first"
-            raise StoreError(text)
+            raise StoreError(
+                f"{other.path}: this result file partly overlaps the rounds {first}..{last} that "
+                "are being saved; delete the run's folder and rerun it"
+            )
         superseded.append(other.path)
     write(system, path, data)
     for other_path in superseded:
@@ -129,7 +131,10 @@ def write_rows(
 
 
 def set_status(root: Place, sweep: str, run_id: str, status: str, reason: str) -> None:
-    """Update the status and reason in a run's `runs` row, before its files are compacted."""
+    """Save a run's new status, such as "failed", and the reason for it.
+
+    The run's results must not yet have been moved into multi-run files.
+    """
     system, folder = _run_folder(root, sweep, run_id)
     (file,) = list_live_files(system, folder, "runs")
     (row,) = read_file(system, "runs", file).to_pylist()
@@ -137,18 +142,24 @@ def set_status(root: Place, sweep: str, run_id: str, status: str, reason: str) -
 
 
 def _run_folder(root: Place, sweep: str, run_id: str) -> tuple[fs.FileSystem, str]:
-    """Return the filesystem and a run's folder under `_live`; raise StoreError if it is missing."""
+    """Return the filesystem and the folder to which a run in progress writes its results.
+
+    Raise StoreError if the run's metadata file is missing from that folder.
+    """
     system, folder = folder_of(root, sweep)
     run_folder = f"{folder}/{LIVE}/{run_id}"
     record = f"{run_folder}/{file_name('runs')}"
     with files.as_store_error(record):
         if system.get_file_info(record).type != fs.FileType.File:
-            raise StoreError(f"{record}: no record of this run; was the results folder removed?")
+            raise StoreError(
+                f"{record}: results cannot be saved because there is no record of this run (was "
+                "the results folder removed during training?); start the run again"
+            )
     return system, run_folder
 
 
 def delete_live_run(root: Place, sweep: str, run_id: str) -> None:
-    """Delete a run's result files under `_live` so that it can restart from scratch."""
+    """Delete the partial results of an unfinished run, so that it can restart from scratch."""
     check_names(sweep, run_id)
     system, folder = folder_of(root, sweep)
     files.remove_folder(system, f"{folder}/{LIVE}/{run_id}")

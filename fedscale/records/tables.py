@@ -54,8 +54,10 @@ def read_file(
             data = parquet.read([name for name in columns if name in stored] if columns else None)
         missing = [f.name for f in schema if f.name not in stored and not f.nullable]
         if missing or (file.run_id and set(data["run_id"].to_pylist()) - {file.run_id}):
-            expected = f"{table} file{f' of run {file.run_id}' if file.run_id else ''}"
-            raise StoreError(f"{file.path}: not a {expected}; move it out of the sweep's folder")
+            raise StoreError(
+                f"{file.path}: this file lacks columns of the {table} result table or holds "
+                "another run's results; move it out of the sweep's folder"
+            )
         rows = {
             column.name: _cast(data[column.name], column)
             if column.name in stored
@@ -65,8 +67,8 @@ def read_file(
         rows |= {name: data[name] for name in data.column_names if name not in schema.names}
     except (pa.ArrowException, OSError) as error:
         raise DamagedFileError(
-            f"{file.path}: not a complete Parquet file ({files.one_line(error)}); "
-            "restore it from a backup, or delete it and rerun the sweep"
+            f"{file.path}: this is not a complete Parquet file ({files.one_line(error)}); restore "
+            "it from a backup, or delete it and rerun the sweep"
         ) from None
     return pa.table(rows)
 
@@ -107,7 +109,7 @@ def with_run_id(rows: pa.Table, run_ids: pa.Array) -> pa.Table:
 
 
 def decode_run_ids(tables: Iterable[pa.Table]) -> list[pa.Table]:
-    """Cast `run_id` from dictionary to string, because unifying many dictionaries is slow."""
+    """Convert each table's dictionary-encoded `run_id` column to strings, to concatenate faster."""
     return [with_run_id(rows, rows["run_id"].cast(pa.string())) for rows in tables]
 
 

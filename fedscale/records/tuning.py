@@ -1,4 +1,4 @@
-"""The outcome of `--tune`, stored as JSON in the folder of the final test runs."""
+"""Save and load the hyperparameters that `--tune` selected, as JSON in the sweep's folder."""
 
 from __future__ import annotations
 
@@ -47,6 +47,6 @@ def read(folder: files.Place) -> list[Selection]:
         return [Selection(**each) for each in json.loads(files.read_bytes(folder, NAME) or "[]")]
     except (ValueError, TypeError) as error:
         raise files.StoreError(
-            f"{files.display_path(folder)}/{NAME}: damaged ({files.one_line(error)}); repeat the "
-            "sweep's command to rebuild it"
+            f"{files.display_path(folder)}/{NAME}: the file of tuned hyperparameters is damaged "
+            f"({files.one_line(error)}); repeat the sweep's command to rebuild it"
         ) from None

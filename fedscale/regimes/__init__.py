@@ -1,1 +1,1 @@
-"""Communication protocols, which schedule local training and aggregation as a sequence of steps."""
+"""Communication protocols, which decide who trains and who exchanges models in each round."""

@@ -1,4 +1,7 @@
-"""Asynchronous protocols. Their steps come from the event queues in `fedscale.timing`."""
+"""Asynchronous protocols: FedBuff, FedAsync and AD-PSGD.
+
+This module defines their settings; `fedscale.timing` simulates the order of client updates.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ class AsyncServer(Asynchronous):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability tags that other components can require of this one through `needs`.
+        """Return the properties of this protocol that other components may require.
 
         They include "server" but not "all clients", because no round waits for every client.
         """
@@ -72,7 +75,7 @@ class AsyncServer(Asynchronous):
         return self.concurrency or min(100, -(-int(run.data.clients) // 2))
 
     def round_shape(self, run: RunSettings) -> tuple[int, int]:
-        """Return the server updates per round and the client updates per server update."""
+        """Return (server updates per round, client updates aggregated in each server update)."""
         raise NotImplementedError
 
     def _updates_per_round(self, run: RunSettings) -> int:
@@ -91,24 +94,28 @@ class AsyncServer(Asynchronous):
         ):
             if count > run.data.clients:
                 raise ValueError(
-                    f"regime.{name}={count}: there are only {run.data.clients} clients; lower it "
-                    "or raise data.clients"
+                    f"regime.{name}={count}: there are only {run.data.clients} clients; lower "
+                    f"regime.{name} or increase data.clients"
                 )
         initializer = run.prompts or run.backbone
         if getattr(initializer, "init", "") == "per_client":
             raise ValueError(
-                f"{initializer.slot}.init=per_client: {self.as_setting} needs one initial model; "
-                f"use shared initialization ({initializer.slot}.init=shared)"
+                f"{initializer.slot}.init=per_client: the asynchronous server ({self.as_setting}) "
+                f"needs one initial model for all clients; set {initializer.slot}.init=shared"
             )
         if _reorders(run) or run.merge.key == "products":
             raise ValueError(
-                f"{run.merge.as_setting}: {self.as_setting} cannot add stale updates to this "
-                "rule's result; use merge.name=mean or regime.name=server"
+                f"{run.merge.as_setting}: this aggregation rule cannot handle the stale updates of "
+                f"an asynchronous server ({self.as_setting}); use merge.name=mean or "
+                "regime.name=server"
             )
 
 
 class FedBuff(AsyncServer):
-    """FedBuff (Nguyen et al. 2022): add the mean of a buffer of staleness-weighted updates."""
+    """FedBuff (Nguyen et al. 2022): the server buffers asynchronous updates and applies their mean.
+
+    Stale updates get lower weights.
+    """
 
     key: ClassVar[str] = "fedbuff"
 
@@ -116,7 +123,7 @@ class FedBuff(AsyncServer):
     """Client updates per server update and round; 0 uses half the concurrency, but at most 10."""
 
     def round_shape(self, run: RunSettings) -> tuple[int, int]:
-        """Return (server updates per round, client updates in each): 1 and the buffer size."""
+        """Return (1, buffer size): each round has one server update, which uses a full buffer."""
         return 1, self.buffer or self._default_updates(run)
 
 
@@ -135,16 +142,17 @@ class FedAsync(AsyncServer):
         return self.alpha * super().weight(staleness)
 
     def round_shape(self, run: RunSettings) -> tuple[int, int]:
-        """Return (server updates per round, client updates in each); the latter is always 1."""
+        """Return (server updates per round, 1): each server update applies one client's model."""
         return self.updates or self._default_updates(run), 1
 
     def check(self, run: RunSettings) -> None:
         """Reject server optimizers and aggregation rules that replace the weighted mean."""
         super().check(run)
-        if part := run.merge if overrides_hook(run.merge, "merge") else run.server:
+        if component := run.merge if overrides_hook(run.merge, "merge") else run.server:
             raise ValueError(
-                f"{part.as_setting}: {self.as_setting} mixes in one model at a time by its own "
-                "rule; use fedbuff, which supports other aggregation rules and server optimizers"
+                f"{component.as_setting}: FedAsync ({self.as_setting}) averages one model at a "
+                "time into the global model and supports no other aggregation rule or server "
+                "optimizer; use fedbuff, which supports both"
             )
 
 
@@ -182,8 +190,9 @@ class AsyncGossip(Asynchronous):
         require_undirected(run)
         if self.in_pairs(run) and _reorders(run):
             raise ValueError(
-                f"regime.exchange=pair: {run.merge.as_setting} would reorder the prompts of a "
-                "client that is training; use regime.exchange=pull"
+                "regime.exchange=pair: in pairwise gossip, the aggregation rule "
+                f"{run.merge.as_setting} would reorder the prompts of a neighbour that is still "
+                "training them; use regime.exchange=pull"
             )
 
 

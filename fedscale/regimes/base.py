@@ -29,7 +29,7 @@ class Groups:
     warnings: tuple[str, ...] = ()
 
     def places(self, clients: int) -> np.ndarray:
-        """Return the cluster index of every client, (M,).
+        """Return an array with the cluster index of each client.
 
         Raises:
             ValueError: a client is not in exactly one cluster.
@@ -39,8 +39,8 @@ class Groups:
             numbers[list(members)] = number
         if (numbers < 0).any() or sum(map(len, self.members)) != clients:
             raise ValueError(
-                f"clusters={self.members!r:.80}: must contain each of {clients} clients once"
-                "; fix the clusters that the custom protocol returns"
+                f"clusters={self.members!r:.80}: the clusters must contain each of {clients} "
+                "clients once; fix the groups() method of the custom protocol"
             )
         return numbers
 
@@ -78,9 +78,10 @@ class Regime(Part):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability tags that other components can require of this one through `needs`.
+        """Return the properties of this protocol that other components may require.
 
-        By default, they state that all clients train in every round, and how they communicate.
+        Examples are "server", "gossip" and "all clients" (no client sampling). A configuration is
+        rejected if a component lists a property in its `needs` that no component provides.
         """
         always = {"all clients", "training in every round"}
         if self.server:
@@ -104,19 +105,26 @@ class Regime(Part):
                 `survey_each_step`, the mapping is updated before every step.
             start: the first step, which is greater than 1 when a run resumes.
         """
-        raise NotImplementedError(f"{type(self).__name__} must implement steps()")
+        raise NotImplementedError(
+            f"{type(self).__name__} must implement steps(), which yields an fs.Step for each "
+            "communication round"
+        )
 
     def _updates_per_round(self, run: RunSettings) -> int:
         return int(run.data.clients)
 
     def needs_survey(self, run: RunSettings) -> bool:
-        """Return whether clients must be measured by the `survey` hook before round 1."""
+        """Return whether the protocol needs client statistics, such as losses, before round 1.
+
+        This is the case if a subclass overrides `survey`, the method that measures them.
+        """
         return type(self).survey is not Regime.survey
 
     def survey(self, me: Clients) -> Payload:
         """Measure per-client values that the protocol needs, such as losses for client selection.
 
-        Return named tensors with one row per client; `steps` receives them in `facts`.
+        `me` gives access to the models and data of a batch of clients. Return named tensors with
+        one row per client; the `steps` method receives them in its `facts` argument.
         """
         return Payload()
 
@@ -128,7 +136,10 @@ class Regime(Part):
         return None
 
     def observer(self, run: RunSettings, facts: Facts, groups: Groups | None) -> Any:
-        """Return an object that computes per-step diagnostics, such as `ssdfl.bounds.Bounds`."""
+        """Return an object that records convergence diagnostics in each round, or None for none.
+
+        For example, SSD-FL returns a tracker that compares the run with its theoretical bounds.
+        """
         return None
 
 
@@ -136,7 +147,7 @@ ClientsPerRound = Annotated[int, Field(ge=0, le=10**9)]
 
 
 class SamplingRegime(Regime):
-    """The base of protocols that sample a cohort uniformly without replacement in every round."""
+    """Base class of protocols that sample each round's clients uniformly without replacement."""
 
     if TYPE_CHECKING:  # Each subclass declares these, so a change of protocol resets them.
         participation: float
@@ -148,16 +159,20 @@ class SamplingRegime(Regime):
         return self.participation < 1 or self.clients_per_round > 0
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Return {setting: reason} for `participation` if `clients_per_round` overrides it."""
+        """Report that `participation` has no effect if `clients_per_round` is set.
+
+        The result maps each ignored setting to an explanation.
+        """
         reason = f"regime.clients_per_round={self.clients_per_round} sets the cohort size"
         return {"participation": reason} if self.clients_per_round else {}
 
     def check(self, run: RunSettings) -> None:
-        """Reject a cohort that is larger than the population."""
+        """Check that `clients_per_round` does not exceed the total number of clients."""
         if self.clients_per_round > run.data.clients:
             raise ValueError(
                 f"regime.clients_per_round={self.clients_per_round}: there are only "
-                f"{run.data.clients} clients; lower it or raise data.clients"
+                f"{run.data.clients} clients; sample fewer clients per round or increase "
+                "data.clients"
             )
 
     def _updates_per_round(self, run: RunSettings) -> int:
@@ -174,26 +189,27 @@ def cohort_size(run: RunSettings) -> int:
 
 
 def require_plain_updates(run: RunSettings) -> None:
-    """Reject components that need synchronous rounds with a server or symmetric gossip.
+    """Raise a ValueError if a component cannot work with an asynchronous protocol or push-sum.
 
     Examples are SCAFFOLD, closed-form classifier heads and server-side distillation.
     """
     if run.head.from_statistics:
-        part = run.head
+        component = run.head
     elif not run.trains or overrides_hook(run.merge, "serve"):
-        part = run.merge
+        component = run.merge
     elif run.local.key in ("scaffold", "feddyn", "d2") or overrides_hook(run.local, "receive"):
-        part = run.local
+        component = run.local
     else:
         return
     raise ValueError(
-        f"{part.as_setting}: does not work with {run.regime.as_setting}; use regime.name=server or "
-        "gossip"
+        f"{component.as_setting}: this algorithm needs synchronous rounds with a server or "
+        f"undirected gossip, so it does not work with {run.regime.as_setting}; use "
+        "regime.name=server or gossip"
     )
 
 
 def sample_clients(run: RunSettings, participation: float, round: int) -> np.ndarray:
-    """Sample a fraction of the clients for a round and return their (M,) mask."""
+    """Sample a fraction of the clients for a round and return a boolean mask over all clients."""
     return _sample(run, _rounded(run, participation), round).toarray()
 
 

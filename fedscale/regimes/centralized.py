@@ -24,9 +24,9 @@ class Centralized(Regime):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability tags that other components can require of this one through `needs`.
+        """Return the properties of this protocol that other components may require.
 
-        "pooled data" makes the one client that trains use every client's samples.
+        They include "pooled data", which makes a single client train on the samples of all clients.
         """
         return {"pooled data", "training in every round"}
 
@@ -46,15 +46,18 @@ class Centralized(Regime):
             conflicts[run.local.as_setting] = stateful, "local.name=train"
         if run.prompts is not None:
             conflicts[run.prompts.as_setting] = run.prompts.key == "aligned", "prompts.name=text"
-        for setting, (applies, remedy) in conflicts.items():
+        for setting, (applies, supported_setting) in conflicts.items():
             if applies:
                 raise ValueError(
-                    f"{setting}: needs separate clients, but {self.as_setting} trains a single "
-                    f"model; use {remedy}"
+                    f"{setting}: this setting needs separate clients, but {self.as_setting} trains "
+                    f"a single model on the pooled data; use {supported_setting}"
                 )
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield rounds in which the first client with data trains and the rest copy its model."""
+        """Yield each round's plan, in which one client trains on the pooled data of all clients.
+
+        The other clients receive a copy of its model for evaluation.
+        """
         clients, trainer = run.data.clients, np.flatnonzero(facts["samples"])[:1]
         for round in range(start, run.rounds + 1):
             yield Step(

@@ -1,4 +1,4 @@
-"""Gossip: in every round the participating clients train, then mix with their neighbours."""
+"""Gossip: in each round, clients train locally and then average models with their neighbours."""
 
 from __future__ import annotations
 
@@ -33,9 +33,10 @@ class Gossip(SamplingRegime):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability tags that other components can require of this one through `needs`.
+        """Return the properties of this protocol that other components may require.
 
-        Examples are "all clients" without client sampling, and "lazy mixing" with `lazy`.
+        For example, "all clients" is included if there is no client sampling, and "lazy mixing" if
+        `lazy=True`.
         """
         lacks = {
             "all clients": self.samples_clients,
@@ -46,22 +47,27 @@ class Gossip(SamplingRegime):
 
     @property
     def correction(self) -> str:
-        """A bug-fix tag that changes the run ID under partial participation; otherwise "".
+        """A tag hashed into the run ID so that results affected by an old bug are not reused.
 
-        It prevents reuse of old results in which sampled clients lost their links to inactive ones.
+        With `participation` below 1, older releases built the graph on all clients instead of on
+        the sampled ones. The tag is "" with full participation.
         """
         return "graph of those who take part" if self.participation < 1 else ""
 
     def check(self, run: RunSettings) -> None:
-        """Reject training that continues after a closed-form head has computed its statistics."""
+        """Reject directed graphs, invalid client sampling, and outdated classifier statistics.
+
+        A closed-form classifier head computes its feature statistics in round 1, so the model must
+        not be trained after that round.
+        """
         super().check(run)
         require_undirected(run)
         if run.head.from_statistics and run.trains and self.train_rounds != 1:
             raise ValueError(
-                f"regime.train_rounds={self.train_rounds}: must be 1 when "
-                f"{run.head.as_setting} and regime.name=gossip (statistics are computed once, "
-                "after training)"
-                "; set regime.train_rounds=1"
+                f"regime.train_rounds={self.train_rounds}: the number of training rounds must be "
+                "1, because further training would invalidate the feature statistics that the "
+                f"closed-form classifier {run.head.as_setting} computes in round 1; set "
+                "regime.train_rounds=1"
             )
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:

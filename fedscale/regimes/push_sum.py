@@ -22,8 +22,8 @@ class PushSum(Regime):
     out-neighbours.
 
     The stored model is the de-biased z = x / w. With the column-stochastic matrix P and w' = P w,
-    the paper's update x' = P (x + Δ) becomes z' = diag(w')⁻¹ P diag(w) (z + Δ / w), which is an
-    ordinary step with rows that sum to 1.
+    the paper's x' = P (x + Δ), for local updates Δ, becomes z' = diag(w')⁻¹ P diag(w) (z + Δ / w):
+    gossip with rows that sum to 1.
     """
 
     key: ClassVar[str] = "push_sum"
@@ -33,20 +33,21 @@ class PushSum(Regime):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability tags that other components can require of this one through `needs`.
+        """Return the properties of this protocol that other components may require.
 
-        They include "all clients" but not "gossip", because the mixing weights are not symmetric.
+        They include "all clients" (no client sampling), but not "gossip", which would promise
+        symmetric mixing weights.
         """
         return {"all clients"} | (set() if self.train_rounds else {"training in every round"})
 
     def check(self, run: RunSettings) -> None:
-        """Require linear aggregation and a path from every client to every other."""
+        """Check that aggregation is a weighted mean and that the graph is strongly connected."""
         require_plain_updates(run)
         if overrides_hook(run.merge, "merge"):
             raise ValueError(
-                f"{run.merge.as_setting}: push-sum weights correct only a weighted sum of models, "
-                "so other aggregation rules would be biased; use merge.name=mean with "
-                f"{self.as_setting}"
+                f"{run.merge.as_setting}: push-sum can remove the bias of a directed graph only "
+                "from a weighted sum of models, not from this aggregation rule; use "
+                f"merge.name=mean with {self.as_setting}"
             )
         require_strongly_connected(run)
 

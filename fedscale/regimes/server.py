@@ -1,4 +1,4 @@
-"""The centralized protocol, in which a server samples clients and aggregates their updates."""
+"""The client-server protocol, in which a server samples clients and aggregates their updates."""
 
 from __future__ import annotations
 
@@ -36,9 +36,10 @@ class Server(SamplingRegime):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability tags that other components can require of this one through `needs`.
+        """Return the properties of this protocol that other components may require.
 
-        Examples are "all clients" without sampling, and "equal weights" with uniform averaging.
+        For example, "all clients" is included if there is no client sampling, and "equal weights"
+        if the server averages uniformly.
         """
         lacks = {"all clients": self.samples_clients, "equal weights": self.average != "uniform"}
         return super().offers - {word for word, is_lacking in lacks.items() if is_lacking}
@@ -58,41 +59,47 @@ class Server(SamplingRegime):
         return ignored
 
     def check(self, run: RunSettings) -> None:
-        """Reject sampling and weighting settings that conflict with the head or with each other."""
+        """Reject client sampling and aggregation weights that the rest of the run cannot support.
+
+        For example, a closed-form classifier head needs all clients and uniform weights.
+        """
         super().check(run)
         if self.restat and not run.head.from_statistics:
             raise ValueError(
-                "regime.restat=True: needs a closed-form head (ridge, fedcgs, fedpft), whose "
-                "feature statistics it recomputes; set head.name to one of these or remove "
-                "regime.restat"
+                "regime.restat=True: this setting recomputes the feature statistics of a "
+                "closed-form classifier head, but the run has no such head; set head.name to "
+                "ridge, fedcgs or fedpft, or remove regime.restat"
             )
         if run.head.from_statistics and self.average == "samples":
             raise ValueError(
-                "regime.average=samples: a closed-form head already weights clients by size; "
-                "the setting must be uniform "
-                f"when {run.head.as_setting}"
+                f"regime.average=samples: the closed-form classifier {run.head.as_setting} already "
+                "weights clients by their sample counts, so those weights would apply twice; set "
+                "regime.average=uniform"
             )
         if self.samples_clients and (self.average == "none" or run.head.from_statistics):
-            reason = "regime.average=none" if self.average == "none" else "a closed-form head"
-            setting = f"regime.participation={self.participation:g}: must be 1"
+            local_only = self.average == "none"
+            conflicting_setting = "regime.average=none" if local_only else run.head.as_setting
+            sampling_setting = f"regime.participation={self.participation:g}"
             if self.clients_per_round:
-                setting = f"regime.clients_per_round={self.clients_per_round}: must be 0"
+                sampling_setting = f"regime.clients_per_round={self.clients_per_round}"
             raise ValueError(
-                f"{setting} with {reason}, which requires every client to participate in every "
-                "round; turn off client sampling"
+                f"{sampling_setting}: client sampling cannot be combined with "
+                f"{conflicting_setting}, which needs every client in every round; set "
+                "regime.participation=1 and regime.clients_per_round=0"
             )
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Return the name prefixes of the tensors that clients do not upload in this step.
+        """Return the name prefixes of the tensors that clients do not upload in this round.
 
-        The feature statistics of a closed-form head are uploaded only in steps that recompute them.
+        The feature statistics of a closed-form classifier head are uploaded only in rounds that
+        recompute them.
         """
         return () if step.describe else (STATS,)
 
     def total(self, run: RunSettings) -> int:
-        """Return the number of steps in the run, which is one per round.
+        """Return the number of communication rounds in the run.
 
-        `restat=True` adds a final step that recomputes the classifier head's feature statistics.
+        `restat=True` adds a final round that recomputes the classifier head's feature statistics.
         """
         return run.rounds + self.restat
 
@@ -105,7 +112,7 @@ class Server(SamplingRegime):
     def _cohort_step(
         self, run: RunSettings, facts: Facts, round: int, active: SparseVector
     ) -> Step:
-        """Build the `Step` in which the `active` clients train and the server averages them."""
+        """Return the plan of a round in which the server averages the `active` clients' models."""
         clients = run.data.clients
         restat = round > run.rounds
         evaluated = round >= run.rounds or round % run.eval_every == 0
@@ -131,5 +138,5 @@ class Server(SamplingRegime):
 
 
 def _samples_privately(run: RunSettings) -> bool:
-    """Return whether central differential privacy draws the cohort by Poisson sampling."""
+    """Return whether the run uses central differential privacy, with Poisson client sampling."""
     return run.privacy is not None and run.privacy.is_central(run)

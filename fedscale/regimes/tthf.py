@@ -16,8 +16,8 @@ from fedscale.steps.mixing import Mixing
 class TTHF(SSDFL):
     """SSD-FL with server aggregation instead of gossip between clusters.
 
-    For τ_a steps, devices train and then mix within their cluster: θ ← Ã (θ − η g̃). The server then
-    samples one device n_s from each cluster s and broadcasts Σ_s (N_s / N) θ_{n_s}.
+    For `tau_a` steps, devices train and gossip within their cluster. The server then samples one
+    model per cluster and broadcasts their mean, weighted by cluster size.
 
     The paper assumes given clusters and adapts the number of consensus steps to the disagreement.
     This implementation uses SSD-FL's clusters and one consensus step. Each sampled device sends one
@@ -30,20 +30,20 @@ class TTHF(SSDFL):
     """Interval, in training steps, of gossip within clusters; a value above τ_a disables it."""
 
     def check(self, run: RunSettings) -> None:
-        """Require one server aggregation per cycle (`tau_r=1`) and `diagnostics=False`.
+        """Require one server aggregation per training phase (`tau_r=1`) and `diagnostics=False`.
 
         The diagnostics evaluate SSD-FL's convergence bounds, which do not hold with a server.
         """
         super().check(run)
         if run.diagnostics:
             raise ValueError(
-                "diagnostics=True: SSD-FL's bounds do not hold with a server; must be False when "
-                "regime.name=tthf"
+                "diagnostics=True: the diagnostics evaluate convergence bounds for serverless "
+                "training, but regime.name=tthf uses a server; set diagnostics=False"
             )
         if self.tau_r != 1:
             raise ValueError(
-                f"regime.tau_r={self.tau_r}: must be 1 when regime.name=tthf (the server averages "
-                "once per cycle)"
+                f"regime.tau_r={self.tau_r}: regime.name=tthf has exactly one global aggregation "
+                "step after each training phase; set regime.tau_r=1"
             )
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
@@ -51,7 +51,7 @@ class TTHF(SSDFL):
         return {name: axis for name, axis in super().search_space(run).items() if name != "tau_r"}
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield SSD-FL's rounds, replacing inter-cluster gossip with server aggregation."""
+        """Yield each round's plan: training with gossip inside clusters, or server aggregation."""
         cluster, identity = facts["cluster"], Mixing.identity(run.data.clients)
         for step in super().steps(run, facts, start):
             if step.train:

@@ -64,16 +64,16 @@ def score_label(score: Measure, on: str = "on the test set") -> str:
 
 
 def split_label(score: Measure, records: pd.DataFrame) -> str:
-    """Return the axis label of a primary metric, naming the split that the runs evaluated."""
+    """Return an axis label such as "accuracy on the test set (%)" for the runs in `records`."""
     return score_label(score, f"on the {scores.split_name(records)} set")
 
 
 def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
-    """Choose the metrics to plot in a figure's two panels.
+    """Choose the two metrics to plot side by side, given the results `done` of completed runs.
 
-    In order of preference, these are the primary metrics (such as accuracy), the metric that the
-    `metric` setting adds, non-constant diagnostics (starting with the column named by `beside`),
-    and the score on each client's local data.
+    The first two available ones of these are used: the primary metrics (such as accuracy), the
+    user's additional metric, the column named by `beside`, consensus error, prompt spread, and the
+    score on each client's local data. Diagnostics that never vary are skipped.
     """
     tasks = scores.primary_metrics(done)
     candidates = [Panel(s.name, s.mean, s.factor, split_label(s, done), True) for s in tasks[:2]]

@@ -40,7 +40,7 @@ def report(
     Args:
         results: The results folder or URI.
         sweep: The sweep's name.
-        key: The swept key or keys, of which the first is the x axis; by default, all that vary.
+        key: The swept settings, of which the first is the x axis; by default, all that vary.
         figure: A replacement for `sweep_curve`, called as `(rounds, key, runs=runs, order=order)`.
         order: Values of the first key in display order; sorted by default.
         over_rounds: Also plot learning curves if several rounds were evaluated.
@@ -119,7 +119,10 @@ def show_table(results: files.Place, name: str, table: pd.DataFrame, shown: Tabl
 
 
 def save_table(results: files.Place, name: str, table: pd.DataFrame, shown: Table) -> list[str]:
-    """Save `table` as `<results>/figures/<name>.csv` and `shown` as `.tex`; return the paths."""
+    """Save a summary under `<results>/figures` as CSV and LaTeX, and return the file paths.
+
+    `table` holds the raw values for the CSV file, and `shown` is the formatted table for LaTeX.
+    """
     texts = {"csv": csv_text(table), "tex": latex(shown)}
     return [
         files.write_bytes(results, f"figures/{name}.{kind}", text.encode())

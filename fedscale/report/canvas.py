@@ -75,7 +75,7 @@ def output_format(form: str) -> Iterator[None]:
 def canvas(
     title: str, shared: bool = True, widths: Sequence[float] = (1, 1)
 ) -> tuple[Figure, Sequence[Axes]]:
-    """Return a new figure and its two panels.
+    """Create a matplotlib figure with two subplots (panels) and return the figure and their axes.
 
     Args:
         title: The figure's title, which PDF formats omit.
@@ -116,7 +116,10 @@ def mean_line(axes: Axes, grouped: Any, color: str, label: str) -> None:
 
 
 def mean_band(axes: Axes, grouped: Any, unit: float, **look: Any) -> None:
-    """Draw the mean of a grouped series as a line, with a band of one standard deviation."""
+    """Plot the mean of each pandas group as a line, with a band of one standard deviation.
+
+    Values are multiplied by `unit`, such as 100 for percentages. `look` is passed to `axes.plot`.
+    """
     mean, std = unit * grouped.mean(), unit * grouped.std(ddof=1).fillna(0)
     axes.plot(mean.index, mean, **look)
     low, high = mean - std, mean + std
@@ -124,14 +127,14 @@ def mean_band(axes: Axes, grouped: Any, unit: float, **look: Any) -> None:
 
 
 def _labelled_artists(axes: Axes) -> list[Any]:
-    """Return labelled artists, including those that matplotlib hides for a leading underscore."""
+    """Return the plot elements that belong in the legend, even if their label starts with "_"."""
     artists: list[Any] = [*axes.lines, *axes.patches, *axes.collections, *axes.containers]
     automatic = r"(_child\d+|_container\d+|_nolegend_)?"
     return [artist for artist in artists if not re.fullmatch(automatic, artist.get_label() or "")]
 
 
 def add_legend(parent: Figure | Axes, axes: Axes, **options: Any) -> Legend:
-    """Add a legend for the artists in `axes` to `parent`, showing every label literally."""
+    """Add a legend for the lines in `axes` to `parent`, without parsing labels as math text."""
     handles = _labelled_artists(axes)
     legend = parent.legend(handles, ["label"] * len(handles), **options)
     for text, handle in zip(legend.get_texts(), handles, strict=True):

@@ -1,7 +1,7 @@
 """Compare measured results with the numbers that papers report.
 
-`analysis/claims.csv` lists the published claims and their verdicts. `QUERIES` maps claims to the
-runs that test them; the other claims need a scale or data that offline sweeps lack.
+`analysis/claims.csv` lists each published result (claim) and whether it was reproduced. `QUERIES`
+selects the runs that test a claim. Claims that need larger experiments or other data have no query.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ VERDICTS = ("reproduces", "does not", "not tested")
 
 @dataclass(frozen=True)
 class Query:
-    """Selects the runs that test a published claim.
+    """Selects the runs to compare with a result that a paper reports (a claim).
 
     Attributes:
         sweep: The sweep's name.
@@ -109,10 +109,10 @@ def load() -> pd.DataFrame:
 
 
 def compare(rounds: pd.DataFrame, sweep: str) -> pd.DataFrame:
-    """Return one row for each published claim that a sweep tests.
+    """Compare a sweep's accuracies with published ones, with a row per published result (claim).
 
     Args:
-        rounds: `fedscale.load(folder)`.
+        rounds: The per-round results, from `fedscale.load(folder)`.
         sweep: The sweep's name.
 
     Returns:
@@ -180,7 +180,8 @@ def _claim_rows(
 def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
     """Format published and measured accuracies side by side as a terminal table.
 
-    `table` comes from `compare`. The title names the experiment `scale` and the `split`.
+    `table` comes from `compare`. The title names the experiment size `scale`, such as "paper", and
+    the evaluated data `split`, such as "test".
     """
     shown = Table(
         title=f"Published numbers, and accuracy % measured at scale {scale} ({split} set)",

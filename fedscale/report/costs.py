@@ -1,4 +1,4 @@
-"""Figures of computation time, communication volume, prompt counts and head convergence."""
+"""Plot compute time, communication volume, prompt counts and the error of gossiped classifiers."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
     rounds and runs; error bars are standard deviations over runs.
 
     Args:
-        rounds: `fedscale.load(folder)`.
-        key: The key whose values get one bar each.
+        rounds: The per-round results, from `fedscale.load(folder)`.
+        key: The setting whose values get one bar each.
     """
     done = rounds[rounds["run_id"].isin(completed_rounds(rounds)["run_id"])]
     clients = done["active_clients"].clip(lower=1)
@@ -72,13 +72,13 @@ def prompts_curve(
     key: str = "method",
     **_: object,
 ) -> Figure:
-    """Draw the mean number of prompts per client, and the score, against the round.
+    """Plot the mean number of prompts per client, and the primary metric, against the round.
 
-    Runs that ended early (a client exceeded `merge.limit`) are drawn up to their last round.
+    A run that stopped because a client had too many prompts is drawn up to its last round.
 
     Args:
-        rounds: `fedscale.load(folder)`.
-        key: the key whose values get a line each.
+        rounds: The per-round results, from `fedscale.load(folder)`.
+        key: the setting whose values get a line each.
     """
     done = rounds[rounds["prompts_mean"].notna()]
     if done.empty:
@@ -121,14 +121,15 @@ def head_error_curve(
     key: str = "graph.name",
     **_: object,
 ) -> Figure:
-    """Plot the error of gossiped classifier heads, and the primary metric, against the round.
+    """Plot how quickly classifier heads computed by gossip approach the exact, central solution.
 
-    Dashed lines decay by ρ per round, the rate of the mixing matrix's slowest mode. The legend
-    compares ρ with the decay factor fitted over the second half of the rounds.
+    The panels show the heads' relative error and the primary metric against the round. Dashed lines
+    show the decay predicted by ρ, the mixing matrix's second largest absolute eigenvalue. The
+    legend compares ρ with the measured decay per round.
 
     Args:
-        rounds: `fedscale.load(folder)`.
-        key: the key whose values get a line each.
+        rounds: The per-round results, from `fedscale.load(folder)`.
+        key: the setting whose values get a line each.
     """
     done = rounds[(rounds["status"] == "completed") & (rounds["label"] == "")]
     done = done[done["head_error"].notna()]

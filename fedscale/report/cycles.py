@@ -42,8 +42,8 @@ def cycles_to(rounds: pd.DataFrame, threshold: float) -> pd.Series:
     The result is NaN for runs that never reach it or did not complete.
 
     Args:
-        rounds: `fedscale.load(folder)`.
-        threshold: The score in stored units, such as 0.8 for 80 % accuracy.
+        rounds: The per-round results, from `fedscale.load(folder)`.
+        threshold: The score to reach, such as 0.8 for 80 % accuracy.
     """
     reached = rounds[(rounds["status"] == "completed") & (scores.round_scores(rounds) >= threshold)]
     first = reached.groupby("run_id", observed=True)["cycle"].min()
@@ -55,7 +55,7 @@ def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
 
     Args:
         rounds: Rounds of finished runs, from `tables.finished_rounds`.
-        keys: The keys that distinguish configurations.
+        keys: The names of the settings that distinguish configurations.
 
     Returns:
         One row per configuration, `threshold` and `method`. `cycles` and `std` cover the `reached`
@@ -108,9 +108,9 @@ def cycles_curve(
     The two panels show the first and the last value of the swept setting `key`.
 
     Args:
-        rounds: `fedscale.load(folder)`.
-        key: The swept key.
-        case: The case to plot; by default "extreme" if present, otherwise the first.
+        rounds: The per-round results, from `fedscale.load(folder)`.
+        key: The name of the swept setting.
+        case: The scenario to plot; by default "extreme" if present, otherwise the first.
     """
     done = completed_rounds(rounds)
     case = cases(done)[0] if case is None else case
@@ -132,7 +132,10 @@ def cycles_curve(
 
 
 def cycles_report(results: str, sweep: str, key: str) -> list[str]:
-    """Write the standard report plus SSD-FL's cycles-to-threshold table and cluster figure."""
+    """Write the report of an SSD-FL sweep over the setting `key`, and return the file paths.
+
+    Besides the summary, it shows the clusters and the training cycles needed to reach given scores.
+    """
     written = report(results, sweep, key, cycles_curve, over_rounds=False)
     rounds = load(files.join(results, sweep))
     if not (rounds["status"] == "completed").any():

@@ -1,4 +1,4 @@
-"""Paired differences between each run and a baseline with the same seed and conditions.
+"""Compute each run's score difference from a baseline run with the same seed and setup.
 
 Runs of different tasks are never compared, because their metrics differ.
 """
@@ -25,12 +25,12 @@ def differences(runs: pd.DataFrame, keys: Sequence[str]) -> pd.Series:
 def comparisons(runs: pd.DataFrame, keys: Sequence[str]) -> list[tuple[pd.DataFrame, pd.DataFrame]]:
     """Split runs into comparable groups and return (group, baseline runs within it) pairs.
 
-    The baseline is the first reference. Without references, it is the best method under the same
-    conditions, or the best configuration of the only method.
+    If the sweep declares baselines, the alphabetically first one is used. Otherwise the baseline is
+    the best method in the same experimental setup, or the best configuration of the only method.
 
     Args:
         runs: One row per run, as `tables.compared_runs` returns.
-        keys: The keys that distinguish configurations.
+        keys: The names of the settings that distinguish configurations.
     """
     tasks = [runs] if runs.empty else [subset for _, subset in runs.groupby("measure", sort=False)]
     return [pair for subset in tasks for pair in _comparisons(subset, keys)]
@@ -59,10 +59,10 @@ def _comparisons(
 
 
 def _condition_keys(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
-    """Return the settings in `keys` that define the experiment (such as data), not the method.
+    """Return the settings in `keys` that describe the experimental setup rather than a method.
 
-    A top-level setting that is constant within each method, such as the single round of a one-shot
-    method, counts as part of the method.
+    Examples are the dataset and the topology. A setting such as `rounds` is excluded if each method
+    has just one value of it, as when a one-shot method is compared with FedAvg.
     """
     values: Any = runs.groupby("name")[[*keys]].nunique().max() if keys else {}
     per_method = [key for key in TOP_LEVEL_KEYS if key in keys and values[key] < 2]
@@ -90,7 +90,7 @@ def _matching_keys(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
 
 
 def unpaired(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
-    """Return the names of completed runs that share no seed with their baseline."""
+    """Return the methods that cannot be compared with their baseline, having no seed in common."""
     names: list[str] = []
     for subset, baseline in comparisons(runs, keys):
         rest = subset[subset["score"].notna() & ~subset.index.isin(baseline.index)]

@@ -86,7 +86,10 @@ REPORTS: dict[str, Callable[[str, str], list[str]]] = {
 def report_of(
     sweep: str, own: Callable[[str, str], Sequence[str]] | None = None
 ) -> Callable[[str, str], Sequence[str]]:
-    """Return a sweep's report function, wrapped to apply its display names and colours.
+    """Return the function that writes a sweep's tables and figures.
+
+    The function takes the results folder and the sweep's name, and returns the file paths. It
+    applies the display names and colours that the user saved for the sweep.
 
     Args:
         sweep: The sweep's name. Sweeps that are not in `REPORTS` get the standard report.
@@ -107,16 +110,22 @@ def find_sweeps(results: str, sweep: str | None = None) -> list[str]:
     available = store.sweeps(results)
     names = available if sweep is None else [sweep.rstrip("/")]
     if not names or not {*names} <= {*available}:
-        what = "no sweep" if sweep is None else f"no sweep {sweep!r}"
-        hint = f"; available sweeps: {', '.join(available)}" if available else ""
         if not available and store.is_sweep(results):
-            hint = "; this is the folder of a single sweep, so pass its parent folder"
-        raise store.StoreError(f"{store.display_path(results)}: {what} is recorded here{hint}")
+            raise store.StoreError(
+                f"{store.display_path(results)}: this is the folder of a single sweep, so pass its "
+                "parent folder, which holds the results of all sweeps"
+            )
+        quoted_name = "" if sweep is None else f" {sweep!r}"
+        raise store.StoreError(
+            f"{store.display_path(results)}: no sweep{quoted_name} is recorded here, so check the "
+            "results folder and the sweep's name; available sweeps: "
+            f"{', '.join(available) or 'none'}"
+        )
     return names
 
 
 def report_all(results: str, sweep: str | None = None) -> list[str]:
-    """Report every sweep under `results`, or only `sweep`, and return the written paths."""
+    """Write the tables and figures of all sweeps in `results`, or of `sweep`; return the paths."""
     written = list[str]()
     for name in find_sweeps(results, sweep):
         files = report_of(name)(results, name)

@@ -1,4 +1,4 @@
-"""Keep user-supplied names literal in CSV files, LaTeX and matplotlib."""
+"""Escape user-supplied names so that spreadsheets, LaTeX and matplotlib show them as plain text."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Standard figures, from `fedscale.load` results to matplotlib, without pyplot's global state."""
+"""Plot sweep results with matplotlib: learning curves, and final metrics against a setting."""
 
 from __future__ import annotations
 
@@ -49,8 +49,9 @@ def epsilon_curve(
     runs: pd.DataFrame | None = None,
     order: Sequence[Any] = (),
 ) -> Figure:
-    """Plot the final primary metric and the prompt spread against the setting `merge.epsilon`.
+    """Plot final results against ε, the entropy regularization of optimal transport aggregation.
 
+    The panels show the primary metric, such as accuracy, and how far apart a client's prompts are.
     The arguments are those of `sweep_curve`.
     """
     return sweep_curve(rounds, key, runs=runs, order=order, beside="prompt_spread")
@@ -66,12 +67,12 @@ def sweep_curve(
 ) -> Figure:
     """Plot the final primary metric (such as accuracy) and a second one against a swept setting.
 
-    Lines show mean ± standard deviation over seeds, faint dots show single runs, and references are
+    Lines show mean ± standard deviation over seeds, faint dots show single runs, and baselines are
     horizontal bands. Every value of another varying key gets a separate line; with too many lines,
     the figure becomes a scatter plot. Categorical values are not connected.
 
     Args:
-        rounds: `fedscale.load(folder)`.
+        rounds: The per-round results, from `fedscale.load(folder)`.
         key: The configuration key on the x axis.
         runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
         order: Categorical values from left to right; sorted by default.
@@ -110,7 +111,10 @@ def sweep_curve(
 
 
 class _Curve:
-    """Plots a metric against a swept setting, with one line per method and other settings."""
+    """Plots a metric against one swept setting.
+
+    Each combination of a method and the other swept settings gets a separate line.
+    """
 
     def __init__(
         self, table: pd.DataFrame, finals: pd.DataFrame, key: str, others: Sequence[str]
@@ -123,7 +127,7 @@ class _Curve:
         self.max_offset = min(0.3, 0.09 * (len(self.lines) - 1)) if shared else 0.0
 
     def draw(self, axes: Axes, panel: Panel) -> None:
-        """Plot one metric's means and individual runs."""
+        """Plot the metric that `panel` names: its mean over seeds, and a faint dot for each run."""
         column, factor = panel.column, panel.factor
         colors = {
             which: cycle(product(MARKERS, many)) for which, many in enumerate((COLORS, GREYS))
@@ -158,7 +162,7 @@ class _Curve:
 
 
 def _faint_dots(axes: Axes, x: Sequence[float], y: pd.Series, color: str) -> None:
-    """Draw single runs, a little to the right of their mean."""
+    """Draw each seed's result as a faint dot, just to the right of the marker for the mean."""
     assert axes.figure is not None
     right = ScaledTranslation(7 / 72, 0, axes.figure.dpi_scale_trans)
     axes.update_datalim([(0.0, float(value)) for value in y.dropna()], updatex=False)
@@ -221,14 +225,14 @@ def rounds_curve(
     *,
     runs: pd.DataFrame | None = None,
 ) -> Figure:
-    """Plot learning curves of the score and a second metric, with one line per configuration.
+    """Plot learning curves of the primary metric and one other, with a line per configuration.
 
-    Lines show mean ± standard deviation over completed seeds, and references are dashed. For large
+    Lines show mean ± standard deviation over completed seeds, and baselines are dashed. For large
     sweeps, only the best configurations are drawn.
 
     Args:
-        rounds: `fedscale.load(folder)`.
-        key: The swept key or keys; by default, all that vary.
+        rounds: The per-round results, from `fedscale.load(folder)`.
+        key: The swept setting or settings; by default, all that vary.
         runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
 
     Raises:

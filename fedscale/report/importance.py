@@ -25,7 +25,10 @@ def evaluator() -> optuna.importance.FanovaImportanceEvaluator:
 
 
 def draw(study: optuna.Study) -> Figure:
-    """Return Optuna's importance plot. Too few trials raise RuntimeError or ValueError."""
+    """Plot a study's hyperparameter importances with Optuna.
+
+    Optuna raises a RuntimeError or ValueError if there are too few trials.
+    """
     figure = optuna.visualization.plot_param_importances(study, evaluator=evaluator())
     return figure.update_layout(title="Importances (fANOVA)")
 
@@ -59,7 +62,7 @@ def _estimate(study: optuna.Study, trials: Sequence[optuna.trial.FrozenTrial]) -
 
 
 def format_importances(study: optuna.Study, metric: str) -> list[str]:
-    """Format the importances as text, with one line per method."""
+    """Format a study's hyperparameter importances as text, with one line per method."""
     lines = [f"hyperparameter importance for {metric} (fANOVA, fraction of variance):"]
     for method, count, importance in importances(study):
         fractions = ", ".join(f"{key} {value:.2f}" for key, value in importance.items())

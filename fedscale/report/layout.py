@@ -24,7 +24,7 @@ SEQUENTIAL_NOTE = " (corrected for adaptive stopping)"
 
 
 def render(table: pd.DataFrame, title: str = "", width: int = 140) -> Table:
-    """Format a `sweep_table` for a terminal width, with the best mean score in bold.
+    """Format a sweep's summary as a Rich table for a terminal, with the best mean score in bold.
 
     Metrics that no run recorded are omitted. Narrow tables omit secondary columns as well.
     """

@@ -24,11 +24,12 @@ def leads(table: pd.DataFrame, key: str, method: str) -> pd.DataFrame:
 
     Args:
         table: The `sweep_table` of exactly two methods.
-        key: The swept key.
+        key: The name of the swept setting.
         method: The method whose advantage counts as positive.
 
     Returns:
-        A table sorted by the key, with `lead` and its interval's `half_width` in stored units.
+        One row per swept value, with the mean difference `lead` and the `half_width` of its 95 %
+        confidence interval. Accuracies are fractions, not percentages.
     """
     is_method = table["name"] == method
     sign = is_method.map({True: 1.0, False: -1.0})
@@ -47,7 +48,7 @@ def lead_curve(
     order: Sequence[Any] = (),
     until: float | None = None,
 ) -> Figure:
-    """Plot the paired difference between two methods, and both scores, against a swept key.
+    """Plot the paired difference between two methods, and both scores, against a setting.
 
     Args:
         rounds, runs, order, until: See `sweep_table`.
@@ -61,11 +62,15 @@ def lead_curve(
     names = [method, *sorted({*table["name"]} - {method})]
     if len(names) != 2 or method not in {*table["name"]}:
         raise ValueError(
-            f"{', '.join(names)}: pass the results of {method} and exactly one other method"
+            f"this figure compares {method} with exactly one other method, but the results contain "
+            f"{', '.join(table['name'].unique())}; pass the results of just those two methods"
         )
     paired = leads(table, key, method)
     if paired.empty:
-        raise ValueError("the two methods share no seed; run both with the same --seeds")
+        raise ValueError(
+            "the two methods share no seed, so their scores cannot be paired; run both with the "
+            "same --seeds"
+        )
     score = scores.primary_metrics(rounds)[0]
     figure, (left, right) = canvas(describe(rounds))
     left.axhline(0, color="#555555", linewidth=1)

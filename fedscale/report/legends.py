@@ -38,7 +38,7 @@ _legend = ContextVar("legend", default=AS_RECORDED)
 
 
 def name(text: str) -> str:
-    """Return the display name of a method, component, value or legend entry."""
+    """Return the name to show in tables and figures for a method, component or setting value."""
     legend = _legend.get()
     short = legend.parts.get(text, text)
     return legend.labels.get(text, legend.labels.get(short, short))
@@ -69,10 +69,11 @@ def use_legend(place: files.Place, runs: pd.DataFrame) -> Iterator[None]:
 
 def check(colors: Mapping[str, str]) -> None:
     """Raise ConfigError for an invalid colour. An empty string, which resets a colour, is valid."""
-    for what, value in colors.items():
+    for line_name, value in colors.items():
         if value and not is_color_like(value):
             raise ConfigError(
-                f"color {what}={value}: unknown colour; use one like '#d55e00' or 'tab:red'"
+                f"color {line_name}={value}: this is an unknown colour; use a matplotlib colour "
+                "such as '#d55e00' or 'tab:red'"
             )
 
 
@@ -98,8 +99,8 @@ def _read(place: files.Place) -> dict[str, dict[str, str]]:
         return {kind: {**texts.get(kind, {})} for kind in ("labels", "colors")}
     except (ValueError, TypeError, AttributeError) as error:
         raise files.StoreError(
-            f"{files.display_path(place)}/{NAME}: damaged ({error}); delete it to reset the labels "
-            "and colours saved for this sweep's figures"
+            f"{files.display_path(place)}/{NAME}: the file is damaged ({error}); delete it to "
+            "reset the labels and colours saved for this sweep's figures"
         ) from None
 
 

@@ -28,8 +28,8 @@ def lines(records: pd.DataFrame, key: str, apart: str = "") -> list[tuple[str, s
 
     Args:
         records: Any table that `fedscale.load` returns.
-        key: The key whose values get one line each.
-        apart: A key that the caller separates itself, for example into panels.
+        key: The setting whose values get one line each.
+        apart: A setting that the caller separates itself, for example into panels.
     """
     varying = [*(["method"] if records["method"].nunique() > 1 else []), *varying_keys(records)]
     keys = [key, *(name for name in varying if name not in (key, apart, "case"))]
@@ -48,9 +48,10 @@ def lines(records: pd.DataFrame, key: str, apart: str = "") -> list[tuple[str, s
 
 
 def line_styles(told_apart: pd.DataFrame) -> list[tuple[Any, str]]:
-    """Return a colour and style for each line, given one row of settings per line.
+    """Choose a (colour, dash style) pair for each line of a plot.
 
-    If several settings vary, the one with the fewest values determines the style.
+    `told_apart` has one row per line, with the settings that distinguish the lines. If several
+    settings vary, the one with the fewest values determines the dash style.
     """
     counts = {name: told_apart[name].nunique(dropna=False) for name in told_apart}
     varying = [name for name, count in counts.items() if count > 1]

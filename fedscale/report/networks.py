@@ -1,4 +1,4 @@
-"""Figures and tables of SSD-FL's clustering: the topology, and scores by number of clusters."""
+"""Figures and tables that show how SSD-FL clustered the clients and chose the cluster count."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _KINDS = {"sgd": "SGD", "prox": "proximal SGD", "momentum": "SGD with momentum"}
 
 
 def topology_figure(place: store.Place, run_id: str = "") -> Figure:
-    """Plot a run's topology and the criterion that selected its clustering.
+    """Plot a run's communication graph and show why SSD-FL chose its number of clusters.
 
     The left panel shows devices, coloured by cluster and shaped by optimizer. The right panel shows
     the worst cluster's conductance and its threshold against the number of clusters.
@@ -54,8 +54,8 @@ def topology_figure(place: store.Place, run_id: str = "") -> Figure:
         run_id = (formed if len(formed) else done)["run_id"].iloc[0]
     if run_id not in set(chosen["run_id"]):
         raise ValueError(
-            f"run_id={run_id!r}: no clusters in {place} belong to this run; choose a run of a "
-            "method that clusters its clients, such as SSD-FL"
+            f"run_id={run_id!r}: this run has no clusters in {place}; choose a run of a method "
+            "that clusters its clients, such as SSD-FL"
         )
     run = chosen[chosen["run_id"] == run_id].iloc[0]
     members = [list(each) for each in run["clusters"]]
@@ -162,8 +162,8 @@ def score_table(clusters: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
     """Compare the cluster count that SSD-FL selected with the one minimizing its objective.
 
     Args:
-        clusters: `fedscale.load(folder, "clusters")`.
-        keys: The keys that distinguish configurations.
+        clusters: The candidate clusterings, from `fedscale.load(folder, "clusters")`.
+        keys: The names of the settings that distinguish configurations.
 
     Returns:
         One row per configuration, with means over its `runs`: `chosen` (selected number of
@@ -190,14 +190,15 @@ def score_table(clusters: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
 
 
 def score_curve(clusters: pd.DataFrame, key: str = "regime.tau_a") -> Figure:
-    """Plot SSD-FL's clustering objective against the cluster count, with one panel per bound.
+    """Plot SSD-FL's clustering objective against the number of clusters.
 
-    Finite scores are divided by each run's minimum and averaged over the runs of one case ("mild"
-    if present, as in Fig. 13A of the SSD-FL paper).
+    The panels show two objectives, the convergence bounds in Eqs. 28 and 33 of the paper. Values
+    are divided by each run's minimum and averaged over seeds. Only one scenario is drawn: the one
+    named "mild" (mildly non-IID, as in the paper's Fig. 13A), or else the first.
 
     Args:
-        clusters: `fedscale.load(folder, "clusters")`.
-        key: The key whose values get one line each.
+        clusters: The candidate clusterings, from `fedscale.load(folder, "clusters")`.
+        key: The setting whose values get one line each.
 
     Raises:
         ValueError: No run has a finite score.
@@ -205,8 +206,8 @@ def score_curve(clusters: pd.DataFrame, key: str = "regime.tau_a") -> Figure:
     scored = clusters[np.isfinite(clusters["score"].astype(float))]
     if scored.empty:
         raise ValueError(
-            "no clustering has a finite score, so there is nothing to draw; this figure needs an "
-            "SSD-FL run whose clustering objective is finite for some number of clusters"
+            "no clustering has a finite score, so there is nothing to draw; the score is SSD-FL's "
+            "convergence bound, which a lower local.lr can make finite"
         )
     case = "mild" if "mild" in set(scored["case"]) else scored["case"].iloc[0]
     scored = scored[scored["case"] == case]

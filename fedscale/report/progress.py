@@ -41,7 +41,7 @@ def progress_table(rounds: pd.DataFrame, keys: Sequence[str] = ()) -> pd.DataFra
 
     Args:
         rounds: Rounds of finished runs, from `tables.finished_rounds`.
-        keys: The keys that distinguish configurations, if there are several.
+        keys: The names of the settings that distinguish configurations, if there are several.
 
     Returns:
         One row per configuration and method. The column named after the primary metric, such as
@@ -87,14 +87,14 @@ def progress_curve(
     key: str = "method",
     **_: object,
 ) -> Figure:
-    """Draw the score against the round, and against the bytes sent since round 1.
+    """Plot the primary metric, such as accuracy, against the round and the cumulative bytes sent.
 
     Args:
-        rounds: `fedscale.load(folder)`.
-        key: each method gets a line per value of it, and of other keys that vary.
+        rounds: The per-round results, from `fedscale.load(folder)`.
+        key: The swept setting. Each method gets one line per configuration.
 
     Raises:
-        ValueError: no completed run.
+        ValueError: No run has completed.
     """
     evaluated = progress(rounds)
     if evaluated.empty:

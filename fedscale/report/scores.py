@@ -50,7 +50,7 @@ def format_score(score: Measure, value: float) -> str:
 
 
 def format_named(column: str, value: float) -> str:
-    """Format a value with its name or unit, as in "81.2 %", "R² 0.812" or "loss 0.12"."""
+    """Format a metric's value with its name or unit, as in "81.2 %", "R² 0.812" or "loss 0.12"."""
     if is_percent(column):
         return f"{100 * value:.1f} %"
     score = measures.KNOWN.get(column.removesuffix("_mean"))

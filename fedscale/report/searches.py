@@ -19,7 +19,7 @@ MAX_CONTOUR_PARAMETERS = 4
 
 
 def html(results: files.Place, names: Sequence[str]) -> str:
-    """Return self-contained HTML with Optuna's plots for each sweep that has a search."""
+    """Return self-contained HTML with Optuna's plots of each sweep's hyperparameter search."""
     studies = {name: journal.load_study(files.join(results, name)) for name in names}
     searches = {name: study for name, study in studies.items() if study is not None}
     if not searches:
@@ -87,7 +87,7 @@ def figures_of(study: optuna.Study) -> list[Any]:
 
 
 def dashboard(place: files.Place, port: int) -> None:
-    """Serve Optuna's dashboard of a search, on this machine only, until it is interrupted.
+    """Serve Optuna's dashboard for a sweep's hyperparameter search on localhost until interrupted.
 
     Raises:
         StoreError: there is no search, or its journal cannot be read.
@@ -98,8 +98,8 @@ def dashboard(place: files.Place, port: int) -> None:
     study = journal.load_study(place)
     if study is None:
         raise files.StoreError(
-            f"{files.display_path(place)}: no search with a result was found; "
-            f"run a sweep with --search"
+            f"{files.display_path(place)}: this folder has no hyperparameter search with a "
+            "finished trial; run a sweep with --search"
         )
     storage = optuna.storages.InMemoryStorage()
     optuna.copy_study(

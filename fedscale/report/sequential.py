@@ -70,6 +70,8 @@ class Verdict:
 def half_width(deviation: float, seeds: int, count: int = 1) -> float:
     """Return the half-width of the sequential confidence interval of a mean difference.
 
+    The interval is wider than a t-interval, so it stays valid when checked after every new seed.
+
     Args:
         deviation: Standard deviation of the paired differences.
         seeds: Number of seeds. Below 3, the interval is infinite.
@@ -86,11 +88,11 @@ def half_width(deviation: float, seeds: int, count: int = 1) -> float:
 def judge(
     differences: Sequence[float], within: float, count: int = 1, resolution: float = 0.0
 ) -> Verdict:
-    """Compare a configuration with its baseline, given their paired differences.
+    """Decide whether a configuration is better or worse than its baseline, or needs more seeds.
 
     Args:
-        differences: One difference per seed.
-        within: Target half-width, or 0 to continue until the sign is known.
+        differences: The configuration's score minus the baseline's, for each seed.
+        within: The confidence interval half-width to stop at; 0 waits for a clear difference.
         count: Number of comparisons that share the 5 % error rate.
         resolution: Lower bound on the standard deviation. Accuracy is a count, so differences can
             tie by chance; pass the value of one test sample unless both sides are deterministic.
@@ -127,12 +129,12 @@ class Standing:
 
 
 def standings(runs: pd.DataFrame, keys: Sequence[str], within: float) -> list[Standing]:
-    """Compare every configuration of a sweep with its baseline.
+    """Test whether each configuration of a sweep is better or worse than its baseline.
 
     Args:
         runs: One row per run, as `tables.compared_runs` returns.
-        keys: The keys that distinguish configurations.
-        within: Target half-width, or 0 to continue until the sign is known.
+        keys: The names of the settings that distinguish configurations.
+        within: The confidence interval half-width to stop at; 0 waits for a clear difference.
     """
     pairs = comparisons(runs, keys)
     settings = [
@@ -160,9 +162,8 @@ def standings(runs: pd.DataFrame, keys: Sequence[str], within: float) -> list[St
 def _resolution(runs: pd.DataFrame, baseline: pd.DataFrame) -> float:
     """Estimate how much one test sample changes the accuracy: 1/N for N test samples.
 
-    The result is about 0 for a continuous metric, and 0 if scores do not vary between seeds.
-    Results do not store the number of test samples, N. One client's accuracy is a fraction k/N, so
-    the common denominator of the observed accuracies is N or, conservatively, a divisor of N.
+    N is not stored, so it is inferred as the common denominator of the observed accuracies. The
+    result is about 0 for a continuous metric, and 0 if the scores do not vary between seeds.
     """
     if not any(side["score"].std() > 1e-12 for side in (runs, baseline)):
         return 0.0

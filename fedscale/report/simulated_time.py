@@ -75,7 +75,7 @@ def time_to_target(
     """Return the simulated time at which each configuration first reaches each target score.
 
     Args:
-        rounds: `fedscale.load(folder)`.
+        rounds: The per-round results, from `fedscale.load(folder)`.
         targets: Scores as they are stored, such as 0.8 for 80 % accuracy. The default is 50, 75
             and 95 % of the best configuration's final score.
         runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
@@ -101,7 +101,7 @@ def time_to_target(
 
 
 def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
-    """Format the result of `time_to_target` with one column per target."""
+    """Format the simulated times to reach target scores as a table with one column per target."""
     score, keys = scores.primary_metrics(runs)[0], [*table.loc[:, :"target"].columns[:-1]]
     targets = [scores.format_score(score, target) for target in table["target"].unique()]
     groups = [*table.groupby(keys, dropna=False)]
@@ -132,9 +132,10 @@ def _label(keys: Sequence[str], values: Sequence[object]) -> str:
 
 
 def time_curve(rounds: pd.DataFrame) -> Figure:
-    """Plot the score against simulated time, as the mean of the seeds' latest evaluations.
+    """Plot the primary metric, averaged over seeds, against simulated wall-clock time.
 
-    Two networks or cases get one panel each. Otherwise the axes are linear and logarithmic.
+    If the sweep compares exactly two scenarios or device settings, each gets a panel. Otherwise the
+    panels show the same curves on a linear and a logarithmic time axis.
 
     Raises:
         ValueError: No completed run has simulated time.
@@ -170,7 +171,7 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
 
 
 def load_timeline(folder: files.Place, run_id: str) -> Timeline | None:
-    """Read from a run's checkpoint when clients computed and communicated in simulated time.
+    """Load the log of when a run's clients computed and communicated, from the run's checkpoint.
 
     Return None if there is no checkpoint or the run did not simulate time.
     """
@@ -191,8 +192,9 @@ def activity_figure(folder: files.Place, run_ids: Mapping[str, str]) -> Figure:
     timelines = {k: t for k, run_id in run_ids.items() if (t := load_timeline(folder, run_id))}
     if not timelines:
         raise ValueError(
-            "client activity is stored in checkpoints, and these runs have none with simulated "
-            "time; choose runs that set devices.name and still have their checkpoints"
+            "the timeline of client activity cannot be drawn because none of these runs has a "
+            "checkpoint with simulated time; choose runs that set devices.name and still have "
+            "their checkpoints"
         )
     figure, unused = canvas("Client activity in the first rounds")
     for axes in unused:

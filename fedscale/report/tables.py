@@ -1,7 +1,7 @@
-"""Summary tables over seeds, computed from the DataFrames that `fedscale.load` returns.
+"""Summarize results over seeds, given the DataFrames that `fedscale.load` returns.
 
-A run with a label is a reference: a baseline that the swept runs, which have no label, are compared
-with.
+A "reference" is a baseline run that the sweep declares for comparison. References have a non-empty
+`label` column, and all other runs have an empty one.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _summary = ContextVar[tuple[int, float | None]]("summary", default=(1, None))
 
 @contextmanager
 def summary_options(last: int = 1, target: float | None = None) -> Iterator[None]:
-    """Select how `sweep_table` summarizes each run in this context.
+    """Set how summary tables that are built inside the `with` block score each run.
 
     Args:
         last: Average the metrics of each run's last evaluations, or of all if it has fewer.
@@ -51,11 +51,13 @@ def summary_options(last: int = 1, target: float | None = None) -> Iterator[None
     """
     if not isinstance(last, int | np.integer) or last < 1:
         raise ConfigError(
-            f"last={last}: must be a number of evaluations, at least 1; for example, 3 averages "
-            "the last three evaluations of each run"
+            f"last={last}: the number of final evaluations to average must be an integer of at "
+            "least 1; for example, 3 averages the last three evaluations of each run"
         )
     if target is not None and not np.isfinite(target):
-        raise ConfigError(f"target={target}: must be a finite score, such as 80 for 80 % accuracy")
+        raise ConfigError(
+            f"target={target}: the target must be a finite score, such as 80 for 80 % accuracy"
+        )
     token = _summary.set((last, target))
     try:
         yield
@@ -106,10 +108,11 @@ def summary_column(name: str, rounds: pd.DataFrame) -> str:
 
 
 def varying_keys(records: pd.DataFrame) -> list[str]:
-    """Return the settings that differ among runs with the same label, method and case.
+    """Infer from a sweep's results which settings were swept, and return their names.
 
-    Seeds and worker layout are ignored. A setting that is merely absent from some runs counts only
-    if nothing else distinguishes those runs. A code hash counts if one component name has several.
+    A setting counts if it differs between runs of the same method and scenario (`case`). Seeds and
+    worker counts never count. A setting that some runs merely lack counts only if nothing else
+    distinguishes those runs. A custom component's code hash counts if the code changed.
 
     Args:
         records: Any table that `fedscale.load` returns.
@@ -170,7 +173,9 @@ def _code_varies(runs: pd.DataFrame, code: str) -> bool:
 
 
 def select_rows(records: pd.DataFrame, where: Mapping[str, Any]) -> pd.DataFrame:
-    """Select rows by setting. A run that lacks a setting matches every value of it.
+    """Return the result rows whose settings have the values given in `where`.
+
+    A run that lacks one of the settings, such as a server run without a topology, is not excluded.
 
     Args:
         records: Any table that `fedscale.load` returns.
@@ -185,9 +190,10 @@ def select_rows(records: pd.DataFrame, where: Mapping[str, Any]) -> pd.DataFrame
 def group_by_settings(
     records: pd.DataFrame, keys: Sequence[str]
 ) -> Iterator[tuple[tuple[Any, ...], pd.DataFrame]]:
-    """Yield each combination of the keys' values, in sorted order, with its matching rows.
+    """Group result rows by the settings `keys`, and yield (values, rows) in sorted order.
 
-    Runs that lack a key join the groups for all of its values instead of forming a separate group.
+    Runs that lack a setting appear in the group of each of its values. For example, a server
+    baseline appears in the group of every topology.
     """
     combinations = records[list(keys)].drop_duplicates().sort_values(list(keys))
     for values in combinations.itertuples(index=False, name=None):
@@ -202,10 +208,10 @@ def _named_cases(records: pd.DataFrame) -> bool:
 
 
 def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
-    """Return the last evaluated round of each completed run.
+    """Return one row of metrics per completed run, from its last evaluated round.
 
-    `merge_seconds` is replaced by the run's mean per round, and `bytes_sent` by its mean per active
-    client and round.
+    Two columns are averaged over the whole run instead: the aggregation time `merge_seconds` (per
+    round) and `bytes_sent` (per active client and round).
 
     Raises:
         ValueError: A completed run has no evaluated round.
@@ -261,13 +267,13 @@ def sweep_table(
     order: Sequence[Any] = (),
     until: float | None = None,
 ) -> pd.DataFrame:
-    """Summarize a sweep over seeds: one row per configuration, then one per reference.
+    """Summarize a sweep over seeds, with one row per configuration or baseline (reference).
 
-    Runs with different settings are never averaged. Any other key that varies becomes a column too.
+    Runs with different settings are never averaged: every setting that varies becomes a column.
 
     Args:
-        rounds: `fedscale.load(folder)`.
-        key: The swept key or keys; by default, all that vary.
+        rounds: The per-round results, from `fedscale.load(folder)`.
+        key: The swept setting or settings; by default, all that vary.
         runs: `fedscale.load(folder, "runs")`, to also count runs that ended before storing a round.
         order: Values of the first key in display order; sorted by default.
         until: The `--until` precision in points; adds sequential intervals and a `verdict` column.
@@ -408,7 +414,7 @@ def completed_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
 
 
 def finished_rounds(rounds: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
-    """Return the rounds of completed, diverged and failed runs.
+    """Return the per-round results of all runs that completed, diverged or failed.
 
     A run that ended before storing a round gets an empty row, because omitting it would favour
     methods that diverge.
@@ -429,7 +435,7 @@ def run_names(runs: pd.DataFrame) -> pd.Series:
 
 
 def with_method(records: pd.DataFrame) -> pd.Series:
-    """Return the display name `label (method)` for each row of labelled baseline runs."""
+    """Return "label (method)" for each result row, to tell apart baselines with the same label."""
     return records["label"] + " (" + records["method"] + ")"
 
 
@@ -438,8 +444,11 @@ def _keys(records: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
     for name in keys:
         if name not in records.columns:
             similar = [c for c in records.columns if c.split(".")[-1] == name.split(".")[-1]]
-            hint = f"; did you mean {similar[0]}?" if similar else ""
-            raise InvalidResultsError(f"key={name!r}: no such column in the results{hint}")
+            did_you_mean = f"; did you mean {similar[0]}?" if similar else ""
+            raise InvalidResultsError(
+                f"key={name!r}: there is no such column in the results; use the full name of a "
+                f"setting, such as local.lr{did_you_mean}"
+            )
     return keys
 
 

@@ -16,11 +16,10 @@ MAX_SETTINGS = 4
 
 
 def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
-    """Return the settings that all runs share and that differ from their methods' presets.
+    """Return the non-default settings that all runs have in common, for use in a figure's title.
 
-    Presets are resolved at each run's scale. If a run replaces a component, the defaults of that
-    slot's components do not count as changes. Settings that only some runs of a method have are
-    ignored.
+    Defaults come from each method's preset. If the user selected another component, such as another
+    optimizer, the default values of that component are not reported as changes.
     """
     if "scale" not in runs.columns:  # Early releases did not store the scale.
         return {}
@@ -67,7 +66,7 @@ def _defaults(slot: str, name: str) -> list[Any]:
 
 
 def describe(records: pd.DataFrame) -> str:
-    """Return a title: method · data · clients · rounds · seeds · non-default settings."""
+    """Return a figure title naming the runs' method, data, clients, rounds and changed settings."""
     swept = records[records["label"] == ""]
     swept = swept if len(swept) else records
 

@@ -1,4 +1,4 @@
-"""Figures of the score against communication, and of aggregation rules against attacks."""
+"""Figures that compare accuracy with communication cost, and robust aggregation with attacks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tables and figures of tuned comparisons: chosen values, validation scores and tuning budget."""
+"""Tables and figures for `--tune`: the selected hyperparameters and their validation scores."""
 
 from __future__ import annotations
 
@@ -36,10 +36,11 @@ def current_winners(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
 
 
 def as_grid(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
-    """Return a tuned sweep's records in a form that can be compared like an ordinary grid.
+    """Prepare a tuned sweep's results for tables that compare methods, not hyperparameter values.
 
-    Winners of earlier tuning budgets are dropped. Tuned settings show their defaults, so that they
-    are not mistaken for grid axes. Records of other sweeps are returned unchanged.
+    Only runs with the currently selected hyperparameters are kept. The tuned settings' columns are
+    reset to their untuned values, so that tables do not treat them as swept settings, and the added
+    column `tuned.keys` names them. The results of an untuned sweep are returned unchanged.
     """
     selections, records = tuning.read(folder), current_winners(folder, records)
     winners = _by_run_id(selections, records)

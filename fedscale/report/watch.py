@@ -110,10 +110,10 @@ def sparkline(values: Sequence[float], width: int = 20) -> str:
 
 
 def _plan(place: files.Place) -> dict[str, Any]:
-    """Read the plan that a sweep saved when it started.
+    """Read the amount of work that a sweep saved at its start, for estimating the remaining time.
 
-    It has the total number of `runs`, the `rounds` that remained, the start time `since`, and in
-    `begun` the rounds that each resumed run had already completed.
+    The dict has the keys `runs` (total runs), `rounds` (rounds left to train), `since` (start time)
+    and `begun` (rounds that each resumed run had already completed).
     """
     content = files.read_bytes(place, "_plan.json")
     try:
@@ -123,7 +123,7 @@ def _plan(place: files.Place) -> dict[str, Any]:
 
 
 def _time_remaining(plan: dict[str, Any], runs: pd.DataFrame, rounds: pd.DataFrame) -> str:
-    """Estimate the remaining time from the rate of rounds since the sweep started."""
+    """Estimate a sweep's remaining time from its speed so far, as in "; about 5 min left"."""
     resumed = plan.get("begun", {})
     current = {*runs.loc[runs["start"] >= plan.get("since", "9"), "run_id"], *resumed}
     done = int(rounds["run_id"].isin(current).sum()) - sum(resumed.values())

@@ -1,1 +1,1 @@
-"""Communication steps and their sparse mixing weights."""
+"""Data structures that describe a round: who trains, and with which aggregation weights."""

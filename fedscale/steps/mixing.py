@@ -25,7 +25,7 @@ class SparseVector:
 
     @classmethod
     def of(cls, vector: Any) -> SparseVector:
-        """Convert a dense (M,) vector; a sparse vector is returned unchanged."""
+        """Convert an array of per-client values to a `SparseVector`, unless it already is one."""
         if isinstance(vector, SparseVector):
             return vector
         dense = np.asarray(vector)
@@ -34,12 +34,12 @@ class SparseVector:
 
     @property
     def shape(self) -> tuple[int]:
-        """The shape of the dense vector."""
+        """The shape of the equivalent dense vector: (number of clients,)."""
         return (self.size,)
 
     @property
     def dtype(self) -> np.dtype:
-        """The dtype of the values."""
+        """The NumPy dtype of the vector's elements."""
         return self.values.dtype
 
     def at(self, clients: Any) -> np.ndarray:
@@ -56,7 +56,7 @@ class SparseVector:
         return result
 
     def toarray(self) -> np.ndarray:
-        """Return the dense (M,) vector."""
+        """Return a dense NumPy array with one value per client."""
         dense = np.zeros(self.size, self.dtype)
         dense[self.ids] = self.values
         return dense
@@ -106,7 +106,7 @@ class Mixing:
 
     @property
     def shape(self) -> tuple[int, int]:
-        """The shape of the dense matrix."""
+        """The shape of the mixing matrix: (number of clients, number of clients)."""
         return self.matrix.shape if self.row is None else (self.row.size, self.row.size)
 
     @cached_property
@@ -121,7 +121,7 @@ class Mixing:
 
     @cached_property
     def column_sums(self) -> SparseVector:
-        """The total weight that all receivers give to each client."""
+        """The mixing matrix's column sums: the total aggregation weight of each client's model."""
         if self.row is None:
             return SparseVector.of(self.matrix.sum(axis=0))
         return SparseVector(self.row.size, self.row.ids, self.row.values * self.row.size)
@@ -140,7 +140,7 @@ class Mixing:
         return self.matrix.sum(axis=1) if self.row is None else self.row.values.sum(keepdims=True)
 
     def neighbourhood(self, receivers: range | np.ndarray) -> np.ndarray:
-        """Return the sorted IDs of the receivers and of all clients that send to them."""
+        """Return the sorted IDs of the clients `receivers` and of all clients that send to them."""
         if self.row is not None:
             return np.union1d(self.row.ids, receivers)
         return np.union1d(self.matrix.indices[self._links(receivers)[1]], receivers)
@@ -168,5 +168,5 @@ class Mixing:
         return dense
 
     def toarray(self) -> np.ndarray:
-        """Return the dense (M, M) matrix."""
+        """Return the mixing matrix as a dense (clients, clients) array."""
         return self.submatrix(range(self.shape[0]), np.arange(self.shape[0]))

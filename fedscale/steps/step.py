@@ -37,10 +37,10 @@ class _DenseOnRead:
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Step:
-    """One round of a communication protocol: local training, aggregation and evaluation.
+    """The plan of one round: which of the M clients train, and how their models are aggregated.
 
-    Reading `weights`, `active` or `messages` gives a dense array. Code that must scale to large
-    populations reads `mixing`, `cohort` and `message_counts` instead, and copies with `replace`.
+    Reading `weights`, `active` or `messages` gives a dense array. With many clients, read their
+    sparse equivalents `mixing`, `cohort` and `message_counts` instead, and copy with `replace`.
 
     Attributes:
         round: the number of the step, from 1. It seeds the step's random draws.
@@ -49,10 +49,10 @@ class Step:
             that broadcasts one weighted average.
         active: an (M,) boolean mask of the clients that train and send. None means all.
         train: whether the active clients train.
-        describe: whether the head computes its statistics of the clients' data after training.
+        describe: whether clients compute feature statistics for a closed-form classifier head.
         measure: whether to evaluate after this step. None follows `eval_every`.
-        order: "adapt" computes X ← merge(local(X)). "combine" computes
-            X ← merge(X) + (local(X) − X), so that clients send their models before training.
+        order: "adapt" trains first and aggregates the trained models. "combine" aggregates the
+            models from before training, and then adds each client's local update.
         remember: whether the optimizer state is kept for the next step.
         messages: (M,), the number of messages that each client sends. None means one per receiver.
         phase: a label for the kind of step, stored in the results.
@@ -60,8 +60,8 @@ class Step:
         notes: values for the result columns that the protocol declares in `columns`.
         step_limits: the most mini-batches that each active client may take; None sets no limit.
         update_scales: a factor on each client's local update, which push-sum needs.
-        waves: the batches of events that are executed in place of an asynchronous step.
-        wave: the position of this step among the waves of its round.
+        waves: in an asynchronous round, the batches of client updates to execute in order.
+        wave: if this step describes one such batch, its index within the round.
 
     Examples:
         >>> import fedscale as fs
@@ -110,7 +110,7 @@ class Step:
 
     @cached_property
     def mixing(self) -> Mixing:
-        """The mixing weights in sparse form."""
+        """The round's aggregation weights (the mixing matrix) in sparse form."""
         return Mixing.of(vars(self)["weights"])
 
     @cached_property

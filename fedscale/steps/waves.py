@@ -17,12 +17,12 @@ class ServerWave:
     The client updates do not depend on each other, so they are computed together.
 
     Attributes:
-        step: the training step; its cohort has C clients.
-        version: the number of server updates before this wave.
+        step: specifies the C clients that train.
+        version: the number of server updates before this batch.
         bases: (C,), the model version from which each client starts.
         scales: (C,), the staleness weight of each client's update.
         buffers: the sorted client IDs of each server update, in order.
-        in_use: the versions that clients still need after this wave.
+        in_use: the global model versions that clients still need after this batch.
     """
 
     step: Step

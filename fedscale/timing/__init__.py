@@ -1,1 +1,1 @@
-"""Simulated time: device models and the virtual clocks of the protocols."""
+"""Simulate how long training would take on client devices with given speeds and bandwidths."""

@@ -1,4 +1,4 @@
-"""The event loop of asynchronous gossip."""
+"""Simulate the order and timing of model exchanges in asynchronous gossip (AD-PSGD)."""
 
 from __future__ import annotations
 

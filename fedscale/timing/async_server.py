@@ -1,4 +1,4 @@
-"""The event loop of FedBuff and FedAsync."""
+"""Simulate when client updates reach an asynchronous server (FedBuff and FedAsync)."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ class Arrival(NamedTuple):
 
 
 class AsyncServerClock(EventClock):
-    """Simulates an asynchronous server that starts a random idle client when an update arrives.
+    """Simulates the timing of an asynchronous server (FedBuff or FedAsync).
 
-    A client whose update waits in the buffer is not idle, so a buffer has each client at most once.
+    Whenever an update arrives, the server asks a random idle client to start training. A client is
+    not asked again while its previous update is still waiting to be aggregated.
 
     Attributes:
         version: the number of server updates so far.
@@ -73,8 +74,8 @@ class AsyncServerClock(EventClock):
                 self._push(self.now, STARTED)
                 return Arrival(client, base, self.version)
         raise self.fleet.error(
-            "too few clients are ever available to fill regime.buffer; lower it or give more "
-            "clients an availability above 0"
+            "too few clients are ever available to fill the server's buffer of updates; lower "
+            "regime.buffer or give more clients an availability above 0"
         )
 
     def _fill_vacancies(self, busy: set[int]) -> None:
@@ -115,9 +116,10 @@ class AsyncServerClock(EventClock):
         return arrival
 
     def _waves(self, round: int, buffers: list[list[Arrival]]) -> list[ServerWave]:
-        """Group a round's buffers of client updates into batches that can train together.
+        """Group an asynchronous round's client updates into batches that can train in parallel.
 
-        A new batch starts when a client needs a global model that the current batch produces.
+        `buffers` lists the client updates that each server update aggregates. A new batch starts
+        when a client needs a global model that the current batch produces.
         """
         groups: list[list[list[Arrival]]] = []
         for buffer in buffers:

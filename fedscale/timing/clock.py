@@ -1,4 +1,4 @@
-"""The base class of virtual clocks, which turn a protocol's steps into simulated time."""
+"""The base class of clocks that track a run's simulated wall-clock time."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Clock:
 
     @property
     def out_of_time(self) -> bool:
-        """Whether the time budget is used up."""
+        """Whether the run has reached its limit on simulated time, `devices.budget`."""
         return 0 < self.fleet.settings.budget <= self.now * (1 + 1e-12)
 
     def state(self) -> dict[str, Any]:

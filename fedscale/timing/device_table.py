@@ -55,7 +55,10 @@ class DeviceTable(Devices):
         still be loaded.
         """
         if not self.file:
-            raise ValueError("devices.name=csv: set devices.file to the path of the CSV file")
+            raise ValueError(
+                "devices.name=csv: no file of client devices was given; set devices.file to the "
+                "path of the CSV file"
+            )
         if file_hash(self.file) != self.sha256:
             return
         rows, clients = read_devices(self.file, self.sha256), run.data.clients
@@ -73,7 +76,10 @@ class DeviceTable(Devices):
 
 @lru_cache(maxsize=4)
 def read_devices(path: str, digest: str) -> list[Device]:
-    """Read a device file, sorted by its `client` column if it has one."""
+    """Read the clients' simulated devices from a CSV file whose SHA-256 must equal `digest`.
+
+    The devices are sorted by the file's `client` column, if it has one.
+    """
     try:
         return _parse(read_unchanged(path, digest))
     except ValueError as error:
@@ -84,14 +90,14 @@ def _parse(lines: list[Line]) -> list[Device]:
     (_, header), *body = lines
     columns, devices, clients = _columns(header), [], []
     if not body:
-        raise ValueError("there is only a header; add one row per device")
+        raise ValueError("the CSV file of devices has only a header; add one row per device")
     client_column = columns.pop("client", None)
     for number, cells in body:
         try:
             if any(cells[len(header) :]):
                 raise ValueError(
-                    "there are more cells than columns; write decimals with a point (1.5, not "
-                    "1,5) and give every column a header"
+                    "this row of the CSV file has more cells than columns; write decimals with a "
+                    "point (1.5, not 1,5) and give every column a header"
                 )
             cells = cells + [""] * len(header)
             values = {name: _number(name, cells[i], unit) for name, (i, unit) in columns.items()}
@@ -105,8 +111,8 @@ def _parse(lines: list[Line]) -> list[Device]:
     ids = np.array(clients, dtype=np.float64)
     if ids.min() > 1 or (np.diff(np.sort(ids)) != 1).any():
         raise ValueError(
-            "the client column must count from 0 or 1 without gaps or repetitions"
-            "; renumber the rows or remove that column"
+            "the IDs in the CSV file's client column must count from 0 or 1 without gaps or "
+            "repetitions; renumber the rows or remove that column"
         )
     return [devices[index] for index in np.argsort(ids)]
 
@@ -122,21 +128,21 @@ def _columns(header: list[str]) -> dict[str, tuple[int, float]]:
         unit = re.sub(r"^(speed|bandwidth|in)\b ?", "", unit)
         if name not in UNITS or (name == "client" and unit not in ("", "id")):
             if close := difflib.get_close_matches(name, Device._fields, 1, 0.75):
-                raise ValueError(f"the column {title!r} is unknown; did you mean {close[0]}?")
+                raise ValueError(f"the CSV column {title!r} is unknown; did you mean {close[0]}?")
             continue
         if name in columns:
-            raise ValueError(f"there are two {name} columns; remove one")
+            raise ValueError(f"the CSV file has two {name} columns; remove one")
         if unit and unit not in UNITS[name]:
             raise ValueError(
-                f"the column {title!r} has an unknown unit; use {', '.join(UNITS[name])}"
+                f"the CSV column {title!r} has an unknown unit; use one of {', '.join(UNITS[name])}"
             )
         columns[name] = position, UNITS[name].get(unit, 1)
     if both := columns.pop("bandwidth", None):
         columns = {"upload": both, "download": both} | columns
     if missing := [name for name in Device._fields[:3] if name not in columns]:
         raise ValueError(
-            f"the column {missing[0]} is missing; the first row must name speed and either "
-            "bandwidth or both upload and download"
+            f"the column {missing[0]} is missing from the CSV file; its header must contain "
+            "'speed' and either 'bandwidth' or both 'upload' and 'download'"
         )
     return columns
 
@@ -144,12 +150,15 @@ def _columns(header: list[str]) -> dict[str, tuple[int, float]]:
 def _number(name: str, cell: str, factor: float) -> float:
     if re.fullmatch(r"[1-9]\d{0,2},\d{3}", cell):
         raise ValueError(
-            f"{name} is {cell!r}, which is ambiguous; write it without a comma, e.g. 1500 or 1.5 "
-            "instead of 1,500"
+            f"the device's {name} is {cell!r}, which is ambiguous; write the number without a "
+            "comma, such as 1500 or 1.5 instead of 1,500"
         )
     if name == "availability" and cell.endswith("%"):
         cell, factor = cell[:-1], 0.01
     try:
         return factor * float(cell.replace(",", ".").replace("−", "-"))
     except ValueError:
-        raise ValueError(f"{name} is {cell!r} but must be a number") from None
+        raise ValueError(
+            f"the device's {name} is {cell!r} but must be a number; correct this cell of the CSV "
+            "file"
+        ) from None

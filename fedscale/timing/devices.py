@@ -39,16 +39,20 @@ class Device(NamedTuple):
     availability: float = 1.0
 
     def validate(self) -> None:
-        """Raise a ValueError that names the first value that is out of range."""
+        """Raise a ValueError if the speed, bandwidth, latency or availability is out of range."""
         for name, value in zip(self._fields, self[:3], strict=False):
             if not 0 < value < math.inf:
-                raise ValueError(f"{name} is {value:g} but must be positive and finite")
+                raise ValueError(
+                    f"the device's {name} is {value:g} but must be positive and finite"
+                )
         if not 0 <= self.latency < math.inf:
-            raise ValueError(f"latency is {self.latency:g} but must be 0 or more seconds")
+            raise ValueError(
+                f"the device's latency is {self.latency:g} but must be 0 or more seconds"
+            )
         if self.availability and not MIN_AVAILABILITY <= self.availability <= 1:
             raise ValueError(
-                f"availability is {self.availability:g} but must be 0 or a fraction from "
-                f"{MIN_AVAILABILITY:g} to 1"
+                f"the device's availability is {self.availability:g} but must be 0 or a fraction "
+                f"from {MIN_AVAILABILITY:g} to 1, the probability of being online"
             )
 
 
@@ -85,7 +89,10 @@ class Devices(Part):
     """Whether clients that would miss the deadline are dropped or send partial work in time."""
 
     def device(self, client: int, rng: np.random.Generator) -> Device:
-        """Return a client's device. `rng` depends only on the seed and the client."""
+        """Return a client's simulated hardware: compute speed, bandwidth, latency and availability.
+
+        Use `rng` for random values; it is seeded by the run's seed and the client ID.
+        """
         raise NotImplementedError(
             f"{type(self).__name__} must implement device()"
             ", which returns the fs.Device of one client"
@@ -101,7 +108,7 @@ class Devices(Part):
 
     @property
     def drops_clients(self) -> bool:
-        """Whether the server may close a round before all invited clients have finished."""
+        """Whether the server may end a round without waiting for its slowest sampled clients."""
         return self.deadline > 0 or self.over_selection > 1
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
@@ -123,7 +130,7 @@ class Devices(Part):
 
 
 def selects_cohort(run: RunSettings) -> bool:
-    """Return whether the device simulation may change which clients take part in a round.
+    """Return whether the device simulation may change which clients participate in a round.
 
     Offline or late clients can be left out only with the built-in synchronous server protocol.
     """

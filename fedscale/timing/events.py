@@ -1,4 +1,4 @@
-"""The seeded event queue of asynchronous protocols."""
+"""The discrete-event simulation that orders client updates in asynchronous protocols."""
 
 from __future__ import annotations
 

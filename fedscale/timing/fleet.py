@@ -81,7 +81,7 @@ class Fleet:
         return Rates(speed * 1e9, upload * BYTES_PER_MBIT, download * BYTES_PER_MBIT, *others)
 
     def stream(self, purpose: str, index: int = 0, client: int = 0) -> np.random.Generator:
-        """Return a seeded generator for the device simulation, separate from those of training."""
+        """Return a seeded random generator for the device simulation, independent of training."""
         return seeds.component_stream(self.run.seed, f"timing.{purpose}", index, client)
 
     def error(self, text: str) -> SimulationError:
@@ -95,7 +95,7 @@ class Fleet:
     def speed(self, client: int, update: int) -> float:
         """Return a client's compute speed in FLOP/s, including any random slowdown.
 
-        `update` numbers the local update and seeds its slowdown.
+        `update` is the sequence number of the local update, which seeds the slowdown.
         """
         factor = 1.0
         if self._varies:
@@ -111,7 +111,7 @@ class Fleet:
         return float(self.device(client).speed / factor)
 
     def next_online(self, client: int, time: float) -> float:
-        """Return the first moment from `time` on at which a client is online; inf if never."""
+        """Return the earliest simulated time ≥ `time` at which a client is online; inf if never."""
         availability, period = self.device(client).availability, self.settings.period
         if availability in (0, 1):
             return time if availability else math.inf

@@ -1,4 +1,4 @@
-"""Clocks of a synchronous server that replaces offline clients or stops waiting for slow ones."""
+"""Simulate a synchronous server that replaces offline clients or stops waiting for stragglers."""
 
 from __future__ import annotations
 
@@ -54,9 +54,9 @@ class SamplingClock(SynchronousClock):
 
 
 class DeadlineClock(SamplingClock):
-    """A server that closes a round at its deadline, or when enough clients have answered.
+    """Simulates a server that ends a round at a deadline, or when enough updates have arrived.
 
-    A round is timed before it is executed, so that dropped clients are never trained.
+    Arrival times are computed before training, so no computation is spent on dropped clients.
     """
 
     def _initialize(self) -> None:
@@ -70,7 +70,8 @@ class DeadlineClock(SamplingClock):
         if deadline:
             raise SimulationError(
                 f"devices.deadline={deadline:g}: no client can meet it, because the fastest needs "
-                f"{fastest:.4g} s; raise the deadline or reduce the local work"
+                f"{fastest:.4g} s per round; raise the deadline, or lower local.epochs or "
+                "local.steps"
             )
 
     def _shortest_trip(self, client: int) -> float:

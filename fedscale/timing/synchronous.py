@@ -27,8 +27,8 @@ class RoundTrip(NamedTuple):
 class SynchronousClock(Clock):
     """Simulates the duration of synchronous rounds.
 
-    A server waits for its sampled clients, a peer for its neighbours, and a cluster for its
-    members.
+    A server waits for all sampled clients. In gossip, each client waits for its neighbours, and in
+    clustered protocols also for the slowest member of its cluster.
 
     Attributes:
         ready: when each client can start its next step; empty if all can start at `now`.

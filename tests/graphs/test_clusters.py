@@ -415,34 +415,40 @@ PIXELS = [np.full((3, 2), 0.5)] * 4
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"rule": "best"}, "rule='best': choose from sound, literal"),
-        ({"accept": "last"}, "accept='last': choose from first, score, cycle"),
-        ({"speed": "1"}, "speed='1': unknown rule; choose from accept"),
+        ({"rule": "best"}, "rule='best': this clustering rule is unknown; choose from sound"),
+        ({"accept": "last"}, "accept='last': this clustering option does not accept"),
+        ({"speed": "1"}, "speed='1': form_clusters() has no option"),
         ({"eta": 0.0}, "eta=0.0"),
         ({"eta": float("nan")}, "eta=nan"),
         ({"eta": "fast"}, "eta='fast'"),
         ({"B": -1.0}, "B=-1.0"),
         ({"tolerance": math.inf}, "tolerance=inf"),
-        ({"tau_a": 0}, "tau_a=0: must be a positive integer"),
+        ({"tau_a": 0}, "tau_a=0: this number of steps must be a positive integer"),
         ({"tau_a": 1.5}, "tau_a=1.5"),
         ({"tau_r": 0, "accept": "cycle"}, "tau_r=0"),
-        ({"gamma": [1.0, 2.0]}, "gamma: shape (2,)"),
-        ({"gamma": math.nan}, "gamma: shape ()"),
-        ({"loss": -1.0}, "loss: shape ()"),
-        ({"labels": [np.zeros(3, int)]}, "labels: 1 entries for 4 devices"),
-        ({"labels": [np.zeros((3, 1), int)] * 4}, "labels: must be one 1-D"),
-        ({"labels": [np.full(3, 0.5)] * 4}, "labels: must be one 1-D"),
-        ({"samples": PIXELS[:3]}, "samples: 3 entries"),
-        ({"samples": [*PIXELS[:3], np.zeros((2, 2))]}, "samples: shapes"),
-        ({"samples": [np.zeros((0, 2))] * 4}, "samples: shapes"),
+        ({"gamma": [1.0, 2.0]}, "gamma: the array of shape (2,)"),
+        ({"gamma": math.nan}, "gamma: the array of shape ()"),
+        ({"loss": -1.0}, "loss: the array of shape ()"),
+        ({"labels": [np.zeros(3, int)]}, "labels: this list has 1 entries, but the graph has 4"),
+        ({"labels": [np.zeros((3, 1), int)] * 4}, "labels: a client's class labels"),
+        ({"labels": [np.full(3, 0.5)] * 4}, "labels: a client's class labels"),
+        ({"samples": PIXELS[:3]}, "samples: this list has 3 entries"),
+        ({"samples": [*PIXELS[:3], np.zeros((2, 2))]}, "samples: the clients' arrays"),
+        ({"samples": [np.zeros((0, 2))] * 4}, "samples: the clients' arrays"),
         ({"samples": [np.full((3, 2), 255.0)] * 4}, "samples: pixel values must"),
         ({"samples": [np.full((3, 2), np.nan)] * 4}, "samples: pixel values must"),
-        ({"optimizers": [("sgd", 0.0, 0.0)]}, "optimizers: 1 entries"),
-        ({"optimizers": [("sgd", math.nan, 0.0)] * 4}, "optimizers: each must be"),
-        ({"accept": "cycle"}, "gradients=None: accept=cycle needs them"),
-        ({"accept": "cycle", "gradients": np.zeros(4)}, "gradients: shape (4,)"),
-        ({"accept": "cycle", "gradients": np.zeros((3, 2))}, "gradients: shape (3, 2)"),
-        ({"accept": "cycle", "gradients": np.full((4, 2), np.inf)}, "gradients: shape (4, 2)"),
+        ({"optimizers": [("sgd", 0.0, 0.0)]}, "optimizers: this list has 1 entries"),
+        ({"optimizers": [("sgd", math.nan, 0.0)] * 4}, "optimizers: a client's proximal"),
+        ({"accept": "cycle"}, "gradients=None: the clustering option accept='cycle' needs"),
+        ({"accept": "cycle", "gradients": np.zeros(4)}, "gradients: the array of shape (4,)"),
+        (
+            {"accept": "cycle", "gradients": np.zeros((3, 2))},
+            "gradients: the array of shape (3, 2)",
+        ),
+        (
+            {"accept": "cycle", "gradients": np.full((4, 2), np.inf)},
+            "gradients: the array of shape (4, 2)",
+        ),
     ],
 )
 def test_invalid_arguments_raise_one_line_errors(options, text):
@@ -455,6 +461,6 @@ def test_invalid_arguments_raise_one_line_errors(options, text):
     "graph", [nx.DiGraph([(0, 1)]), nx.Graph([("a", "b")]), nx.empty_graph(0), None, np.eye(30)]
 )
 def test_invalid_graphs_raise_one_line_errors(graph):
-    with pytest.raises(ValueError, match=r"graph=.*must") as caught:
+    with pytest.raises(ValueError, match=r"graph=.*cluster") as caught:
         form_clusters(graph)
     assert "\n" not in str(caught.value)

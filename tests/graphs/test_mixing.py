@@ -51,7 +51,7 @@ def test_metropolis_ignores_self_loops_and_rejects_invalid_graphs():
     looped.add_edge(0, 0)
     assert np.array_equal(mixing.metropolis(looped), mixing.metropolis(nx.path_graph(3)))
     for bad in (nx.DiGraph([(0, 1)]), nx.Graph([(1, 2)]), nx.Graph([("a", "b")])):
-        with pytest.raises(ValueError, match="undirected graphs on the nodes"):
+        with pytest.raises(ValueError, match="undirected graphs whose nodes"):
             mixing.metropolis(bad)
 
 

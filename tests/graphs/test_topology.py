@@ -115,18 +115,18 @@ def test_bridge_connects_every_round_and_only_adds_edges():
 @pytest.mark.parametrize(
     ("name", "clients", "settings", "message"),
     [
-        ("regular", 5, {"degree": 3}, "graph.degree=3: regular on 5 clients needs an even"),
-        ("regular", 4, {"degree": 4}, "graph.degree=4: regular on 4 clients needs an integer"),
+        ("regular", 5, {"degree": 3}, "graph.degree=3: no regular graph on 5 clients"),
+        ("regular", 4, {"degree": 4}, "graph.degree=4: with 4 clients, no client can"),
         ("regular", 4, {"degree": 0}, "graph.degree=0"),
         ("regular", 4, {"degree": 1.5}, "graph.degree=1.5"),
-        ("regular", 1, {"degree": 1}, "data.clients=1: graph.name=regular needs at least 2"),
-        ("erdos_renyi", 10, {"degree": 10}, "graph.degree=10: erdos_renyi on 10"),
+        ("regular", 1, {"degree": 1}, "data.clients=1: the topology graph.name=regular needs"),
+        ("erdos_renyi", 10, {"degree": 10}, "graph.degree=10: with 10 clients"),
         ("erdos_renyi", 10, {"probability": float("nan")}, "graph.probability=nan"),
         ("watts_strogatz", 3, {}, "data.clients=3: graph.name=watts_strogatz needs more than 3"),
         ("watts_strogatz", 9, {"neighbours": 9}, "data.clients=9"),
         ("watts_strogatz", 9, {"rewiring": 1.5}, "graph.rewiring=1.5"),
         ("random_geometric", 9, {"radius": float("inf")}, "graph.radius=inf"),
-        ("barabasi_albert", 9, {"attachments": 9}, "graph.attachments=9: barabasi_albert on 9"),
+        ("barabasi_albert", 9, {"attachments": 9}, "graph.attachments=9: a Barabási–Albert graph"),
         ("star", 10, {}, "graph.name=star: unknown; "),
     ],
 )

@@ -307,7 +307,7 @@ def test_rounds_are_never_duplicated(tmp_path):
     assert losses() == [1, 1, 1, 3, 3, 3]
     assert write(4, 5, 4.0).endswith("rounds-00004-00006.parquet")
     assert losses() == [1, 1, 1, 3, 3, 3]
-    with pytest.raises(StoreError, match=r"rounds-00001-00003.parquet: overlaps the rounds 3..4"):
+    with pytest.raises(StoreError, match=r"rounds-00001-00003.parquet: .*overlaps the rounds 3..4"):
         write(3, 4, 5.0)
     assert losses() == [1, 1, 1, 3, 3, 3]
 
@@ -324,7 +324,7 @@ def test_a_reader_between_a_write_and_its_clean_up(tmp_path):
     assert len(list(folder.glob("rounds-*"))) == 3
     assert list(reading.load(tmp_path / "s")["loss"]) == [9.0] * 4
     os.rename(folder / "rounds-00003-00004.parquet", folder / "rounds-00003-00005.parquet")
-    with pytest.raises(StoreError, match=r"rounds-00003-00005.parquet: rounds 3..4 are also in"):
+    with pytest.raises(StoreError, match=r"rounds-00003-00005.parquet: .*rounds 3..4 are also in"):
         reading.load(tmp_path / "s")
 
 
@@ -535,36 +535,36 @@ def test_foreign_files_are_reported(live):
     path = next((results / "eps" / "rounds").rglob("*.parquet"))
     other = path.with_name("rounds-00007-00007.parquet")
     pq.write_table(pa.table({"x": [1]}), other)
-    with pytest.raises(StoreError, match=r"rounds-00007-00007.parquet: not a rounds file"):
+    with pytest.raises(StoreError, match=r"rounds-00007-00007.parquet: .* of the rounds result"):
         reading.load(results / "eps")
     other.unlink()
     shutil.copy(path, path.parents[1] / "rounds.csv")
-    with pytest.raises(StoreError, match=r"rounds.csv: not a file of the rounds table"):
+    with pytest.raises(StoreError, match=r"rounds.csv: this is not a file of the rounds table"):
         reading.load(results / "eps")
     (path.parents[1] / "rounds.csv").unlink()
     wrong = path.parents[1] / "run_id=dfrost-s0-unknown"
     shutil.copytree(path.parent, wrong)
-    with pytest.raises(StoreError, match=r"unknown/.*: there is no record of this run"):
+    with pytest.raises(StoreError, match=r"unknown/.*: .* missing from the runs table"):
         reading.load(results / "eps")
     shutil.rmtree(path.parent)
     wrong.rename(path.parent)
     assert len(reading.load(results / "eps")) == 90
     first, second = sorted((results / "eps" / "rounds").iterdir())[:2]
     shutil.copy(next(first.iterdir()), next(second.iterdir()))
-    with pytest.raises(StoreError, match=r"not a rounds file of run"):
+    with pytest.raises(StoreError, match=r"another run's results"):
         reading.load(results / "eps")
 
 
 def test_invalid_folder_table_or_column_raises(results, monkeypatch):
     monkeypatch.chdir(results)
-    with pytest.raises(StoreError, match=r"^\.: not the folder of a sweep .*sweeps in it: eps$"):
+    with pytest.raises(StoreError, match=r"^\.: .*not the folder of a sweep .*sweeps in it: eps$"):
         reading.load(".")
     for place in ("nowhere", "eps/rounds", "s3:///x", "nowhere://x"):
         with pytest.raises(StoreError) as caught:
             reading.load(place)
         assert one_line(caught) and place.split("/")[0] in str(caught.value)
     with pytest.raises(
-        ValueError, match="table='x': unknown table; choose from runs, rounds, clients"
+        ValueError, match="table='x': .*no result table.*; choose from runs, rounds, clients"
     ):
         reading.load("eps", "x")
     with pytest.raises(ValueError, match="unknown column 'epsilon'"):
@@ -625,7 +625,7 @@ def test_a_folder_removed_under_a_run_is_noticed(tmp_path):
     config = records.config()
     name = records.write(tmp_path / "r", "s", config, upto=2)
     shutil.rmtree(tmp_path / "r")
-    with pytest.raises(StoreError, match=r"no record of this run; was the results folder removed"):
+    with pytest.raises(StoreError, match=r"no record of this run .was the results folder removed"):
         store.write_rows(tmp_path / "r", "s", name, "rounds", [records.round_row(3)])
     assert not (tmp_path / "r").exists()
 
@@ -657,13 +657,13 @@ def test_a_bad_row_names_its_field(tmp_path, row, message):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"status": "done"}, "runs.status='done': expected one of running, completed"),
+        ({"status": "done"}, "runs.status='done': .* use one of running, completed"),
         ({"run_id": "0123"}, "run_id='0123': a run ID must start with a letter"),
         ({"run_id": "a/b"}, "run_id='a/b': a run ID must start with a letter"),
         ({"config": "{"}, "runs.config='{': expected a JSON object"),
-        ({"config": '{"a": {"b": null}}'}, "runs.config: a.b=None: expected a bool"),
-        ({"config": '{"a": [1]}'}, r"runs.config: a=\[1\]: expected a bool"),
-        ({"config": '{"loss": 1}'}, "runs.config: loss=1: the name is a result column"),
+        ({"config": '{"a": {"b": null}}'}, "a.b=None: .* to a bool"),
+        ({"config": '{"a": [1]}'}, r"a=\[1\]: .* to a bool"),
+        ({"config": '{"loss": 1}'}, "loss=1: .* result column has the same name"),
         ({"merge.epsilon": 1.0}, "unknown field merge.epsilon"),
     ],
 )

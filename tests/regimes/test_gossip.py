@@ -135,7 +135,7 @@ def test_a_single_client_is_a_legal_run():
 @pytest.mark.parametrize(
     ("key", "value", "message"),
     [
-        ("data.clients", 11, r"graph\.degree=3: regular on 11 clients needs an even degree"),
+        ("data.clients", 11, r"graph\.degree=3: no regular graph on 11 clients .* an even degree"),
         ("rounds", 0, "rounds=0"),
         ("eval_every", 0, "eval_every=0"),
         ("graph.link_drop", 1.5, r"graph\.link_drop=1\.5"),

@@ -50,7 +50,7 @@ def test_resumed_steps_start_at_the_given_round():
         ({"rounds": 0}, "rounds=0"),
         ({"eval_every": 0}, "eval_every=0"),
         ({"regime_average": "median"}, r"regime\.average=median"),
-        ({"regime_restat": True}, r"regime\.restat=True: needs a closed-form head"),
+        ({"regime_restat": True}, r"regime\.restat=True: .* closed-form classifier"),
     ],
 )
 def test_invalid_settings_are_rejected(changes, text):
@@ -59,7 +59,7 @@ def test_invalid_settings_are_rejected(changes, text):
 
 
 def test_statistics_are_not_weighted_by_samples_again():
-    with pytest.raises(ConfigError, match=r"^regime\.average=samples: a closed-form head"):
+    with pytest.raises(ConfigError, match=r"^regime\.average=samples: the closed-form"):
         preset("fedcgs", overrides={"regime.average": "samples"})
 
 

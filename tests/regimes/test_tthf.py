@@ -59,8 +59,8 @@ def test_a_cycle_is_training_then_the_clusters_mean_then_the_servers():
 @pytest.mark.parametrize(
     ("keys", "message"),
     [
-        ({"regime.tau_r": 2}, "regime.tau_r=2: must be 1"),
-        ({"diagnostics": True}, "diagnostics=True: SSD-FL's bounds"),
+        ({"regime.tau_r": 2}, "regime.tau_r=2: .* set regime.tau_r=1"),
+        ({"diagnostics": True}, "diagnostics=True: .* serverless training"),
     ],
 )
 def test_unsupported_settings_are_rejected(keys, message):

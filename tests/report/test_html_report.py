@@ -55,7 +55,7 @@ def test_dashboard_needs_a_search(tmp_path, capsys):
     pytest.importorskip("optuna_dashboard")
     records.write(tmp_path, "eps", records.config(0))
     assert run_command(cli, ["dashboard", str(tmp_path / "eps")]) == 2
-    assert "no search with a result" in capsys.readouterr().err
+    assert "no hyperparameter search" in capsys.readouterr().err
 
 
 def data(page):

@@ -64,7 +64,7 @@ def test_markers_show_optimizers(place):
 def test_run_can_be_selected_by_id(place):
     name = store.load(place, "runs").query("method == 'cstc'")["run_id"].iloc[0]
     assert count_markers(networks.topology_figure(place, name))[0] == 10
-    with pytest.raises(ValueError, match="run_id='other': no clusters in"):
+    with pytest.raises(ValueError, match="run_id='other': this run has no clusters in"):
         networks.topology_figure(place, "other")
 
 

@@ -469,7 +469,9 @@ def test_key_absent_from_all_runs_is_omitted(lacking, tmp_path, capsys):
         records.write(tmp_path, "dfrost_lambda", json.loads(config), label="server")
     assert run_command(cli, ["report", str(tmp_path)]) == 0
     out = capsys.readouterr().out
-    assert "│ server │    2 │" in out and "no figure: key='merge.lam': no such column" in out
+    assert (
+        "│ server │    2 │" in out and "no figure: key='merge.lam': there is no such column" in out
+    )
 
 
 def test_only_the_newest_code_counts(tmp_path):
@@ -574,7 +576,7 @@ def test_methods_with_different_components_are_compared_with_the_best_row(tmp_pa
 
 
 def test_tables_name_unknown_keys(rounds):
-    with pytest.raises(ValueError, match=r"'epsilon': no such column .* merge.epsilon\?"):
+    with pytest.raises(ValueError, match=r"'epsilon': there is no such column .* merge.epsilon\?"):
         tables.sweep_table(rounds, "epsilon")
 
 

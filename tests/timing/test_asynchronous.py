@@ -173,7 +173,7 @@ def test_fedbuff_visits_only_the_clients_that_it_starts():
         ("fedbuff", {"devices.name": "none"}, "needs a clock"),
         ("fedbuff", {"regime.buffer": 13}, "regime.buffer=13: there are only 12"),
         ("fedbuff", {"devices.deadline": 1}, "no server that waits"),
-        ("fedbuff", {"local.name": "scaffold"}, "scaffold: does not work with"),
+        ("fedbuff", {"local.name": "scaffold"}, "scaffold: .* does not work with"),
         ("fedbuff", {"privacy.noise": 1}, "privacy.*fedbuff"),
         ("fedavg", {"privacy.noise": 1, "devices.deadline": 1}, "privacy.*deadline"),
         ("fedasync", {"merge.name": "median"}, "median"),

@@ -1,8 +1,8 @@
-"""Diagnostics that compare a run with the bounds (28), (31) and (32) of SSD-FL (arXiv:2606.06687).
+"""Compare a run with SSD-FL's convergence bounds (arXiv:2606.06687, Eqs. 28, 31 and 32).
 
-The theorems assume one gradient step per training round, gradient norms at most B, and fixed
-clusters. B, γ_i and the losses are estimates, so the bounds are indicative rather than guaranteed.
-A bound is null when its assumptions fail.
+The theorems assume one gradient step per training round, bounded gradient norms and fixed clusters.
+The gradient norms, smoothness constants and losses are estimated, so the bounds are indicative
+rather than guaranteed. A bound is recorded as null when its assumptions fail.
 """
 
 from __future__ import annotations
@@ -41,18 +41,17 @@ def measure_step(
 ) -> dict[str, Any]:
     """Measure how much the client models disagree and how far they moved in one step.
 
-    Equation numbers refer to the SSD-FL paper.
-
     Args:
-        clusters: S groups of devices.
-        eta: learning rate η.
-        step: the communication round; in training, its matrix is the intra-cluster matrix Ã.
-        before, after: the trainable parameters of all M devices, before and after the step.
+        clusters: the client IDs of each cluster.
+        eta: the learning rate.
+        step: the communication round, which provides the mixing matrix.
+        before, after: the trainable parameters of all clients, before and after the round.
 
     Returns:
-        gap: ‖Δ̂‖, the distance of all devices' parameters to their mean, after the step;
-        cluster_gaps, start_gaps: (S,) ‖Δ_s‖ after and before; squares: (S,) ‖(θ − θ′)/η‖², which is
-        ‖∇F̃_s(θ)‖² by (14); coupling: (S,) θᵀ(I − Ã)θ/(2η) before, term (d) of (15).
+        `gap` is the distance of all clients' parameters from their mean after the round. The other
+        values have one element per cluster: `start_gaps` and `cluster_gaps` are that distance
+        within the cluster before and after the round, `squares` is the squared norm of the update
+        divided by eta², and `coupling` is the disagreement penalty in Eq. 15 of the SSD-FL paper.
     """
     old, new = _stacked(before), _stacked(after)
     weights = step.weights if step.mixing.matrix is None else step.mixing.matrix
@@ -77,10 +76,10 @@ def _gap(theta: np.ndarray) -> float:
 
 
 class Bounds:
-    """Tracks consensus gaps and gradient norms, and their bounds from the SSD-FL paper."""
+    """Tracks model disagreement and gradient norms, and their bounds from the SSD-FL paper."""
 
     def __init__(self, run: RunSettings, clusters: Sequence[Sequence[int]], facts: Facts) -> None:
-        """Precompute the constants of the bounds for a run with the given clusters."""
+        """Precompute the constants of SSD-FL's convergence bounds for the given client clusters."""
         regime = run.regime
         local, self.eta, self.clusters = run.local, run.local.lr, clusters
         self.length = regime.tau_a + regime.tau_r
@@ -108,24 +107,25 @@ class Bounds:
         return partial(measure_step, self.clusters, self.eta)
 
     def surveys(self, step: Step) -> bool:
-        """Return whether client losses must be measured before `step`, the first of a cycle.
+        """Return whether the clients' losses must be measured before the round `step`.
 
-        An SSD-FL cycle consists of intra-cluster training steps followed by global mixing steps.
+        The convergence bounds need the losses at the start of each intra-cluster training phase.
         """
         return (step.round - 1) % self.length == 0
 
     def columns(
         self, step: Step, watched: Mapping[str, Any], rho: float, facts: Facts | None
     ) -> dict[str, float | None]:
-        """Return a step's measured convergence quantities and SSD-FL's bounds as result columns.
+        """Return a round's model disagreement, gradient norms and their bounds as result columns.
 
-        Gaps and stationarity of clusters are means over the clusters; the stationarity sums over
-        the training steps of the current cycle.
+        `gap` is the disagreement among all clients. `cluster_gap` is the disagreement within a
+        cluster, and `stationarity` sums a cluster's squared gradient norms over the current
+        training phase; both are averaged over the clusters.
 
         Args:
             step: the `Step` that describes this communication round.
             watched: the measurements returned by `watch`.
-            rho: largest absolute eigenvalue of the step's weights below 1.
+            rho: the second largest absolute eigenvalue of the round's mixing matrix.
             facts: the client statistics measured before the first step of a cycle.
         """
         row: dict[str, float | None] = {**dict.fromkeys(COLUMNS), "gap": watched["gap"]}
@@ -159,14 +159,13 @@ class Bounds:
         return row
 
     def _gap(self, part: Subgraph, start: float) -> float:
-        """Bound a cluster's consensus gap by Eq. 31 of the SSD-FL paper; inf if η ≥ 1 − λ₂.
+        """Bound the disagreement between a cluster's models by Eq. 31 of the SSD-FL paper.
 
-        The paper assumes one gradient per round, which may affect all q rounds. With several local
-        steps, each accumulates earlier gradients through momentum ρ, by a factor of at most 1/(1 −
-        ρ).
+        `start` is the disagreement when the training phase began. The result is inf unless the
+        learning rate is below the spectral gap of the cluster's mixing matrix.
 
-        Here λ₂ is the second largest absolute eigenvalue, because Metropolis matrices can have
-        negative eigenvalues, which Assumption 3 excludes.
+        The paper's bound is extended in two ways: it allows several local steps with momentum per
+        round, and it uses absolute eigenvalues, since Metropolis matrices can have negative ones.
         """
         eta, q, size = self.problem.eta, self.instances, len(part.devices)
         radius = max(part.lambda2, -part.lambda_min) if size > 1 else 0.0

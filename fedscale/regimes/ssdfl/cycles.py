@@ -1,4 +1,4 @@
-"""The SSD-FL protocol and four baselines with the same step budget.
+"""The clustered decentralized protocol SSD-FL, and four baselines with the same schedule.
 
 A cycle has τ_a steps in which devices train and mix within their cluster (equation 11), followed by
 τ_r steps of mixing over the whole graph without training (equation 18). The baselines differ in
@@ -29,9 +29,9 @@ MAX_CLUSTERED_CLIENTS = 5_000
 
 
 class Cycles(Regime):
-    """Alternate τ_a intra-cluster training steps and τ_r global mixing steps.
+    """Base class of protocols that alternate training within clusters and gossip between them.
 
-    For these protocols, `rounds` counts cycles.
+    A cycle has `tau_a` training steps and `tau_r` gossip steps, and `rounds` counts cycles.
     """
 
     cycles: ClassVar[bool] = True
@@ -50,41 +50,43 @@ class Cycles(Regime):
     """Smoothness constant γ of the losses; 0 estimates it at the initial model."""
 
     def check(self, run: RunSettings) -> None:
-        """Reject settings that are incompatible with fixed clusters or with the diagnostics."""
+        """Reject settings that conflict with fixed client clusters or SSD-FL's convergence bounds.
+
+        Examples are a graph that changes every round, and learning rate decay with
+        `diagnostics=True`.
+        """
         if run.data.clients > MAX_CLUSTERED_CLIENTS and self.needs_survey(run):
             raise ValueError(
                 f"data.clients={run.data.clients}: SSD-FL's cluster formation and diagnostics "
                 f"support at most {MAX_CLUSTERED_CLIENTS:,} clients; lower data.clients, or use "
-                "sdfl, pdfl, stc or cstc without diagnostics"
+                "one of the baseline methods sdfl, pdfl, stc and cstc with diagnostics=False"
             )
         require_undirected(run)
         if run.graph.resample:
             raise ValueError(
-                f"graph.resample=True: must be False when {self.as_setting} (clusters are "
-                "formed once, on one graph)"
-                "; set graph.resample=False"
+                f"graph.resample=True: {self.as_setting} clusters the clients once, so the graph "
+                "cannot change between rounds; set graph.resample=False"
             )
         if run.head.from_statistics:
             raise ValueError(
-                f"{run.head.as_setting}: its statistics are not exchanged when {self.as_setting}; "
-                "use head.name=trained instead of a closed-form classifier head"
+                f"{run.head.as_setting}: this closed-form classifier needs the clients' feature "
+                f"statistics, which {self.as_setting} does not exchange; use head.name=trained"
             )
         if run.diagnostics and run.local.decay != 1:
             raise ValueError(
-                f"local.decay={run.local.decay:g}: must be 1 when diagnostics=True (the bounds "
-                "assume a constant learning rate)"
-                "; set local.decay=1 or diagnostics=False"
+                f"local.decay={run.local.decay:g}: must be 1 because diagnostics=True evaluates "
+                "SSD-FL's convergence bounds, which assume a constant learning rate; set "
+                "local.decay=1 or diagnostics=False"
             )
         if run.diagnostics and (run.local.lr_schedule != "constant" or run.local.warmup_rounds):
             raise ValueError(
-                "diagnostics=True: the bounds assume a constant learning rate; remove "
-                "local.lr_schedule and local.warmup_rounds"
+                "diagnostics=True: SSD-FL's convergence bounds assume a constant learning rate; "
+                "remove local.lr_schedule and local.warmup_rounds, or set diagnostics=False"
             )
         if self.half_links and run.graph.link_drop:
             raise ValueError(
-                f"graph.link_drop={run.graph.link_drop:g}: must be 0 when "
-                f"{self.as_setting} (this protocol already drops half of the links)"
-                "; set graph.link_drop=0"
+                f"graph.link_drop={run.graph.link_drop:g}: {self.as_setting} already drops half of "
+                "the links, so the link failure probability must be 0; set graph.link_drop=0"
             )
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
@@ -118,11 +120,14 @@ class Cycles(Regime):
         return formation.survey(me)
 
     def clusters(self, run: RunSettings) -> list[list[int]]:
-        """Return the client IDs of each cluster; every baseline implements this."""
-        raise NotImplementedError(f"{type(self).__name__} must implement clusters()")
+        """Return the client IDs of each cluster; subclasses with fixed clusters implement this."""
+        raise NotImplementedError(
+            f"{type(self).__name__} must implement clusters(), which returns the client IDs of "
+            "each cluster"
+        )
 
     def groups(self, run: RunSettings, facts: Facts) -> Groups:
-        """Return the clusters and their rows for the `clusters` results table."""
+        """Return the clusters of clients, with a description to save in the run's results."""
         return formation.build_groups(run, self.clusters(run))
 
     def observer(self, run: RunSettings, facts: Facts, groups: Groups | None) -> Any:
@@ -136,9 +141,10 @@ class Cycles(Regime):
         return Bounds(run, groups.members, facts)
 
     def steps(self, run: RunSettings, facts: Facts, start: int) -> Iterator[Step]:
-        """Yield each cycle's intra-cluster training steps and global mixing steps, from `start`.
+        """Yield each round's plan, alternating training within clusters and gossip between them.
 
-        Each step's randomness depends only on its number.
+        The first round is `start`. Link failures are seeded by the round number, so a resumed run
+        has the same ones.
         """
         network, length = round_edges(run), self.tau_a + self.tau_r
         inside = _intra_cluster_edges(network, facts["cluster"])
@@ -194,12 +200,16 @@ class SSDFL(Cycles):
     """Tolerated consensus gap Δtol; larger values lower the conductance threshold."""
 
     def check(self, run: RunSettings) -> None:
-        """Validate the SSD-FL settings; `clustering=cycle` needs a global mixing step per cycle."""
+        """Validate SSD-FL's settings.
+
+        The clustering rule "cycle" also requires gossip between clusters, that is, `tau_r` ≥ 1.
+        """
         super().check(run)
         if self.clustering == "cycle" and self.tau_r == 0:
             raise ValueError(
-                "regime.tau_r=0: must be at least 1 when regime.clustering=cycle, which scores "
-                "clusters by a bound that assumes global mixing steps"
+                "regime.tau_r=0: regime.clustering=cycle assumes that clusters exchange models "
+                "after each training phase; set regime.tau_r, the number of those exchanges, to "
+                "at least 1"
             )
 
     def groups(self, run: RunSettings, facts: Facts) -> Groups:

@@ -29,9 +29,10 @@ def survey(me: Clients) -> Payload:
     """Estimate each client's loss, gradient and smoothness on at most 256 of its samples.
 
     Returns:
-        `loss` (C,), `gradient` g (C, P) and `smoothness` ‖∇L(θ − η g) − g‖ / ‖η g‖ (C,), all zero
-            for clients without data. `pixels` (C, D̂, features) holds randomly sampled uint8
-            images; it is empty unless all images have the same size and every client has data.
+        Tensors with one row per client: `loss`, the flattened `gradient`, and `smoothness`, the
+        gradient's change per unit distance over one SGD step. All are zero for a client without
+        data. `pixels` holds a random sample of each client's flattened uint8 images; it is empty
+        unless all images have the same size and every client has data.
 
     Raises:
         FloatingPointError: an estimate is not finite.
@@ -65,9 +66,10 @@ def survey(me: Clients) -> Payload:
         stats[name][nonempty] = value.cpu().to(stats[name].dtype)
     broken = ~stats["smoothness"].isfinite()
     if broken.any():
+        client = me.ids[int(broken.nonzero()[0])]
         raise FloatingPointError(
-            f"initial gradients, client {me.ids[int(broken.nonzero()[0])]}: not finite within a "
-            f"step of local.lr={eta:g}; lower the learning rate"
+            f"initial gradients of client {client} are not finite, or overflow after one SGD step "
+            f"with local.lr={eta:g}; lower the learning rate"
         )
     return Payload(stats) | _pixels(me)
 
@@ -91,9 +93,10 @@ def _pixels(me: Clients) -> Payload:
 
 
 def bound_constants(run: RunSettings, facts: Facts) -> dict[str, Any]:
-    """Return the constants of the convergence bounds as keyword arguments of `form_clusters`.
+    """Collect the inputs of SSD-FL's convergence bounds as keyword arguments of `form_clusters`.
 
-    regime.bound and regime.gamma replace the estimates where they are not 0.
+    The gradient norm bound and the smoothness constants come from the client measurements in
+    `facts`, unless the user set `regime.bound` or `regime.gamma`.
     """
     regime: Any = run.regime
     bound = regime.bound or float(np.linalg.norm(facts["gradient"], axis=1).max())
@@ -154,9 +157,10 @@ def build_groups(
     rows: Sequence[dict[str, Any]] = (),
     warnings: tuple[str, ...] = (),
 ) -> Groups:
-    """Combine a clustering with its rows for the `clusters` results table.
+    """Return a `Groups` object with the clusters of clients and the rows to save about them.
 
-    The chosen row also stores the graph's edges and the clients' optimizers, for plotting.
+    There is one row per candidate clustering. The selected clustering's row also stores the graph's
+    edges and the clients' optimizers, for plotting.
 
     Args:
         run: the run's configuration.
