@@ -85,7 +85,15 @@ def uses_custom_weights(run: RunSettings) -> bool:
 
 
 def topology_warnings(run: RunSettings) -> list[str]:
-    """Return a warning if the run ignores the directions or weights of a custom topology."""
+    """Return warnings if a user's topology is disconnected or loses its directions or weights."""
+    if run.graph is not None and run.graph.key == "edge_list" and not run.regime.cycles:
+        components = round_edges(run).components()
+        if len(components) > 1:
+            return [
+                f"{run.graph.as_setting}: no path connects client 0 and client {components[1][0]}, "
+                "so their models are never averaged; add edges, check data.clients, or set "
+                "graph.connect=bridge"
+            ]
     drawn = first_custom_draw(run)
     if drawn is None or isinstance(drawn, EdgeList):
         return []

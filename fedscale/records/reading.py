@@ -12,7 +12,14 @@ from pyarrow import fs
 from fedscale.compat.decorators import backward_compatible
 from fedscale.records import files
 from fedscale.records.files import Place, StoreError, join
-from fedscale.records.keys import LATER, ONLY_FOR, RUNS, SOMETIMES_EMPTY_SLOTS, selector_key
+from fedscale.records.keys import (
+    LATER,
+    ONLY_FOR,
+    RUNS,
+    SOMETIMES_EMPTY_SLOTS,
+    SPELLINGS,
+    selector_key,
+)
 from fedscale.records.listing import (
     ALL_COLUMNS,
     LIVE,
@@ -145,7 +152,8 @@ def _with_defaults(rows: pa.Table) -> pd.DataFrame:
 def _filter(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.DataFrame:
     for name, values in wanted.items():
         if name in frame.columns:
-            frame = frame[frame[name].isin(values)]
+            stored = [old for new, old in SPELLINGS.get(name, {}).items() if new in values]
+            frame = frame[frame[name].isin([*values, *stored])]
     return frame
 
 

@@ -105,7 +105,12 @@ def _parse(lines: list[Line]) -> list[Device]:
             devices[-1].validate()
         except ValueError as error:
             raise ValueError(f"line {number}: {error}") from None
-        clients.append(cells[client_column[0]] if client_column else "")
+        clients.append(re.sub(r"[.,]0$", "", cells[client_column[0]]) if client_column else "")
+    if "" in clients and any(client.isdecimal() for client in clients):
+        raise ValueError(
+            f"line {body[clients.index('')][0]} of the CSV file has no client ID; fill it in, or "
+            "remove the client column to assign the devices in row order"
+        )
     if not all(client.isdecimal() for client in clients):
         return devices
     ids = np.array(clients, dtype=np.float64)

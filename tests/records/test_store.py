@@ -564,7 +564,7 @@ def test_invalid_folder_table_or_column_raises(results, monkeypatch):
             reading.load(place)
         assert one_line(caught) and place.split("/")[0] in str(caught.value)
     with pytest.raises(
-        ValueError, match="table='x': .*no result table.*; choose from runs, rounds, clients"
+        ValueError, match=r"table='x': .*no result table.*; choose from runs, rounds, clients"
     ):
         reading.load("eps", "x")
     with pytest.raises(ValueError, match="unknown column 'epsilon'"):

@@ -6,6 +6,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.graphs.directed import push_matrix
+from fedscale.graphs.rounds import topology_warnings
 from tests.support.tabular import config, start
 from tests.support.tiny_run import finish
 from tests.timing.support import assert_models, models, train
@@ -65,3 +66,9 @@ def test_symmetric_methods_refuse_directed_graphs(method, graph):
 def test_graph_must_be_strongly_connected(edges, pair):
     with pytest.raises(fs.ConfigError, match=f"not strongly connected.* from client {pair}"):
         config("sgp", 3, **{"graph.name": "edge_list", "graph.edges": edges})
+
+
+def test_gossip_warns_about_clients_that_an_edge_list_omits():
+    assert not topology_warnings(config("dpsgd", 3, graph=nx.path_graph(3)))
+    (warning,) = topology_warnings(config("dpsgd", 4, graph=nx.path_graph(3)))
+    assert "client 0 and client 3" in warning

@@ -22,6 +22,7 @@ def from_file(path, content, **more):
     "content",
     [
         PLAIN,
+        "client,speed,upload,download,latency,availability\n1.0,3,0.5,8,0,1\n0.0,1.5,2,20,0.05,0.9",
         PLAIN.replace("\n", ",,\r\n").encode("utf-8-sig") + b",,,,,,\r\n",
         PLAIN.replace(",", "\t").encode("utf-16"),
         "sep=;\r" + PLAIN.replace(",", ";").replace(".", ",").replace("\n", "\r"),
@@ -41,6 +42,7 @@ def test_spreadsheet_exports_give_the_same_devices(content, tmp_path):
     ("content", "message"),
     [
         ("", "empty"),
+        ("client,speed,bandwidth\n1,1,1\n,2,2", "line 3 .* has no client ID"),
         ("speed,bandwidth\n", "only a header"),
         ("speed,upload\n1,1\n1,1", "the column download is missing"),
         ("speed,bandwidth\n1,1\n\n-2,1", "line 4: the device's speed is -2 but must be positive"),

@@ -68,8 +68,8 @@ def survey(me: Clients) -> Payload:
     if broken.any():
         client = me.ids[int(broken.nonzero()[0])]
         raise FloatingPointError(
-            f"initial gradients of client {client} are not finite, or overflow after one SGD step "
-            f"with local.lr={eta:g}; lower the learning rate"
+            f"initial gradients, client {client}: the gradient is NaN or infinite after one SGD "
+            f"step with local.lr={eta:g}; lower the learning rate"
         )
     return Payload(stats) | _pixels(me)
 
