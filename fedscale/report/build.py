@@ -12,7 +12,6 @@ from rich.console import Console
 from rich.table import Table
 
 from fedscale.records import files
-from fedscale.records.loading import load
 from fedscale.report import claims, scores, tuning
 from fedscale.report.canvas import save
 from fedscale.report.escaping import csv_text
@@ -53,7 +52,7 @@ def report(
         ValueError: A key is unknown.
     """
     folder = files.join(results, sweep)
-    rounds, runs = (tuning.as_grid(folder, load(folder, name)) for name in ("rounds", "runs"))
+    rounds, runs = tuning.load_for_report(results, sweep)
     requested = [key] if isinstance(key, str) else list(key)
     keys = [name for name in requested if name in runs.columns] or varying_keys(runs)
     table = tuning.comparison_table(folder, rounds, runs, keys, order)

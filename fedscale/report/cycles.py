@@ -12,8 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from fedscale.records import files
-from fedscale.records.loading import load
-from fedscale.report import scores
+from fedscale.report import scores, tuning
 from fedscale.report.axes import set_integer_axis, split_label
 from fedscale.report.build import report, show_table
 from fedscale.report.canvas import canvas, finish, mean_band, save
@@ -69,8 +68,8 @@ def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
             continue
         last = done.groupby("run_id", observed=True)["cycle"].transform("max")
         best = done[done["cycle"] == last].groupby("method")["score"].mean().max()
-        for fraction in THRESHOLD_FRACTIONS:
-            threshold = round(float(fraction * best), 2)
+        for fraction in THRESHOLD_FRACTIONS:  # Thresholds lie below the best, even if R² < 0.
+            threshold = round(float(best * (fraction if best > 0 else 2 - fraction)), 2)
             for method, part in setting.groupby("method"):
                 cycles = cycles_to(part, threshold)
                 rows.append(
@@ -137,11 +136,11 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
     Besides the summary, it shows the clusters and the training cycles needed to reach given scores.
     """
     written = report(results, sweep, key, cycles_curve, over_rounds=False)
-    rounds = load(files.join(results, sweep))
+    rounds, runs = tuning.load_for_report(results, sweep)
     if not (rounds["status"] == "completed").any():
         return written
     keys = [key, *(name for name in varying_keys(rounds) if name != key)]
-    table = threshold_table(finished_rounds(rounds, load(files.join(results, sweep), "runs")), keys)
+    table = threshold_table(finished_rounds(rounds, runs), keys)
     score = scores.primary_metrics(rounds)[0]
     written += show_table(
         results, f"{sweep}_cycles", table, _render(table, keys, score, scores.split_name(rounds))

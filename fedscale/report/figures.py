@@ -28,8 +28,8 @@ from fedscale.report.canvas import COLORS, canvas, finish, mean_band
 from fedscale.report.lines import GREYS, legend_text, line_styles, names_of, records_of
 from fedscale.report.tables import (
     completed_rounds,
-    final_rounds,
     format_value,
+    summarize_runs,
     sweep_table,
     varying_keys,
 )
@@ -84,7 +84,7 @@ def sweep_curve(
         ValueError: The key is unknown or no run has completed.
     """
     table = sweep_table(rounds, key, runs=runs, order=order)
-    finals = final_rounds(rounds)
+    finals = summarize_runs(rounds)
     if finals.empty:
         raise ValueError(
             "no run has completed, so there is nothing to draw; check the status of the runs with "
@@ -123,8 +123,10 @@ class _Curve:
         self.position = x_positions(table.loc[table["runs"] > 0, key].dropna())
         self.categorical = any(value != where for value, where in self.position.items())
         self.lines = table.groupby(["reference", *self.others], dropna=False)
-        shared = self.categorical and table[key].duplicated().any()
-        self.max_offset = min(0.3, 0.09 * (len(self.lines) - 1)) if shared else 0.0
+        points = table[table[key].notna() & (table["runs"] > 0)]  # The others are horizontal bands.
+        count = len(points.drop_duplicates(["reference", *self.others]))
+        shared = self.categorical and points[key].duplicated().any()
+        self.offsets = np.linspace(-1, 1, count) * min(0.3, 0.09 * (count - 1)) * shared
 
     def draw(self, axes: Axes, panel: Panel) -> None:
         """Plot the metric that `panel` names: its mean over seeds, and a faint dot for each run."""
@@ -132,12 +134,11 @@ class _Curve:
         colors = {
             which: cycle(product(MARKERS, many)) for which, many in enumerate((COLORS, GREYS))
         }
-        offsets = iter(np.linspace(-self.max_offset, self.max_offset, len(self.lines)))
+        offsets = iter(self.offsets)
         for (reference, *group), part in self.lines:
             part = part[part["runs"] > 0]
             if part.empty:
                 continue
-            offset = next(offsets)
             mark, color = next(colors[bool(reference)])
             name = legend_text(group, self.others, part["runs"].tolist())
             color = legends.color(names_of(name, group), color)
@@ -149,6 +150,7 @@ class _Curve:
                 axes.axhline(mean.iloc[0], color=color, linestyle="--", label=name, zorder=1)
                 axes.axhspan(low, high, color=color, alpha=0.15, linewidth=0, zorder=0)
                 continue
+            offset = next(offsets)
             style: dict[str, Any] = {
                 "color": color,
                 "linestyle": "" if self.categorical else "--" if reference else "-",

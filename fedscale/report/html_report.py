@@ -83,7 +83,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
         "name": name,
         "score": score.mean,
         "comparison": _comparison(table, name),
-        "times": _times(rounds, runs),
+        "times": _times(tuning.as_grid(place, rounds), tuning.as_grid(place, runs)),
         "sample": scores.client_sample_note(rounds),
         "about": f"{describe(runs)}. Runs: {format_statuses(runs)}",
         "keys": [*table.loc[:, "reference":"runs"].columns[1:-1]],

@@ -10,9 +10,7 @@ import pandas as pd
 from matplotlib.figure import Figure
 from rich.table import Table
 
-from fedscale.records import files
-from fedscale.records.loading import load
-from fedscale.report import scores
+from fedscale.report import scores, tuning
 from fedscale.report.axes import set_integer_axis, split_label
 from fedscale.report.build import report, show_table
 from fedscale.report.canvas import canvas, finish
@@ -127,11 +125,11 @@ def progress_curve(
 def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
     """Write the standard report plus a table and a figure of communication efficiency."""
     written = report(results, sweep, keys or "method", progress_curve, over_rounds=False)
-    rounds = load(files.join(results, sweep))
+    rounds, runs = tuning.load_for_report(results, sweep)
     if not (rounds["status"] == "completed").any():
         return written
     names = list(dict.fromkeys([*keys, *varying_keys(rounds)]))
-    table = progress_table(finished_rounds(rounds, load(files.join(results, sweep), "runs")), names)
+    table = progress_table(finished_rounds(rounds, runs), names)
     shown = _render(table, names, scores.primary_metrics(rounds)[0], scores.split_name(rounds))
     return written + show_table(results, f"{sweep}_progress", table, shown)
 

@@ -14,9 +14,8 @@ from matplotlib.ticker import LogFormatter
 from rich.table import Table
 
 from fedscale.records import checkpoint, files
-from fedscale.records.loading import load
 from fedscale.records.timeline import ACTIVITIES, Timeline
-from fedscale.report import legends, scores
+from fedscale.report import legends, scores, tuning
 from fedscale.report.axes import is_wide, split_label
 from fedscale.report.build import draw_figure, show_table
 from fedscale.report.canvas import COLORS, canvas, finish
@@ -234,7 +233,7 @@ def time_report(results: files.Place, sweep: str) -> list[str]:
     It has a table of times to reach target scores, learning curves and a client activity chart.
     """
     folder = files.join(results, sweep)
-    rounds, runs = load(folder), load(folder, "runs")
+    rounds, runs = tuning.load_for_report(results, sweep)
     table = time_to_target(rounds, runs=runs)
     written = show_table(results, f"{sweep}_time", table, render_times(table, runs))
     written += draw_figure(results, f"{sweep}_time", partial(time_curve, rounds))

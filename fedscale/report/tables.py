@@ -31,6 +31,7 @@ class InvalidResultsError(StoreError, ValueError):
 
 HASH = re.compile("[0-9a-f]{64}")
 COSTS = ("merge_seconds", "bytes_sent")
+_CUMULATIVE = ("privacy_epsilon", "sim_seconds")
 _RESERVED = ("name", "reference", "measure", "score", "verdict", "half_width", "completed")
 TO_TARGET = ("target.rounds", "target.bytes", "target.reached")
 _summary = ContextVar[tuple[int, float | None]]("summary", default=(1, None))
@@ -229,17 +230,18 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
     return last.drop(columns=means.columns).join(means, on="run_id").reset_index(drop=True)
 
 
-def _summarize_runs(rounds: pd.DataFrame) -> pd.DataFrame:
+def summarize_runs(rounds: pd.DataFrame) -> pd.DataFrame:
     """Return one row per completed run, with metrics averaged over its last evaluations.
 
-    `summary_options` sets how many evaluations count; the default is one.
+    `summary_options` sets how many evaluations count; the default is one. The privacy budget
+    spent and the simulated time are running totals, so they always keep their final values.
     """
     finals, last = final_rounds(rounds), _summary.get()[0]
     if last == 1 or finals.empty:
         return finals
     names = [name for score in scores.primary_metrics(rounds) for name in scores.columns_of(score)]
     names += ["consensus_error", "prompt_spread", *extra_metrics(rounds)]
-    names = [name for name in names if name in rounds]
+    names = [name for name in names if name in rounds and name not in _CUMULATIVE]
     means = completed_rounds(rounds).groupby("run_id").tail(last).groupby("run_id")[names].mean()
     return finals.drop(columns=names).join(means, on="run_id")
 
@@ -334,7 +336,7 @@ def compared_runs(
     keys = list(dict.fromkeys([*_keys(by_run, key), *varying_keys(by_run)]))
     keys += _differing_conditions(by_run, keys)
     extra = {name: summary_column(name, rounds) for name in extra_metrics(rounds)}
-    by_run = _final_metrics(by_run, _summarize_runs(rounds), keys, extra)
+    by_run = _final_metrics(by_run, summarize_runs(rounds), keys, extra)
     if (target := _summary.get()[1]) is not None:
         by_run = by_run.join(_costs_to_target(rounds, target), on="run_id")
     by_run["difference"] = differences(by_run, setting_keys(keys))

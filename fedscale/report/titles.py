@@ -13,6 +13,8 @@ from fedscale.report.tables import format_value
 
 MAX_SETTINGS = 4
 """Maximum number of non-default settings listed in a title."""
+TUNED_KEYS = "tuned.keys"
+"""The column that names the settings chosen by tuning, whose values a title must not state."""
 
 
 def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
@@ -69,6 +71,8 @@ def describe(records: pd.DataFrame) -> str:
     """Return a figure title naming the runs' method, data, clients, rounds and changed settings."""
     swept = records[records["label"] == ""]
     swept = swept if len(swept) else records
+    tuned = " ".join(set(swept.get(TUNED_KEYS, ()))).split()
+    swept = swept.drop(columns=[TUNED_KEYS, *tuned], errors="ignore")
 
     def values(name: str) -> str:
         column = swept.get(name, pd.Series(dtype=object))
@@ -95,6 +99,7 @@ def describe(records: pd.DataFrame) -> str:
         f"{values('data.clients')} clients",
         f"{values('rounds')} round{'s' if values('rounds') != '1' else ''}",
         f"{seeds} seed{'s' if seeds != 1 else ''}",
+        "tuned" if tuned else "",
         *others,
     ]
     return " · ".join(part for part in parts if part and not part.startswith(" "))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from itertools import cycle
 from typing import Any
 
 import numpy as np
@@ -11,11 +12,14 @@ from matplotlib.figure import Figure
 
 from fedscale.config.run import run_id_of
 from fedscale.records import files, tuning
+from fedscale.records.loading import load
 from fedscale.records.tuning import Selection
 from fedscale.report import legends, scores, sequential
 from fedscale.report.axes import set_integer_axis
 from fedscale.report.canvas import COLORS, canvas, finish, save
+from fedscale.report.lines import GREYS
 from fedscale.report.tables import compared_runs, sweep_table
+from fedscale.report.titles import TUNED_KEYS
 from fedscale.tasks import measures
 
 
@@ -47,7 +51,14 @@ def as_grid(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
     for key in {key for each in selections for key in each.defaults} & {*records.columns}:
         pairs = zip(records["run_id"], records[key], strict=True)
         records[key] = [winners[run_id].defaults.get(key, value) for run_id, value in pairs]
-    return records
+    tuned = sorted({key for each in selections for key in (*each.chosen, *each.defaults)})
+    return records.assign(**{TUNED_KEYS: " ".join(tuned)}) if selections else records
+
+
+def load_for_report(results: files.Place, sweep: str) -> tuple[pd.DataFrame, pd.DataFrame]:
+    """Load a sweep's `rounds` and `runs` tables, without runs of outdated tuning selections."""
+    folder = files.join(results, sweep)
+    return as_grid(folder, load(folder)), as_grid(folder, load(folder, "runs"))
 
 
 def comparison_table(
@@ -84,22 +95,29 @@ def comparison_table(
     return table
 
 
-def budget_curve(selections: Sequence[Selection]) -> Figure:
-    """Draw the best validation score against the number of trials, and the gain from tuning."""
+def budget_curve(selections: Sequence[Selection], baselines: Collection[str] = ()) -> Figure:
+    """Draw the best validation score against the number of trials, and the gain from tuning.
+
+    The methods named in `baselines` are grey, as in the other figures of a sweep.
+    """
     metric = selections[0].metric
     known, percent = measures.KNOWN.get(metric.removesuffix("_mean")), scores.is_percent(metric)
     figure, panels = canvas("Best validation score against tuning budget")
     names = sorted({each.name for each in selections})
+    palette, greys = cycle(COLORS), cycle(GREYS)
+    colors = {name: next(greys if name in baselines else palette) for name in names}
+    markers = dict(zip(names, cycle("osD^v")))  # Lines with tied scores hide each other.
     conditions = [*dict.fromkeys(each.condition for each in selections)]
     for each in selections:
         best = np.array(each.best, float) * (100 if percent else 1)
-        color = COLORS[names.index(each.name) % len(COLORS)]
+        color = colors[each.name]
         for axes, values in zip(panels, (best, best - best[np.isfinite(best)][0]), strict=True):
             axes.plot(
                 np.arange(1, len(best) + 1),
                 values,
                 drawstyle="steps-post",
-                marker=".",
+                marker=markers[each.name],
+                fillstyle="none",
                 color=legends.color([each.name, legends.name(each.name)], color),
                 linestyle=("-", "--", ":", "-.")[conditions.index(each.condition) % 4],
                 label=", ".join(filter(None, map(legends.name, (each.name, each.condition)))),
@@ -107,7 +125,7 @@ def budget_curve(selections: Sequence[Selection]) -> Figure:
             set_integer_axis(axes, "trials")
     panels[0].set_ylabel(f"best validation {known.title if known else metric}{' (%)' * percent}")
     panels[1].set_ylabel(f"change since the first successful trial{' (points)' * percent}")
-    return finish(figure, panels[0], "trial 1 uses the method's defaults", "")
+    return finish(figure, panels[0], "trial 1 uses the untuned settings", "")
 
 
 def save_budget_curve(results: files.Place, sweep: str) -> list[str]:
@@ -116,5 +134,7 @@ def save_budget_curve(results: files.Place, sweep: str) -> list[str]:
     It goes to `figures/<sweep>_tuning`. For a sweep without tuning, return [].
     """
     if selections := tuning.read(files.join(results, sweep)):
-        return save(budget_curve(selections), files.join(results, "figures", f"{sweep}_tuning"))
+        baselines = {*load(files.join(results, sweep), "runs")["label"]}
+        figure = budget_curve(selections, baselines)
+        return save(figure, files.join(results, "figures", f"{sweep}_tuning"))
     return []

@@ -17,6 +17,8 @@ from fedscale.cli import cli
 from fedscale.config import preset
 from fedscale.records import loading, reading, store
 from fedscale.records.loading import load
+from fedscale.records.tuning import Selection
+from fedscale.records.tuning import write as write_selections
 from fedscale.report import (
     build,
     canvas,
@@ -945,3 +947,41 @@ def test_display_names_and_colours_apply_everywhere(tmp_path, capsys):
     assert figure.axes[0].containers[0].lines[0].get_color() == "tab:red"
     assert figure.axes[0].get_xlabel() == "ε"
     assert run_command(cli, ["report", str(tmp_path), "--color", "dfrost", "reddish"]) == 2
+
+
+def test_averaging_the_last_evaluations_keeps_running_totals(rounds):
+    spent = rounds.assign(privacy_epsilon=rounds["round"] / 2, sim_seconds=rounds["round"])
+    with tables.summary_options(last=3):
+        table = tables.sweep_table(spent)
+        axes = figures.sweep_curve(rounds, "merge.epsilon").axes[0]
+    assert {*table["privacy_epsilon"]} == {3} and {*table["sim_seconds"]} == {6}
+    (dots,) = (drawn.get_ydata() for drawn in axes.lines if drawn.get_alpha() == 0.4)
+    assert np.mean(dots) == pytest.approx(line(axes, "dfrost")[1].mean())
+
+
+def test_baseline_bands_do_not_move_a_point_off_its_tick(tmp_path):
+    for method, label in ("dfrost", ""), ("fedavg", "a"), ("fedprox", "b"):
+        records.write(tmp_path, "s", records.config(method=method), label=label)
+    axes = figures.sweep_curve(load(tmp_path / "s"), "method").axes[0]
+    assert line(axes, "dfrost")[0].tolist() == [0]
+
+
+def test_a_filter_accepts_the_documented_task_name(tmp_path):
+    records.write(tmp_path, "s", records.config() | {"task": {"name": "classes"}})
+    assert len(load(tmp_path / "s", "runs", {"task.name": "classification"})) == 1
+    assert load(tmp_path / "s", "runs", {"task.name": "regression"}).empty
+
+
+def test_tuned_reports_show_neither_untuned_values_nor_outdated_selections(tmp_path):
+    for lr in 0.2, 0.3:
+        run = preset("fedavg", rounds=1, **{"local.lr": lr})
+        record = records.run_record(json.loads(run.json_text()), run_id=run.run_id)
+        store.write_run(tmp_path, "s", record)
+        store.write_rows(tmp_path, "s", run.run_id, "rounds", [records.round_row(1, lr)])
+    chosen, untuned = {"local.lr": 0.3}, {"local.lr": 0.007}
+    selection = Selection("fedavg", "", chosen, [], "accuracy_mean", [0.3], untuned, run.content())
+    write_selections(tmp_path / "s", [selection])
+    progress.progress_report(str(tmp_path), "s")
+    title = (tmp_path / "figures/s.tex").read_text()
+    assert " tuned" in title and "0.007" not in title
+    assert pd.read_csv(tmp_path / "figures/s_progress.csv")["accuracy_then"].tolist() == [0.3]
