@@ -174,7 +174,7 @@ def _collides(cls: Any, name: str) -> bool:
     if key not in LATER or not any(name in inspect.get_annotations(base) for base in bases):
         return False
     # A class that never reads the field can only mean to change the built-in default.
-    implements_it = key not in ALWAYS_OMITTED and name in _names_used(cls)
+    implements_it = key not in ALWAYS_OMITTED and name in names_used(cls)
     return implements_it or not _has_type_of(field, LATER[key])
 
 
@@ -183,10 +183,11 @@ def _has_type_of(field: Any, value: Any) -> bool:
     return len(types) == 1 or types == {int, float}
 
 
-def _names_used(cls: type) -> set[str]:
+def names_used(cls: type) -> set[str]:
     """Return the attribute and global names that a class's methods and properties refer to."""
     functions = (getattr(member, "fget", member) for member in vars(cls).values())
-    pending = [inspect.unwrap(each).__code__ for each in functions if inspect.isfunction(each)]
+    unwrapped = (inspect.unwrap(each) for each in functions if inspect.isfunction(each))
+    pending = [each.__code__ for each in unwrapped if inspect.isfunction(each)]
     names: set[str] = set()
     while pending:
         code = pending.pop()

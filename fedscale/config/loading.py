@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from fedscale.compat.members import names_used
 from fedscale.config.user_errors import locate_user_error
 from fedscale.identity import modules
 from fedscale.identity.source_hash import remember_source
@@ -92,7 +93,8 @@ def load(text: str, base: type[Part]) -> type[Part]:
 def check_overrides_hook(kind: type[Part]) -> None:
     """Reject a custom component class that defines only methods that fedscale never calls.
 
-    This catches misspelled overrides, such as `merg` instead of `merge`.
+    This catches misspelled overrides, such as `merg` instead of `merge`. If the class also
+    overrides a real method, a likely misspelling causes only a warning.
 
     Raises:
         ConfigError: lists the unused methods and the closest hook name.
@@ -117,6 +119,13 @@ def check_overrides_hook(kind: type[Part]) -> None:
         raise ConfigError(
             f"{kind.__name__} has {', '.join(sorted(methods))}, which is never called; {hint}"
         )
+    hooks = [name for name in known - members.keys() if callable(getattr(kind, name, None))]
+    for method in sorted(methods.difference(known, *map(names_used, kind.__mro__))):
+        for hook in difflib.get_close_matches(method, hooks, n=1, cutoff=0.8):
+            warnings.warn(
+                f"fedscale never calls {kind.__name__}.{method}(); did you mean {hook}()?",
+                stacklevel=2,
+            )
 
 
 def _is_part(value: Any, base: type[Part]) -> bool:

@@ -13,12 +13,14 @@ import torch
 
 from fedscale import seeds
 from fedscale.engine.errors import ComponentError, DenseLayoutError, describe_exception
+from fedscale.engine.independence import CheckedClients, IndependenceCheck
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import Fit
 from fedscale.local.personal import personal_buffers
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.part import Part, has_custom_hook
 from fedscale.payload import KEPT, ROWS, SENT, Payload
+from fedscale.regimes.asynchronous import AsyncServer
 from fedscale.updates.attacks import is_faulty
 
 
@@ -148,11 +150,24 @@ def _name(part: Part, method: str) -> str:
     return f"{part.as_setting}, {method}"
 
 
+def _may_depend_on_position(part: Part, me: Clients) -> bool:
+    """Return whether a custom `train` hook gets some of the clients but might expect them all."""
+    if isinstance(me.run.regime, AsyncServer):  # It never trains all clients together.
+        return False
+    custom = part.batched and has_custom_hook(part, "train")
+    return custom and me.chunked and not type(part).cohort_aware
+
+
 def _call_batched(
     part: Part, method: str, me: Clients, arguments: tuple[Payload, ...], guard: Guard
 ) -> Any:
     with seed_hook(part, method, me), _detect_global_draws(part, method, me):
-        entries = getattr(part, method)(guard(me) if guard else me, *arguments)
+        hook = getattr(part, method)
+        if method == "train" and _may_depend_on_position(part, me):
+            with IndependenceCheck(part.as_setting) as check:
+                entries = hook(CheckedClients(me, check))
+        else:
+            entries = hook(guard(me) if guard else me, *arguments)
     if me.fits and isinstance(entries, Mapping):
         me.buffers = personal_buffers(me.payload, me.fits, entries, me.personalizes)
     return entries

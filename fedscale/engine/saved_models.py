@@ -177,7 +177,7 @@ def _load_client(
     if isinstance(source, Run):
         run, (tensors, metadata) = source.config, pack_models(source, client)
     else:
-        tensors, metadata = _read(Path(source))
+        tensors, metadata = _read(Path(source).expanduser())
         regression = json.loads(metadata["samples"]).get("unit") is not None
         run = _inference_config(json.loads(metadata["config"]), backbone, regression)
     model_index, samples = tensors.pop("clients"), json.loads(metadata["samples"])
@@ -267,7 +267,7 @@ def save_model(run: Run, path: str | Path) -> None:
         'linear'
     """
     tensors, metadata = pack_models(run)
-    file = Path(path).absolute()
+    file = Path(path).expanduser().absolute()
     try:
         files.write_bytes(file.parent, file.name, save(tensors, metadata))
     except files.StoreError as error:
@@ -280,7 +280,7 @@ def check_path(path: str) -> None:
     Raises:
         ConfigError: the path has the wrong suffix or is not writable.
     """
-    file = Path(path)
+    file = Path(path).expanduser()
     if file.suffix != ".safetensors":
         raise ConfigError(f"save-model={path}: use a file name that ends in .safetensors")
     if not file.absolute().parent.is_dir() or file.is_dir():

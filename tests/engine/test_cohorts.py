@@ -123,8 +123,8 @@ CASES = {
         for kind in (Median, ByLoss, ById, Interpolated, CohortAware, CountsInPlace, SlicesLate)
     },
 }
-DENSE = {"dpsgd ByLoss", "fedavg Interpolated", "fedavg CountsInPlace"}
-DENSE |= {name for name in CASES if name.endswith(("ById", "SlicesLate"))}
+DENSE = {"dpsgd ByLoss", "fedavg Interpolated"}
+DENSE |= {name for name in CASES if name.endswith(("ById", "SlicesLate", "CountsInPlace"))}
 
 
 def shrink_budgets(monkeypatch):
@@ -280,3 +280,11 @@ def test_a_run_that_cannot_fit_is_refused_with_advice(monkeypatch):
 def test_cohort_larger_than_the_population_is_refused():
     with pytest.raises(fs.ConfigError, match="there are only 4 clients"):
         config(clients=4, **COHORT)
+
+
+def test_model_paths_may_start_with_a_tilde(monkeypatch, tmp_path):
+    run = fs.run(config())
+    monkeypatch.setenv("HOME", str(tmp_path))
+    fs.save_model(run, "~/model.safetensors")
+    assert (tmp_path / "model.safetensors").is_file()
+    assert fs.load_model("~/model.safetensors").backbone == "linear"

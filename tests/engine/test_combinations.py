@@ -187,3 +187,15 @@ def test_statistics_are_sent_only_when_computed():
 def test_a_server_leaves_no_disagreement():
     assert mixing_factor(np.tile([0.5, 0.5, 0], (3, 1))) == pytest.approx(0)
     assert mixing_factor(np.eye(3)) == pytest.approx(1)
+
+
+def test_a_misspelled_hook_beside_a_valid_one_gets_a_warning():
+    class Misspelled(fs.Local):
+        def train(self, me):
+            return me.fit().params
+
+        def recieve(self, near, merged):
+            return merged
+
+    with pytest.warns(UserWarning, match=r"Misspelled.recieve\(\); did you mean receive"):
+        fs.preset("fedavg", local=Misspelled())
