@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 @contextmanager
 def quick_imports() -> Iterator[None]:
-    """Pause the garbage collector while importing large packages.
+    """Pause the garbage collector while the `with` block imports large packages.
 
-    This shortens a run's start-up by a fifth. If anything was imported, the objects alive
-    afterwards are frozen so that later collections skip them.
+    This shortens a run's start-up by a fifth. If anything was imported, `gc.freeze()` then excludes
+    the existing objects from later collections.
     """
     was_enabled, module_count = gc.isenabled(), len(sys.modules)
     gc.disable()

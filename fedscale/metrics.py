@@ -20,9 +20,10 @@ def preload_scipy() -> None:
 
 
 def _match_atoms(atoms: np.ndarray, prompts: np.ndarray) -> np.ndarray:
-    """Match barycenter support points (`atoms`) one-to-one with a client's n prompts.
+    """Match the support points (`atoms`) of a Wasserstein barycenter to one client's soft prompts.
 
-    Returns each atom's prompt index (n,), minimizing the total squared distance.
+    The matching is one-to-one and minimizes the total squared distance. Return the index of the
+    prompt that each support point is matched to.
     """
     from scipy.optimize import linear_sum_assignment
     from scipy.spatial.distance import cdist
@@ -31,15 +32,15 @@ def _match_atoms(atoms: np.ndarray, prompts: np.ndarray) -> np.ndarray:
 
 
 def consensus_error(prompts: np.ndarray) -> float:
-    """Return the mean squared Wasserstein distance of the prompt sets from their barycenter.
+    """Return the mean squared Wasserstein distance of clients' prompt sets from their barycenter.
 
-    This is equation (3) of D-FROST. The free-support barycenter (2) starts at the first client's
-    prompts. Matching prompts to atoms alternates with moving each atom to the mean of its matches,
-    until the matching is stable or for 100 iterations. This finds a local minimum, so the result is
-    an upper bound on the paper's quantity.
+    This is equation (3) of the D-FROST paper. The barycenter starts at the first client's prompts.
+    Each iteration matches prompts to its support points and moves each point to the mean of its
+    matches, until the matching is stable or for 100 iterations. This finds a local minimum, so the
+    result is an upper bound on the paper's quantity.
 
     Args:
-        prompts: (M, n, d), finite.
+        prompts: finite soft prompts of shape (clients, prompts per client, embedding width).
     """
     clients = prompts.astype(np.float64)
     atoms, before = clients[0], None
@@ -54,10 +55,10 @@ def consensus_error(prompts: np.ndarray) -> float:
 
 
 def count_receivers(weights: np.ndarray) -> np.ndarray:
-    """Return the number of other clients that each client sends to in a round, (M,).
+    """Return, for each client, the number of other clients that it sends its model to.
 
     Args:
-        weights: the mixing matrix, (M, M); row i holds the aggregation weights of client i.
+        weights: the mixing matrix, in which row i holds the aggregation weights of client i.
     """
     return np.count_nonzero(weights, axis=0) - (np.diagonal(weights) != 0)
 
@@ -148,7 +149,10 @@ class Moments:
         return Moments(count, sums, self.dtypes | other.dtypes, variance)
 
     def mean(self) -> dict[str, np.ndarray]:
-        """Return each parameter and state array averaged over clients, with a leading axis of 1."""
+        """Return the average model: each parameter and state array averaged over the clients.
+
+        The arrays keep their client axis, with size 1.
+        """
         return {k: (total / self.count).astype(self.dtypes[k]) for k, total in self.sums.items()}
 
 
@@ -158,8 +162,8 @@ def prompt_spread(prompts: np.ndarray, counts: np.ndarray) -> float:
     It is the root-mean-square distance from the client's mean prompt, averaged over clients.
 
     Args:
-        prompts: (M, n, d); padded with zeros.
-        counts: (M,) how many prompts each client has.
+        prompts: (clients, prompts per client, embedding width), padded with zeros.
+        counts: how many prompts each client has.
     """
     count = np.maximum(counts, 1)[:, None]
     centre = prompts.sum(axis=1, dtype=np.float64) / count
@@ -169,7 +173,7 @@ def prompt_spread(prompts: np.ndarray, counts: np.ndarray) -> float:
 
 
 def consensus_metrics(payload: Mapping[str, np.ndarray]) -> dict[str, float | None]:
-    """Compute the consensus metrics and prompt statistics of a group of clients.
+    """Measure how far the clients' models and soft prompts are from agreeing with each other.
 
     Args:
         payload: parameter and state arrays by name, with one row per client.

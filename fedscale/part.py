@@ -1,8 +1,8 @@
-"""The base class of components, and the interfaces that their hooks receive.
+"""The base class of a run's components, such as the aggregation rule, and their argument types.
 
-A component's fields are its settings, and its methods (hooks) implement its algorithm. Hooks take a
-chunk of clients and return payload entries. All state belongs in the payload, never in `self`.
-docs/components.md has a complete example of each kind of component.
+A component's fields are its settings, and its methods (hooks) implement its algorithm. A hook takes
+a group of clients and returns a dict of tensors with one row per client. State that must last
+between rounds belongs in these tensors, never in `self`. docs/components.md has examples.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class RunSettings(Protocol):
         ...
 
     def rng(self, part: Part, round: int = 0, client: int = 0) -> np.random.Generator:
-        """Return a generator seeded by the run's seed, the component's class, round and client."""
+        """Return a random generator determined by the seed, component class, round and client."""
         ...
 
     def stream(self, purpose: str, round: int = 0, client: int = 0) -> np.random.Generator:
@@ -116,10 +116,11 @@ class RunSettings(Protocol):
 
 
 class Clients(Protocol):
-    """The `me` argument of hooks: a chunk of C clients out of a population of M.
+    """The models and data of a group of clients, which a component's methods receive as `me`.
 
-    A hook may be called for several chunks per round, and with a server only for sampled clients.
-    A client's result must therefore not depend on its position or on the rest of its chunk.
+    The group has C of the run's M clients. A method may be called for several groups per round, and
+    with a server only for sampled clients. A client's result must therefore not depend on its
+    position or on the other clients in its group.
 
     Attributes:
         run: the run configuration.
@@ -127,7 +128,7 @@ class Clients(Protocol):
         ids: the C client IDs, sorted but not necessarily consecutive.
         payload: the clients' parameters and other state, (C, …).
         facts: data statistics of all clients: counts of `samples` (M,) and `labels` (M, classes).
-        model: the learner, which computes gradients, features and scores of many clients at once.
+        model: the object that computes gradients, features and scores of many clients at once.
         data: the preprocessed training samples: `inputs`, `labels` and each client's `rows`.
         dataset, rows: the raw dataset, and each client's indices into its training split.
     """
@@ -149,16 +150,16 @@ class Clients(Protocol):
 
     @property
     def active(self) -> np.ndarray:
-        """A boolean mask, one element per client, of the clients that take part in this round."""
+        """A boolean mask, one element per client, of the clients that participate in this round."""
         ...
 
     @property
     def share(self) -> torch.Tensor:
-        """Per-client factors (C,) that correct an aggregate for partial participation.
+        """One factor per client that corrects an average for partial participation, as in SCAFFOLD.
 
-        Scaling each sent update by its factor turns the mean over senders into a mean over all M
-        clients. The factor is the reciprocal of the client's column sum in the mixing matrix: k/M
-        if a server averages k of M clients uniformly, 1 in gossip, and 0 for an all-zero column.
+        Multiplying each update by its factor turns the mean over k sampled clients into a mean over
+        all M clients. The factor is 1 / (the client's column sum in the mixing matrix): k/M with
+        uniform server averaging, 1 in gossip, and 0 if the update is not used.
         """
         ...
 
@@ -171,7 +172,7 @@ class Clients(Protocol):
         models: Mapping[str, Payload] | None = None,
         **aligned: Payload | torch.Tensor,
     ) -> Any:
-        """Run local training. All calls within a round use the same mini-batches.
+        """Train each client on its local data. All calls in a round use the same mini-batches.
 
         Args:
             start: the parameters to train, with their initial values; all others are frozen. None
@@ -182,11 +183,12 @@ class Clients(Protocol):
                 model have `logits` (n, K) and `features` (n, d).
             models: frozen models whose outputs `loss` receives by name. Missing entries default to
                 the clients' current ones.
-            aligned: payloads and (C,) tensors that `correct` receives by name, restricted to the
+            aligned: per-client tensors, or dicts of them, that `correct` receives by name, for the
                 clients that are still training.
 
         Returns:
-            A `local.cohort.Fit` with `params`, `steps` (C,), `loss` (C,) and `slope`.
+            Each client's trained `params`, number of `steps`, mean `loss` and mean gradient
+            (`slope`).
 
         Raises:
             ValueError: there is nothing to train, or the caller is not the `train` hook.
@@ -201,10 +203,10 @@ class Clients(Protocol):
         ...
 
     def losses(self, payload: Payload | None = None) -> torch.Tensor:
-        """Return each client's mean loss on its training data, (C,), or 0 if it has no data.
+        """Return each client's mean loss on its training data, or 0 if it has no data.
 
         Args:
-            payload: (C, …) entries to use instead of the clients' current ones.
+            payload: parameters to evaluate instead of the current ones, with one row per client.
         """
         ...
 
@@ -222,10 +224,11 @@ class Clients(Protocol):
 
 
 class Near(Clients, Protocol):
-    """The `near` argument of hooks: C clients after training, and the tensors S clients sent.
+    """The input of aggregation methods (`near`): C receiving clients and the models of S senders.
 
-    A component with `cohort_aware = True` gets only the senders that its chunk needs. For other
-    custom components S = M, so positions are client IDs; see docs/scaling.md for the cost.
+    For a custom component, the senders are all of the run's clients, so row i of `received` belongs
+    to client i. A component that declares `cohort_aware = True` gets only the senders that these
+    receivers need, which saves memory (see docs/scaling.md).
 
     Attributes:
         before: (C, …), the clients' parameters and state before training.
@@ -241,30 +244,30 @@ class Near(Clients, Protocol):
 
     @property
     def loss(self) -> torch.Tensor:
-        """(S,), each sender's mean training loss in this round, or 0 if it did not train.
+        """Each sending client's mean training loss in this round, or 0 if it did not train.
 
         Reading it adds four bytes to the recorded size of every message.
 
         Raises:
-            ValueError: the messages of this step were sent before training.
+            ValueError: this round's models were sent before training, so there are no losses.
         """
         ...
 
     def heard(self, place: int) -> torch.Tensor:
-        """Return the indices into `received` of the models that the client `ids[place]` uses.
+        """Return which of the received models the client `ids[place]` aggregates.
 
-        These are the senders with a non-zero aggregation weight. The client's own model comes
-        first, except with a server, where the order is the same for all clients.
+        The result holds the row indices in `received` of the senders with a non-zero weight. The
+        client's own model comes first, except with a server, where all clients get the same order.
         """
         ...
 
     def mean(self, values: Payload | None = None, by: torch.Tensor | None = None) -> Payload:
-        """Return each client's weighted mean of the senders' values.
+        """Return, for each receiving client, the weighted average of the received parameters.
 
         Args:
-            values: (S, …), the values to average. None averages the received parameters.
-            by: (S,) or (C, S) non-negative factors for the weights, which are then renormalized.
-                A client whose factors are all zero keeps its original weights.
+            values: other tensors to average instead, with one row per sender.
+            by: non-negative factors, (senders,) or (receivers, senders), that multiply the weights
+                before they are renormalized. If all of a client's factors are 0, they are ignored.
 
         Raises:
             ValueError: a resulting weight is negative or not finite.
@@ -277,15 +280,15 @@ class Near(Clients, Protocol):
         A client without neighbours keeps its parameters.
 
         Args:
-            merge: reduces n stacked tensors (n, …), in the order of `heard`, to one tensor (…).
+            merge: combines the senders' tensors, stacked along the first axis, into one tensor.
         """
         ...
 
     def choose(self, pick: Callable[[torch.Tensor], int | torch.Tensor]) -> Payload:
-        """Select one complete model from each client's neighbourhood.
+        """Select for each client one of the models that it received, as Krum does.
 
         Args:
-            pick: maps n flattened models (n, P), in the order of `heard`, to a row index.
+            pick: takes the flattened models, one per row, and returns the index of the chosen row.
         """
         ...
 
@@ -336,7 +339,7 @@ class Part(BaseModel):
 
     @property
     def offers(self) -> Set[str]:
-        """Names of the capabilities that this component provides to others; none by default.
+        """The capability tags, such as "server", that this component provides; none by default.
 
         Components list the capabilities that they require in `needs`. A configuration is rejected
         if none of its components provides a required capability.
@@ -353,34 +356,40 @@ class Part(BaseModel):
 
     @classmethod
     def class_for(cls, found: Any) -> type[Part] | None:
-        """Return a component class that wraps a user's value, or None if it is not supported.
+        """Create a component class from another kind of value, such as a model factory function.
+
+        Return None if the value is not supported, as this default implementation always does.
 
         Args:
-            found: an object such as a function, or a selector value that names no built-in class.
+            found: the user's object, or a name such as "timm:resnet18" that is not built in.
         """
         return None
 
     @classmethod
     def settings_for(cls, value: Any) -> Mapping[str, Any]:
-        """Convert an object that the user passed instead of a component into settings.
+        """Return the settings that select a plain object as a component, as in `backbone=module`.
 
         Raises:
-            ValueError: the slot does not accept this kind of object.
+            ValueError: this kind of component cannot be created from the object.
         """
         if wrapper := cls.class_for(value):
             return {"name": wrapper}
         kind = value.__name__ if isinstance(value, type) else type(value).__name__
         raise ValueError(
-            f"{cls.slot}={kind}: expected an instance of a subclass of fs.{cls.__name__}"
+            f"{cls.slot}={kind}: this value cannot be used as a component; pass an instance of a "
+            f"subclass of fs.{cls.__name__}"
         )
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the settings that a new component takes over from the one that it replaces.
+        """Choose the settings to keep when an override replaces a component with this class.
+
+        For example, `local.lr` is kept after `local.name=fedprox`. By default, all of `found` is
+        kept.
 
         Args:
             old: the replaced component.
-            found: its values of the settings that both classes have.
+            found: the replaced component's values of the settings that both classes have.
             new: the settings that the user gave explicitly.
         """
         return found
@@ -404,7 +413,7 @@ class Part(BaseModel):
         return {}
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Return the default ranges that `--tune` searches, by setting name without the slot.
+        """Return this component's default hyperparameter ranges for `--tune`, by name (e.g. "lr").
 
         A value is a range such as "0.001..1:log", an `Axis`, or a list of choices. Extend
         `super().search_space(run)` to keep the inherited ranges, such as the learning rate's.
@@ -416,7 +425,7 @@ class Part(BaseModel):
         return Payload()
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Return prefixes of the tensor or layer names that clients do not send in this step.
+        """Return name prefixes of the layers or tensors that clients keep local in this round.
 
         A layer name matches at any depth and includes the layer's buffers. A prefix that matches
         nothing is an error.
@@ -428,16 +437,23 @@ class Part(BaseModel):
         return Payload()
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
-        """Return the bytes that each client sends for the tensor `name`; None if uncompressed."""
+        """Return the number of bytes that each client needs to send the tensor called `name`.
+
+        Override this method to account for compression. The default, None, counts the full size.
+        """
         return None
 
     def check_labels(self, run: RunSettings, labels: np.ndarray) -> None:
-        """Raise a one-line ValueError if the label counts (clients, classes) are unsuitable."""
+        """Raise a ValueError if this component cannot work with the clients' label distributions.
+
+        `labels` holds the sample counts, (clients, classes). The default accepts any distribution.
+        """
 
     def serve(self, everyone: Clients) -> Payload:
-        """Return a final model, with a leading axis of 1, learned from all clients' uploads.
+        """Build a final global model on the server from all clients' uploads, e.g. by distillation.
 
-        The hook is called once, after the last round, and every client adopts the result.
+        This method is called once, after the last round. It returns parameters with a leading axis
+        of size 1, which every client adopts. The default returns no parameters.
         """
         return Payload()
 
@@ -448,10 +464,14 @@ class Part(BaseModel):
         if name.startswith("_"):
             return super().__setattr__(name, value)
         if name in type(self).model_fields:
-            raise TypeError(f"{name}={value}: components are frozen; create a new one instead")
+            raise TypeError(
+                f"{name}={value}: components are frozen, so their settings cannot be assigned; "
+                f"create a new {type(self).__name__} with this value instead"
+            )
         raise TypeError(
-            f"self.{name} cannot be changed: components are frozen; store state between rounds "
-            f"in the payload, as kept.{name} (return a tensor with that key from your method)"
+            f"self.{name} cannot be changed: components are frozen; to keep state between rounds, "
+            f"include it as kept.{name} in the dict of tensors that initial() and later methods "
+            "return"
         )
 
 

@@ -27,11 +27,12 @@ Facts = Mapping[str, np.ndarray]
 
 
 class Payload(dict[str, "torch.Tensor"]):
-    """A dict of tensors whose leading axis indexes clients, with entry-wise arithmetic.
+    """A dict of tensors with one row per client, which supports arithmetic on all tensors at once.
 
-    An entry `NAME` is trained and sent, `sent.NAME` is sent but not trained, and `kept.NAME` never
-    leaves its client. The other operand of `+`, `-`, `*` and `/` can be a payload with the same
-    names, a number, or a (C,) tensor with one number per client.
+    A key's prefix gives the tensor's role: `sent.` marks state that is communicated but not
+    trained, and `kept.` state that never leaves its client. All other keys are trainable
+    parameters. The other operand of `+`, `-`, `*` and `/` can be a Payload with the same keys, a
+    number, or a tensor with one number per client.
 
     Examples:
         >>> import fedscale as fs
@@ -45,7 +46,7 @@ class Payload(dict[str, "torch.Tensor"]):
 
     @property
     def trained(self) -> Payload:
-        """The trainable parameters: all entries except `sent.*` and `kept.*`."""
+        """The trainable parameters, without the algorithm state named `sent.*` or `kept.*`."""
         return Payload({k: v for k, v in self.items() if not k.startswith((SENT, KEPT))})
 
     def under(self, prefix: str) -> Payload:
@@ -56,26 +57,26 @@ class Payload(dict[str, "torch.Tensor"]):
         """Select the tensors named `prefix.NAME` and remove the prefix.
 
         Raises:
-            KeyError: no entry has the prefix.
+            KeyError: no tensor name has the prefix.
         """
         start = f"{prefix}."
         entries = {k[len(start) :]: v for k, v in self.items() if k.startswith(start)}
         if not entries:
             raise KeyError(
-                f"no entry {start}*; the payload has {', '.join(self) or 'none'}; "
-                "call Payload.inside() with a prefix of one of these tensor names"
+                f"no tensor name starts with {start!r}; call Payload.inside() with a prefix of one "
+                f"of the existing names: {', '.join(self) or 'none'}"
             )
         return Payload(entries)
 
     def only(self, *names: str) -> Payload:
-        """Select entries by name or module: `only("head")` gives head.weight and head.bias."""
+        """Select tensors by name or module: `only("head")` gives head.weight and head.bias."""
         starts = tuple(f"{name}." for name in names)
         return Payload({k: v for k, v in self.items() if k in names or k.startswith(starts)})
 
     def at(self, clients: Any) -> Payload:
         """Return every tensor restricted to some clients, by indexing its leading axis.
 
-        `clients` is a slice, a sequence of positions or a (C,) boolean mask.
+        `clients` is a slice, a sequence of positions or a boolean mask.
         """
         return Payload({name: value[clients] for name, value in self.items()})
 
@@ -83,8 +84,9 @@ class Payload(dict[str, "torch.Tensor"]):
         if isinstance(other, Mapping):
             if other.keys() != self.keys():
                 raise ValueError(
-                    f"the payloads have different entries: {', '.join(self)} and "
-                    f"{', '.join(other)}; select the common ones with only()"
+                    "arithmetic on two Payload dicts needs the same tensor names, but one has "
+                    f"{', '.join(self)} and the other has {', '.join(other)}; select the common "
+                    "tensors with Payload.only()"
                 )
             return Payload({name: operate(value, other[name]) for name, value in self.items()})
         if isinstance(other, np.ndarray):
@@ -94,10 +96,10 @@ class Payload(dict[str, "torch.Tensor"]):
             if lengths and lengths != {len(other)}:
                 # During training, clients are sorted by step count and finished ones are dropped.
                 raise ValueError(
-                    f"got values for {len(other)} clients, but the payload has "
-                    f"{' or '.join(map(str, sorted(lengths)))}; clients leave the batch as they "
-                    "finish training, so to keep per-client tensors aligned, "
-                    "pass them to fit() by keyword"
+                    f"a tensor with values for {len(other)} clients cannot be combined with "
+                    f"parameters of {' or '.join(map(str, sorted(lengths)))} clients; if a "
+                    "gradient correction uses per-client tensors, pass them to fit() by keyword, "
+                    "which selects the clients that are still training"
                 )
             return Payload({k: operate(v, per_client(other, v)) for k, v in self.items()})
         return Payload({name: operate(value, other) for name, value in self.items()})
@@ -142,8 +144,8 @@ class Outputs(NamedTuple):
 def per_client(value: float | torch.Tensor, entry: torch.Tensor) -> float | torch.Tensor:
     """Reshape one number per client, such as a learning rate, to broadcast against `entry`.
 
-    `entry` has shape (C, …). A tensor `value` is cut to its first C elements and reshaped to (C, 1,
-    …, 1). A Python number is returned unchanged.
+    `entry` is a tensor with one row for each of C clients. A tensor `value` is cut to its first C
+    elements and reshaped to (C, 1, …, 1). A Python number is returned unchanged.
     """
     if not isinstance(value, torch.Tensor):
         return value
@@ -156,11 +158,11 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
     A one-hot row copies its input bit for bit, so idle clients keep their state exactly.
 
     Args:
-        weights: (C, M), rows summing to 1.
-        received: (M, …) floating point; half precisions are summed in float32.
+        weights: (receivers, senders), with rows summing to 1.
+        received: (senders, …), floating point; half precisions are summed in float32.
 
     Returns:
-        (C, …) in the dtype and on the device of `received`.
+        (receivers, …), in the dtype and on the device of `received`.
 
     Raises:
         ValueError: the shapes do not match, a row does not sum to 1, or a client's values are not
@@ -169,9 +171,9 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
     matrix = torch.as_tensor(weights, dtype=torch.float64)
     if matrix.ndim != 2 or received.ndim < 1 or matrix.shape[1] != received.shape[0]:
         raise ValueError(
-            f"weights {tuple(matrix.shape)} and received {tuple(received.shape)}: "
-            "expected the shapes (C, M) and (M, ...), "
-            "to average the tensors of M senders for C receiving clients"
+            f"aggregation weights of shape {tuple(matrix.shape)} do not match received tensors of "
+            f"shape {tuple(received.shape)}; pass the shapes (receivers, senders) and (senders, "
+            "...)"
         )
     error = (matrix.sum(dim=1) - 1).abs().nan_to_num(nan=torch.inf)
     if error.numel() and float(error.max()) > 1e-6:

@@ -41,7 +41,7 @@ _PURPOSE_INDEX = {purpose: index for index, purpose in enumerate(PURPOSES)}
 
 
 def stream(seed: int, purpose: str, round: int = 0, client: int = 0) -> np.random.Generator:
-    """Return a new generator for a key; equal keys give equal streams in every process.
+    """Return a new random generator that depends only on the arguments, in every process.
 
     Args:
         seed: the run's seed, at least 0.
@@ -50,10 +50,13 @@ def stream(seed: int, purpose: str, round: int = 0, client: int = 0) -> np.rando
         client: client ID, 0 for draws shared by all clients.
 
     Raises:
-        ValueError: a negative key or an unknown purpose.
+        ValueError: a number is negative or the purpose is unknown.
     """
     if purpose not in _PURPOSE_INDEX:
-        raise ValueError(f"purpose={purpose!r} is unknown; choose from {', '.join(PURPOSES)}")
+        raise ValueError(
+            f"purpose={purpose!r} is unknown as the name of a random number stream; choose from "
+            f"{', '.join(PURPOSES)}"
+        )
     if min(seed, round, client) < 0:
         raise ValueError(
             f"seed, round and client must be >= 0, got {seed}, {round}, {client}; "

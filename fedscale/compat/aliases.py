@@ -220,14 +220,14 @@ def _with_old_names(module: ModuleType) -> ModuleType:
 
 
 class _SourceLoader(SourceFileLoader):
-    """Loads a current module, with a fallback `__getattr__` for the names it used to have."""
+    """An import loader that lets a module's renamed definitions be accessed by their old names."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         return _with_old_names(ModuleType(spec.name))
 
 
 class _AliasLoader(Loader):
-    """Creates an empty module that forwards every name to its current location."""
+    """An import loader for a removed module, which forwards attribute access to its replacement."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         return _with_old_names(ModuleType(spec.name))
@@ -260,8 +260,11 @@ def resolve_old_name(module: str, name: str) -> Any:
                 warn_once(f"{PACKAGE}.{old_path} is now {PACKAGE}.{home}.{current_name}")
             return attrgetter(current_name)(_import(home))
         if module in MODULES and module not in RENAMED_MODULES and _is_alias(module):
-            homes = " and ".join(f"{PACKAGE}.{home}" for home in _replacements(module))
-            raise ImportError(f"{PACKAGE}.{old_path} no longer exists; see {homes}")
+            new_modules = " and ".join(f"{PACKAGE}.{home}" for home in _replacements(module))
+            raise ImportError(
+                f"{PACKAGE}.{old_path} no longer exists because its module was reorganized; look "
+                f"for a replacement in {new_modules}"
+            )
     raise AttributeError(f"module '{PACKAGE}.{module}' has no attribute {name!r}")
 
 

@@ -1,4 +1,4 @@
-"""The functions of `fedscale.models.backbone`, which look up built-in transformers by name."""
+"""Functions that load built-in vision transformers by name, kept for old programs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ BACKBONES = {name: kind().spec for name, kind in FROZEN_BACKBONES.items()}
 def _part(name: str, weights: str | Path = "pretrained") -> Frozen:
     if name not in FROZEN_BACKBONES:
         raise ValueError(
-            f"backbone.name={name!r} is unknown; allowed: {', '.join(FROZEN_BACKBONES)}"
+            f"backbone.name={name!r} is unknown; choose from {', '.join(FROZEN_BACKBONES)}"
         )
     return FROZEN_BACKBONES[name](weights=str(weights))
 
@@ -26,13 +26,13 @@ def spec_of(name: str) -> BackboneSpec:
 
 
 def build(name: str, weights: str | Path = "pretrained", *, seed: int = 0) -> Any:
-    """Return a frozen transformer. `seed` applies only to `weights="random"`."""
+    """Build the named vision transformer with frozen weights; `seed` is for `weights="random"`."""
     part = _part(name, weights)
     return files.build_random(part.network, seed) if str(weights) == "random" else part.module()
 
 
 def available(name: str) -> tuple[bool, str]:
-    """Return whether the weights are cached, and their location or how to obtain them."""
+    """Return whether a model's pretrained weights are cached, and their path or download advice."""
     return files.available(_part(name).network)
 
 

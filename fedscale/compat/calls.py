@@ -148,11 +148,11 @@ def _build_leniently(
     spare: list[str] | None,
     strict: bool,
 ) -> RunConfig:
-    """Build a configuration with `make`, retrying without overrides that the method does not use.
+    """Build a run configuration, dropping overrides that older programs pass but the method lacks.
 
-    Only settings that release a9610d0 accepted for every method may be dropped. Their keys are
-    appended to `spare`, or reported in a warning if `spare` is None. With `strict` and no `spare`
-    list, the first error is raised without a retry.
+    `make` builds it from the overrides `changes`. Only settings that the first release accepted for
+    every method may be dropped. Their keys are appended to the list `spare`. If `spare` is None,
+    they cause a warning, or an error if `strict` is set.
     """
     try:
         return make(changes, spare)
@@ -187,7 +187,7 @@ def check_key(original: Any, key: str, value: Any = "") -> None:
 
 
 def run_config(original: Any, run: RunConfig, **values: Any) -> None:
-    """Accept the nested settings of release a9610d0 in the `RunConfig` constructor."""
+    """Initialize a `RunConfig`, first converting settings given in the first release's format."""
     if settings.is_first_release(values):
         made = upgrade_configuration(values)
         fields = {name: getattr(made, name) for name in type(made).model_fields}
@@ -196,7 +196,7 @@ def run_config(original: Any, run: RunConfig, **values: Any) -> None:
 
 
 def from_json(original: Any, text: str, **own: Any) -> RunConfig:
-    """Parse a JSON configuration, converting it if it has the format of release a9610d0."""
+    """Parse a JSON run configuration, converting it if the first release wrote it."""
     tree = settings.parse_config(text)
     return (
         original(text, **own)
@@ -206,7 +206,7 @@ def from_json(original: Any, text: str, **own: Any) -> RunConfig:
 
 
 def upgrade_configuration(tree: Settings) -> RunConfig:
-    """Convert a configuration of release a9610d0 to the equivalent `RunConfig`."""
+    """Convert a nested dict of settings from the first release to the equivalent `RunConfig`."""
     from fedscale.config import preset
 
     skipped = ("method", "scale", "cpus_per_worker", "backbone.sha256")
@@ -221,7 +221,10 @@ def upgrade_configuration(tree: Settings) -> RunConfig:
 
 
 def from_flat(values: Settings) -> RunConfig:
-    """Build a configuration from dotted keys, with D-FROST's defaults for missing ones."""
+    """Build a run configuration from settings such as `{"local.lr": 0.1}`.
+
+    Missing settings take the defaults of the D-FROST method.
+    """
     from fedscale.config import build
 
     return build({}, settings.translate_keys(values), [])
@@ -239,7 +242,10 @@ def help_texts(original: Any, run: RunConfig) -> dict[str, str]:
 
 
 def part_attribute(original: Any, part: Any, name: str) -> Any:
-    """Resolve old component attributes, such as `config.graph.name` or `config.regime.rule`."""
+    """Look up a component attribute that only older releases had, such as `config.regime.rule`.
+
+    Other names are passed on to `original`, the component's normal `__getattr__`.
+    """
     if name == type(part).selector:
         return part.display_name
     if (value := clusters.attribute(part, name)) is not None:
@@ -260,7 +266,7 @@ def axis(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
 
 
 def request(original: Any, self: Any, *args: Any, resume: bool = False, **kwargs: Any) -> None:
-    """Accept and ignore `Request(resume=True)`, since sweeps always resume."""
+    """Initialize a sweep's options, ignoring the obsolete `resume` flag: sweeps always resume."""
     original(self, *args, **kwargs)
 
 
@@ -270,9 +276,9 @@ paper_overrides metric mode penalty about advice""".split()  # noqa: SIM905
 
 
 def sweep(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
-    """Initialize a `Sweep`, also accepting the constructor arguments of release a9610d0.
+    """Initialize a `Sweep`, also accepting the first release's arguments, such as `space`.
 
-    In such calls, `overrides` applies only to the "offline" dataset and model preset.
+    In such old-style calls, `overrides` applies only to the "offline" dataset and model preset.
     """
     if len(args) > 1 or "methods" in kwargs:
         kwargs, args = {**dict(zip(SWEEP_PARAMETERS, args, strict=False)), **kwargs}, ()
@@ -331,12 +337,13 @@ def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto"
     method, A = method if order == "auto" else order, _matrix(A)
     if method not in ("auto", "exact", "sweep"):
         raise ValueError(
-            f"method={method!r}: unknown; use auto, exact or sweep "
-            "as the method for computing the graph's conductance"
+            f"method={method!r}: unknown method for computing a graph's conductance; use auto, "
+            "exact or sweep"
         )
     if method == "exact" and A.shape[0] > 20:
         raise ValueError(
-            f"method='exact': supports at most 20 nodes, not {A.shape[0]}; use 'sweep'"
+            "method='exact': exact conductance can be computed for at most 20 nodes, but the "
+            f"graph has {A.shape[0]}; use method='sweep' for an approximation"
         )
     if method == "auto" or not by.connected(A):
         return original(A, spectrum(A).order)
@@ -344,7 +351,10 @@ def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto"
 
 
 def cheeger_bound(A: Any) -> float:
-    """Return Cheeger's lower bound (1 − λ₂)/2 on conductance; λ₂ is the second eigenvalue."""
+    """Return Cheeger's lower bound (1 − λ₂)/2 on the conductance of a graph or mixing matrix `A`.
+
+    λ₂ is the second-largest eigenvalue of the mixing matrix.
+    """
     from fedscale.graphs.fiedler import spectrum
 
     return (1 - spectrum(_matrix(A)).lambda2) / 2
@@ -396,7 +406,7 @@ def settings_of_a_part(**values: Any) -> Settings:
 
 
 def choices(part: Any, field: str) -> tuple[Any, ...]:
-    """Return the values that a setting may have."""
+    """Return the allowed values of a component's setting `field`, from its `Literal` annotation."""
     from typing import get_args
 
     return get_args(part.model_fields[field].annotation)
@@ -427,7 +437,7 @@ def __getattr__(name: str) -> Any:
 
 
 def load(original: Any, *args: Any, **kwargs: Any) -> Any:
-    """Accept old column names in the filters and the result of `fedscale.load`."""
+    """Call `fedscale.load`, letting filters and the returned table use older column names."""
     from fedscale.compat.frames import Records
 
     where = kwargs.get("where") or (args[2] if len(args) > 2 else None) or {}

@@ -1,4 +1,7 @@
-"""Translate between SSD-FL's `regime.clustering` and the old `regime.rule` and `regime.accept`."""
+"""Translate the clustering settings of the SSD-FL method between older releases and this one.
+
+The setting `regime.clustering` replaces the two old settings `regime.rule` and `regime.accept`.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,10 @@ def to_old_settings(now: Mapping[str, Any]) -> dict[str, Any]:
         if fixed.items() <= now.items():
             others = {name: "by_rule" if name in fixed else now[name] for name in OLD_SETTINGS[2:]}
             return {**dict(zip(OLD_SETTINGS, pair, strict=False)), **others}
-    raise AssertionError(f"{now}: these clustering settings have no old equivalent")
+    raise AssertionError(
+        f"the SSD-FL clustering settings {now} are missing from the table that maps them to the "
+        "settings of older releases; this is a bug in fedscale, so please report it"
+    )
 
 
 def to_current_settings(before: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -89,10 +95,13 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
                 f"regime.{name}": value
                 for name, value in translate_overrides(current, overrides).items()
             }
-            if invalid := " ".join(f"{key}={result[key]}" for key in REMOVED_KEYS if key in result):
+            if invalid_settings := " ".join(
+                f"{key}={result[key]}" for key in REMOVED_KEYS if key in result
+            ):
                 raise ConfigError(
-                    f"{invalid}: unknown value for an old key; use regime.clustering, "
-                    "which replaces regime.rule and regime.accept (see docs/settings.md)"
+                    f"{invalid_settings}: unknown value for a deprecated setting; use "
+                    "regime.clustering, which replaces regime.rule and regime.accept (see "
+                    "docs/settings.md)"
                 )
             typed = {**others, **result}
     return original(values, typed, spare)
@@ -135,7 +144,7 @@ def attribute(part: Any, name: str) -> Any:
 
 
 def columns(rows: pa.Table) -> pa.Table:
-    """Convert the old clustering columns of a `runs` table to the current ones."""
+    """Replace SSD-FL's old setting columns in a table of stored runs with `regime.clustering`."""
     if not {*REMOVED_KEYS} <= {*rows.column_names}:
         return rows
     keys = [f"regime.{name}" for name in ("clustering", *OLD_SETTINGS)]

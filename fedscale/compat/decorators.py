@@ -23,7 +23,7 @@ Definition = TypeVar("Definition", bound=Callable[..., Any])
 
 
 def backward_compatible(adapter: str) -> Callable[[Definition], Definition]:
-    """Pass calls through an adapter that translates the arguments or data of older releases.
+    """Return a decorator that lets a function accept the arguments or data of older releases.
 
     On a class, the decorator applies to `__init__`.
 

@@ -20,16 +20,16 @@ _RELEASED_MODULES = {current: old for old, current in reversed(RENAMED_MODULES.i
 
 
 def parse_location(text: str) -> Location:
-    """Split "module:name" and replace an old module path with the current one."""
+    """Parse "module:name" into (module, name), updating the module path if it has been renamed."""
     module, _, name = text.partition(":")
     return RENAMED_MODULES.get(module, module), name
 
 
 @cache
 def successors() -> dict[Location, Location]:
-    """Map the old (module, name) of each renamed definition to its new one.
+    """Map the old (module, name) of each renamed function, class or constant to its new one.
 
-    Both sides use current module paths.
+    If a whole module was renamed, keys and values both use its new path.
     """
     return {parse_location(old): parse_location(new) for old, new in RENAMED_NAMES.items()}
 
@@ -48,7 +48,7 @@ def _follow(links: Mapping[Location, Location], location: Location) -> Location:
 
 
 def current_location(module: str, name: str) -> Location:
-    """Return where a name is defined now, following any chain of moves and renames."""
+    """Return the current (module, name) of a definition that may have been moved or renamed."""
     return _follow(successors(), (RENAMED_MODULES.get(module, module), name))
 
 

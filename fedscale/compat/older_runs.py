@@ -1,8 +1,8 @@
-"""Recognize stored runs that the same command created under an older release.
+"""Find results that an older release saved for the same command under a different run ID.
 
-Such a run has another ID because a default changed, or because release ff312ef hashed custom code
-differently. If it computes the same as the planned run, the sweep adopts it. Otherwise the sweep
-prints the settings that select it.
+IDs differ if a default has changed or if custom code was hashed differently. If the saved run
+computes the same as the planned one, the sweep reuses it. Otherwise, the sweep prints the settings
+that reproduce the old run.
 """
 
 from __future__ import annotations

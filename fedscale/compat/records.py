@@ -1,4 +1,4 @@
-"""Read and migrate the results of release a9610d0.
+"""Read results written by the first release (a9610d0), and migrate them to the current format.
 
 Reading leaves the files untouched. A sweep that resumes in such a folder migrates one run at a
 time, and writes the new copy before deleting the old one.
@@ -47,7 +47,7 @@ ENTRIES = {
 
 
 def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
-    """Convert old setting columns and method names while reading the `runs` table."""
+    """Read the table of stored runs, updating column and method names written by older releases."""
     rows, packed = original(*args)
     names = rows.column_names
     first = pa.scalar(False)
@@ -108,7 +108,7 @@ def write_columns(
 
 
 def pack(original: Any, ledger: Any, console: Any, run_ids: Any = None) -> None:
-    """Migrate a sweep's old results before its result files are compacted."""
+    """Merge a sweep's per-run result files, first converting any that have an old format."""
     if run_ids is None and not ledger.lost:
         with suppress(files.StoreError):  # the next read reports the error
             upgrade(*ledger.place)
@@ -116,7 +116,7 @@ def pack(original: Any, ledger: Any, console: Any, run_ids: Any = None) -> None:
 
 
 def upgrade(root: str, sweep: str) -> None:
-    """Migrate a sweep's runs, checkpoints and searches from a9610d0 to the current format and IDs.
+    """Convert a sweep saved by the first release to the current file format and run IDs.
 
     A run is left as it is if its settings are no longer valid or its method has since been
     corrected.
@@ -172,7 +172,7 @@ def _write_rows(listing: Listing, old: str, row: Mapping[str, Any], run: RunConf
 
 
 def _move_checkpoint(root: str, sweep: str, old: str, run: RunConfig) -> None:
-    """Move a run's checkpoint to its new ID, renaming the tensors."""
+    """Move a checkpoint from the run ID `old` to the current ID, updating old tensor names."""
     place = files.join(root, sweep)
     saved = checkpoint.read(place, old)
     if saved is None:

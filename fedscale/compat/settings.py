@@ -57,7 +57,7 @@ UNIVERSAL_SETTINGS = {
 
 
 def was_universal(key: str) -> bool:
-    """Return whether release a9610d0 accepted a setting for every method."""
+    """Return whether the first release accepted setting `key` even for methods that ignored it."""
     slot, _, name = key.partition(".")
     return key == "diagnostics" or name in UNIVERSAL_SETTINGS.get(slot, "").split()
 
@@ -81,7 +81,7 @@ def parse_config(text: str) -> dict[str, Any]:
 
 
 def is_first_release(tree: Mapping[str, Any]) -> bool:
-    """Return whether a nested configuration uses the keys of release a9610d0."""
+    """Return whether a nested dict of settings has the format of fedscale's first release."""
     settings = dict(leaves({key: v for key, v in tree.items() if isinstance(v, Mapping)}))
     old_keys = (RENAMED | OLD_SELECTORS).keys() - REUSED
     return not old_keys.isdisjoint(settings) or settings.get("server.name") in DISTILLATION

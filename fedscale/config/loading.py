@@ -25,10 +25,6 @@ from fedscale.part import ConfigError, Origin, Part
 logging.getLogger("ray.widgets.util").setLevel(logging.ERROR)
 warnings.filterwarnings("ignore", "IProgress not found")
 
-_EXITS_ON_IMPORT = (
-    'exits when it is imported; move its script code under `if __name__ == "__main__":`'
-)
-
 
 @dataclass
 class _File:
@@ -54,17 +50,16 @@ def load(text: str, base: type[Part]) -> type[Part]:
 
     Args:
         text: the class reference.
-        base: the base class of the slot to fill.
+        base: the required base class, such as `Merge` for an aggregation rule.
 
     Raises:
-        ConfigError: the class is missing, fails to load, or does not fit the slot.
+        ConfigError: the class is missing, fails to load, or does not derive from `base`.
     """
     location, _, name = text.rpartition(":")
     if not location or not name.isidentifier():
         raise ConfigError(
-            f"expected FILE.py:{base.__name__} or package.module:{base.__name__} "
-            "as the reference to a custom component (its file or module, then its class "
-            "name)"
+            f"this is not a valid reference to a custom class; expected FILE.py:{base.__name__} or "
+            f"package.module:{base.__name__}, with the name of your class after the colon"
         )
     module = _from_file(location) if location.endswith(".py") else _from_package(location)
     kind = getattr(module, name, None)
@@ -75,13 +70,20 @@ def load(text: str, base: type[Part]) -> type[Part]:
             if (_is_part(each, base) and each is not base)
             or (getattr(each, "__module__", "") == module.__name__ and base.class_for(each))
         ]
-        known = f"it has {', '.join(classes)}" if classes else f"it has no fs.{base.__name__}"
-        raise ConfigError(f"{location} has no {name}; {known}")
+        available_classes = (
+            f"it has {', '.join(classes)}" if classes else f"it has no fs.{base.__name__}"
+        )
+        raise ConfigError(
+            f"{location} has no {name}; {available_classes}; check the class name after the colon"
+        )
     if not _is_part(kind, base):
         kind = base.class_for(kind)
     if kind is None or kind is base:
         alternatives = f", {base.others}" if base.others else ""
-        raise ConfigError(f"{name} is not a subclass of fs.{base.__name__}{alternatives}")
+        raise ConfigError(
+            f"{name} is not a subclass of fs.{base.__name__}{alternatives}; check its base class, "
+            "or name another definition after the colon"
+        )
     if "origin" not in vars(kind):
         check_overrides_hook(kind)
         kind.origin = Origin(f"{Path(location).name}:{name}")
@@ -111,13 +113,14 @@ def check_overrides_hook(kind: type[Part]) -> None:
     if methods and not members.keys() & known:
         first = min(methods)
         matches = difflib.get_close_matches(first, known, n=1)
-        hint = (
+        spelling_suggestion = (
             f"did you mean {matches[0]}?"
             if matches
             else "see docs/components.md for the available hooks"
         )
         raise ConfigError(
-            f"{kind.__name__} has {', '.join(sorted(methods))}, which is never called; {hint}"
+            f"the custom class {kind.__name__} has {', '.join(sorted(methods))}, which is never "
+            f"called because it overrides no method of the base class; {spelling_suggestion}"
         )
     hooks = [name for name in known - members.keys() if callable(getattr(kind, name, None))]
     for method in sorted(methods.difference(known, *map(names_used, kind.__mro__))):
@@ -157,7 +160,10 @@ def _from_file(location: str) -> types.ModuleType:
             except NameError:  # possibly a forward reference: retry with lazy annotations
                 exec(compile(content, str(path), "exec"), vars(module))
     except SystemExit:
-        raise ConfigError(f"{location}: {_EXITS_ON_IMPORT}") from None
+        raise ConfigError(
+            f"{location}: this module exits when it is imported; move its script code under `if "
+            '__name__ == "__main__":`'
+        ) from None
     except Exception as error:
         raise ConfigError(locate_user_error(error, str(path)) or f"{location}: {error}") from None
     finally:
@@ -173,7 +179,10 @@ def _from_package(location: str) -> types.ModuleType:
     try:
         return importlib.import_module(location)
     except SystemExit:
-        raise ConfigError(f"{location}: {_EXITS_ON_IMPORT}") from None
+        raise ConfigError(
+            f"{location}: this module exits when it is imported; move its script code under `if "
+            '__name__ == "__main__":`'
+        ) from None
     except Exception as error:
         raise ConfigError(
             f"{location}: {type(error).__name__}: {error}; "
@@ -187,7 +196,7 @@ def register_custom_class(kind: type[Part]) -> None:
     A class that is already registered is left unchanged.
 
     Raises:
-        ConfigError: the class overrides no hook.
+        ConfigError: the class defines only methods that fedscale never calls.
     """
     if "origin" in vars(kind) or kind.__module__.startswith("fedscale."):
         return

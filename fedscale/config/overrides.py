@@ -106,7 +106,10 @@ def _unquoted(text: str) -> str:
 
 
 def normalize_value(text: str) -> str:
-    """Strip quotes and brackets from a value, and convert numeric punctuation to ASCII."""
+    """Clean up a pasted command-line value, so that `[0.1, 0.2]` becomes `0.1,0.2`, for example.
+
+    Quotes and brackets are removed, and typographic commas and minus signs are converted to ASCII.
+    """
     text = text.strip()
     if os.path.exists(os.path.expanduser(text)):
         return text  # an existing path is taken literally
@@ -132,7 +135,7 @@ def _expand_integer(word: str) -> str:
 
 
 def _check(key: str, value: str) -> None:
-    """Reject an unknown key and suggest the intended key or flag."""
+    """Raise a ConfigError for an unknown setting key, suggesting the key or flag that was meant."""
     normalized = key.lower().replace("-", "_")
     if suggestion := COMMON_KEY_NAMES.get(normalized, ""):
         raise ConfigError(f"{key}={value}: unknown key; use {suggestion}={value}")

@@ -31,18 +31,25 @@ def check_method(method: str) -> None:
     if method not in METHODS:
         if "," in method:
             raise ConfigError(
-                f"method={method}: a run takes one method; for several use fedscale sweep {method}"
+                f"method={method}: a run takes one method; to compare several, use fedscale sweep "
+                f"{method}"
             )
         matches = difflib.get_close_matches(method, METHODS, n=1)
         plain = re.sub(r"[\W_]", "", method.lower())  # D-FROST
         matches = [name for name in METHODS if name.replace("_", "") == plain] or matches
-        hint = f"did you mean {matches[0]}? " if matches else ""
-        raise ConfigError(f"method={method}: unknown method; {hint}`fedscale methods` lists all")
+        did_you_mean = f"did you mean {matches[0]}? " if matches else ""
+        raise ConfigError(
+            f"method={method}: unknown method; {did_you_mean}`fedscale methods` lists all "
+            "available methods"
+        )
 
 
 def _check_scale(method: str, scale: str) -> None:
     if scale not in scales():
-        raise ConfigError(f"scale={scale}: unknown scale; choose from {', '.join(scales())}")
+        raise ConfigError(
+            f"scale={scale}: unknown scale (dataset and model preset); choose from "
+            f"{', '.join(scales())}"
+        )
     if scale not in scales(method):
         raise ConfigError(
             f"scale={scale}: {method} trains a full model from scratch and has no such preset; "
@@ -66,8 +73,8 @@ def preset(
 
     Args:
         method: a name listed by `fedscale methods`.
-        scale: "offline", "paper" or "pretrained".
-        overrides: values by dotted key, or components by slot name.
+        scale: the dataset and model preset: "offline", "paper" or "pretrained".
+        overrides: values by dotted key, or components by kind, such as "merge".
         spare: if given, overrides that do not apply to this method are appended to this list
             instead of raising an error.
         more: further overrides as keyword arguments.
@@ -85,8 +92,9 @@ def preset(
     for key in ("method", "scale"):
         if key in changes:
             raise ConfigError(
-                f"{key}={changes[key]}: the {key} is not a setting; pass it as its own argument "
-                f"(currently {method if key == 'method' else scale})"
+                f"{key}={changes[key]}: the {key} is not a setting that can be overridden; pass it "
+                "as a separate argument, as in preset(METHOD, SCALE) or fedscale run METHOD "
+                "--scale SCALE"
             )
     check_method(method)
     _check_scale(method, scale)
@@ -106,8 +114,8 @@ def preset(
             ", or backbone.train=all, head or lora" if isinstance(run.backbone, Own) else ""
         )
         raise ConfigError(
-            f"{run.backbone.as_setting}: this model takes no prompts, which {method} trains; "
-            f"use a built-in or timm vision transformer{alternative}"
+            f"{run.backbone.as_setting}: this model takes no prompts, but {method} is a prompt "
+            f"tuning method; use a built-in or timm vision transformer{alternative}"
         )
     return run
 

@@ -24,10 +24,10 @@ from fedscale.records.keys import LATER, fill_added_settings
 
 @backward_compatible("clusters.part")
 def restore_component(slot: str, written: Any, own: Any = None) -> Part:
-    """Rebuild one component from its stored settings.
+    """Rebuild one of a run's components, such as its optimizer, from the saved configuration.
 
     Args:
-        slot: the slot it fills.
+        slot: the kind of component, such as "optimizer".
         written: its stored name and settings.
         own: for a custom component, the component itself in any form that `preset` accepts.
 
@@ -54,8 +54,8 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
         kind = type(resolve_component(slot, DEFAULTS[slot], own))
     if kind is None:
         raise ConfigError(
-            f"{key}: results do not store custom code; pass it again as {slot}=… "
-            "(a keyword argument of this call, with your component or its FILE.py:Class)"
+            f"{key}: results do not store custom code, so this component cannot be restored; pass "
+            f"it again as {slot}=…, giving either the object or 'FILE.py:Class'"
         )
     inapplicable = [
         key
@@ -78,7 +78,7 @@ def from_json(text: str, **own: Any) -> RunConfig:
 
     Args:
         text: the JSON text.
-        own: the run's custom components by slot, in any form that `preset` accepts.
+        own: the run's custom components, such as `merge=MyRule()`, because JSON holds no code.
 
     Raises:
         ConfigError: the text is not a valid configuration, or a custom component is missing.

@@ -1,8 +1,8 @@
 """`RunConfig`, the immutable and validated description of one run.
 
-Each slot holds one component. Settings have dotted keys such as `merge.epsilon`, and each is an
-int, float, str or bool so that it fits a typed Parquet column. This module imports neither PyTorch
-nor Ray, so invalid input is rejected before anything starts.
+It holds one component of each kind, such as the model and the aggregation rule. Settings have
+dotted keys such as `merge.epsilon`, and each is an int, float, str or bool so that it fits a typed
+Parquet column. This module imports neither PyTorch nor Ray, so invalid input is rejected quickly.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ MAX_STEPS = 99_999
 class RunConfig(PortableModel):
     """The complete, immutable configuration of one run. Usually created with `preset`.
 
-    A slot that the run does not use is None. For example, a run with a server has no graph.
+    A component that the run does not use is None. For example, a run with a server has no graph.
 
     Examples:
         >>> import fedscale as fs
@@ -171,7 +171,10 @@ class RunConfig(PortableModel):
     def _check(self) -> RunConfig:
         self._identify(self.own_parts)
         if not self.case.isprintable():
-            raise ValueError(f"case={self.case!a}: use printable characters only in this run label")
+            raise ValueError(
+                f"case={self.case!a}: this run label contains a control character; use printable "
+                "characters only"
+            )
         if self.rounds == 0 and not self.regime.forms_clusters:
             raise ValueError(
                 f"rounds=0: must be at least 1 when {self.regime.as_setting} (0 is only "
@@ -190,8 +193,9 @@ class RunConfig(PortableModel):
         observed = type(self.regime).observer is not Regime.observer
         if self.diagnostics and not (observed or self.merge.has_diagnostics):
             raise ValueError(
-                "diagnostics=True: there is nothing to record with "
-                f"{self.merge.as_setting} and {self.regime.as_setting}; remove this setting"
+                f"diagnostics=True: there is nothing to record with {self.merge.as_setting} and "
+                f"{self.regime.as_setting}, which define no convergence diagnostics; remove this "
+                "setting"
             )
         self.blocks()
         gpu_share(self.gpus_per_worker)
@@ -238,12 +242,16 @@ class RunConfig(PortableModel):
 
     @property
     def total_steps(self) -> int:
-        """The number of communication steps in the run, which the `round` result column counts."""
+        """The total number of communication rounds in the run.
+
+        It can exceed `rounds`: in SSD-FL, for example, that setting counts cycles of several
+        rounds.
+        """
         return self.regime.total(self)
 
     @property
     def trains(self) -> bool:
-        """Whether clients have anything to train."""
+        """Whether the run includes local training, which training-free methods such as AFL skip."""
         return self.local is not None
 
     @property
@@ -287,7 +295,7 @@ class RunConfig(PortableModel):
         return settings
 
     def json_text(self) -> str:
-        """Return the canonical JSON: sorted keys, no spaces."""
+        """Return the configuration as JSON, with sorted keys and no spaces."""
         tree = {
             key: component_settings(value, self.code(key)) if isinstance(value, Part) else value
             for key in type(self).model_fields
@@ -297,7 +305,7 @@ class RunConfig(PortableModel):
 
     @backward_compatible("clusters.content")
     def content(self) -> dict[str, Leaf]:
-        """Return the settings that the run ID hashes: all except resources and labels.
+        """Return the settings that are hashed into the run ID, omitting hardware and display names.
 
         Weight files, custom data and custom code are identified by content, not by path.
         """
@@ -348,7 +356,7 @@ class RunConfig(PortableModel):
 
 
 def run_id_of(content: Mapping[str, Leaf]) -> str:
-    """Return the run ID for the settings returned by `RunConfig.content`."""
+    """Return the run ID, `METHOD-sSEED-HASH`, for a dict of the settings that affect results."""
     text = json.dumps(content, sort_keys=True, separators=(",", ":"))
     digest = hashlib.sha256(text.encode()).hexdigest()[:12]
     return f"{content['method']}-s{content['seed']}-{digest}"
@@ -384,8 +392,8 @@ def build(
     """Build a configuration from base values and the user's overrides.
 
     Args:
-        values: `RunConfig` fields, with components for slots. Omitted fields use defaults.
-        typed: overrides, as values by dotted key or components by slot name.
+        values: `RunConfig` fields, including components. Omitted fields use defaults.
+        typed: overrides, as values by dotted key or components by kind, such as "merge".
         spare: if given, overrides that do not apply to this run are appended to this list instead
             of raising an error.
 
@@ -426,13 +434,17 @@ def build(
                 iter(settings.items()), (parts[slot].selector, parts[slot].display_name)
             )
             raise ConfigError(
-                f"{slot}.{name}={value}: a run with {cause.as_setting} has no use for {slot}"
+                f"{slot}.{name}={value}: a run with {cause.as_setting} has no use for {slot} "
+                "settings; remove this setting or choose another method"
             )
         spare += [f"{slot}.{name}" for name in settings] or [slot]
     if ignored := _ignored_overrides(run, typed):
         if spare is None:
-            text = f"{ignored[0]}={typed[ignored[0]]}: changes nothing in this run"
-            raise ConfigError(f"{text} ({run.ignored_settings[ignored[0]]})")
+            key = ignored[0]
+            raise ConfigError(
+                f"{key}={typed[key]}: this setting changes nothing in this run "
+                f"({run.ignored_settings[key]}); remove it"
+            )
         spare += ignored
         return build(values, {key: typed[key] for key in typed if key not in ignored}, [])
     return run
@@ -449,7 +461,7 @@ def _ignored_overrides(run: RunConfig, overrides: Mapping[str, Any]) -> list[str
 
 
 def _override(component: Part, settings: Mapping[str, Any], spare: list[str] | None) -> Part:
-    """Return a component with `settings` applied.
+    """Return a copy of a component, such as the optimizer, with the given settings changed.
 
     If `spare` is a list, unknown keys are appended to it instead of raising an error.
     """
@@ -495,8 +507,8 @@ def _switch_optional_slots(
             spare += ignored
         elif ignored:
             raise ConfigError(
-                f"{ignored[0]}={overrides[ignored[0]]}: has no effect with {selector}=none, "
-                "which disables that component; remove one of the two settings"
+                f"{ignored[0]}={overrides[ignored[0]]}: this setting has no effect with "
+                f"{selector}=none, which disables that component; remove one of the two settings"
             )
         overrides = {key: value for key, value in overrides.items() if key not in keys}
     return values, overrides

@@ -1,8 +1,8 @@
-"""Create and modify components from dotted settings.
+"""Create and modify a run's components from dotted settings such as `merge.epsilon=0.1`.
 
-A key has the form `slot.setting`. One key per slot selects the component, as in `merge.name=ot` or
-`data.partition=iid`. A newly selected component keeps the settings that it inherits from the same
-base class as the previous one, and drops the rest.
+For each kind of component, one key selects the class, as in `merge.name=ot` or
+`data.partition=iid`. When the class changes, settings that come from a common base class keep their
+values, and the others are dropped.
 """
 
 from __future__ import annotations
@@ -28,12 +28,15 @@ Leaf = int | float | str | bool
 
 
 def choices(base: type[Part]) -> dict[str, type[Part]]:
-    """Return the built-in subclasses of a component base class, such as `Merge`, by stored name."""
+    """Map names such as "mean" to the built-in subclasses of a base class such as `Merge`."""
     return dict(_choices(base))
 
 
 def documented_choices(base: type[Part]) -> dict[str, type[Part]]:
-    """Return the built-in subclasses of `base` under the names that docs and messages use."""
+    """Map the documented names of built-in components to their classes, for one base class.
+
+    A few differ from the names stored in results: "regression" is stored as "numbers", for example.
+    """
     spellings = SPELLINGS.get(f"{base.slot}.{base.selector}", {})
     documented = {stored: name for name, stored in spellings.items()}
     return {documented.get(name, name): cls for name, cls in _choices(base)}
@@ -55,7 +58,7 @@ def find_component_class(base: type[Part], name: Any) -> type[Part]:
     """Return the component class for a built-in name, FILE.py:Class or package.module:Class.
 
     Raises:
-        ConfigError: the class does not exist or does not fit the slot.
+        ConfigError: the class does not exist or does not derive from `base`.
     """
     if isinstance(name, type) and issubclass(name, base):
         return name
@@ -71,9 +74,9 @@ def find_component_class(base: type[Part], name: Any) -> type[Part]:
             raise ConfigError(f"{key}: {error}") from None
     known = documented_choices(base)
     matches = difflib.get_close_matches(str(name), known, n=1)
-    hint = f"did you mean {matches[0]}? " if matches else ""
+    did_you_mean = f"did you mean {matches[0]}? " if matches else ""
     raise ConfigError(
-        f"{key}: unknown; {hint}allowed: {', '.join(known)}, or a custom class as "
+        f"{key}: unknown name; {did_you_mean}use one of {', '.join(known)}, or a custom class as "
         f"FILE.py:{base.__name__}"
     )
 
@@ -151,7 +154,10 @@ def iter_settings(part: Part) -> Iterator[tuple[str, Any]]:
 
 
 def inherited_settings(old: Part, kind: type[Part], new: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the explicitly set values that carry over when a component is replaced.
+    """Return the settings to keep when a component is replaced by one of another class.
+
+    For example, `local.lr` is kept after `local.name=fedprox`. A setting is kept if it was set
+    explicitly and both classes inherit it from the same base class.
 
     Args:
         old: the component being replaced.
@@ -183,7 +189,7 @@ def apply_overrides(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Pa
 
     Args:
         old: the current component.
-        base: the slot's base class.
+        base: the base class of this kind of component, such as `Merge`.
         typed: overrides by setting name, possibly including the key that selects the class.
 
     Raises:
@@ -202,7 +208,10 @@ def apply_overrides(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Pa
 
 
 def check_needs(parts: Sequence[Part]) -> None:
-    """Check that every capability a component `needs` is offered by some component of the run.
+    """Check that a run's components are compatible with each other.
+
+    Each requirement in a component's `needs`, such as "server", must be in the `offers` of some
+    component.
 
     Raises:
         ValueError: names the settings that would provide a missing capability.
@@ -214,11 +223,15 @@ def check_needs(parts: Sequence[Part]) -> None:
                 remedy for capability in missing if (remedy := _remedy_for(capability, parts))
             )
             unavailable = f"{', '.join(missing)}, which no available component offers"
-            raise ValueError(f"{part.as_setting}: needs {' and '.join(remedies) or unavailable}")
+            required_settings = " and ".join(remedies) or unavailable
+            raise ValueError(
+                f"{part.as_setting}: needs {required_settings}; change the configuration "
+                f"accordingly, or choose another {part.slot}.{part.selector}"
+            )
 
 
 def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
-    """Suggest a `key=value` override for a run whose components lack a required `capability`."""
+    """Suggest a `key=value` setting that gives a run a missing capability, such as "server"."""
     for part in parts:
         if remedy := _setting_that_offers(part, capability):
             return remedy
@@ -271,11 +284,15 @@ def gpu_share(text: str) -> float:
     share = float(text)
     if share > 10_000 or (share > 1 and share != int(share)):
         raise ValueError(
-            f"gpus_per_worker={text}: use a fraction 1/k (0.5, 0.25) or a whole number up to 10000"
+            f"gpus_per_worker={text}: a worker cannot reserve this number of GPUs; use a fraction "
+            "1/k (0.5, 0.25) or a whole number up to 10000"
         )
     if Decimal(text) == 0 or share >= 1:
         return share
     if share < 1e-3:
-        raise ValueError(f"gpus_per_worker={text}: too small; use 0, or 1/k with k up to 1000")
+        raise ValueError(
+            f"gpus_per_worker={text}: this GPU fraction is too small; use at least 0.001, or 0 to "
+            "run on the CPU"
+        )
     per_gpu = math.ceil(1 / share - 1e-2)
     return math.floor(1e4 / per_gpu) / 1e4

@@ -137,7 +137,10 @@ def fill_slot(slot: str, value: Any) -> Part:
         )
     if not isinstance(value, base):
         kind = value.__name__ if isinstance(value, type) else type(value).__name__
-        raise ValueError(f"{slot}={kind}: expected an instance of a subclass of fs.{base.__name__}")
+        raise ValueError(
+            f"{slot}={kind}: this value cannot be used as a component; pass an instance of a "
+            f"subclass of fs.{base.__name__}"
+        )
     try:
         loading.register_custom_class(type(value))
     except ConfigError as error:
@@ -201,7 +204,7 @@ def _names_dataset(value: str) -> bool:
 
 
 def component_settings(part: Part, code: str) -> dict[str, Leaf]:
-    """Return a component's name and settings, plus the `code` hash if it is a custom one."""
+    """Return a component's name and settings as a dict, with the hash `code` if it is custom."""
     settings = {"code": code} if part.origin else {}
     return {part.selector: part.display_name, **settings, **dict(iter_settings(part))}
 
@@ -226,8 +229,8 @@ def check_columns(part: Part, settings: Iterable[str]) -> None:
 
     if isinstance(part.columns, str):
         raise ValueError(
-            f"{part.as_setting}: columns={part.columns!r}: use a tuple, ({part.columns!r},), "
-            "because `columns` must list the names of the metrics that the component logs"
+            f"{part.as_setting}: columns={part.columns!r} is a string, but this attribute must "
+            f"list the names of the component's custom metrics; use a tuple, ({part.columns!r},)"
         )
     known = {*settings, *(name for each in SCHEMAS.values() for name in each.names)}
     known -= {*OPTIONAL_SLOTS}  # Only their dotted keys are columns.
@@ -237,6 +240,6 @@ def check_columns(part: Part, settings: Iterable[str]) -> None:
     for column in part.columns:
         if column in known or not column.isidentifier():
             raise ValueError(
-                f"{part.as_setting}: columns: {column!r}: use a valid identifier "
-                "that is not already a result column"
+                f"{part.as_setting}: the custom metric name {column!r} in `columns` is invalid or "
+                "taken; use a valid identifier that is not already a result column"
             )

@@ -36,7 +36,7 @@ MAX_DEFAULT_CPUS = 8
 
 @dataclass(frozen=True)
 class Run:
-    """The result of a run: its tables, the final state of all clients, and a summary.
+    """The result of a run: metric tables, the clients' final parameters and state, and a summary.
 
     Examples:
         >>> import fedscale as fs
@@ -61,7 +61,7 @@ class Run:
 
 
 class _Session:
-    """Executes one run through a RoundOrchestrator, in this process or as a Ray actor."""
+    """A wrapper that starts, advances and finishes one run, in this process or as a Ray actor."""
 
     def __init__(
         self, config: RunConfig, problem: tuple[Any], dataset: Dataset, pool: pools.Pool, sink: Sink
@@ -69,9 +69,9 @@ class _Session:
         self.arguments = config, problem[0], dataset, pool, sink
 
     def start(self) -> bool:
-        """Set up the run and return whether it is already complete.
+        """Set up the run's workers and return whether there are no rounds left to train.
 
-        This is separate from `__init__` because Ray loses the type of a constructor's exception.
+        Setup happens here because Ray hides the type of an exception that `__init__` raises.
         """
         self.run = RoundOrchestrator(*self.arguments)
         return self.run.done
@@ -193,7 +193,7 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
         folder: the sweep's folder or URI, such as `results/dfrost_eps`.
         run_id: the run's ID in the result tables.
         changed: whether to accept a custom model whose code has changed since the run.
-        own: the run's custom components by slot, such as `backbone="net.py:make"`. They are needed
+        own: the run's custom components by kind, such as `backbone="net.py:make"`. They are needed
             because saved results contain no code.
 
     Raises:
@@ -254,7 +254,7 @@ def _report_changed_code(
         and not str(config.flat()[f"{part.slot}.code"]).startswith(CORRECTION_PREFIX)
     }
     names = " and ".join(changed_parts.values()) or "fedscale"
-    text = f"{record['run_id']}: {names} changed since the run, so predictions may differ"
+    what_changed = f"{record['run_id']}: {names} changed since the run, so predictions may differ"
     # The same code has a different hash in another Python version.
     if (
         "backbone" in changed_parts
@@ -262,10 +262,10 @@ def _report_changed_code(
         and not provenance.changed_versions(record["versions"])
     ):
         raise ConfigError(
-            f"{text}; pass the original code, or call load_run with changed=True if the edited "
-            "model computes the same outputs"
+            f"{what_changed}; pass the model code that the run was trained with, or call "
+            "load_run with changed=True if the edited model computes the same outputs"
         )
-    warnings.warn(text, stacklevel=3)
+    warnings.warn(what_changed, stacklevel=3)
 
 
 def _run_on_ray(config: RunConfig, problem: Any, place: str, sink: Sink, on_measure: Any) -> Run:

@@ -37,10 +37,11 @@ def _sends_difference(worker: Any, name: str) -> bool:
 def train_stale(
     worker: Any, wave: ServerWave, cohort: np.ndarray, numbers: list[int], *versions: Block
 ) -> tuple[list[Rows], StageReport]:
-    """Train each client from the possibly outdated global model that it downloaded.
+    """Train each client in `cohort` from the possibly outdated global model that it downloaded.
 
-    `versions` holds the older global models and `numbers` their version numbers. Return the
-    clients' uploads and a report of losses, bytes and durations.
+    `wave` describes this batch of asynchronous updates. `versions` holds the older global models
+    and `numbers` their version numbers. Return the clients' uploads and a report of losses, bytes
+    and durations.
     """
     state, trainer, messages = worker.state, LocalTrainer(worker.context, wave.step), []
     models = {wave.version: state.shared, **dict(zip(numbers, versions, strict=True))}
@@ -59,12 +60,13 @@ def train_stale(
 
 
 def apply_updates(worker: Any, wave: ServerWave, *messages: list[Rows]) -> tuple[Any, ...]:
-    """Apply buffered client updates to the global model, with one server update per buffer.
+    """Apply asynchronous client updates to the global model, as in FedBuff and FedAsync.
 
-    The aggregation rule sees each upload as the current model plus the weighted update.
+    `wave.buffers` lists groups of clients, and each group causes one server update. The aggregation
+    rule sees each client's model as the current global model plus its staleness-weighted update.
 
     Returns:
-        The new global model, the `StageReport`, and each older model that clients still need.
+        The new global model, logged metrics, and the older models that clients still train from.
     """
     run, state, cohort = worker.context.run, worker.state, wave.step.cohort.ids
     received = assemble({}, cohort, [rows for each in messages for rows in each])
@@ -101,7 +103,7 @@ def train_peers(worker: Any, step: Step, clients: np.ndarray) -> tuple[Rows, Row
     An update that started from an older model is added to the client's current model.
 
     Returns:
-        The tensors that the clients send, their other changed state, and the `StageReport`.
+        The tensors that the clients send, their other changed state, and training metrics.
     """
     context, trainer = worker.context, LocalTrainer(worker.context, step)
     messages, private = [], []

@@ -32,7 +32,11 @@ def trained(block: Mapping[str, np.ndarray]) -> Block:
 def message_bytes(
     block: Mapping[str, np.ndarray], keys: Iterable[str], parts: Sequence[Part]
 ) -> np.ndarray:
-    """Return the bytes that each client needs to send the arrays in `keys`, excluding padding."""
+    """Return the number of bytes that each client needs to send the arrays named in `keys`.
+
+    `block` maps names to arrays with one row per client. Zero padding is not counted. A component
+    in `parts` can report a different size, for example because it compresses the array.
+    """
     total = np.zeros(len(next(iter(block.values()))))
     for key in keys:
         sizes = np.full(len(total), block[key].nbytes / len(total))
@@ -75,7 +79,10 @@ def arrays(payload: Mapping[str, torch.Tensor]) -> Block:
 
 
 def modified(payload: Mapping[str, torch.Tensor], block: Block) -> Block:
-    """Return, as NumPy arrays, the tensors of `payload` that are new or differ from `block`."""
+    """Find the client tensors in `payload` that are new or differ from the originals in `block`.
+
+    Return them by name, as NumPy arrays.
+    """
     return {
         name: value
         for name, value in arrays(payload).items()
@@ -86,9 +93,10 @@ def modified(payload: Mapping[str, torch.Tensor], block: Block) -> Block:
 def describe_shape_mismatch(
     current: Mapping[str, tuple[int, ...]], saved: Mapping[str, tuple[int, ...]]
 ) -> str:
-    """Describe the first parameter or buffer whose shape differs in a checkpoint, or return "".
+    """Compare the current model's parameter and buffer shapes with those saved in a checkpoint.
 
-    Other tensors are ignored, because components may add them or resize them during a run.
+    Return a description of the first difference, or "" if there is none. Algorithm state is not
+    compared, because it may be added or resized during a run.
     """
     for key in sorted(current.keys() | saved.keys()):
         now, then = current.get(key), saved.get(key)
@@ -98,15 +106,15 @@ def describe_shape_mismatch(
 
 
 def is_ragged(block: Mapping[str, np.ndarray]) -> bool:
-    """Return whether any array in `block` is padded to a common length across clients.
+    """Return whether the clients' parameters differ in size and are therefore zero-padded.
 
-    This happens, for example, when clients have different numbers of prompts.
+    This happens, for example, when clients have different numbers of soft prompts.
     """
     return any(key.startswith(ROWS) for key in block)
 
 
 def prompt_counts(block: Mapping[str, np.ndarray]) -> np.ndarray:
-    """Return the number of prompts of each client, (C,)."""
+    """Return each client's number of soft prompts, given the clients' parameter arrays by name."""
     clients = len(next(iter(block.values())))
     if "prompts" not in block:
         return np.zeros(clients, dtype=np.int64)

@@ -1,4 +1,4 @@
-"""Stream client state between the workers and a checkpoint, one shard at a time."""
+"""Save and restore checkpoints, transferring a few clients' state at a time to limit memory use."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Workers(Protocol):
     """The part of a worker pool's interface that checkpointing uses."""
 
     def call(self, index: int, method: str, *args: Any) -> Any:
-        """Call a method of one worker and return a reference to its result."""
+        """Start `method` on worker number `index`, and return a future to pass to `get`."""
 
     def get(self, answer: Any) -> Any:
         """Wait for a worker method started with `call` and return its result."""
@@ -60,7 +60,7 @@ class Inventory:
 
 
 class Checkpointer:
-    """Saves and restores the state of a run's workers."""
+    """Saves the models and client state on a run's workers to a checkpoint, and restores them."""
 
     def __init__(
         self, pool: Workers, layout: Sequence[range], location: tuple[str, str, str]

@@ -43,14 +43,15 @@ class ModelReader:
 
     @property
     def all_equal(self) -> bool:
-        """Whether all stored clients are evaluated with one shared model."""
+        """Whether all of this worker's clients use the same model for inference."""
         return not self.individual and self.store.private.keys().isdisjoint(self.names)
 
     def deploy(self, ids: np.ndarray, block: Block) -> Block:
-        """Return the tensors that replace the clients' stored tensors during evaluation.
+        """Return the parameters with which clients `ids` are evaluated, where these need replacing.
 
-        The components' `deploy` hooks compute the replacements from the client state in `block`.
-        Examples are Ditto's personal model and a ridge-regression classifier.
+        Some methods evaluate another model than the one they communicate, such as Ditto's personal
+        model. Their `deploy` methods compute it from `block`, the clients' parameters and state.
+        For other methods, the result is empty.
         """
         entries = Payload()
         if self.hooks:
@@ -61,7 +62,7 @@ class ModelReader:
         return blocks.arrays(entries)
 
     def models(self, ids: np.ndarray) -> Block:
-        """Return the parameters and buffers used for evaluation, one row per client in `ids`."""
+        """Return the inference models of clients `ids`, as named arrays with one row per client."""
         block = self.store.read(ids, self.names)
         return broadcast(model_entries(block | self.deploy(ids, block)), len(ids))
 

@@ -24,7 +24,7 @@ def configure_process() -> None:
 
 
 def keep_freed_memory() -> bool:
-    """Tell glibc to keep freed memory, because every step allocates the same large blocks.
+    """Make glibc's allocator reuse freed memory, which speeds up repeated training steps.
 
     By default, glibc returns large blocks to the system, which costs one page fault per 4 KiB at
     every step. The setting applies to the whole process.
@@ -41,7 +41,7 @@ def keep_freed_memory() -> bool:
 
 
 def device_name(device: str) -> str:
-    """Return the device name that is stored in the results."""
+    """Return the GPU's model name, or "cpu", for recording in the run's results."""
     return torch.cuda.get_device_name(device) if device.startswith("cuda") else device
 
 

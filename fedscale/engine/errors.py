@@ -12,7 +12,7 @@ from fedscale.records.files import describe_error
 
 
 class ComponentError(ValueError):
-    """A component raised an exception or returned an invalid result."""
+    """Raised when a component, such as a custom aggregation rule, fails or returns invalid data."""
 
 
 class DivergedError(RuntimeError):
@@ -24,9 +24,10 @@ class ClientFailedError(RuntimeError):
 
 
 class DenseLayoutError(ClientFailedError):
-    """Raised when a custom hook needs all clients at once but was called on a subset.
+    """Raised when custom code needs all clients in one call but received only some of them.
 
-    The orchestrator catches it and retries without splitting the clients into chunks.
+    To save memory, clients are normally processed in small groups. After this error, the run
+    repeats the work with all of a worker's clients in one group (the "dense layout").
     """
 
 

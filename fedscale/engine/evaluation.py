@@ -34,10 +34,10 @@ class EvaluationSet:
     """The test samples of one evaluation, which are the same for all clients.
 
     Attributes:
-        inputs: (B, …), the model inputs.
-        labels: (B, …), the prediction targets.
-        classes: (B,), the classes by which the data was partitioned.
-        clients: (B,), the natural client of each sample, or None.
+        inputs: the model inputs, with one row per sample.
+        labels: the prediction targets.
+        classes: each sample's class, as used for non-IID partitioning.
+        clients: the client that each sample belongs to, if the dataset defines clients.
     """
 
     inputs: Tensor | OnDemand
@@ -54,7 +54,7 @@ class Summary:
         moments: the mean and variance of the models of all of the worker's clients.
         shared_score: the score of the shared model if all of those clients use it, otherwise None.
         prompts: the prompts of the evaluated clients.
-        deployed: the evaluated clients' closed-form heads, if the head reports on them.
+        deployed: the evaluated clients' closed-form classifiers, if a metric compares them.
     """
 
     moments: Moments | None = None
@@ -114,7 +114,11 @@ class Evaluator:
         return reports, summary
 
     def population(self, ids: np.ndarray, summaries: Sequence[Summary]) -> dict[str, Any]:
-        """Combine the workers' summaries into consensus metrics and the average model's score."""
+        """Combine the workers' partial evaluation results into metrics over all clients.
+
+        The metrics include the test score of the averaged model and the disagreement between the
+        clients' models. `ids` lists the evaluated clients.
+        """
         store = self.reader.store
         equal = all(summary.shared_score is not None for summary in summaries)
         prompts = _gather(ids, (summary.prompts for summary in summaries))
@@ -144,7 +148,7 @@ class Evaluator:
         return result | {"averaged": float(self._mean(scores)[0])}
 
     def _mean(self, scores: np.ndarray) -> np.ndarray:
-        """Return each model's mean score over samples, or over tokens for a language model."""
+        """Average per-sample test scores for each model, weighting texts by their token counts."""
         weighted = scores if self.weights is None else scores * self.weights
         return weighted.sum(1, dtype=np.float64) / len(self.tests.labels)
 
@@ -197,7 +201,10 @@ class Evaluator:
         return score_on_local_samples(scores, which, self.tests.clients, np.array(natural))
 
     def _score(self, payload: Payload) -> tuple[Tensor, Tensor, dict[str, np.ndarray]]:
-        """Return the per-sample test scores, mean losses and custom metrics of stacked models."""
+        """Evaluate several models whose parameters are stacked along the first axis of `payload`.
+
+        Return each model's per-sample test scores, mean test loss and custom metrics.
+        """
         learner, metric, task, tests = (
             self.context.learner,
             self.run.metric,
@@ -231,9 +238,9 @@ def score_on_local_labels(scores: np.ndarray, tested: np.ndarray, owned: np.ndar
     Classes without test samples are ignored; a client that has no other class gets NaN.
 
     Args:
-        scores: (C, K), the sum of the client's scores on the test samples of each class.
-        tested: (K,), the number of test samples of each class.
-        owned: (C, K), the client's number of training samples of each class.
+        scores: (clients, classes), the sum of the client's test scores in each class.
+        tested: (classes,), the number of test samples of each class.
+        owned: (clients, classes), the client's number of training samples of each class.
     """
     known = tested > 0
     shares = owned[:, known].astype(np.float64)
@@ -250,10 +257,10 @@ def score_on_local_samples(
     This applies to natural clients, which the dataset itself defines, such as writers or hospitals.
 
     Args:
-        scores: (U, B), the scores of U models on the test samples.
-        model: (C,), the index of each client's model.
-        sample_clients: (B,), the natural client of each test sample.
-        clients: (C,), the natural ID of each client; −1 if it is unknown.
+        scores: (models, samples), each distinct model's score on each test sample.
+        model: (clients,), the index of each client's model.
+        sample_clients: (samples,), the natural client of each test sample.
+        clients: (clients,), the natural ID of each client; −1 if it is unknown.
     """
     order = np.argsort(sample_clients, kind="stable")
     first, last = (np.searchsorted(sample_clients[order], clients + more) for more in (0, 1))

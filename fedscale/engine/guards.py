@@ -1,8 +1,8 @@
-"""Proxies for the hook arguments `me` and `near` that detect when a hook needs all clients.
+"""Proxies that detect when a custom component's method needs all clients in one call.
 
-Custom hooks may index `near.received` and `near.weights` by client ID, or compute one result
-for every client of a server. The engine gives them only a chunk, so these views raise
-`DenseLayoutError` on any access that could tell the difference.
+To save memory, such methods normally receive only some of the clients, in their `me` or `near`
+argument. Code that indexes tensors by client ID would then be wrong. The proxies raise
+`DenseLayoutError` on any risky access, and the run retries with all clients.
 """
 
 from __future__ import annotations
@@ -31,18 +31,25 @@ class _Guard:
         vars(self).update(_clients=clients, _hidden=hidden)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        raise DenseLayoutError(f"{self._clients.part.as_setting} assigns to near.{name}")
+        raise DenseLayoutError(
+            f"{self._clients.part.as_setting} needs all clients in one call because its code "
+            f"assigns to near.{name}"
+        )
 
     def __getattr__(self, name: str) -> Any:
         if name in self._hidden:
-            raise DenseLayoutError(f"{self._clients.part.as_setting} reads near.{name}")
+            raise DenseLayoutError(
+                f"{self._clients.part.as_setting} needs all clients in one call because its code "
+                f"reads near.{name}"
+            )
         return getattr(self._clients, name)
 
 
 class AnonymousClients(_Guard):
-    """A proxy for a hook's `me` argument that hides the clients' IDs, data and random generators.
+    """A proxy for a group of clients that hides their IDs, data and random generators.
 
-    If a hook succeeds with it, its result does not depend on which clients it was given.
+    If initialization code succeeds with this proxy, it cannot depend on a client's identity, so its
+    result can be stored once for all clients.
     """
 
     def __init__(self, me: Clients) -> None:
@@ -61,10 +68,11 @@ class _Count:
 
 
 class GuardedNear(_Guard):
-    """A proxy for the `near` argument of a custom aggregation hook that runs on a client subset.
+    """A proxy for the received models (`near`) that is passed to a custom aggregation rule.
 
-    It translates tensors indexed by client ID, and raises DenseLayoutError on any access that needs
-    the whole population.
+    Only some clients' models are loaded, but the rule may assume one tensor row for every client
+    ID. The proxy converts such tensors where it can, and otherwise raises DenseLayoutError so that
+    the run retries with all clients.
     """
 
     def __init__(self, near: Near) -> None:
@@ -84,15 +92,16 @@ class GuardedNear(_Guard):
         return losses
 
     def mean(self, values: Payload | None = None, by: torch.Tensor | None = None) -> Payload:
-        """Return each receiver's weighted mean of `values`, by default the received parameters.
+        """Return a weighted average of the received parameters for each aggregating client.
 
-        `values` and the extra weight factors `by` are indexed by client ID.
+        Pass `values` to average other tensors, and `by` to multiply the aggregation weights. Both
+        are indexed by client ID.
         """
         senders, population = self._clients.senders, self.run.data.clients
         if values is not None:
             if any(len(value) != population for value in values.values()):
                 raise ValueError(
-                    f"mean: values must have one row for each of {population} clients; pass "
+                    f"near.mean(): values must have one row for each of {population} clients; pass "
                     "tensors whose first axis is indexed by client ID"
                 )
             values = Payload(values).at(senders)

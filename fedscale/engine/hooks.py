@@ -1,4 +1,4 @@
-"""Call the hooks of components with seeded random generators, and validate what they return."""
+"""Call components' methods (hooks), such as `train`, with seeded RNGs and validate the results."""
 
 from __future__ import annotations
 
@@ -26,10 +26,11 @@ from fedscale.updates.attacks import is_faulty
 
 @contextmanager
 def seed_hook(part: Part, method: str, me: Clients) -> Iterator[None]:
-    """Seed `me.rng` and the global generators of torch, NumPy and Python for one hook call.
+    """Seed all random generators while a component's method runs in the `with` block.
 
-    The global generators are restored afterwards. A hook that calls `torch.randn` is therefore
-    reproducible for a given number of workers.
+    This covers `me.rng` and the global generators of PyTorch, NumPy and Python, which are restored
+    afterwards. Custom code that calls `torch.randn` is therefore reproducible for a given number of
+    workers.
     """
     me.part = part
     me.noticed.look(part)
@@ -62,19 +63,21 @@ def call_hook(
     adds: NewEntries = "nothing",
     guard: Guard = None,
 ) -> Payload:
-    """Call a component's hook method, and validate and return the named tensors that it returns.
+    """Call a component's method, such as `train`, on a group of clients and validate the result.
+
+    The result is a dict of tensors with one row per client.
 
     Args:
         part: the component.
         method: the name of the hook.
-        me: the clients.
+        me: the clients' models and data.
         arguments: further dicts of tensors of the same clients.
         adds: which new tensor names the hook may return.
         guard: wraps `me` in a restricted view.
 
     Raises:
-        ComponentError: the hook raised, or returned an unknown entry, a wrong shape or NaN.
-        DenseLayoutError: custom code failed on a chunk, or its result depends on the chunk.
+        ComponentError: the hook raised, or returned an unknown name, a wrong shape or NaN.
+        DenseLayoutError: custom code needs all clients at once but received only some.
     """
     call = _call_batched if part.batched else _call_per_client
     try:
@@ -86,18 +89,18 @@ def call_hook(
     except Exception as error:
         if suspects := _chunk_unaware(part, method, me):
             located = isinstance(error, ComponentError)
-            text = (
+            failure = (
                 str(error) if located else f"{suspects[0].as_setting}: {describe_exception(error)}"
             )
-            raise DenseLayoutError(f"round {me.step.round}, {text}") from error
+            raise DenseLayoutError(f"round {me.step.round}, {failure}") from error
         raise
 
 
 def _chunk_unaware(part: Part, method: str, me: Clients) -> list[Part]:
-    """Return the custom components in a hook call that may mishandle a subset of the clients.
+    """Return the custom components that may wrongly assume that `me` contains all clients.
 
-    These are the components that do not declare `cohort_aware = True`. The list is empty if the
-    clients were not split into subsets.
+    The candidates are `part` and, during training, the optimizer. A component that declares
+    `cohort_aware = True` supports subsets of the clients and is not returned.
     """
     involved = [part, me.run.optimizer] if method == "train" else [part]
     return [each for each in involved if me.chunked and each.origin and not type(each).cohort_aware]
@@ -117,7 +120,8 @@ def _detect_global_draws(part: Part, method: str, me: Clients) -> Iterator[None]
     yield
     if suspects and _generator_states(me.model.device) != before:
         raise DenseLayoutError(
-            f"{suspects[0].as_setting} draws random numbers without me.rng(client)"
+            f"{suspects[0].as_setting} needs all clients in one call because it draws random "
+            "numbers from a global generator instead of me.rng(client)"
         )
 
 
@@ -177,15 +181,15 @@ def _call_per_client(
     part: Part, method: str, me: Clients, arguments: tuple[Payload, ...], guard: Guard
 ) -> Payload:
     results: list[Any] = []
-    clients = [me.one(place) for place in range(len(me.ids))]
-    for place, client in enumerate(clients):
-        me.busy = me.ids[place]
-        rows = tuple(argument.at(slice(place, place + 1)) for argument in arguments)
+    clients = [me.one(position) for position in range(len(me.ids))]
+    for position, client in enumerate(clients):
+        me.busy = me.ids[position]
+        rows = tuple(argument.at(slice(position, position + 1)) for argument in arguments)
         entries = _call_batched(part, method, client, rows, guard)
         if not isinstance(entries, Mapping):
             raise TypeError(
-                f"returned {type(entries).__name__}, not a payload; return a dict that maps names "
-                "to tensors"
+                f"the method returned {type(entries).__name__}, not a dict; return a dict that "
+                "maps parameter or state names to tensors"
             )
         results.append(entries)
     me.busy = -1
@@ -213,29 +217,29 @@ def _concatenate_fits(fits: tuple[Fit, ...]) -> Fit:
 
 
 def _validate(part: Part, method: str, me: Clients, entries: Any, adds: NewEntries) -> Payload:
-    name, payload = _name(part, method), me.payload
+    hook_name, payload = _name(part, method), me.payload
     if not isinstance(entries, Mapping):
         raise ComponentError(
-            f"{name}: returned {type(entries).__name__}, not a payload; return a dict that maps "
-            "names to tensors"
+            f"{hook_name}: the method returned {type(entries).__name__}, not a dict; return a dict "
+            "that maps parameter or state names to tensors"
         )
     for key, value in entries.items():
         if not isinstance(value, torch.Tensor):
             raise ComponentError(
-                f"{name}: {key} is {type(value).__name__}, not a tensor; convert the value to a "
-                "torch.Tensor with one row per client"
+                f"{hook_name}: the returned value for {key} is {type(value).__name__}, not a "
+                "tensor; convert the value to a torch.Tensor with one row per client"
             )
         if key not in payload and adds == "nothing":
             known = ", ".join(payload) or "none"
             raise ComponentError(
-                f"{name}: returned the unknown entry {key}; there are {known}; return only these "
-                "names, or create the new tensor in initial()"
+                f"{hook_name}: the method returned the unknown tensor {key}; return only existing "
+                f"tensors ({known}), or create the new one in the component's initial() method"
             )
         shape = (len(me.ids), *payload.get(key, value).shape[1:])
         if value.shape != shape and ROWS + key not in payload:
             raise ComponentError(
-                f"{name}: {key} has the shape {tuple(value.shape)}, not {shape}; return one row "
-                "per client and keep the other dimensions unchanged"
+                f"{hook_name}: the returned tensor {key} has the shape {tuple(value.shape)}, not "
+                f"{shape}; return one row per client and keep the other dimensions unchanged"
             )
         # Non-finite results of training are reported separately, as divergence.
         if part.origin is not None and method != "train" and value.is_floating_point():
@@ -244,18 +248,19 @@ def _validate(part: Part, method: str, me: Clients, entries: Any, adds: NewEntri
             if broken.any():
                 client = me.ids[int(broken.nonzero()[0])]
                 raise ComponentError(
-                    f"client {client}, {name}: {key} is not finite; check this method for division "
-                    "by zero or overflow"
+                    f"client {client}, {hook_name}: {key} is not finite; check this method for "
+                    "division by zero or overflow"
                 )
         if key in payload and value.is_floating_point() and not payload[key].is_floating_point():
             raise ComponentError(
-                f"{name}: {key} was initialized as {payload[key].dtype} but is now a float; "
-                "initialize it with 1.0, not 1"
+                f"{hook_name}: {key} was initialized as {payload[key].dtype} but is now a float; "
+                "make it a floating-point tensor in the component's initial() method (1.0, not 1)"
             )
         if adds == "beside" and not key.startswith((SENT, KEPT)):
             raise ComponentError(
-                f"{name}: {key} must be named kept.* or sent.*: it is not trained; use the prefix "
-                "kept. for state that stays on the client, or sent. for state that is aggregated"
+                f"{hook_name}: {key} must be named kept.* or sent.* because it is not a model "
+                f"parameter; use 'kept.{key}' for state that stays on the client, or 'sent.{key}' "
+                "for state that is aggregated"
             )
     # Entries keep their dtype and device.
     return Payload({k: v.to(payload[k]) if k in payload else v for k, v in entries.items()})

@@ -25,8 +25,10 @@ def craft_messages(near: Near) -> Payload:
     run, attack = near.run, near.run.attack
     names = attack.attacked(parameters(list(near.received)))
     state = Payload({k: value.clone() for k, value in near.payload.only(ATTACK_STATE).items()})
-    heard, faulty = near.weights[0].numpy() != 0, is_faulty(run, near.senders.numpy())
-    honest, attackers = (torch.from_numpy(np.flatnonzero(heard & x)) for x in (~faulty, faulty))
+    has_weight, faulty = near.weights[0].numpy() != 0, is_faulty(run, near.senders.numpy())
+    honest, attackers = (
+        torch.from_numpy(np.flatnonzero(has_weight & x)) for x in (~faulty, faulty)
+    )
     targeted = near.step.train if run.regime.server else not attack.faulty(run)[near.ids[0]]
     if not (names and targeted and len(honest) and len(attackers)):
         return state
@@ -40,8 +42,9 @@ def craft_messages(near: Near) -> Payload:
     if "robust aggregation" not in run.merge.offers and not model.isfinite().all():
         client = int(near.senders[attackers[0]])
         raise DivergedError(
-            f"round {near.step.round}, client {client}: payload not finite; the attack crafted a "
-            "model with NaN or infinity, so weaken the attack or use a robust aggregation rule"
+            f"round {near.step.round}, client {client}: the attack crafted a model that is not "
+            "finite (NaN or infinity); weaken the attack, or use a robust aggregation rule such "
+            "as merge.name=median"
         )
     models[attackers] = model
     near.received = near.received | unflatten(models, near.received, names)

@@ -19,7 +19,7 @@ from fedscale.records.state import Block, ClientStore, as_rows
 
 @dataclass(frozen=True)
 class InitialState:
-    """The initial tensors that clients share, and the hooks that create the per-client ones.
+    """The clients' parameters and state before round 1, with common values stored only once.
 
     Attributes:
         shared: the initial parameters and state of client 0.
@@ -103,5 +103,8 @@ def _shared_entries(part: Part, me: Clients) -> Payload | None:
     if all(bool((value == value[:1]).all()) for value in entries.values()):
         return entries
     if me.chunked and has_custom_hook(part, "initial") and not type(part).cohort_aware:
-        raise DenseLayoutError(f"{part.as_setting} initializes clients by position, not by me.ids")
+        raise DenseLayoutError(
+            f"{part.as_setting} needs all clients in one call because its initial() method "
+            "distinguishes clients by tensor row instead of by their IDs in me.ids"
+        )
     return None

@@ -13,12 +13,13 @@ from fedscale.steps.step import Step
 
 
 def sent_entries(run: RunConfig, learner: Any, step: Step, entries: Iterable[str]) -> list[str]:
-    """Return the names of the tensors that clients send in a round, leaving out personal ones.
+    """Select, from the tensor names in `entries`, those that clients send in this round.
 
-    A layer whose parameters are all personal also keeps its buffers.
+    Personalized layers and private algorithm state are left out. If all parameters of a layer are
+    personalized, its buffers are left out too.
 
     Raises:
-        ConfigError: a `not_sent` name matches nothing.
+        ConfigError: a component's `not_sent` method names a layer that does not exist.
     """
     names = list(entries)
     paths = _module_paths(learner, names)
@@ -66,10 +67,10 @@ def _must_match(run: RunConfig, part: Part, step: Step, pattern: str) -> bool:
 
 
 def _layer_entries(part: Part, pattern: str, paths: dict[str, str]) -> list[str]:
-    """Return the names of the tensors whose module path matches a `not_sent` pattern.
+    """Return the names of the parameters and buffers in the layers that match `pattern`.
 
-    A full path such as "layer1.0" matches from the model's root; other patterns match at any depth.
-    Raise a ConfigError if nothing matches.
+    `paths` maps tensor names to `state_dict` keys. A full path such as "layer1.0" matches from the
+    model's root, and a name such as "bn" at any depth. Raise a ConfigError if nothing matches.
     """
     exact = [
         name for name, path in paths.items() if f"{path}.".startswith(f"{pattern.rstrip('.')}.")
@@ -79,7 +80,8 @@ def _layer_entries(part: Part, pattern: str, paths: dict[str, str]) -> list[str]
         examples = ", ".join(list(paths)[:8]) + ", …" * (len(paths) > 8)
         raise ConfigError(
             f"{part.as_setting}: not_sent returned {pattern!r}, which matches no parameter or "
-            f"buffer; use the start of a layer or entry name ({examples})"
+            "buffer; to keep a layer on the clients, return its name or a prefix of its tensor "
+            f"names ({examples})"
         )
     return exact if exact and not pattern.isalpha() else nested
 
@@ -88,7 +90,8 @@ def _batch_norm_entries(part: Part, learner: Any) -> tuple[str, ...]:
     entries: tuple[str, ...] = learner.normalization_entries()
     if not entries:
         raise ConfigError(
-            f"{part.as_setting}: the model trains no BatchNorm layer; choose one that does, such "
-            "as backbone.name=mlp backbone.batch_norm=true"
+            f"{part.as_setting}: this method keeps BatchNorm layers on the clients, but the model "
+            "trains no BatchNorm layer; choose a model that does, such as backbone.name=mlp "
+            "backbone.batch_norm=true"
         )
     return entries

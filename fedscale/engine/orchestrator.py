@@ -1,7 +1,7 @@
-"""The orchestrator, which runs a protocol's steps on the workers and commits the results.
+"""The orchestrator, which runs the training rounds on the workers and saves the results.
 
-It passes references between workers and never holds the state of all clients. After each evaluated
-round it commits: it writes the results first and then the checkpoint.
+It passes Ray references between workers and never holds the state of all clients. After each
+evaluated round, it writes the metrics first and then the checkpoint.
 """
 
 from __future__ import annotations
@@ -91,9 +91,9 @@ class RoundOrchestrator:
 
         Args:
             run: the configuration.
-            problem: the `Problem` or a Ray reference to it, which is passed on to the workers.
-            dataset: the problem's dataset; only its labels are used.
-            pool: one worker for each range in `run.blocks()`.
+            problem: the dataset and pretrained weights for the workers, or a Ray reference to them.
+            dataset: the dataset to partition; only its labels are used.
+            pool: the workers, each of which stores a range of clients.
             sink: where to write the results.
             resume: whether to continue from an existing checkpoint.
 
@@ -140,7 +140,7 @@ class RoundOrchestrator:
             for client, domain in zip(self.evaluated.tolist(), domains, strict=True)
         ]
         self.warnings += [
-            f"{part.as_setting}: called for one client at a time, which is slower"
+            f"{part.as_setting}: batched=False processes one client at a time, which is slower"
             for part in run.parts
             if not part.batched
         ]
@@ -281,7 +281,7 @@ class RoundOrchestrator:
 
         Raises:
             DivergedError: a client's loss or model is not finite; the status becomes `diverged`.
-            ClientFailedError: a stage raised an exception; the status becomes `failed`.
+            ClientFailedError: a worker raised an exception; the status becomes `failed`.
         """
         self.since = time.perf_counter()
         with self._record_failure():

@@ -35,7 +35,7 @@ def statistics(sent: Sequence[str]) -> list[str]:
 
 
 def has_server(run: RunConfig, step: Step) -> bool:
-    """Return whether clients upload to a server in this step, instead of to their peers."""
+    """Return whether clients upload to a server in this round, instead of to their peers."""
     return run.regime.server or step.phase == "server"
 
 
@@ -59,24 +59,27 @@ def check_message(run: RunConfig, sent: Sequence[str]) -> None:
     for part in (run.privacy, run.attack, run.compression):
         if part is not None and not parameters(sent) and not run.head.from_statistics:
             raise ConfigError(
-                f"{part.as_setting}: clients send no trained parameters; share at least one layer"
+                f"{part.as_setting}: this setting acts on model updates, but clients send no "
+                "trained parameters; share at least one layer, or remove the setting"
             )
     if run.attack is not None and run.attack.on == "prompts" and "prompts" not in sent:
         raise ConfigError("attack.on=prompts: the clients send no prompts; use attack.on=all")
     covered = parameters(sent) + statistics(sent) * run.head.from_statistics
     if run.privacy is not None and (leaks := [name for name in sent if name not in covered]):
-        remedy = "store it as kept.* instead"
+        remedy = "keep it on the client by naming it kept.* instead of sent.*"
         if leaks[0].startswith(BUFFERS):
             remedy = "keep BatchNorm local with merge.name=fedbn, or use a model without buffers"
         raise ConfigError(
-            f"{run.privacy.as_setting}: {leaks[0]} would leave the clients unprotected; {remedy}"
+            f"{run.privacy.as_setting}: {leaks[0]} would leave the clients unprotected, because "
+            f"differential privacy does not clip this tensor or add noise to it; {remedy}"
         )
 
 
 def call_on_vector(part: Part, method: str, vector: torch.Tensor, argument: Any) -> torch.Tensor:
-    """Call a component's method on a flattened update, and check that it keeps the shape.
+    """Apply a component's method, such as clipping or compression, to a flattened model update.
 
-    Custom components get a copy of the vector.
+    Return `part.<method>(vector, argument)` after checking that it has the shape of `vector`.
+    Custom components receive a copy, so that they cannot modify the original.
     """
     with attribute_errors(part, method):
         result = getattr(part, method)(vector.clone() if part.origin else vector, argument)
@@ -87,8 +90,8 @@ class Outgoing:
     """Applies differential privacy, attacks and compression to a group of clients' updates.
 
     Attributes:
-        before, after: the clients' tensors at the start of the step and after the latest stage.
-        changed: the tensors that the stages have replaced.
+        before, after: the clients' tensors before training, and with all changes so far.
+        changed: the tensors that privacy, attacks or compression have modified.
     """
 
     def __init__(
@@ -100,7 +103,10 @@ class Outgoing:
         self.changed = Payload()
 
     def transform(self, sent: Sequence[str]) -> Block:
-        """Apply privacy, attacks and compression to the `sent` tensors; return changed arrays."""
+        """Apply differential privacy, attacks and compression to the tensors named in `sent`.
+
+        Return the modified tensors by name, as NumPy arrays with one row per client.
+        """
         run, step, names, active = self.run, self.step, parameters(sent), self.me.active
         privacy, attack = run.privacy, run.attack
         if privacy is not None:
@@ -135,9 +141,10 @@ class Outgoing:
         selected: np.ndarray,
         stage: Callable[[torch.Tensor, int], torch.Tensor],
     ) -> None:
-        """Replace each selected client's flattened update by `stage(update, client)`.
+        """Transform the model update of each client in the mask `selected`, e.g. by clipping it.
 
-        The update is the change in the tensors `names`; for feature statistics, it is their value.
+        `stage(update, client ID)` returns the new update. An update is the flattened change in the
+        tensors `names` during this round; feature statistics are transformed directly instead.
         """
         if not names or not selected.any():
             return
@@ -157,9 +164,9 @@ class Outgoing:
             usual = sent_entries(run, self.context.learner, first, self.after)
             if parameters(usual) != parameters(sent):
                 raise ConfigError(
-                    f"{privacy.as_setting}: not_sent changes between steps, so a layer trained "
-                    "without clipping or noise could be sent later; keep the same layers local in "
-                    "every step"
+                    f"{privacy.as_setting}: the set of personalized layers returned by not_sent "
+                    "changes between rounds, so a layer trained without clipping or noise could "
+                    "be sent later; keep the same layers local in every round"
                 )
         if not privacy.multiplier(run):
             self.context.warnings.add(
@@ -179,7 +186,11 @@ class Outgoing:
     def _mechanism(
         self, bound: float, rngs: dict[int, np.random.Generator]
     ) -> Callable[[torch.Tensor, int], torch.Tensor]:
-        """Return a function that clips updates to `bound` and adds noise for clients in `rngs`."""
+        """Return a function that applies differential privacy to one client's flattened update.
+
+        The function clips the update to the norm `bound`. It also adds noise if `rngs` has a random
+        generator for that client's ID.
+        """
         privacy = self.run.privacy
         assert privacy is not None
         scale = bound * privacy.multiplier(self.run)

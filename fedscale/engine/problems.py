@@ -1,4 +1,4 @@
-"""Load a run's dataset and weights, partition the data, and validate it against the components."""
+"""Load a run's dataset and pretrained weights, partition the data, and check that it is usable."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def describe_dataset(run: RunConfig, problem: Problem) -> dict[str, Any]:
 
 
 def problem_key(run: RunConfig) -> tuple[Any, ...]:
-    """Return a key that is equal for runs that can share their loaded data and weights."""
+    """Return a cache key that is equal for runs with the same dataset and pretrained weights."""
     data, backbone = run.data, run.backbone
     weights = getattr(backbone, "sha256", "") or getattr(backbone, "weights", "")
     size = data.train_size, data.test_size, data.validation
@@ -170,10 +170,10 @@ def check_data(run: RunConfig, problem: Problem) -> None:
 
 
 def precision_of(run: RunConfig, device: str) -> str:
-    """Return the compute dtype on a device.
+    """Return the dtype, "float32" or "bfloat16", in which the run computes on `device`.
 
-    `auto` means float32 except for prompt tuning and for LoRA on language models, because small
-    models gain nothing from bfloat16.
+    `precision=auto` means float32 except for prompt tuning and for LoRA on language models, because
+    small models gain nothing from bfloat16.
     """
     large = run.prompts or (run.backbone.texts and "lora" in run.backbone.offers)
     requested = run.precision if large else run.precision.replace("auto", "float32")
@@ -181,7 +181,10 @@ def precision_of(run: RunConfig, device: str) -> str:
 
 
 def resolve_precision(precision: str, device: str) -> str:
-    """Return "float32" or "bfloat16" for a device; `auto` takes bfloat16 where it is native."""
+    """Resolve `precision="auto"` to "bfloat16" if the device supports it natively, else "float32".
+
+    Any other value is returned unchanged.
+    """
     import torch
 
     from fedscale.models.prompted.fast import has_native_bfloat16

@@ -1,4 +1,4 @@
-"""Build the rows of the result tables from the workers' reports."""
+"""Combine the workers' training and evaluation metrics into rows of the result tables."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ class StageReport:
     """The training losses, bytes sent and durations that one call on a worker reports.
 
     Attributes:
-        losses: the clients' mean training losses, one array per chunk.
-        notes: the values that components recorded, one dict per chunk.
-        extra_scalars: the number of scalars, such as the loss, that the aggregation rule read.
-        work: in runs with devices, one (4, C) array per chunk with the active clients' IDs,
-            training loops, bytes per message, and bytes of the model that a server sends them.
+        losses: the clients' mean training losses, one array per group of clients.
+        notes: the custom metrics that components logged, one dict per group of clients.
+        extra_scalars: how many numbers, such as its loss, a client sends besides its model.
+        work: the inputs of the time simulation, one (4, clients) array per group. Its rows are the
+            client IDs, the number of local training loops, and the bytes uploaded and downloaded.
     """
 
     losses: list[np.ndarray] = field(default_factory=list)
@@ -106,9 +106,10 @@ def _mean_notes(notes: Sequence[dict[str, np.ndarray]]) -> dict[str, float | Non
 def evaluation_columns(
     reports: Sequence[dict[str, Any]], population: dict[str, Any]
 ) -> dict[str, Any]:
-    """Combine per-client and population test metrics into columns of the `rounds` table.
+    """Summarize one round's test metrics, such as the mean accuracy, by result column name.
 
-    The arguments are the two results of `StepExecutor.evaluate`.
+    `reports` holds each worker's per-client metrics. `population` holds the metrics over all
+    clients, such as the averaged model's score.
     """
     chunks = [chunk for report in reports for chunk in report["chunks"]]
     scores, local, prompts = (
@@ -152,7 +153,7 @@ def new_warnings(
 def client_rows(
     round: int, reports: Sequence[dict[str, Any]], name: str, clients: Sequence[dict[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Return the rows of the `clients` table for one evaluation.
+    """Return one result row per evaluated client, with its test metrics in this round.
 
     Args:
         round: the evaluated round.

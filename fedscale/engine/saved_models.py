@@ -1,8 +1,8 @@
 """Save trained models and load one client's model for inference.
 
-A model file is in safetensors format. `NAME` (U, …) holds the U distinct models, `clients` (M,)
-gives each client's model index, and `fixed.NAME` holds shared frozen tensors. The metadata contains
-the run configuration and a description of the samples, both as JSON.
+A model file is in safetensors format. Each trained parameter is stored with one row per distinct
+model, and the tensor `clients` gives each client's row. Frozen parameters are stored once, under
+`fixed.NAME`. The metadata contains the run configuration and the input format, both as JSON.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class Model(nn.Module):
         return self.part.written(self._generator(), self.trained.get("prompts"), text, **how)
 
     def chat(self, prompt: str | Sequence[Mapping[str, str]], **how: Any) -> str:
-        """Return a causal model's response to an instruction, using the template of its training.
+        """Return the language model's reply to `prompt`, using the chat template from training.
 
         Args:
             prompt: the user's text, or messages with a `role` and a `content`.
@@ -114,7 +114,7 @@ class Model(nn.Module):
 
     @torch.no_grad()
     def forward(self, samples: Any) -> Tensor:
-        """Return logits (N, K), or regression predictions (N,) in the labels' original unit.
+        """Return logits (samples, classes), or regression predictions in the labels' units.
 
         Args:
             samples: data in the form used for training: an array, table, dataset, texts or paths.
@@ -151,8 +151,8 @@ def load_model(
     Args:
         source: the result of `fedscale.run`, or a file written by `save_model` or `--save-model`.
         client: the client ID; it matters for decentralized and personalized methods.
-        backbone: the custom model of a file, because files contain no code: "FILE.py:function", a
-            function, a class or a module.
+        backbone: the model definition, needed if the file was saved from a custom model:
+            "FILE.py:function", a function, a class or a module.
         device: the device to load the model on.
 
     Raises:
@@ -173,7 +173,11 @@ def load_model(
 def _load_client(
     source: Run | str | Path, client: int, backbone: Any, device: str
 ) -> tuple[Any, Payload, dict[str, Any], RunConfig]:
-    """Load a client's model as (model runner, trained tensors, dataset metadata, configuration)."""
+    """Load one client's final model from a finished run or from a model file.
+
+    Return the object that runs the model's forward pass, the client's trained tensors, the dataset
+    metadata and the run configuration.
+    """
     if isinstance(source, Run):
         run, (tensors, metadata) = source.config, pack_models(source, client)
     else:
@@ -199,10 +203,11 @@ def _load_client(
     try:
         worker.learner.fix(fixed, payload)
     except (RuntimeError, LookupError, ValueError) as error:
-        text = str(error).partition("\n")[0]
+        mismatch = str(error).partition("\n")[0]
         raise ConfigError(
-            f"backbone={run.backbone.display_name}: differs from the saved model: {text}"
-            "; pass the model that was trained as backbone="
+            f"backbone={run.backbone.display_name}: this architecture differs from the saved "
+            f"model: {mismatch}; set the backbone argument to the model definition that was used "
+            "for training"
         ) from None
     return worker.learner, payload, samples, run
 
@@ -247,7 +252,10 @@ def export_adapter(source: Run | str | Path, folder: str | Path, client: int = 0
                 (complete / name).write_bytes(content)
             complete.rename(target)
     except OSError as error:
-        raise ConfigError(f"{folder}: {error.strerror}; choose a new or empty folder") from None
+        raise ConfigError(
+            f"{folder}: the adapter cannot be written ({error.strerror}); choose a new or empty "
+            "folder"
+        ) from None
 
 
 def save_model(run: Run, path: str | Path) -> None:
@@ -282,7 +290,10 @@ def check_path(path: str) -> None:
     """
     file = Path(path).expanduser()
     if file.suffix != ".safetensors":
-        raise ConfigError(f"save-model={path}: use a file name that ends in .safetensors")
+        raise ConfigError(
+            f"save-model={path}: models are saved in safetensors format; use a file name that ends "
+            "in .safetensors"
+        )
     if not file.absolute().parent.is_dir() or file.is_dir():
         raise ConfigError(
             f"save-model={path}: the path is a folder or its parent does not exist; choose a file "
@@ -297,7 +308,10 @@ def check_path(path: str) -> None:
 def pack_models(
     run: Run, client: int | None = None
 ) -> tuple[dict[str, np.ndarray], dict[str, str]]:
-    """Return the tensors and metadata of a run's model file, optionally for a single client."""
+    """Return the tensors and metadata with which a run's final models are saved as safetensors.
+
+    If `client` is given, the other clients' models may be left out.
+    """
     worker = _worker(run.config, run.samples, "cpu", run.facts)
     reader = ModelReader(worker.context, PopulationPayload.of(run.payload).store)
     if client is None or reader.individual or client not in reader.store.clients:
@@ -352,9 +366,14 @@ def _read(path: Path) -> tuple[dict[str, np.ndarray], dict[str, str]]:
             metadata = file.metadata() or {}
             tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
     except (OSError, SafetensorError) as error:
-        raise ConfigError(f"{path}: {str(error).partition(chr(10))[0]}") from None
+        raise ConfigError(
+            f"{path}: the model file cannot be read ({str(error).partition(chr(10))[0]}); pass a "
+            "file written by --save-model or fedscale.save_model"
+        ) from None
     if "clients" not in tensors or not {"config", "samples"} <= metadata.keys():
-        raise ConfigError(f"{path}: not a fedscale model file; create one with --save-model")
+        raise ConfigError(
+            f"{path}: this is not a fedscale model file; create one with --save-model"
+        )
     return tensors, metadata
 
 

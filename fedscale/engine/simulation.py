@@ -51,12 +51,13 @@ def timing_warnings(run: RunConfig) -> list[str]:
 
 @dataclass
 class TimedExecutor(StepExecutor):
-    """A step executor that also tracks simulated time and runs asynchronous protocols.
+    """Runs synchronous or asynchronous rounds on the workers and tracks their simulated duration.
 
-    Each step must be collected before the next is planned.
+    A round's results must be collected before the next round is planned, because the plan depends
+    on the simulated time.
 
     Attributes:
-        versions: references to the past global models from which running updates started.
+        versions: the older global models from which asynchronous clients are still training.
     """
 
     clock: Clock = field(init=False)
@@ -69,9 +70,10 @@ class TimedExecutor(StepExecutor):
         """
         if self.dense and isinstance(self.run.regime, AsyncServer):
             raise SimulationError(
-                f"{self.run.regime.as_setting}: a custom hook needs all clients at once, which an "
-                "asynchronous server cannot provide; set cohort_aware = True on its class "
-                "(docs/scaling.md) or use regime.name=server"
+                f"{self.run.regime.as_setting}: a custom component needs all clients at once, "
+                "which an asynchronous server cannot provide; use regime.name=server, or make the "
+                "component work on subsets of clients and set cohort_aware = True on its class "
+                "(see docs/scaling.md)"
             )
         kind, self.versions = clock_class(self.run), {}
         arrays = dict(saved.simulation) if saved else {}

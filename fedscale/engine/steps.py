@@ -1,4 +1,4 @@
-"""Iterate over the steps of a communication protocol and validate each one."""
+"""Iterate over the rounds that a communication protocol plans, and validate each plan (`Step`)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from fedscale.timing.fleet import SimulationError
 
 @contextmanager
 def protocol_error_context(run: RunConfig, when: str) -> Iterator[None]:
-    """Add the round and source location to an exception that the protocol raises in the block.
+    """Re-raise errors from the communication protocol's code with its name and source location.
+
+    `when` starts the message, for example "round 3".
 
     Raises:
         ClientFailedError: the block raised anything other than NotConnectedError or
@@ -40,20 +42,23 @@ def steps(
     look: Callable[[], Facts] | None = None,
     clock: Clock | None = None,
 ) -> Iterator[Step]:
-    """Yield the protocol's validated `Step` for each round from `start` to the end of the run.
+    """Yield the communication protocol's plan for each round from `start` on, after validating it.
+
+    A plan (`Step`) specifies which clients train, their aggregation weights and whether to
+    evaluate.
 
     Args:
         run: the run's configuration.
         facts: what the protocol knows about the clients, such as their sample counts.
         start: the number of the first round to yield.
         look: returns up-to-date per-client measurements; it is called before every step.
-        clock: in runs with devices, the clock that adapts or generates the steps.
+        clock: the time simulation, if any, which may drop slow clients or schedule updates.
 
     Raises:
         ClientFailedError: the protocol raised an exception or yielded an invalid step.
         NotConnectedError: no connected graph could be sampled for a round.
     """
-    name, total = run.regime.as_setting, run.total_steps
+    protocol, total = run.regime.as_setting, run.total_steps
     stream: Iterator[Step] = iter(())
     described = not run.head.from_statistics or start > 1
     known = dict(facts)
@@ -65,8 +70,11 @@ def steps(
                 stream = clock.steps(known, start) if clock else run.regime.steps(run, known, start)
             step = next(stream, None)
         step = step.replace() if isinstance(step, Step) else step  # Drop cached sparse views.
-        if fault := _find_step_error(step, round, run.data.clients, run.regime.columns):
-            raise ClientFailedError(f"round {round}, {name}: steps() yielded {fault}")
+        if invalid_value := _find_step_error(step, round, run.data.clients, run.regime.columns):
+            raise ClientFailedError(
+                f"round {round}, {protocol}: the protocol's steps() yielded {invalid_value}; "
+                "correct that method so that it yields one valid fs.Step per round"
+            )
         assert step is not None
         step = step.replace(weights=step.mixing, active=step.cohort)
         if step.measure is None:
@@ -74,15 +82,16 @@ def steps(
             step = step.replace(measure=due)
         elif round == total and not step.measure:
             raise ClientFailedError(
-                f"round {round}, {name}: the last step must have measure=True so that the final "
-                "model is evaluated; set it on the last Step that steps() yields"
+                f"round {round}, {protocol}: the last step must have measure=True so that the "
+                "final model is evaluated; set it on the last Step that steps() yields"
             )
         described = described or step.describe
         if step.measure and not described:
             raise ClientFailedError(
-                f"round {round}, {name}: {run.head.as_setting} needs statistics before it is "
-                "evaluated; yield a step with describe=True first, which makes the clients "
-                "compute their feature statistics"
+                f"round {round}, {protocol}: {run.head.as_setting} needs statistics of the "
+                "clients' features to compute its classifier, but none exist yet; make the "
+                "protocol's steps() method yield a Step with describe=True before the first "
+                "evaluation"
             )
         yield step if run.trains else step.replace(train=False)
 
@@ -90,11 +99,11 @@ def steps(
 def _find_step_error(step: object, round: int, clients: int, columns: tuple[str, ...]) -> str:
     """Explain why a protocol's `Step` (its plan for a round) is invalid; return "" if valid."""
     if step is None:
-        return "nothing; it must yield as many steps as `total` returns"
+        return "nothing, although total() announced more rounds"
     if not isinstance(step, Step):
         return f"{type(step).__name__}, not a Step"
     if step.round != round:
-        return f"round {step.round}; rounds must be consecutive from `start`"
+        return f"round {step.round} instead of round {round}"
     if undeclared := sorted({*step.notes} - {*columns}):
         return f"the note {undeclared[0]!r}, which is not among the columns {columns}"
     shape, active = np.shape(vars(step)["weights"]), vars(step)["active"]

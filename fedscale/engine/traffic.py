@@ -1,4 +1,4 @@
-"""Count the bytes that clients upload and download in a step."""
+"""Count the bytes that clients upload and download in a round."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from fedscale.steps.step import Step
 
 @dataclass(frozen=True)
 class Traffic:
-    """The communication of a chunk of C clients in one step.
+    """The number of bytes that a group of clients sends and receives in one round.
 
     Attributes:
-        message: (C,), the bytes that a client sends per receiver of this step.
-        sent, prompts, downloaded: the chunk's share of the result columns `bytes_*`.
+        message: for each client, the bytes that it sends to one receiver.
+        sent, downloaded: the group's total bytes in each direction.
+        prompts: the bytes of soft prompts that are included in `sent`.
     """
 
     message: np.ndarray

@@ -39,9 +39,9 @@ class LocalResult:
     Attributes:
         changed: the tensors that training changed or added, (C, …).
         loss: (C,), the mean training loss; NaN for a client that took no step.
-        notes: the values that components recorded, by result column.
+        notes: the custom metrics that components logged, by result column.
         sent: the names of the tensors that the clients send.
-        fits: the number of training loops.
+        fits: the number of local training loops, such as 2 for Ditto's two models.
     """
 
     changed: Block
@@ -160,7 +160,7 @@ def _modified_in_place(me: Clients, block: Block, returned: Payload) -> Block:
     """Return the client tensors that the `train` hook modified in place without returning them.
 
     Raises:
-        DenseLayoutError: the write to private state would also reach clients outside the cohort.
+        DenseLayoutError: the change may also be meant for clients that were not sampled.
     """
     names = [k for k in me.payload if k.startswith(KEPT) or k not in returned]
     edits = blocks.modified({k: me.payload[k] for k in names if not k.startswith(MOMENTS)}, block)
@@ -168,7 +168,10 @@ def _modified_in_place(me: Clients, block: Block, returned: Payload) -> Block:
     skips_clients = step.mixing.row is not None and len(step.cohort.ids) < step.cohort.size
     private = [name for name in edits if name.startswith(KEPT)]
     if private and skips_clients and me.chunked and not type(local).cohort_aware:
-        raise DenseLayoutError(f"{local.as_setting} modifies {private[0]} in place")
+        raise DenseLayoutError(
+            f"{local.as_setting} needs all clients in one call because its train() method modifies "
+            f"{private[0]} in place, which may also be meant for clients that were not sampled"
+        )
     return {name: value for name, value in edits.items() if name not in returned}
 
 
@@ -196,7 +199,6 @@ def _check_finite(
     if not finite.all():
         first = int(np.argmin(finite))
         raise DivergedError(
-            f"round {step.round}, client {ids[first]}: loss {loss[first]:.4g}"
-            + ", payload not finite" * bool(np.isfinite(loss[first]))
-            + "; local training diverged (NaN or infinity), so try a lower learning rate"
+            f"round {step.round}, client {ids[first]}: loss {loss[first]:.4g}; local training "
+            "diverged (the loss or the parameters are not finite), so try a lower learning rate"
         )

@@ -67,6 +67,6 @@ class WorkerGroup:
         self.losses += 1
         if self.losses > MAX_WORKER_LOSSES:
             raise WorkerLostError(
-                f"{self.losses} worker losses in a row, the last: {error}; check the nodes' memory "
-                "and Ray logs, then rerun"
+                f"worker processes died {self.losses} times in a row, most recently with {error}; "
+                "check the nodes' memory and Ray logs, then rerun"
             ) from None

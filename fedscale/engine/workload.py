@@ -100,11 +100,13 @@ def _flops_per_sample(context: RunContext, block: Block) -> tuple[float, float]:
 
 
 def measure(worker: Any, rehearse: bool) -> Workload:
-    """Measure the FLOPs per sample of the initial model, without changing the worker's state.
+    """Measure the FLOPs per training sample, from which the clients' compute time is simulated.
+
+    The clients' models are not changed.
 
     Args:
-        worker: the worker of client 0.
-        rehearse: also take one local step, to learn the passes and message sizes in advance.
+        worker: the worker that stores client 0.
+        rehearse: whether to run a trial update that also counts training loops and message bytes.
     """
     context, run = worker.context, worker.context.run
     ids = context.ids if context.dense else np.array([context.facts["samples"].argmax()])

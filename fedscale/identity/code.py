@@ -42,7 +42,7 @@ class Reference(NamedTuple):
 
 @dataclass(frozen=True)
 class Code:
-    """The normalized bytecode of a function.
+    """A function's bytecode without line numbers or file paths, for hashing into run IDs.
 
     Attributes:
         text: the instructions, one per line.
@@ -72,7 +72,7 @@ _cache: dict[int, tuple[CodeType, Code]] = {}
 
 
 def normalize_bytecode(code: CodeType) -> Code:
-    """Return the normalized form of a code object. The result is cached."""
+    """Return a function's bytecode without line numbers or file paths, for hashing into run IDs."""
     if id(code) not in _cache:
         lines: list[str] = []
         constants: list[Any] = []
@@ -87,7 +87,11 @@ def normalize_bytecode(code: CodeType) -> Code:
 def _add(
     code: CodeType, lines: list[str], constants: list[Any], bodies: list[list[Instruction]]
 ) -> None:
-    """Append a code object's normalized bytecode, and that of nested code, to the output lists."""
+    """Collect the bytecode of a function and its nested functions for hashing.
+
+    Append the instructions as text to `lines`, the constants that they load to `constants`, and
+    each function's instruction list to `bodies`.
+    """
     count = code.co_argcount + code.co_kwonlyargcount + bin(code.co_flags & 0x0C).count("1")
     shape = code.co_argcount, code.co_posonlyargcount, code.co_flags & SIGNATURE_FLAGS
     lines.append(f"code {shape} {code.co_varnames[:count]}")
@@ -169,7 +173,11 @@ def _jump(step: Instruction, steps: Sequence[Instruction]) -> Instruction:
 
 
 def _exception_table(code: CodeType, numbers: dict[int, int], end: int) -> list[Any]:
-    """Return the exception table with adjacent ranges merged. It is empty before Python 3.11."""
+    """Return the bytecode ranges of a function's `try` blocks and their handlers, for hashing.
+
+    `numbers` maps byte offsets to instruction indices. Adjacent ranges with the same handler are
+    merged. The result is empty before Python 3.11.
+    """
     merged: list[list[Any]] = []
     for each in getattr(dis.Bytecode(code), "exception_entries", ()):
         start, stop = numbers.get(each.start, end), numbers.get(each.end, end)

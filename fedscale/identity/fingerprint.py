@@ -20,7 +20,7 @@ LENGTH, SOURCE_HASH_LENGTH = 16, 12
 
 @dataclass(frozen=True)
 class Identity:
-    """A custom class's fingerprint and the user modules it depends on.
+    """The hash (fingerprint) of a custom class's code, and the user's modules that it depends on.
 
     Attributes:
         code: the fingerprint.
@@ -53,13 +53,13 @@ def identify(kind: type[Part]) -> Identity:
         return _cache[kind]
     walk = Walk()
     code = walk.hash(kind)[:LENGTH]
-    for reader, what in walk.strange.items():
+    for variable, description in walk.strange.items():
         named = kind.origin.name if kind.origin else kind.__name__
-        text = f"{kind.slot}.{kind.selector}={named}: {reader} is {what}"
+        text = f"{kind.slot}.{kind.selector}={named}: in {variable}, {description}"
         if text not in _warned:
             _warned.add(text)
             log.warning(
-                "%s, which cannot be hashed, so this run cannot be reused or resumed later; create "
+                "%s, so this run cannot be reused or resumed later; create "
                 "the value inside the function that uses it",
                 text,
             )

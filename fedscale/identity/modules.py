@@ -1,7 +1,7 @@
-"""Distinguish user modules from installed ones, and import them in isolation.
+"""Distinguish the user's Python modules from installed ones, and import them in isolation.
 
-A file given as FILE.py:Class can import its siblings, as a script can. None of them stays in
-`sys.modules`, so two folders may each have their own `helpers.py`.
+A custom component's file can import other files in its folder, as a script can. None of them stays
+in `sys.modules`, so two folders may each have their own `helpers.py`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Base class that lets a configuration carry its custom components to other processes."""
+"""A base class for configurations that are pickled together with their custom components' code."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ class PortableModel(BaseModel):
                 self._identities[part.slot] = identify(type(part))
 
     def code(self, slot: str) -> str:
-        """Return the code hash of the component in `slot`, such as "merge"; "" if built in."""
+        """Return the hash of a user-defined component's code, or "" for a built-in component.
+
+        `slot` is the kind of component, such as "merge" for the aggregation rule.
+        """
         return self._identities[slot].code if slot in self._identities else ""
 
     def __reduce_ex__(self, protocol: Any) -> Any:

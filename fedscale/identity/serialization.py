@@ -27,7 +27,9 @@ _instances: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary(
 
 
 def reduce_by_value(value: Any, ticket: str, identities: Sequence[Identity]) -> tuple[Any, ...]:
-    """Return the `__reduce__` tuple of an object that contains custom components.
+    """Pickle a configuration together with its custom components' code, for sending to workers.
+
+    Return the (function, arguments) pair that pickle expects from `__reduce__`.
 
     Args:
         value: an object with `__getstate__` and `__setstate__`.
@@ -74,18 +76,19 @@ def check_serializable(parts: Sequence[Part], far: bool) -> None:
         identity, key = identify(type(part)), part.as_setting
         if far and identity.compiled:
             raise ConfigError(
-                f"{key}: cannot be sent to workers: {min(identity.compiled)} is compiled; install "
-                "it on all machines as a package, since extension modules cannot be pickled"
+                f"{key}: this component cannot be sent to workers: {min(identity.compiled)} is "
+                "compiled, and extension modules cannot be pickled; install that module on all "
+                "machines as a package"
             )
         try:
             _dumps((identity.late, part), [identity])
         except Exception as error:
-            text = (str(error) or repr(error)).splitlines()[0]
-            for reader, what in identity.strange.items():
-                text = f"{reader} is {what}"
+            pickling_error = (str(error) or repr(error)).splitlines()[0]
+            for variable, description in identity.strange.items():
+                pickling_error = f"in {variable}, {description}"
             raise ConfigError(
-                f"{key}: cannot be sent to workers: {text}; create unpicklable objects inside "
-                "the component's methods instead"
+                f"{key}: this component cannot be sent to workers: {pickling_error}; create "
+                "unpicklable objects, such as open files, inside the component's methods"
             ) from None
 
 

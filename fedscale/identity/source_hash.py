@@ -1,4 +1,4 @@
-"""The source-text hashes with which release ff312ef identified custom components.
+"""Hash a custom component's source text in the way that an older release (ff312ef) did.
 
 Recomputing them shows whether a component is unchanged since that release stored a run. The text
 that is hashed here must therefore never change.
@@ -45,7 +45,7 @@ def remember_source(cls: type[Part], *sources: ModuleType) -> None:
 
 
 def source_hash(cls: type[Part]) -> SourceHash:
-    """Return the hash that release ff312ef would compute for a custom component."""
+    """Hash a custom component's source as the older release ff312ef did, to find its saved runs."""
     hasher = _Hasher()
     code, identity = hasher.component(cls), identify(cls)
     used = {name.partition(".")[0] for name in (*identity.homes, *identity.read, *identity.late)}
@@ -54,7 +54,10 @@ def source_hash(cls: type[Part]) -> SourceHash:
 
 
 class _Hasher:
-    """Computes a custom component's source hash, and tracks the packages and values it covers."""
+    """Hashes a custom component's source text as an older release did, to find its saved runs.
+
+    It also records which packages were hashed and whether any global value had to be skipped.
+    """
 
     def __init__(self) -> None:
         self.packages: set[str] = set()

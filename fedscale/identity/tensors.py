@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 
 def describe_tensor_like(value: Any) -> Description | None:
-    """Return the label and child values to hash for a PyTorch or pandas object; otherwise None."""
+    """Break a PyTorch or pandas object into a type label and contents that can be hashed.
+
+    Return None for any other kind of value.
+    """
     kind = type(value)
     if kind.__module__ == "builtins" or "torch" not in sys.modules:
         return _of_table(value)

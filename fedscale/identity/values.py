@@ -1,7 +1,7 @@
-"""Describe Python values for hashing, as a label and a list of child values.
+"""Break the Python values that custom code uses into a type label and contents, for hashing.
 
-Equal values get the same description in every process. The labels are part of run IDs and must not
-be reworded.
+Equal values get the same description in every process. The labels are hashed into run IDs and must
+not be reworded.
 """
 
 from __future__ import annotations
@@ -68,11 +68,11 @@ class Description(NamedTuple):
 
 
 class Name(str):
-    """A reference that is hashed by name only, such as a builtin or an installed module."""
+    """A name that is hashed in place of the object it refers to, such as an installed module."""
 
 
 def encode_scalar(value: Any, folder: str) -> bytes | None:
-    """Encode a scalar or string as bytes, or return None for any other value.
+    """Encode a number, string or None as bytes for hashing; return None for any other value.
 
     Args:
         value: the value to encode.
@@ -84,7 +84,10 @@ def encode_scalar(value: Any, folder: str) -> bytes | None:
     kind = type(value)
     if kind is str:
         if " at 0x" in value and _ADDRESS.search(value):
-            raise UnhashableValueError("a string that contains a memory address")
+            raise UnhashableValueError(
+                "a string that contains a memory address cannot be hashed because it differs "
+                "between processes"
+            )
         return b"s" + _relative_to(value, folder).encode("utf-8", "surrogatepass")
     if kind in (int, float, bool, complex, type(None), type(Ellipsis), type(NotImplemented)):
         return f"{kind.__name__[0]}{value!r}".encode()
@@ -101,7 +104,7 @@ def _relative_to(text: str, folder: str) -> str:
 
 
 def describe_value(value: Any) -> Description:
-    """Return the label and child values to hash for a container or other object.
+    """Break an object into a type label and the values that it contains, so that it can be hashed.
 
     Scalars, modules, functions and classes are handled by the caller.
 
@@ -204,13 +207,15 @@ def _of_number(value: np.generic) -> Description:
 
 
 def _pickled(value: Any) -> Description:
-    """Return the label and child values to hash for an object, taken from its `__reduce_ex__`."""
+    """Describe an object for hashing by what pickle would save: its class, arguments and state."""
     kind = type(value)
     try:
         reduce = copyreg.dispatch_table.get(kind)
         reduced = reduce(value) if reduce else value.__reduce_ex__(4)
     except Exception:  # unpicklable classes raise many exception types
-        raise UnhashableValueError(f"an instance of {kind.__qualname__}") from None
+        raise UnhashableValueError(
+            f"an instance of {kind.__qualname__} cannot be hashed because it cannot be pickled"
+        ) from None
     if isinstance(reduced, str):
         return Description(f"installed {stable_name(kind.__module__, reduced)}")
     make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]

@@ -1,8 +1,8 @@
-"""Traverse and hash everything that is reachable from a custom class.
+"""Hash a custom class together with all code and values that it uses, for the run ID.
 
-Functions, classes and values form a graph that may contain cycles. Two nodes hash equally if no
-path from them reveals a difference, so sharing, copying and memory addresses do not matter. The
-labels used here are part of run IDs and must not be reworded.
+These objects form a reference graph that may contain cycles. The hash depends only on their
+contents, so memory addresses do not matter, and a copy hashes like its original. The label strings
+in this module are hashed too and must not be reworded.
 """
 
 from __future__ import annotations
@@ -86,17 +86,20 @@ class Walk:
     _numbers: dict[int, int] = field(default_factory=dict)
 
     def hash(self, value: Any) -> str:
-        """Return the hash of everything reachable from a value."""
+        """Return a hash of `value` and of all functions, classes and values that it refers to."""
         self._number(value, "", "")
         for node in self.nodes:  # the list grows during the loop
             try:
-                shown = self._shown(node)
+                description = self._describe(node)
             except UnhashableValueError as error:
                 self.strange.setdefault(node.reader, str(error))
                 _unhashable[id(node.value)] = node.value
-                shown = Description(f"only here {PROCESS} {id(node.value)}")
-            node.words, node.ordered = shown.words.encode("utf-8", "surrogatepass"), shown.ordered
-            self._reach(node, shown.parts)
+                description = Description(f"only here {PROCESS} {id(node.value)}")
+            node.words, node.ordered = (
+                description.words.encode("utf-8", "surrogatepass"),
+                description.ordered,
+            )
+            self._reach(node, description.parts)
         return _hash(self.nodes, self.seen)
 
     def _reach(self, node: Node, parts: Sequence[tuple[str, Any]]) -> None:
@@ -134,7 +137,7 @@ class Walk:
             self.nodes.append(Node(value, folder, reader))  # keeps the value and its id alive
         return self._numbers[id(value)]
 
-    def _shown(self, node: Node) -> Description:
+    def _describe(self, node: Node) -> Description:
         value = node.value
         if isinstance(value, types.FunctionType):
             return self._function(value)
@@ -262,7 +265,8 @@ def _content(cell: types.CellType) -> Any:
 def _is_installed(item: Any) -> bool:
     """Return whether a function or class is importable by name from an installed package.
 
-    The identity check matters because a library's wrapper takes the name of the function it wraps.
+    The import must give this very object, because a decorator's wrapper copies the name of the
+    function that it wraps.
     """
     module: Any = sys.modules.get(item.__module__)
     if module is None or not modules.is_installed_module(vars(module)):

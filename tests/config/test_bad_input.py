@@ -74,7 +74,7 @@ BAD = {
     "unknown optimizer": (
         ["dfrost", "optimizer.name=lion"],
         "optimizer.name=lion",
-        "allowed: adam,",
+        "use one of adam,",
     ),
     "degree times clients odd": (
         ["dfrost", "graph.degree=3", "data.clients=21"],
@@ -350,7 +350,7 @@ def test_reporting_a_missing_folder_gives_one_line(tmp_path, capsys):
     assert out == "" and err.count("\n") == 1 and "none" in err
 
 
-def test_there_are_at_least_thirty():
+def test_at_least_thirty_invalid_inputs_are_covered():
     assert len(BAD) >= 30
 
 
@@ -365,7 +365,7 @@ def test_bad_input_as_a_user_types_it_starts_no_ray():
     assert done.stderr.count("\n") == 1
 
 
-def test_a_folder_of_this_machine_is_refused_on_a_cluster():
+def test_a_local_results_folder_is_refused_on_a_cluster():
     def check(nodes, **keys):
         request = SimpleNamespace(**{"results": "results", "shared_path": False, **keys})
         tune_runner._check_shared(SimpleNamespace(request=request), nodes)

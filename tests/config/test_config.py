@@ -47,7 +47,7 @@ def test_presets_are_valid_and_survive_json(method, scale):
         assert tree.get(slot) == expected
 
 
-def test_paper_scale_is_the_papers():
+def test_paper_preset_matches_the_published_setup():
     c = preset("dfrost", "paper")
     assert (c.data.name, c.data.clients, c.graph.degree, c.rounds) == ("five", 50, 5, 40)
     assert (c.backbone.key, c.prompts.count) == ("vit_b32", 10)
@@ -84,7 +84,7 @@ def test_run_id_is_the_same_in_every_process():
     assert done.stdout.strip() == preset("dfrost", "offline", seed=3).run_id
 
 
-def test_leaves_are_typed_and_never_none():
+def test_setting_values_are_typed_and_never_none():
     for method in METHODS:
         for key, value in preset(method).flat().items():
             check_key(key)
@@ -283,13 +283,13 @@ def test_settings_of_unused_slots_are_rejected(method):
         *OPTIONAL_SLOTS,
     }
     for slot, word in EMPTY[method].items():
-        with pytest.raises(ConfigError, match=f"^{word}: a run with .* has no use for {slot}$"):
+        with pytest.raises(ConfigError, match=f"^{word}: a run with .* has no use for {slot} "):
             c.replace(parse_overrides([word]))
         spare = []
         assert preset(method, "offline", parse_overrides([word]), spare=spare) == c
         assert spare == [word.partition("=")[0]]
         for kind in choices(BASES[slot]).values():
-            with pytest.raises(ConfigError, match=f"has no use for {slot}$"):
+            with pytest.raises(ConfigError, match=f"has no use for {slot} "):
                 preset(method, **{slot: kind()})
 
 
@@ -393,7 +393,7 @@ def test_run_id_depends_on_the_contents_of_a_weights_file(tmp_path, monkeypatch)
         (
             "dfrost",
             {"graph.name": "erdos_renyi", "graph.probability": 0.5, "graph.degree": 3},
-            "graph.degree=3: changes nothing in this run .graph.probability=0.5",
+            "graph.degree=3: this setting changes nothing in this run .graph.probability=0.5",
         ),
     ],
 )
@@ -405,7 +405,7 @@ def test_a_setting_that_changes_nothing_is_refused(method, changes, says):
     assert spare == [key for key in changes if says.startswith(key)]
 
 
-def test_a_degree_takes_the_place_of_a_probability():
+def test_graph_degree_overrides_the_edge_probability():
     run = preset("dfrost", overrides={"graph.name": "erdos_renyi", "graph.probability": 0.5})
     assert run.replace({"graph.degree": 3}).graph.probability == 0
 

@@ -25,7 +25,7 @@ def test_a_setting_fills_the_slot_with_its_default_component():
 @pytest.mark.parametrize("off", [{"server.name": "none"}, {"server": "none"}, {"server": None}])
 def test_none_empties_the_slot(off):
     assert fs.preset("fedadam", **off).server is None
-    with pytest.raises(fs.ConfigError, match=r"server\.lr=2: has no effect"):
+    with pytest.raises(fs.ConfigError, match=r"server\.lr=2: this setting has no effect"):
         fs.preset("fedadam", **off, **{"server.lr": 2})
 
 
@@ -33,7 +33,7 @@ def test_none_empties_the_slot(off):
     ("method", "key", "message"),
     [("dpsgd", "server.lr", "needs regime.name="), ("fedavg", "server.tau", "tau belongs to")],
 )
-def test_an_inapplicable_setting_is_rejected_in_a_run_and_spare_in_a_sweep(method, key, message):
+def test_an_inapplicable_setting_is_rejected_in_a_run_and_skipped_in_a_sweep(method, key, message):
     with pytest.raises(fs.ConfigError, match=message):
         fs.preset(method, **{key: 0.5})
     spare = []

@@ -67,7 +67,7 @@ def test_existing_paths_are_taken_literally(tmp_path, monkeypatch):
         assert not sweep.axes and parse_overrides(fixed) == {"data.name": name}
 
 
-def test_methods_as_people_write_them():
+def test_misspelled_method_names_get_a_suggestion():
     assert parse_sweep("fedavg,", ["dpsgd", "rounds=2"])[0].methods == ("fedavg", "dpsgd")
     assert parse_sweep("fedavg, dpsgd", [])[0].methods == ("fedavg", "dpsgd")
     for name, hint in {"D-FROST": "did you mean dfrost", "a,b": "fedscale sweep a,b"}.items():

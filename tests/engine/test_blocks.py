@@ -64,7 +64,7 @@ def test_arithmetic_is_entry_wise_and_broadcasts_per_client():
     ):
         assert type(actual) is Payload
         assert actual["x"].tolist() == [[value] * 3 for value in expected]
-    with pytest.raises(ValueError, match="payloads have different entries: x, y and x"):
+    with pytest.raises(ValueError, match="one has x, y and the other has x"):
         a + {"x": a["x"]}
 
 
@@ -75,5 +75,5 @@ def test_entries_are_selected_by_prefix():
     assert list(payload.only("head", "prompts")) == ["prompts", "head.weight"]
     assert list(payload.inside("kept.own")) == ["prompts"]
     assert next(iter(payload.trained.under("kept.own"))) == "kept.own.prompts"
-    with pytest.raises(KeyError, match=r"no entry kept\.other\.\*; the payload has prompts, head"):
+    with pytest.raises(KeyError, match=r"starts with 'kept\.other\.'.* names: prompts, head"):
         payload.inside("kept.other")

@@ -96,7 +96,7 @@ def test_decorated_and_unusual_overrides_are_accepted(text, tmp_path):
     assert small("davg_adam_pt", **{"merge.name": f"{tmp_path}/own.py:Own"}).merge.origin
 
 
-def test_the_page_has_an_example_of_every_kind():
+def test_the_guide_has_an_example_of_every_component_kind():
     written = set(re.findall(r"class \w+\(fs\.(\w+)\)", PAGE))
     kinds = {"Merge", "Local", "Regime", "Graph", "Data", "Optimizer", "Head", "Metric", "Task"}
     assert written == {*kinds, "Classes"}
@@ -104,7 +104,7 @@ def test_the_page_has_an_example_of_every_kind():
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda words: words[2].split(":")[-1])
-def test_commands_of_the_page(command, workdir, capsys):
+def test_commands_in_the_component_guide_are_accepted(command, workdir, capsys):
     small = [word for word in SMALL if command[1] != "afl" or not word.startswith("local.")]
     status, output = run_cli(command, capsys, *small)
     assert status == 0 and "completed" in output.out, output.err
@@ -300,7 +300,7 @@ def test_custom_cross_entropy_matches_the_default_loss(workdir, method, more):
         np.testing.assert_allclose(runs[1].payload[name], value, rtol=1e-3, atol=1e-5)
 
 
-def test_moon_starts_as_fedavg_and_then_leaves_its_last_model(workdir):
+def test_moon_equals_fedavg_only_in_the_first_round(workdir):
     """In the first round the received model is the last one: the contrast is constant."""
     change = {"local.name": "moon.py:Moon", "local.mu": 5}
     for rounds, alike in ((1, True), (2, False)):
@@ -360,7 +360,7 @@ def test_aggregation_can_evaluate_candidate_models(workdir):
         ("Empty", "fit() has nothing to train; select some of conv1.weight"),
         ("Late", "fit() can only be called in train()"),
         ("Again", "fit() can only be called in train()"),
-        ("Whole", "kept.trust was initialized as torch.int64 but is now a float; initialize it"),
+        ("Whole", "kept.trust was initialized as torch.int64 but is now a float; make it"),
         ("Counts", "sent.steps is torch.int64 and is averaged; initialize it with 1.0, not 1"),
         ("Mean", "loss returns () for "),
         ("Spare", "fit() got models (other) without a loss"),
@@ -456,15 +456,15 @@ BEFORE = [
     ("merge.name=imports.py:A", "imports.py:1: ModuleNotFoundError: No module named 'nowhere'"),
     ("merge.name=untyped.py:A", "trim needs a type"),
     ("merge.name=no.such.module:A", "No module named 'no'"),
-    ("merge.name=trimed", "merge.name=trimed: unknown; did you mean trimmed_mean? allowed:"),
+    ("merge.name=trimed", "merge.name=trimed: unknown name; did you mean trimmed_mean? use"),
     ("merge.name=trimmed.py:Trimmed merge.trim=x", "merge.trim=x: input should be a valid integer"),
     (f"merge.name=trimmed.py:Trimmed merge.trim={10**20}", "must fit in a 64-bit integer"),
     ("merge.name=trimmed.py:Trimmed merge.epsilon=1", "has no such setting; it has head, trim"),
     ("merge.name=bad.py:Checks", "merge.size=3: allowed are 1 and 2"),
     ("merge.name=bad.py:Breaks", "ZeroDivisionError"),
     ("merge.name=bad.py:Listed", "must be a number, a string"),
-    ("merge.name=bad.py:Misspelt", "has first, merg, which is never called; did you mean"),
-    ("merge.name=program.py:A", "program.py: exits when it is imported; move its script code"),
+    ("merge.name=bad.py:Misspelt", "has first, merg, which is never called because"),
+    ("merge.name=program.py:A", "program.py: this module exits when it is imported; move its"),
     ("merge.name=bad.py:Locked workers=2", "cannot be sent to workers: cannot pickle"),
     ("data.partition=bad.py:Twice", "returned overlapping partitions"),
     ("data.partition=bad.py:Far", "share() returned positions outside"),
@@ -476,19 +476,19 @@ LATER = [
         "merge.name=bad.py:Shape",
         "round 1, aggregation, clients 0–7, merge.name=bad.py:Shape, merge",
     ),
-    ("merge.name=bad.py:Unknown", "returned the unknown entry heads; there are prompts, head.w"),
-    ("merge.name=bad.py:Nothing", "returned NoneType, not a payload"),
+    ("merge.name=bad.py:Unknown", "returned the unknown tensor heads; .*prompts, head.w"),
+    ("merge.name=bad.py:Nothing", "returned NoneType, not a dict"),
     ("merge.name=bad.py:Text", "head.bias is str, not a tensor"),
     ("merge.name=bad.py:Forgets", "first returned NoneType, not a tensor"),
     ("merge.name=bad.py:NaN", "client 0, merge.name=bad.py:NaN, merge: prompts is not finite"),
     ("merge.name=bad.py:One", r"client 0, merge.name=bad.py:One, merge: bad.py:\d+: IndexError"),
     ("local.name=bad.py:Late", r"round 3, client 5, local.*bad.py:\d+: RuntimeError: no more"),
-    ("local.name=bad.py:Adds", "returned the unknown entry new"),
+    ("local.name=bad.py:Adds", "returned the unknown tensor new"),
     ("local.name=bad.py:Trains", "new must be named kept.* or sent.*"),
     ("regime.name=bad.py:Weights", r"yielded weights of shape \(3, 3\), not \(8, 8\)"),
     ("regime.name=bad.py:Sums", "row 0 sums to 8, not to 1"),
-    ("regime.name=bad.py:Short", "round 2, .* yielded nothing; it must yield as many steps"),
-    ("regime.name=bad.py:Jumps", "yielded round 2; rounds must be consecutive"),
+    ("regime.name=bad.py:Short", "round 2, .* yielded nothing, although total"),
+    ("regime.name=bad.py:Jumps", "yielded round 2 instead of round 1"),
     ("regime.name=bad.py:Empty", "Empty must implement steps"),
     ("graph.name=bad.py:NoGraph", "returned int, but must return a graph on the nodes 0 to 7"),
 ]
@@ -673,7 +673,7 @@ def test_unmet_needs_are_reported_before_the_run():
         needs = {"server"}  # noqa: RUF012
 
     assert small("fedavg", merge=Needs())
-    with pytest.raises(fedscale.ConfigError, match=r"Needs: needs .* or regime.name=server$"):
+    with pytest.raises(fedscale.ConfigError, match=r"Needs: needs .* or regime.name=server;"):
         small("dpsgd", merge=Needs())
 
 

@@ -105,7 +105,7 @@ def test_repeated_losses_fail_the_run_with_the_cause(monkeypatch, tmp_path, repl
     monkeypatch.setattr(run.pool, "get", lost)
     monkeypatch.setattr(run.pool, "replace", lambda: replaced)
     with pytest.raises(
-        WorkerLostError, match=f"{worker_group.MAX_WORKER_LOSSES + 1} worker losses in a row"
+        WorkerLostError, match=f"{worker_group.MAX_WORKER_LOSSES + 1} times in a row"
     ):
         run.advance()
     row = reading.load(tmp_path / "tiny", "runs").iloc[0]

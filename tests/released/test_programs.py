@@ -135,7 +135,7 @@ def test_old_module_paths_resolve():
     assert from_flat({"merge.epsilon": 0.1}).merge.epsilon == 0.1 and "merge.epsilon" in KEYS
     run = fedscale.RunConfig(data=DataConfig(clients=8), local=LocalConfig(optimizer="sgd"))
     assert (run.data.clients, run.optimizer.named) == (8, "sgd")
-    with pytest.raises(ImportError, match=r"no longer exists; see fedscale\.engine"):
+    with pytest.raises(ImportError, match=r"no longer exists .* in fedscale\.engine"):
         from fedscale.worker import SLOPE_SAMPLES  # noqa: F401
 
 

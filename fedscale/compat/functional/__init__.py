@@ -1,1 +1,1 @@
-"""The functional API of release a9610d0, as thin wrappers around the current components."""
+"""Functions from fedscale's first release, kept as thin wrappers so that old programs still run."""

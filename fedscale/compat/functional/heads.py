@@ -1,4 +1,7 @@
-"""The functions of `fedscale.heads`, which work on NumPy arrays with a leading client axis."""
+"""Functions that `fedscale.heads` used to export, for computing classifiers from client uploads.
+
+They work on NumPy arrays with one row per client.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,8 @@ def deploy(config: Any, block: Arrays, clients: int) -> Arrays:
 def head_error(deployed: Any, average: Any) -> float | None:
     """Return the mean relative distance of the clients' ridge classifiers from the global one.
 
-    Returns None if `deployed` contains no Gram matrix.
+    `deployed` holds the clients' arrays and `average` the global ones. Return None if the clients
+    have no Gram matrix, that is, if they do not use ridge regression.
     """
     has_statistics = GRAM in deployed or _CURRENT_KEYS[GRAM] in deployed
     return Ridge().measure(deployed, average).get("head_error") if has_statistics else None

@@ -1,4 +1,4 @@
-"""The optimizer factories of `fedscale.local.optimizers` and types of `fedscale.local.cohort`."""
+"""Optimizer functions and local training types from the first release, kept for old programs."""
 
 from __future__ import annotations
 
@@ -66,16 +66,18 @@ def sam(rho: float = 0.01, momentum: float | Tensor = 0.0) -> FunctionalOptimize
 
 
 def build(name: str, *, momentum: float | Tensor = 0.0, rho: float = 0.01) -> FunctionalOptimizer:
-    """Return the optimizer with this name. Adam uses neither `momentum` nor `rho`."""
+    """Return the optimizer "adam", "sgd" or "sam"; `rho` is the perturbation radius of SAM."""
     if name not in NAMES:
-        raise ValueError(f"local.optimizer={name}: unknown; choose from {', '.join(NAMES)}")
+        raise ValueError(
+            f"local.optimizer={name}: unknown optimizer; choose from {', '.join(NAMES)}"
+        )
     if not all(0 <= value < 1 for value in torch.as_tensor(momentum).flatten().tolist()):
-        raise ValueError(f"local.momentum={momentum}: must be at least 0 and below 1")
+        raise ValueError(f"local.momentum={momentum}: the momentum must be at least 0 and below 1")
     return adam() if name == "adam" else sgd(momentum) if name == "sgd" else sam(rho, momentum)
 
 
 class Settings(Protocol):
-    """The local training settings of release a9610d0."""
+    """Local training hyperparameters, in the form that programs for the first release use."""
 
     optimizer: str
     lr: float
@@ -89,7 +91,7 @@ class Settings(Protocol):
 
 @dataclass(frozen=True)
 class Devices:
-    """Per-client proximal weights and momentum coefficients, each of shape (C,)."""
+    """The optimizer settings that differ between clients: proximal weight and momentum."""
 
     mu: np.ndarray
     momentum: np.ndarray

@@ -1,4 +1,4 @@
-"""The functions of `fedscale.data.partition`. Each returns sorted sample indices per client."""
+"""Data partitioning functions kept for old programs. Each returns sample indices per client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The `steps` functions of `fedscale.regimes.gossip` and `fedscale.regimes.server`."""
+"""Functions that plan the rounds of gossip and server-based training, kept for old programs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fedscale.graphs import mixing, topology
 
 @dataclass(frozen=True, eq=False)
 class ScheduledRound:
-    """One round of a communication schedule, with the attributes of `Step` in release a9610d0."""
+    """The plan for one round, such as its clients and mixing weights, as old programs expect it."""
 
     round: int
     phase: str
@@ -47,12 +47,18 @@ def gossip_steps(
     seed: int,
     start_round: int = 1,
 ) -> Iterator[ScheduledRound]:
-    """Return gossip rounds with Metropolis weights on the subgraph of the sampled clients."""
+    """Plan each gossip round: sample clients and compute Metropolis weights for their links."""
     topologies.check(graph, clients, degree=degree, probability=probability)
     if not 0 <= link_drop <= 1:
-        raise ValueError(f"graph.link_drop={link_drop}: must be between 0 and 1")
+        raise ValueError(
+            f"graph.link_drop={link_drop}: the probability of a link failure must be between 0 and "
+            "1"
+        )
     if not 0 < participation <= 1:
-        raise ValueError(f"graph.participation={participation}: must be above 0 and at most 1")
+        raise ValueError(
+            f"graph.participation={participation}: the fraction of clients sampled per round must "
+            "be above 0 and at most 1"
+        )
     count = max(1, int(participation * clients + 0.5))
 
     def step(round: int) -> ScheduledRound:
@@ -95,10 +101,16 @@ def server_steps(
     """
     clients, total = len(samples), rounds + restat
     if average not in ("samples", "uniform", "none"):
-        raise ValueError(f"regime.average={average}: unknown; use samples, uniform or none")
+        raise ValueError(
+            f"regime.average={average}: unknown weighting of client models; use samples, uniform "
+            "or none"
+        )
     sizes = np.asarray(samples, dtype=np.float64) if average == "samples" else np.ones(clients)
     if not sizes.sum() > 0:
-        raise ValueError("samples: at least one client must have training samples")
+        raise ValueError(
+            "samples: all sample counts are zero, so the clients cannot be weighted; at least one "
+            "client must have training samples"
+        )
     weights = np.eye(clients) if average == "none" else np.tile(sizes / sizes.sum(), (clients, 1))
     return (
         ScheduledRound(
@@ -119,7 +131,9 @@ def server_steps(
 def _round_numbers(start: int, total: int, eval_every: int) -> range:
     for name, value in (("rounds", total), ("eval_every", eval_every)):
         if value < 1:
-            raise ValueError(f"{name}={value}: must be at least 1")
+            raise ValueError(f"{name}={value}: this number of rounds must be at least 1")
     if not 1 <= start <= total + 1:
-        raise ValueError(f"start_round={start}: must be between 1 and {total + 1}")
+        raise ValueError(
+            f"start_round={start}: the first round to run must be between 1 and {total + 1}"
+        )
     return range(start, total + 1)

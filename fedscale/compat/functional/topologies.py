@@ -1,4 +1,4 @@
-"""The functions of `fedscale.graphs.topology` that the `Graph` components replaced."""
+"""Functions that build communication graphs, kept for programs written for the first release."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _SETTINGS = {"degree", "probability", "attachments", "radius", "neighbours", "re
 
 
 def check(name: str, n: int, **settings: Any) -> None:
-    """Raise ValueError if `build` could not create this topology on n nodes."""
+    """Raise a ValueError if the named graph topology cannot be built on `n` nodes."""
     _sampler(name, n, settings)
 
 
@@ -82,14 +82,20 @@ def connect(graph: nx.Graph, policy: str, seed: Seed, draw: Sampler | None = Non
     With "resample", `draw` samples the replacement graphs.
     """
     if policy not in ("allow", "bridge", "resample"):
-        raise ValueError(f"graph.connect={policy}: unknown policy; use allow, bridge or resample")
+        raise ValueError(
+            f"graph.connect={policy}: unknown policy for disconnected graphs; use allow, bridge or "
+            "resample"
+        )
     if policy == "allow" or len(graph) < 2 or nx.is_connected(graph):
         return graph
     rng = np.random.default_rng(seed)
     if policy == "bridge":
         return bridged(graph, rng)
     if draw is None:
-        raise ValueError("graph.connect=resample: pass `draw`, a function that samples a graph")
+        raise ValueError(
+            "graph.connect=resample: the graph is disconnected and cannot be resampled; pass "
+            "`draw`, a function that samples a new graph"
+        )
     for _ in range(CONNECT_DRAWS):
         if nx.is_connected(candidate := draw(rng)):
             return candidate

@@ -1,4 +1,4 @@
-"""The Wasserstein distance and barycenter of `fedscale.metrics`."""
+"""The Wasserstein distance and barycenter functions that `fedscale.metrics` used to export."""
 
 from __future__ import annotations
 
@@ -33,7 +33,11 @@ def wasserstein2_squared(mu: Any, nu: Any, mu_weights: Any = None, nu_weights: A
 
 
 def barycenter(prompts: Any, start: int = 0) -> Any:
-    """Return a locally optimal barycenter (n, d) of M prompt sets, starting from client `start`."""
+    """Return a locally optimal Wasserstein barycenter of the clients' sets of soft prompts.
+
+    `prompts` has the shape (clients, prompts per client, width). The iteration starts from the
+    prompts of client `start`.
+    """
     clients = _array("prompts", prompts, 3)
     atoms = clients[start]
     for _ in range(MAX_ALTERNATIONS):
@@ -48,12 +52,18 @@ def _array(name: str, values: Any, ndim: int) -> np.ndarray:
     values = values.detach().cpu().double().numpy() if hasattr(values, "detach") else values
     array = np.asarray(values, dtype=np.float64)
     if array.ndim != ndim or not array.size or not np.isfinite(array).all():
-        raise ValueError(f"{name}: expected a non-empty {ndim}-dimensional array of finite values")
+        raise ValueError(
+            f"the argument {name} must be a non-empty {ndim}-dimensional array of finite values; "
+            "check its shape and remove NaN and infinity"
+        )
     return array
 
 
 def _masses(name: str, values: Any, count: int) -> np.ndarray:
     masses = np.ones(count) if values is None else _array(name, values, 1)
     if len(masses) != count or masses.min() < 0 or not masses.any():
-        raise ValueError(f"{name}: expected {count} non-negative weights with a positive sum")
+        raise ValueError(
+            f"the argument {name} must have {count} non-negative weights with a positive sum; pass "
+            "one weight per point, or None for uniform weights"
+        )
     return masses / masses.sum()
