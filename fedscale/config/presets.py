@@ -92,9 +92,8 @@ def preset(
     for key in ("method", "scale"):
         if key in changes:
             raise ConfigError(
-                f"{key}={changes[key]}: the {key} is not a setting that can be overridden; pass it "
-                "as a separate argument, as in preset(METHOD, SCALE) or fedscale run METHOD "
-                "--scale SCALE"
+                f"{key}={changes[key]}: the {key} is not a setting that can be overridden; change "
+                f"it in its own argument, as in `fedscale run {method} --scale {scale}`"
             )
     check_method(method)
     _check_scale(method, scale)

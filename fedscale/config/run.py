@@ -425,6 +425,30 @@ def build(
         if slot in by_slot and not _is_supported(slot, parts):
             del parts[slot]  # its overrides are reported as spare below
     run = _validate(run_settings, parts, task)
+    _reject_unused_components(run, parts, by_slot, spare)
+    if ignored := _ignored_overrides(run, typed):
+        if spare is None:
+            key = ignored[0]
+            raise ConfigError(
+                f"{key}={typed[key]}: this setting changes nothing in this run "
+                f"({run.ignored_settings[key]}); remove it"
+            )
+        spare += ignored
+        return build(values, {key: typed[key] for key in typed if key not in ignored}, [])
+    return run
+
+
+def _reject_unused_components(
+    run: RunConfig,
+    parts: dict[str, Any],
+    by_slot: Mapping[str, Mapping[str, Any]],
+    spare: list[str] | None,
+) -> None:
+    """Raise a ConfigError for overrides of an unused component, such as a graph in FedAvg.
+
+    `by_slot` groups the overrides by kind of component. If `spare` is a list, their keys are
+    appended to it instead.
+    """
     for slot, settings in by_slot.items():
         if getattr(run, slot) is not None:
             continue
@@ -438,16 +462,6 @@ def build(
                 "settings; remove this setting or choose another method"
             )
         spare += [f"{slot}.{name}" for name in settings] or [slot]
-    if ignored := _ignored_overrides(run, typed):
-        if spare is None:
-            key = ignored[0]
-            raise ConfigError(
-                f"{key}={typed[key]}: this setting changes nothing in this run "
-                f"({run.ignored_settings[key]}); remove it"
-            )
-        spare += ignored
-        return build(values, {key: typed[key] for key in typed if key not in ignored}, [])
-    return run
 
 
 def _ignored_overrides(run: RunConfig, overrides: Mapping[str, Any]) -> list[str]:

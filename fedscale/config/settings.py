@@ -291,8 +291,8 @@ def gpu_share(text: str) -> float:
         return share
     if share < 1e-3:
         raise ValueError(
-            f"gpus_per_worker={text}: this GPU fraction is too small; use at least 0.001, or 0 to "
-            "run on the CPU"
+            f"gpus_per_worker={text}: this GPU fraction is too small; use 1/k with k up to 1000, "
+            "or 0 to run on the CPU"
         )
     per_gpu = math.ceil(1 / share - 1e-2)
     return math.floor(1e4 / per_gpu) / 1e4
