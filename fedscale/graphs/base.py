@@ -122,7 +122,10 @@ class Graph(Part):
 
 
 def draw_graph(graph: Graph, clients: int, rng: np.random.Generator) -> Any:
-    """Draw and validate one topology: an `EdgeList`, a NetworkX graph or a CSR matrix."""
+    """Sample a communication graph and check that it has one node per client.
+
+    Built-in topologies give an `EdgeList`; custom ones give a NetworkX graph or a CSR matrix.
+    """
     from scipy import sparse
 
     if type(graph).draw is Graph.draw:
@@ -167,8 +170,9 @@ def sample_graph(graph: Graph, run: RunSettings, round: int) -> Any:
     if not acceptable:
         if weighted:
             raise ValueError(
-                f"graph.connect=bridge: cannot add edges to the disconnected mixing matrix of "
-                f"{graph.display_name}; use graph.connect=allow or resample"
+                f"graph.connect=bridge: the topology {graph.display_name} returned a disconnected "
+                "mixing matrix, and fedscale cannot add edges to custom mixing weights; use "
+                "graph.connect=allow or resample"
             )
         drawn = EdgeList.of(drawn).bridged(rng)
     if graph.link_drop and round:
@@ -179,7 +183,7 @@ def sample_graph(graph: Graph, run: RunSettings, round: int) -> Any:
 
 
 class _Placed(Graph):
-    """A fixed graph structure on whose nodes the clients are placed at random."""
+    """Base class of rings and grids, whose nodes are assigned to clients in random order."""
 
     def shape(self, clients: int) -> nx.Graph:
         """Return the ring or grid structure, before clients are randomly assigned to its nodes."""
@@ -308,7 +312,7 @@ class ErdosRenyi(_Degree):
         return {"degree": f"graph.probability={self.probability:g}"} if self.probability else {}
 
     def check(self, run: RunSettings) -> None:
-        """Validate the degree, unless an edge probability replaces it."""
+        """Check the graph's size, and that `degree`, if used, is below the number of clients."""
         if not self.probability:
             self.check_degree(run.data.clients)
         super().check(run)

@@ -221,7 +221,10 @@ def _algorithm2(
 
 
 def _meets_threshold(part: Subgraph, limit: float, scale: float) -> bool:
-    """Return whether a cluster meets the conductance threshold (SSD-FL paper, Eqs. 35 and 37)."""
+    """Return whether a cluster is connected well enough: `scale` × its conductance ≥ `limit`.
+
+    If the conductance is only estimated, the spectral gap must also satisfy SSD-FL's Eq. 35.
+    """
     if scale * part.phi < limit - TIE_TOLERANCE:
         return False
     # A swept conductance is an upper bound and does not certify (35).

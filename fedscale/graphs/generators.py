@@ -112,13 +112,13 @@ def _is_stuck(unpaired: list[int], keys: np.ndarray, nodes: int) -> bool:
 def watts_strogatz(
     nodes: int, neighbours: int, rewiring: float, rng: np.random.Generator
 ) -> EdgeList:
-    """Sample a small-world graph, for even or odd k = `neighbours`.
+    """Sample a Watts–Strogatz small-world graph with mean degree `neighbours`.
 
-    Every node is connected to the next ⌊k/2⌋ nodes of a ring. NetworkX rounds an odd k down; here
-    it adds a matching between the two halves of each block of k + 1 consecutive nodes (the last
-    block absorbs the remainder). One node has degree k − 1 if both k and the node count are odd.
-    With probability `rewiring`, each edge u–v is then replaced by u–w for a uniformly chosen
-    non-neighbour w.
+    Each node of a ring is linked to its nearest nodes on both sides. With probability `rewiring`,
+    one end of each edge then moves to a random node.
+
+    NetworkX rounds an odd degree down. This function instead pairs up nearby nodes to give each one
+    more edge; one node remains unpaired if the number of nodes is odd.
     """
     steps = range(1, neighbours // 2 + 1)
     lattice = [(u, (u + step) % nodes) for step in steps for u in range(nodes)]

@@ -1,4 +1,4 @@
-"""Cached spectral properties and splits of the subgraphs considered during clustering."""
+"""Split clusters of clients by spectral bisection and cache their connectivity, for SSD-FL."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class Partitions:
         return self._parts[devices]
 
     def inside(self, devices: tuple[int, ...]) -> np.ndarray:
-        """Return the indices in `links` of the edges whose endpoints are both in `devices`."""
+        """Return the indices of the graph's edges that connect two of the clients in `devices`."""
         member = np.zeros(self.devices, dtype=bool)
         member[list(devices)] = True
         return np.flatnonzero(member[self.links].all(axis=1))

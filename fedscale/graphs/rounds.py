@@ -80,7 +80,7 @@ def _accepts_matrix(run: RunSettings) -> bool:
 
 
 def uses_custom_weights(run: RunSettings) -> bool:
-    """Return whether the run mixes with a matrix returned by a custom topology."""
+    """Return whether the run's gossip weights come from a user-defined mixing matrix."""
     return is_mixing_matrix(first_custom_draw(run)) and _accepts_matrix(run)
 
 

@@ -1,6 +1,6 @@
-"""SSD-FL's criteria for clusterings: the conductance threshold and the convergence bounds.
+"""Score candidate clusterings of clients by the criteria of SSD-FL (arXiv:2606.06687).
 
-Numbers in parentheses refer to the equations of arXiv:2606.06687.
+Each cluster must reach a minimum conductance, and a lower convergence bound is better.
 """
 
 from __future__ import annotations

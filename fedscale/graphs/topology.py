@@ -133,7 +133,7 @@ def build_graph(n: int, edges: Iterable[tuple[int, int]]) -> nx.Graph:
 
 
 def bridged(graph: nx.Graph, rng: np.random.Generator) -> nx.Graph:
-    """Connect a NetworkX graph with the fewest edges; a connected one is returned unchanged."""
+    """Add the fewest edges that make a NetworkX graph connected, and return the result."""
     return graph if nx.is_connected(graph) else EdgeList.of(graph).bridged(rng).to_networkx()
 
 

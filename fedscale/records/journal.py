@@ -19,7 +19,7 @@ RESTART_HINT = f"remove {NAME} to restart the search; its completed runs are kep
 
 
 class SearchJournalError(files.StoreError):
-    """A hyperparameter search cannot be resumed from the stored journal."""
+    """A hyperparameter search cannot be resumed from its saved log of trials."""
 
 
 def read(place: files.Place) -> list[dict[str, Any]]:

@@ -164,8 +164,8 @@ def last_number(packs: Collection[str]) -> int:
 def clean_up(root: Place, sweep: str) -> set[str]:
     """Delete incomplete writes from a sweep's folder and return the IDs of all stored runs.
 
-    A killed process can leave temporary files, and rows in multi-run Parquet files whose run is
-    missing from the corresponding file of the `runs` table.
+    A killed process can leave temporary files, or results that it had only partly moved into the
+    multi-run Parquet files.
     """
     system, folder = folder_of(root, sweep)
     files.remove_partial(system, folder)
@@ -250,9 +250,9 @@ def unpack_run(
         write(system, f"{folder}/{file_name(table, *rounds)}", run_rows)
 
 
-def _drop_runs(system: fs.FileSystem, path: str, rows: pa.Table, leaving: Collection[str]) -> None:
-    """Rewrite a Parquet file without the runs in `leaving`, deleting it if it becomes empty."""
-    rest = select_runs(rows, set(rows["run_id"].to_pylist()) - {*leaving})
+def _drop_runs(system: fs.FileSystem, path: str, rows: pa.Table, run_ids: Collection[str]) -> None:
+    """Rewrite a Parquet file without the runs in `run_ids`, deleting it if it becomes empty."""
+    rest = select_runs(rows, set(rows["run_id"].to_pylist()) - {*run_ids})
     if len(rest):
         write(system, path, rest)
     else:

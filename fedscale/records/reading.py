@@ -125,10 +125,10 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
 
 
 def _with_defaults(rows: pa.Table) -> pd.DataFrame:
-    """Convert `runs` to pandas, filling in settings that were added after a run was stored.
+    """Convert the Arrow table of runs to pandas, filling in settings that older releases lacked.
 
-    A custom component may have a field with the same name and another type. A default that does
-    not fit the column's type is left null.
+    A value stays null if the default does not fit the column's type, which happens when a custom
+    component has an unrelated setting of the same name.
     """
     runs = rows.to_pandas()
     for key in LATER.keys() & set(runs.columns):

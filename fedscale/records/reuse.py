@@ -98,10 +98,10 @@ def copy(
 def _packs_containing(
     system: fs.FileSystem, folder: str, run_ids: Collection[str]
 ) -> Iterator[tuple[set[str], dict[str, pa.Table]]]:
-    """Read the multi-run Parquet files that contain any of `run_ids`.
+    """Find the runs `run_ids` in the multi-run Parquet files of the sweep in `folder`.
 
-    For each file name, yield the matching run IDs and the result tables. Damaged files are skipped.
-    Rows of other runs may be incomplete if the sweep in `folder` is running.
+    For each group of runs stored together, yield the matching run IDs and the group's results as
+    {table name: Arrow table}. Damaged files are skipped.
     """
     with suppress(StoreError):  # Damage is reported when the source sweep itself is loaded.
         listing = list_results(system, folder)

@@ -112,10 +112,7 @@ class AsyncServer(Asynchronous):
 
 
 class FedBuff(AsyncServer):
-    """FedBuff (Nguyen et al. 2022): the server buffers asynchronous updates and applies their mean.
-
-    Stale updates get lower weights.
-    """
+    """FedBuff (Nguyen et al. 2022): the server averages buffered, staleness-weighted updates."""
 
     key: ClassVar[str] = "fedbuff"
 
@@ -185,7 +182,11 @@ class AsyncGossip(Asynchronous):
         return me.trained.under(START) if self.in_pairs(me.run) else Payload()
 
     def check(self, run: RunSettings) -> None:
-        """Reject directed graphs, and pairwise exchanges with a rule that reorders prompts."""
+        """Reject directed graphs and aggregation rules that asynchronous gossip cannot support.
+
+        A pairwise exchange changes a neighbour's model during its training, so aggregation must not
+        reorder that model's prompt tokens.
+        """
         super().check(run)
         require_undirected(run)
         if self.in_pairs(run) and _reorders(run):

@@ -176,7 +176,7 @@ def _client_scores(clients: pd.DataFrame, metric: str) -> dict[str, list[float]]
 
 
 def _cumulative_costs(rounds: pd.DataFrame) -> pd.DataFrame:
-    """Return the bytes sent, and the compute and simulated seconds used up to each round."""
+    """Return each run's cumulative bytes sent, compute time and simulated time at every round."""
     spent = pd.DataFrame(
         {
             "run_id": rounds["run_id"],

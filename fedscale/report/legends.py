@@ -105,7 +105,7 @@ def _read(place: files.Place) -> dict[str, dict[str, str]]:
 
 
 def _short_names(runs: pd.DataFrame) -> dict[str, str]:
-    """Map `file.py:Name` components to `Name` wherever that is unambiguous."""
+    """Map custom component names such as `file.py:Name` to `Name`, where that is unambiguous."""
     words = {
         str(value)
         for column in map(str, runs.select_dtypes(exclude="number").columns)

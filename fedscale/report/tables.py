@@ -138,10 +138,10 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
 
 
 def _differing_conditions(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
-    """Return experimental settings that differ between methods and are not listed in `keys`.
+    """Find differences in experimental setup that a summary table must show besides `keys`.
 
-    Only the number of rounds, the numerical precision and a minimal set of data settings are
-    returned. Such differences can arise when two sweeps write to the same folder.
+    Return the names of the data, round count and precision settings that differ between methods, as
+    can happen when two sweeps write to the same folder. Redundant data settings are omitted.
     """
     swept = runs[runs["label"] == ""]
     where = [name for name in ("case",) if name in keys]

@@ -89,7 +89,8 @@ class AsyncGossipClock(EventClock):
     def _independent(self, meetings: list[Meeting]) -> list[list[Meeting]]:
         """Group gossip exchanges into consecutive batches that can each run in parallel.
 
-        An exchange joins the first batch after all earlier exchanges that it conflicts with.
+        If one exchange changes a model that another uses, the later exchange goes into a later
+        batch.
         """
         waves: list[list[Meeting]] = []
         written, read = [0] * self.clients, [0] * self.clients

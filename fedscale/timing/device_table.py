@@ -107,8 +107,9 @@ def _parse(lines: list[Line]) -> list[Device]:
             raise ValueError(f"line {number}: {error}") from None
         clients.append(re.sub(r"[.,]0$", "", cells[client_column[0]]) if client_column else "")
     if "" in clients and any(client.isdecimal() for client in clients):
+        line_number = body[clients.index("")][0]
         raise ValueError(
-            f"line {body[clients.index('')][0]} of the CSV file has no client ID; fill it in, or "
+            f"line {line_number} of the CSV file has no client ID; fill it in, or "
             "remove the client column to assign the devices in row order"
         )
     if not all(client.isdecimal() for client in clients):

@@ -57,7 +57,7 @@ class Device(NamedTuple):
 
 
 class Devices(Part):
-    """Simulated devices, which give a run a virtual clock. Subclasses implement `device`.
+    """Simulated client hardware, used to time a run. Subclasses implement `device`.
 
     Examples:
         >>> import fedscale as fs
@@ -183,7 +183,7 @@ class Uniform(Devices):
 
 
 class LogNormalDevices(Uniform):
-    """Speed and bandwidth vary independently and log-normally; the settings are their medians."""
+    """Devices with independent log-normal speeds and bandwidths around the given medians."""
 
     key: ClassVar[str] = "lognormal"
 

@@ -108,7 +108,7 @@ class Cycles(Regime):
         return {"tau_r": "1..5", **({"tau_a": f"1..{longest}"} if longest > 1 else {})}
 
     def total(self, run: RunSettings) -> int:
-        """Return the number of communication rounds, for training or mixing, over all cycles."""
+        """Return the run's total number of steps: `rounds` × (training steps + gossip steps)."""
         return run.rounds * (self.tau_a + self.tau_r)
 
     def needs_survey(self, run: RunSettings) -> bool:
@@ -218,7 +218,7 @@ class SSDFL(Cycles):
 
 
 class SDFL(Cycles):
-    """Synchronous baseline: all clients form one cluster and mix in every step."""
+    """Baseline for SSD-FL: all clients gossip with their neighbours in every step."""
 
     key: ClassVar[str] = "sdfl"
 
@@ -228,7 +228,7 @@ class SDFL(Cycles):
 
 
 class PDFL(Cycles):
-    """Periodic baseline: clients train locally and mix only in the global steps."""
+    """Baseline for SSD-FL: clients alternate purely local training and gossip."""
 
     key: ClassVar[str] = "pdfl"
 
@@ -238,14 +238,14 @@ class PDFL(Cycles):
 
 
 class STC(SDFL):
-    """Stochastic baseline: one cluster, whose links fail with probability ½ during training."""
+    """Baseline for SSD-FL: gossip in which each training step uses a random half of the links."""
 
     key: ClassVar[str] = "stc"
     half_links: ClassVar[bool] = True
 
 
 class CSTC(Cycles):
-    """Clustered stochastic baseline: random clusters, whose links fail with probability ½."""
+    """Baseline for SSD-FL: random clusters, whose links fail with probability ½."""
 
     key: ClassVar[str] = "cstc"
     half_links: ClassVar[bool] = True
