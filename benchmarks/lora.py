@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 import os
 import resource
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -118,6 +119,27 @@ def write_random_model(folder: str) -> None:
     print(f"weights: {2 * model.num_parameters() / 2**30:.2f} GiB")
 
 
+def run_stage(job: SimpleNamespace, stage: str) -> str:
+    """Run this script with `--stage` in a child process; return the last line that it prints."""
+    command = [sys.executable, *sys.argv, "--model", job.model, "--stage", stage]
+    return subprocess.check_output(command, text=True).splitlines()[-1]
+
+
+def compare(job: SimpleNamespace) -> None:
+    """Run the two implementations alternately, and print every measurement and the medians."""
+    line = "{}: set-up {:.1f} s, training {:.1f} s, peak {:.2f} GiB"
+    sides = [job.only] if job.only else ["peft", "fedscale"]
+    results: dict[str, list[list[float]]] = {side: [] for side in sides}
+    for side in sides * job.repeats:
+        results[side].append(json.loads(run_stage(job, side)))
+        print(line.format(side, *results[side][-1]), flush=True)
+    if job.repeats > 1:
+        for side, rows in results.items():
+            print(
+                line.format(f"median of {side}", *map(statistics.median, zip(*rows, strict=True)))
+            )
+
+
 @click.command(help=__doc__)
 @click.argument("settings", nargs=-1)
 @click.option("--model", default=MODEL, show_default=True)
@@ -126,9 +148,10 @@ def write_random_model(folder: str) -> None:
 @click.option("--steps", default=2, show_default=True)
 @click.option("--batch", default=2, show_default=True)
 @click.option("--only", type=click.Choice(["fedscale", "peft"]))
+@click.option("--repeats", type=click.IntRange(1), default=1, help="Alternating repetitions.")
 @click.option("--stage", hidden=True)
 def main(**options: Any) -> None:
-    """Run each side in a child process, which prints its measurements."""
+    """Measure each side in a child process and print the results."""
     job = SimpleNamespace(**options)
     if job.stage == "write":
         write_random_model(job.model)
@@ -136,16 +159,14 @@ def main(**options: Any) -> None:
         texts = [make_text(c, job.steps * job.batch * job.length) for c in range(job.clients)]
         setup, training = (run_peft if job.stage == "peft" else run_fedscale)(job, texts)
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
-        print(f"{job.stage}: set-up {setup:.1f} s, training {training:.1f} s, peak {peak:.2f} GiB")
+        print(json.dumps([setup, training, peak]))
     else:
         os.environ.update(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false")
-        stages = [job.only] if job.only else ["peft", "fedscale"]
         with tempfile.TemporaryDirectory() as folder:
             if job.model == "random-1b":
-                job.model, stages = folder, ["write", *stages]
-            for stage in stages:
-                arguments = [*sys.argv, "--model", job.model, "--stage", stage]
-                subprocess.run([sys.executable, *arguments], check=True)
+                job.model = folder
+                print(run_stage(job, "write"))
+            compare(job)
 
 
 if __name__ == "__main__":

@@ -22,10 +22,11 @@ def token_ids(tokens: Tensor) -> Tensor:
 def embed_with_prompts(model: Any, tokens: Tensor, prompts: Tensor) -> Tensor:
     """Embed a batch of token IDs and prepend soft prompts to each sequence.
 
-    `prompts` has shape (batch, prompts, width), or (1, prompts, width) if shared by the batch.
+    `prompts` has shape (groups, prompts, width). The batch is divided into that many equally large
+    consecutive groups, and the sequences of a group share their prompts.
     """
     words = model.get_input_embeddings()(token_ids(tokens))
-    return torch.cat([prompts.to(words).expand(len(words), -1, -1), words], 1)
+    return torch.cat([prompts.to(words).repeat_interleave(len(words) // len(prompts), 0), words], 1)
 
 
 def pooled_features(model: Any, tokens: Tensor, prompts: Tensor | None = None) -> Tensor:

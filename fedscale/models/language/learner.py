@@ -31,18 +31,20 @@ from fedscale.part import RunSettings, has_custom_hook
 from fedscale.payload import BUFFERS, DRAWS, PROMPT_COUNTS, Outputs, Payload
 from fedscale.tasks.base import NO_LABEL
 
-PASS_VALUES = {"cpu": 3 * 2**20, "cuda": 2**26}
+PASS_VALUES = {"cpu": 5 * 2**20, "cuda": 2**26}
 """Maximum of tokens × width × layers per forward pass. Activations take about 70 bytes each."""
-MAX_LOGITS = {"cpu": 2**23, "cuda": 2**26}
-"""Maximum number of logits per chunk. A training step needs about 16 bytes for each."""
+MAX_LOGITS = {"cpu": 2**24, "cuda": 2**26}
+"""Maximum number of logits per chunk. A training step needs 4 to 16 bytes for each."""
 MIN_CHUNK_TOKENS = 64
+MAX_PADDING = 1 / 8
+"""The fraction of a full forward pass that may be padding. An extra pass costs about as much."""
 
 
 class ForwardPass(NamedTuple):
     """A group of token sequences that the model processes in one forward pass.
 
-    `rows` holds the sequences' indices and `length` their padded length. `clients` gives each
-    sequence's client, or has one entry if all belong to the same client.
+    `rows` holds the sequences' indices and `length` their padded length. The sequences form
+    `len(clients)` equally large consecutive groups, and `clients` gives the client of each group.
     """
 
     rows: np.ndarray
@@ -58,6 +60,9 @@ class LanguageLearner(Learner):
 
     device: torch.device
     sharing = 1
+    min_clients = 4
+    """How many clients the engine trains together even if their adapters are large. Their sequences
+    fill several forward passes, so more clients would only add optimizer state."""
 
     def __init__(self, run: RunSettings, problem: Problem, precision: str, device: str) -> None:
         self.part, self.task, self.device = run.backbone, run.task, torch.device(device)
@@ -309,20 +314,21 @@ class LanguageLearner(Learner):
         while len(order):
             length = int(lengths[order[0]])
             rows = order[: chunk or max(1, self.pass_tokens // (length + prompts))]
-            same_client = owners[rows] == owners[rows[0]]
-            rows = rows[same_client] if separate else rows
-            clients = owners[rows[:1] if separate or same_client.all() else rows]
-            yield ForwardPass(rows, clients, length)
+            rows = rows[owners[rows] == owners[rows[0]]] if separate else rows
+            rows = rows[np.cumsum(length - lengths[rows]) <= MAX_PADDING * self.pass_tokens]
+            rows = rows[np.argsort(owners[rows], kind="stable")]
+            group_size = np.gcd.reduce(np.unique(owners[rows], return_counts=True)[1])
+            yield ForwardPass(rows, owners[rows[::group_size]], length)
             order = order[len(rows) :]
 
     def _select(self, payload: Payload, clients: np.ndarray) -> Payload:
         """Return the given clients' parameters from `payload`, which stacks those of all clients.
 
-        For a single client, the tensors are views instead of copies.
+        For consecutive clients, the tensors are views instead of copies.
         """
         payload = Payload(payload)
-        if len(clients) == 1:
-            return payload.at(slice(int(clients[0]), int(clients[0]) + 1))
+        if (np.diff(clients) == 1).all():
+            return payload.at(slice(int(clients[0]), int(clients[-1]) + 1))
         index = to_device(clients, self.device)
         return Payload({k: value.index_select(0, index) for k, value in payload.trained.items()})
 
@@ -348,7 +354,8 @@ class LanguageLearner(Learner):
         if self.source.causal:
             logits = self.shared_model.token_logits(hidden.flatten(0, 1)).view(len(tokens), -1)
         else:
-            logits = (entries["head.weight"] @ hidden[..., None])[..., 0] + entries["head.bias"]
+            weight, bias = entries["head.weight"], entries["head.bias"][:, None]
+            logits = (hidden.unflatten(0, (len(weight), -1)) @ weight.mT + bias).flatten(0, 1)
         return Outputs(logits, hidden.flatten(1).float())
 
     def _score(
@@ -372,16 +379,31 @@ class LanguageLearner(Learner):
             part = slice(start, start + self.chunk_tokens)
             where = samples[part], positions[part]
             logits = self.shared_model.token_logits(head_input[part])
-            loss = F.cross_entropy(logits, labels[where], reduction="none")
-            losses[where] = loss.detach()
             if shares is None:
+                losses[where] = F.cross_entropy(logits, labels[where], reduction="none")
                 correct[where] = (logits.argmax(1) == labels[where]).float()
             else:
-                del logits
-                loss.backward((shares / counts)[samples[part]])
+                # The backward pass of a rescaling, such as tanh, may need the original values.
+                logits = logits.clone() if self.shared_model.rescales_logits else logits
+                weights = (shares / counts)[samples[part]]
+                losses[where] = _backpropagate_cross_entropy(logits, labels[where], weights)
+            del logits
         if head_input.grad is not None and hidden.requires_grad:
             hidden.backward(head_input.grad)
         return losses.sum(1) / counts, correct.sum(1) / counts
+
+
+def _backpropagate_cross_entropy(logits: Tensor, labels: Tensor, weights: Tensor) -> Tensor:
+    """Backpropagate the weighted sum of the tokens' cross-entropies; return the unweighted losses.
+
+    `logits` (tokens, vocabulary) is overwritten with its gradient, softmax − one-hot. Autograd
+    would allocate three more tensors of this size.
+    """
+    values, labels, weights = logits.detach(), labels[:, None], weights[:, None]
+    label_logits = values.sub_(values.amax(1, keepdim=True)).gather(1, labels)
+    sums = values.exp_().sum(1, keepdim=True)
+    logits.backward(values.mul_(weights / sums).scatter_add_(1, labels, -weights))
+    return (sums.log() - label_logits)[:, 0]
 
 
 def _active_prompts(entries: Payload) -> Tensor | None:
