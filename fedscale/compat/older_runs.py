@@ -14,6 +14,7 @@ from contextlib import suppress
 from itertools import combinations
 from typing import Any
 
+from fedscale.compat.suspect_runs import reuse_warnings
 from fedscale.config.run import RunConfig, run_id_of
 from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH
 from fedscale.identity.source_hash import source_hash
@@ -52,9 +53,10 @@ def match_older_runs(
     """
     stored_ids = set(stored["run_id"])
     others = stored[~stored["run_id"].isin([run.run_id for run in planned])]
-    candidates, adopted, hints = set(others["run_id"]), 0, Counter[str]()
+    candidates, hints = set(others["run_id"]), Counter[str]()
     missing = [run for run in planned if run.run_id not in stored_ids] if candidates else []
     by_source = bool(missing) and any(map(_has_source_hash, others["config"]))
+    adopted_ids: dict[str, str] = {}
     for run in missing:
         for old_id, defaults, is_corrected in _older_ids(run, by_source):
             if old_id not in candidates:
@@ -62,16 +64,16 @@ def match_older_runs(
             if not is_corrected and _is_equivalent(run, defaults):
                 with suppress(files.StoreError):  # a damaged run is trained again
                     _adopt(root, sweep, old_id, run)
-                    adopted += 1
+                    adopted_ids[old_id] = run.run_id
             else:
                 hints[_hint(defaults, is_corrected)] += 1
             candidates.remove(old_id)
             break
     messages = [f"{n} stored run(s) {hint} (see docs/upgrading.md)" for hint, n in hints.items()]
-    if adopted:
+    if adopted := len(adopted_ids):
         packs.pack(root, sweep)
         messages.append(f"{adopted} stored run(s) with older run IDs are equivalent and are reused")
-    return messages
+    return messages + reuse_warnings(planned, stored.replace({"run_id": adopted_ids}))
 
 
 def _hint(defaults: dict[str, Any], is_corrected: bool) -> str:

@@ -44,6 +44,7 @@ def test_an_interrupted_sweep_resumes_to_the_same_results(release):
         assert "add: graph.connect=allow" in output.getvalue()
         unfinished.remove(different["run_id"])
     assert not unfinished, output.getvalue()
+    assert output.getvalue().count("predate fedscale 0.4.0") == 1, "custom models may be affected"
     rounds = fs.load(FOLDER)
     assert len(rounds[rounds["label"] == "complete custom"]) == 4, "a reused run counts once"
     for label, expected in release.runs.items():

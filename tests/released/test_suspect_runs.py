@@ -1,0 +1,75 @@
+"""Reusing results that an older release may have computed wrongly prints one warning."""
+
+import json
+
+import pandas as pd
+import pytest
+from torch import nn
+
+import fedscale as fs
+from fedscale.compat.older_runs import match_older_runs
+from fedscale.records import provenance
+from fedscale.records.schemas import SCHEMAS
+
+OLD = json.dumps({"fedscale-sweeps": "0.1.0"})
+
+
+class LocalNorm(fs.Merge):
+    def not_sent(self, step):
+        return ("bn",)
+
+
+class Outputs(fs.Numbers):
+    takes = "several"
+
+
+def model(shape, classes):
+    return nn.Sequential(nn.Flatten(), nn.LazyLinear(classes))
+
+
+def error(labels, predicted):
+    return abs(labels - predicted).mean()
+
+
+def messages(run, versions=OLD, warnings="", planned=None):
+    row = {"run_id": run.run_id, "config": run.json_text(), **run.flat()}
+    stored = pd.DataFrame([row | {"versions": versions, "warnings": warnings}])
+    return match_older_runs("unused", "s", [planned or run], stored)
+
+
+@pytest.mark.parametrize(
+    ("method", "settings", "causes"),
+    [
+        ("fedavg", {}, []),
+        ("ditto", {}, []),
+        ("dfrost", {}, []),
+        ("fedavg", {"metric": error}, []),
+        ("fedavg", {"backbone": model}, ["dropout"]),
+        ("ditto", {"backbone": model}, ["dropout", "BatchNorm"]),
+        ("ditto", {"backbone.name": "timm:resnet18", "backbone.weights": "random"}, ["BatchNorm"]),
+        ("fedavg", {"merge": LocalNorm()}, ["not_sent"]),
+    ],
+)
+def test_the_warning_names_only_possible_causes(method, settings, causes):
+    run = fs.preset(method, **settings)
+    lines = messages(run)
+    assert len(lines) == bool(causes)
+    assert [w for w in ("dropout", "BatchNorm", "not_sent", "outputs") if w in str(lines)] == causes
+    assert not messages(run, provenance.versions())
+
+
+def test_a_metric_of_several_outputs_is_reported():
+    run = fs.preset("fedavg", metric=error).model_copy(update={"task": Outputs()})
+    assert "several regression outputs" in messages(run)[0]
+
+
+def test_resumed_and_extended_runs_are_reported_but_unrelated_ones_are_not():
+    run = fs.preset("fedavg", merge=LocalNorm(), rounds=2)
+    assert messages(run, provenance.versions(), provenance.changed_versions(OLD))
+    assert messages(run, planned=run.replace({"rounds": 3}))
+    assert not messages(run, planned=fs.preset("fedavg", backbone=model))
+
+
+def test_an_empty_sweep_has_no_warning():
+    stored = SCHEMAS["runs"].empty_table().to_pandas()
+    assert not match_older_runs("unused", "s", [fs.preset("fedavg", backbone=model)], stored)
