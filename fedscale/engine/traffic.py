@@ -11,6 +11,9 @@ from fedscale.engine import blocks
 from fedscale.engine.context import RunContext
 from fedscale.engine.hooks import attribute_errors
 from fedscale.engine.outgoing import compresses, has_server, parameters, uses_choco
+from fedscale.heads.fedpft import MIXTURES
+from fedscale.heads.sums import STATS
+from fedscale.merge.mean import SHARED_RESIDUAL
 from fedscale.records.state import Block
 from fedscale.steps.step import Step
 
@@ -51,5 +54,17 @@ class Traffic:
             message = message + size * (audience - copies) / np.maximum(copies, 1)
         downloaded = total = float(copies @ message)
         if has_server(run, step) and step.mixing.row is not None:
-            downloaded = float(step.cohort.at(ids) @ full)
+            model = blocks.message_bytes(block, _broadcast_names(step, block, sent), parts)
+            downloaded = float(step.cohort.at(ids) @ model)
         return cls(message, total, float(audience @ prompts), downloaded)
+
+
+def _broadcast_names(step: Step, block: Block, sent: Sequence[str]) -> list[str]:
+    """Return the names of the tensors that a client downloads from the server.
+
+    These are the uploaded tensors (`sent`), except that feature statistics are replaced by the
+    classifier head computed from them, and that FedEx-LoRA adds its weight corrections.
+    """
+    computed = (SHARED_RESIDUAL, "head.") if step.describe else (SHARED_RESIDUAL,)
+    averaged = {name for name in sent if not name.startswith((STATS, MIXTURES))}
+    return [name for name in block if name in averaged or name.startswith(computed)]
