@@ -466,7 +466,7 @@ class Part(BaseModel):
         if name in type(self).model_fields:
             raise TypeError(
                 f"{name}={value}: components are frozen, so their settings cannot be assigned; "
-                f"create a new {type(self).__name__} with this value instead"
+                "create a new one with this value instead"
             )
         raise TypeError(
             f"self.{name} cannot be changed: components are frozen; to keep state between rounds, "

@@ -74,15 +74,16 @@ def load(text: str, base: type[Part]) -> type[Part]:
             f"it has {', '.join(classes)}" if classes else f"it has no fs.{base.__name__}"
         )
         raise ConfigError(
-            f"{location} has no {name}; {available_classes}; check the class name after the colon"
+            f"{location} has no {name}; {available_classes}; check the custom class's name in "
+            "FILE.py:Class"
         )
     if not _is_part(kind, base):
         kind = base.class_for(kind)
     if kind is None or kind is base:
         alternatives = f", {base.others}" if base.others else ""
         raise ConfigError(
-            f"{name} is not a subclass of fs.{base.__name__}{alternatives}; check its base class, "
-            "or name another definition after the colon"
+            f"{name} is not a subclass of fs.{base.__name__}{alternatives}, so it cannot be used "
+            "for this setting; correct its base class or choose another class"
         )
     if "origin" not in vars(kind):
         check_overrides_hook(kind)

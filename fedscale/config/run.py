@@ -183,7 +183,8 @@ class RunConfig(PortableModel):
         if self.total_steps > MAX_STEPS:
             raise ValueError(
                 f"rounds={self.rounds}: the run would have {self.total_steps} steps, but at most "
-                f"{MAX_STEPS} are supported; reduce rounds, regime.tau_a or regime.tau_r"
+                f"{MAX_STEPS} are supported; reduce rounds, or the communication steps per round "
+                "(regime.tau_a and regime.tau_r)"
             )
         check_needs(self.parts)
         for part in self.parts:

@@ -63,7 +63,10 @@ def check_message(run: RunConfig, sent: Sequence[str]) -> None:
                 "trained parameters; share at least one layer, or remove the setting"
             )
     if run.attack is not None and run.attack.on == "prompts" and "prompts" not in sent:
-        raise ConfigError("attack.on=prompts: the clients send no prompts; use attack.on=all")
+        raise ConfigError(
+            "attack.on=prompts: the attack targets soft prompts, but the clients send no prompts; "
+            "use attack.on=all to attack all parameters"
+        )
     covered = parameters(sent) + statistics(sent) * run.head.from_statistics
     if run.privacy is not None and (leaks := [name for name in sent if name not in covered]):
         remedy = "keep it on the client by naming it kept.* instead of sent.*"

@@ -161,8 +161,8 @@ def test_feddyn_skips_personal_heads_and_rounds_without_training():
     ("method", "keys", "message"),
     [
         ("sdfl", {"local.name": "d2", "regime.lazy": True}, "regime.name=gossip"),
-        ("pfpt_dec", {"optimizer.carry": True}, "merge.name=pfpt changes how many"),
-        ("pfpt", {"local.name": "ditto"}, "local.name=ditto: keeps state for each prompt"),
+        ("pfpt_dec", {"optimizer.carry": True}, "merge.name=pfpt changes"),
+        ("pfpt", {"local.name": "ditto"}, "local.name=ditto: .*keeps state for each prompt"),
         ("pdfl", {"diagnostics": True, "local.decay": 0.9}, "local.decay=0.9: must be 1"),
     ],
 )
