@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -16,24 +17,32 @@ MAX_CACHED_SETS = 4
 """Number of sample sets, such as training and test sets, whose features stay cached."""
 
 
+@lru_cache(maxsize=1)
+def _feature_cache(key: str) -> dict[bytes, Tensor]:
+    """Return this process's cached features for backbone `key`, evicting any other backbone's."""
+    return {}
+
+
 class Promptless:
     """A frozen backbone for runs without prompts, which computes each sample's features once.
 
     Heads are then trained and evaluated without running the backbone again. The cache ignores
     sample order, so runs on one worker share it even if they partition the data differently.
+    Instances with the same non-empty `key`, which must identify the weights, input size, precision
+    and device, also share it.
     """
 
-    def __init__(self, model: Any) -> None:
+    def __init__(self, model: Any, key: str = "") -> None:
         self.device, self.dtype, self.spec = model.device, model.dtype, model.spec
         self.width, self.notes, self.model = model.width, model.notes, model
-        self.seen: dict[bytes, Tensor] = {}
+        self.seen: dict[bytes, Tensor] = _feature_cache(key) if key else {}
 
     @torch.no_grad()
     def tokens(self, images: np.ndarray) -> Tensor:
-        """Return float32 features (B, 1, d) for uint8 images (B, H, W, 3) or token IDs (B, T).
+        """Return the frozen backbone's features for images or token IDs, computing them only once.
 
-        Samples are sorted by hash, and texts also by length, so that batching and rounding do not
-        depend on their order.
+        The result is float32 (samples, 1, width). Samples are processed in an order that depends
+        only on their content, so that rounding does not depend on the order of the input.
         """
         keys = np.array([hashlib.sha256(image.tobytes()).digest() for image in images])
         order = np.argsort(keys, kind="stable")
@@ -58,6 +67,6 @@ class Promptless:
     def features(
         self, tokens: Tensor, prompts: Tensor | None = None, counts: Sequence[int] | None = None
     ) -> Tensor:
-        """Return the cached features (B, d); see `FastPrompted.features` for the arguments."""
+        """Return the precomputed features in `tokens` as (batch, width); the model is not run."""
         # Adding the empty prompts' sum (0) keeps them in the autograd graph, as learners expect.
         return tokens[:, 0] if prompts is None else tokens[:, 0] + prompts.sum()
