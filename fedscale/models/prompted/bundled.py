@@ -44,12 +44,12 @@ class BundledViT(nn.Module):
                 nn.init.zeros_(module.bias)
 
     def embed(self, images: Tensor) -> Tensor:
-        """Return the tokens that enter the blocks (B, T, d), CLS first."""
+        """Embed images as tokens (batch, tokens, width), with the CLS token first."""
         patches = self.patch_embed(images)
         return torch.cat([self.cls_token.expand(len(images), -1, -1), patches], 1) + self.pos_embed
 
     def forward_features(self, images: Tensor) -> Tensor:
-        """Return all tokens after the final norm (B, T, d)."""
+        """Run the transformer and return all output tokens (batch, tokens, width)."""
         tokens: Tensor = self.norm(self.blocks(self.embed(images)))
         return tokens
 
@@ -57,9 +57,9 @@ class BundledViT(nn.Module):
         return self.forward_features(images)[:, 0]
 
     def read(self, *, dtype: torch.dtype, device: torch.device) -> Layers:
-        """Convert the transformer blocks to the frozen layers that speed up prompt tuning.
+        """Convert this ViT to the hand-optimized frozen layers that prompt tuning uses.
 
-        These layers compute input gradients only, in the given dtype.
+        Those layers run in `dtype` and compute gradients for their inputs, but not their weights.
         """
         return Layers(self.embed, None, *convert_blocks(self.blocks, self.norm, dtype, device))
 
@@ -71,7 +71,7 @@ def _init_normal(values: Tensor) -> None:
 
 
 class ConvStem(nn.Module):
-    """Three strided convolutions from pixels to tokens: (B, 3, S, S) → (B, (S/8)², d).
+    """A patch embedding of three strided convolutions, which yields one token per 8×8 pixels.
 
     Group normalisation needs no running statistics, so training and inference compute the same
     function.
@@ -114,7 +114,7 @@ class Block(nn.Module):
 
 
 class Attention(nn.Module):
-    """Multi-head self-attention, without the fused kernel: it is slower on CPUs at this size."""
+    """Multi-head self-attention with plain matmuls, which beat the fused kernel on small inputs."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()

@@ -12,21 +12,24 @@ from fedscale.models.specs import BackboneSpec
 
 
 def with_prompts(module: Any, spec: BackboneSpec, precision: str, device: str) -> Any:
-    """Wrap a frozen transformer in `FastPrompted` if it is supported, else in `SlowPrompted`."""
+    """Wrap a frozen vision transformer so that it accepts prompt tokens.
+
+    Use the hand-optimized implementation if it supports all of the model's layers, and otherwise
+    the slower one based on autograd.
+    """
     try:
         return FastPrompted(module, spec, precision=precision, device=device)
     except UnsupportedLayerError as error:
         from fedscale.models.prompted.general import SlowPrompted
 
-        reason = str(error).partition(" with ")[2].removesuffix(" is not supported")
-        return SlowPrompted(module, spec, precision=precision, device=device, reason=reason)
+        return SlowPrompted(module, spec, precision=precision, device=device, reason=error.feature)
 
 
 def check_supports_prompts(module: Any, name: str) -> None:
     """Check that a model supports prompt tuning.
 
     Raises:
-        UnknownModelError: it does not; the message lists the alternatives.
+        UnknownModelError: the model is unsupported; the message lists the alternatives.
     """
     if isinstance(module, BundledViT):
         return

@@ -86,11 +86,11 @@ class FastPrompted:
     def tokens(
         self, images: np.ndarray | Tensor, *, projected: bool = False, batch: int = 128
     ) -> Tensor:
-        """Run the layers that do not depend on prompts; return tokens (B, T, d).
+        """Embed images with the layers that do not depend on prompts, so the result can be cached.
 
-        The uint8 images (B, H, W, 3) are resized (bicubic, antialiased) and normalized. The result
-        holds CLS, any register tokens and the patches after the position embedding, the initial
-        norm and ConViT's positional blocks. `projected` also applies `project`.
+        The uint8 images (B, H, W, 3) are resized and normalized first. The result has shape (batch,
+        tokens, width) and holds CLS, any register tokens and the patches. With `projected`, the
+        first block's queries, keys and values are appended to each token.
         """
 
         def tokens_from(start: int) -> Tensor:
@@ -104,10 +104,11 @@ class FastPrompted:
 
     @torch.no_grad()
     def project(self, tokens: Tensor) -> Tensor:
-        """Append the first block's queries, keys and values: (B, T, d) → (B, T, 4·d).
+        """Append the first attention layer's query, key and value to each image token.
 
-        They do not depend on the prompts, so evaluation shares them between clients. Caching them
-        for training saves 3 % of a shallow backbone's step but takes four times the memory.
+        The token width grows from d to 4·d. These projections do not depend on the prompts, so
+        evaluation computes them once for all clients. Caching them for training would save only 3 %
+        of a shallow model's time.
         """
         if not self.blocks:
             return tokens
@@ -118,7 +119,10 @@ class FastPrompted:
     def features(
         self, tokens: Tensor, prompts: Tensor | None = None, counts: Sequence[int] | None = None
     ) -> Tensor:
-        """Return the CLS features, (B, d) float32, differentiable with respect to the prompts.
+        """Run the frozen transformer on embedded images and prompts; return the CLS features.
+
+        The result is float32 (B, d) and differentiable with respect to the prompts. There are B
+        images of T tokens of width d, and C clients with n prompts each.
 
         Args:
             tokens: (B, T, d) from `tokens`, or (B, T, 4·d) from `project`.
@@ -229,7 +233,10 @@ def _join(tokens: Tensor, prompts: Tensor, counts: list[int]) -> Tensor:
 
 
 def _sum_by_client(g: Tensor, counts: list[int]) -> Tensor:
-    """Sum per-image gradients (B, n, w) by client in float32, giving (C, n, w)."""
+    """Sum the per-image prompt gradients `g` over each client's images, accumulating in float32.
+
+    `counts` gives the number of images per client. The result has shape (clients, prompts, width).
+    """
     if len(set(counts)) == 1:
         return g.unflatten(0, (-1, counts[0])).sum(1, dtype=torch.float32).to(g.dtype)
     return torch.stack([part.sum(0, dtype=torch.float32) for part in g.split(counts)]).to(g.dtype)

@@ -43,7 +43,7 @@ class FrozenLinear:
         self.weight = w if self.packed is None else None
 
     def forward(self, x: Tensor, residual: Tensor | None = None) -> Tensor:
-        """Apply the linear layer to x (M, in) and add the optional residual (M, out)."""
+        """Return x·Wᵀ + b for a matrix of input rows `x`, plus `residual` if it is given."""
         if self.packed is not None:
             return _product(x, residual, self.packed[0], self.bias)
         assert self.weight is not None
@@ -51,7 +51,7 @@ class FrozenLinear:
         return y if residual is None else y.add_(residual)
 
     def backward(self, g: Tensor) -> Tensor:
-        """Return the input gradient (M, in) for the output gradient g (M, out)."""
+        """Return the gradient of the linear layer's input, given the gradient `g` of its output."""
         if self.packed is not None:
             return _product(g, None, self.packed[1], None)
         assert self.weight is not None
@@ -109,7 +109,10 @@ class FrozenNorm:
         return y, (x, mean, rstd)
 
     def backward(self, tape: Tape, g: Tensor) -> Tensor:
-        """Return the input gradient for the output gradient g."""
+        """Return the gradient of the LayerNorm's input, given the gradient `g` of its output.
+
+        `tape` holds the tensors that `forward` saved.
+        """
         x, mean, rstd = tape
         gx: Tensor = torch.ops.aten.native_layer_norm_backward.default(
             g, x, (self.width,), mean, rstd, self.weight, self.bias, (True, False, False)
@@ -127,7 +130,7 @@ class FrozenMLP:
     fc2: FrozenLinear
 
     def forward(self, x: Tensor) -> tuple[Tensor, Tape]:
-        """Apply the MLP to x (M, d); return the output and the tensors saved for `backward`."""
+        """Apply the residual MLP; return the output and the tensors saved for `backward`."""
         y, norm = self.norm.forward(x)
         h = self.fc1.forward(y)
         if self.activation == "quick_gelu":
@@ -137,7 +140,10 @@ class FrozenMLP:
         return self.fc2.forward(a, x), (norm, h)
 
     def backward(self, tape: Tape, g: Tensor) -> Tensor:
-        """Return the input gradient for the output gradient g."""
+        """Return the gradient of the MLP's input, given the gradient `g` of its output.
+
+        `tape` holds the tensors that `forward` saved.
+        """
         norm, h = tape
         ga = self.fc2.backward(g)
         if self.activation == "quick_gelu":
@@ -215,7 +221,10 @@ def attention_backward(tape: Tape, g: Tensor, rows: slice = slice(None)) -> Tens
 
 @dataclass(frozen=True)
 class FrozenBlock:
-    """A frozen pre-norm transformer block with the attention scale folded into its queries."""
+    """A frozen pre-norm transformer block with a hand-written backward pass.
+
+    The attention scale 1/√(head width) is already multiplied into the query weights.
+    """
 
     norm: FrozenNorm
     qkv: FrozenLinear
@@ -224,19 +233,29 @@ class FrozenBlock:
     heads: int
 
     def forward(self, x: Tensor, images: int) -> tuple[Tensor, Tape]:
-        """Apply the block to x (B·N, d); return the output and the tensors saved for `backward`."""
+        """Apply the transformer block; return the output and the tensors saved for `backward`.
+
+        `x` has one row per token of each image, and `images` is the batch size.
+        """
         y, norm = self.norm.forward(x)
         out, mix = self.mix(x, self.qkv.forward(y), images)
         return out, (norm, mix)
 
     def backward(self, tape: Tape, g: Tensor) -> Tensor:
-        """Return the input gradient for the output gradient g."""
+        """Return the gradient of the block's input, given the gradient `g` of its output.
+
+        `tape` holds the tensors that `forward` saved.
+        """
         norm, mix = tape
         gx, gqkv = self.mix_backward(mix, g)
         return self.norm.backward(norm, self.qkv.backward(gqkv)).add_(gx)
 
     def mix(self, x: Tensor, qkv: Tensor, images: int) -> tuple[Tensor, Tape]:
-        """Apply attention and the MLP to x, given its queries, keys and values (B·N, 3·d)."""
+        """Apply the block's attention and MLP, given precomputed queries, keys and values `qkv`.
+
+        `x` has one row per token of each image, and `images` is the batch size. Return the output
+        and the tensors saved for the backward pass.
+        """
         a, attend = attention(qkv, images, self.heads)
         out, mlp = self.mlp.forward(self.proj.forward(a, x))
         return out, (attend, mlp)
@@ -258,10 +277,10 @@ class FrozenBlock:
 class FrozenLastBlock:
     """The last transformer block, which computes only the output of the CLS token.
 
-    Keys and values are not formed. With y the normalised rows and q_h = Q_h y_0 + b the query of
-    head h, the score of row j is q_h·(K_h y_j) = (K_hᵀ q_h)·y_j up to a constant that softmax
-    removes (the key's bias), and the output is sum_h P_h (V_h sum_j p_hj y_j + b_h). So `probe`
-    maps y_0 to K_hᵀ q_h for all heads, and `gather` maps the means sum_j p_hj y_j to the output.
+    With only one query, keys and values need not be computed for every token. The linear layer
+    `probe` combines the query and key weights: it maps the CLS token to one vector per head, whose
+    dot products with the tokens are the attention scores. The linear layer `gather` combines the
+    value and output weights, and is applied to each head's attention-weighted mean of the tokens.
     """
 
     norm: FrozenNorm
@@ -271,7 +290,10 @@ class FrozenLastBlock:
     heads: int
 
     def forward(self, x: Tensor, images: int) -> tuple[Tensor, Tape]:
-        """Return the CLS outputs (B, d) for x (B·N, d), and the tensors saved for `backward`."""
+        """Apply the last block; return each image's CLS output and the tensors for `backward`.
+
+        `x` has one row per token of each image, and `images` is the batch size.
+        """
         y, norm = self.norm.forward(x)
         y = y.view(images, -1, x.shape[1])
         probes = self.probe.forward(y[:, 0].contiguous()).view(images, self.heads, -1)
@@ -282,7 +304,10 @@ class FrozenLastBlock:
         return result, (norm, y, probes, p, mlp)
 
     def backward(self, tape: Tape, g: Tensor) -> Tensor:
-        """Return the gradient of all input tokens for the gradient g (B, d) of the CLS outputs."""
+        """Return the gradient of all input tokens, given the gradient `g` of the CLS outputs.
+
+        `tape` holds the tensors that `forward` saved.
+        """
         norm, y, probes, p, mlp = tape
         g_cls = self.mlp.backward(mlp, g)
         g_means = self.gather.backward(g_cls).view(probes.shape)

@@ -66,34 +66,38 @@ class SlowPrompted:
 
     @torch.no_grad()
     def tokens(self, images: np.ndarray | Tensor, *, batch: int = 128) -> Tensor:
-        """Embed images as the first block's input tokens, (B, T, d) in the compute dtype."""
+        """Embed images as the input of the first transformer block, (batch, tokens, width)."""
 
         def tokens_from(start: int) -> Tensor:
             try:
                 self.first.forward_features(
                     preprocess_images(images[start : start + batch], *where)
                 )
-            except _TokensCapturedError as entered:
-                return entered.tokens.to(self.dtype)
-            raise AssertionError("the forward pass never reached a transformer block")
+            except _TokensCapturedError as captured:
+                return captured.tokens.to(self.dtype)
+            raise AssertionError(
+                "the vision transformer's forward pass was expected to call its first block but "
+                "did not; this is a bug in fedscale, so please report it"
+            )
 
         where = self.spec, self.device
         return torch.cat([*parallel_map(tokens_from, range(0, len(images), batch), self.device)])
 
     def project(self, tokens: Tensor) -> Tensor:
-        """Return `tokens` unchanged.
+        """Return the image tokens unchanged.
 
-        `FastPrompted` uses this method to precompute the first block's queries, keys and values.
-        This class skips that step.
+        This method exists to match the optimized `FastPrompted` class, which precomputes the first
+        attention layer's queries, keys and values here.
         """
         return tokens
 
     def features(
         self, tokens: Tensor, prompts: Tensor | None = None, counts: Sequence[int] | None = None
     ) -> Tensor:
-        """Return the pooled features, (B, d) float32; see `FastPrompted.features`.
+        """Run the transformer on embedded images and prompts; return pooled float32 features.
 
-        Prompts are removed after the last block, so they are excluded from pooling.
+        `prompts` has shape (clients, prompts, width), and `counts` gives each client's number of
+        images. The prompts are removed after the last block, so they are excluded from pooling.
         """
         x, vit, at, count = tokens, self.rest, self.prefix_tokens, 0
         if prompts is not None and prompts.shape[1]:
@@ -122,7 +126,10 @@ class _TokensCapturedError(Exception):
 
 
 class _CaptureTokens(nn.Module):
-    """Replaces the first block and aborts the forward pass to capture its input tokens."""
+    """A stand-in for the first transformer block that captures its input tokens.
+
+    It raises an exception that carries the tokens, which also skips the rest of the forward pass.
+    """
 
     def forward(self, tokens: Tensor, **_: Any) -> Tensor:
         raise _TokensCapturedError(tokens)

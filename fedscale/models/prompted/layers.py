@@ -21,9 +21,13 @@ from fedscale.models.prompted.frozen import (
 class UnsupportedLayerError(ValueError):
     """The model has a layer that the optimized prompt-tuning implementation does not support."""
 
+    def __init__(self, message: str = "", feature: str = "") -> None:
+        super().__init__(message)
+        self.feature = feature
+
 
 class Layers(NamedTuple):
-    """A backbone split at the point where prompts are inserted.
+    """A vision transformer's layers, divided into those before and after prompts are inserted.
 
     Attributes:
         embed: maps normalized images (B, 3, S, S) to tokens (B, T, d), CLS first, with the
@@ -44,9 +48,10 @@ class Layers(NamedTuple):
 def convert_blocks(
     blocks: Any, norm: Any, dtype: torch.dtype, device: torch.device
 ) -> tuple[list[FrozenBlock], FrozenLastBlock, FrozenNorm]:
-    """Convert blocks to frozen layers; return (all but the last, the last, the final norm).
+    """Convert transformer blocks and the final LayerNorm to the optimized frozen layers.
 
-    The blocks must be supported; see `prompted.timm.check_supported`. The norm stays float32.
+    Return (all blocks but the last, the last block, the norm). The norm stays float32. The caller
+    must first validate the model with `prompted.timm.check_supported`.
     """
     first = [_block(block, dtype, device) for block in blocks[:-1]]
     last = _last(blocks[-1], dtype, device)
@@ -69,7 +74,10 @@ def activation_name(act: nn.Module) -> Activation | None:
 
 
 def layer_scale(block: nn.Module, number: int) -> Any:
-    """Return a block's first or second LayerScale, or an identity if it has none."""
+    """Return a transformer block's LayerScale for attention (`number` 1) or for the MLP (2).
+
+    Return `nn.Identity` if the block has none.
+    """
     return getattr(block, f"ls{number}", nn.Identity())
 
 
@@ -78,7 +86,7 @@ def _gamma(block: nn.Module, number: int) -> Tensor | None:
 
 
 def convert_norm(norm: nn.LayerNorm, dtype: torch.dtype, device: torch.device) -> FrozenNorm:
-    """Convert a LayerNorm to a `FrozenNorm` with the given dtype and device."""
+    """Convert a LayerNorm to a frozen version that computes only the input gradient."""
     weight, bias = (
         None if p is None else p.detach().to(device, dtype) for p in (norm.weight, norm.bias)
     )

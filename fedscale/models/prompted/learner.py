@@ -1,7 +1,6 @@
-"""Trains prompts and linear heads on a frozen backbone, for many clients at once.
+"""Trains prompts and linear classifiers on a frozen backbone, for many clients at once.
 
-Each step is split into chunks of images that fit the CPU cache. Only the heads' inputs are padded,
-and the prompt tensor if clients have different numbers of prompts.
+The clients' mini-batches are concatenated and processed in chunks that fit the CPU cache.
 """
 
 from __future__ import annotations
@@ -40,12 +39,12 @@ For `nano`, passes of 16 images are 13 % slower per image than passes of 128, an
 
 @dataclass(frozen=True)
 class PromptLearner(Learner):
-    """Trains `prompts` (C, n, d), `head.weight` (C, K, d) and `head.bias` (C, K) for C clients.
+    """Computes gradients and predictions for visual prompt tuning, for many clients at once.
 
-    With `selected` > 0 the prompts form a pool. Each image uses the prompts with the highest cosine
-    similarity to its query (its CLS feature without prompts), in descending order. The prompts are
-    their own keys, and `pull` times the sum of the selected similarities is subtracted from the
-    loss.
+    Each client has prompts and a linear classifier on a shared frozen backbone. With `selected` >
+    0, the prompts form a pool: each image uses only the prompts with the highest cosine similarity
+    to its prompt-free CLS feature. The sum of these similarities, weighted by `pull`, is subtracted
+    from the loss.
 
     Attributes:
         model: the frozen backbone.
@@ -73,13 +72,14 @@ class PromptLearner(Learner):
 
     @property
     def width(self) -> int:
-        """The feature dimension d."""
+        """The dimension of the backbone's tokens and output features."""
         return self.model.width
 
     def inputs(self, images: np.ndarray) -> Tensor:
-        """Embed uint8 images (N, H, W, 3) as tokens (N, T, d), which are cached for training.
+        """Embed uint8 images as tokens (images, tokens, width), which are cached for training.
 
-        With a prompt pool, each image's query is appended as an extra token.
+        If each image selects its prompts from a pool, its prompt-free CLS feature is appended as an
+        extra token, to serve as the query for that selection.
         """
         tokens = self.model.tokens(images)
         if not self.selected:
@@ -126,9 +126,10 @@ class PromptLearner(Learner):
         pad: int | None = None,
         chunk: int | None = None,
     ) -> tuple[Payload, Tensor]:
-        """Return each client's gradients and mean loss on its batch; see `Learner.gradients`.
+        """Return each client's parameter gradients and mean loss on its mini-batch.
 
-        A client's batch is split only if it is larger than a chunk.
+        `payload` holds the clients' stacked parameters. `inputs` and `labels` concatenate their
+        batches, whose sizes are `counts`. `chunk` limits the images per forward pass.
         """
         pad = pad or max(counts)
         chunk = chunk or _training_chunk_size(self.model, inputs, payload["prompts"].shape[1], pad)
@@ -136,8 +137,8 @@ class PromptLearner(Learner):
         grads = Payload({name: torch.zeros_like(payload[name]) for name in names})
         losses = torch.zeros(len(counts), device=inputs.device)
 
-        def backward(piece: tuple[slice, slice, list[int]]) -> tuple[slice, Payload, Tensor]:
-            clients, part, sizes = piece
+        def backward(job: tuple[slice, slice, list[int]]) -> tuple[slice, Payload, Tensor]:
+            clients, part, sizes = job
             leaves = {name: payload[name][clients].detach().requires_grad_() for name in names}
             prompt_counts = (
                 payload[PROMPT_COUNTS][clients].tolist() if PROMPT_COUNTS in payload else None
@@ -171,9 +172,10 @@ class PromptLearner(Learner):
         return grads, losses
 
     def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
-        """Return each client's logits (C, B, K) and features (C, B, d) for inputs (C, B, T, d).
+        """Run each client's model on that client's batch; return the logits and features.
 
-        `training` has no effect, and a prompt pool's similarity loss is not included.
+        `payload` holds the clients' stacked parameters. `inputs` and both results have the leading
+        axes (clients, batch). `training` has no effect.
         """
         prompt_counts = payload[PROMPT_COUNTS].tolist() if PROMPT_COUNTS in payload else None
         counts = [inputs.shape[1]] * len(inputs)
@@ -187,12 +189,15 @@ class PromptLearner(Learner):
         )
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
-        """Return the evaluation batch size for this device."""
+        """Return the number of images per forward pass during evaluation on this device."""
         return _chunk_size(self.model, inputs, payload["prompts"].shape[1])
 
     @torch.no_grad()
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Return each client's logits (C, B, K) on one shared batch."""
+        """Evaluate every client's model on the same batch; return logits (clients, batch, classes).
+
+        `payload` holds the clients' stacked parameters.
+        """
         rows: list[list[Tensor]] = [[] for _ in payload["head.bias"]]
         for _, c, features in self._iter_features(payload, inputs):
             rows[c].append(F.linear(features, payload["head.weight"][c], payload["head.bias"][c]))
@@ -212,8 +217,8 @@ class PromptLearner(Learner):
             else [prompts.shape[1]] * len(prompts)
         )
 
-        def features_of(piece: tuple[slice, slice]) -> list[tuple[slice, int, Tensor]]:
-            part, clients = piece
+        def features_of(job: tuple[slice, slice]) -> list[tuple[slice, int, Tensor]]:
+            part, clients = job
             x = inputs[part].to(self.device)
             query = x[:, -1:] if self.selected else x[:, :0]
             x = x[:, :-1] if self.selected else x
@@ -232,17 +237,20 @@ class PromptLearner(Learner):
                 rows.append((part, c, normalise(features) if self.normalise else features))
             return rows
 
-        pieces = plan_evaluation_passes(
+        batches = plan_evaluation_passes(
             len(inputs), self.scored_at_once(payload, inputs), len(prompt_counts)
         )
-        for rows in parallel_map(features_of, pieces, self.device):
+        for rows in parallel_map(features_of, batches, self.device):
             yield from rows
 
     @torch.no_grad()
     def features(
         self, payload: Payload, inputs: Tensor, client: int
     ) -> Iterator[tuple[slice, Tensor]]:
-        """Yield (input slice, features) chunk by chunk, using one client's prompts."""
+        """Compute the backbone features of `inputs` with one client's prompts, in mini-batches.
+
+        Yield (slice of `inputs`, features). `payload` holds the clients' stacked parameters.
+        """
         client_params = payload.at(slice(client, client + 1))
         for part, _, features in self._iter_features(client_params, inputs):
             yield part, features
@@ -250,9 +258,11 @@ class PromptLearner(Learner):
     def _features(
         self, inputs: Tensor, prompts: Tensor, counts: list[int], prompt_counts: list[int] | None
     ) -> tuple[Tensor, Tensor | None]:
-        """Return prompted features (B, d) and each image's similarity to its selected prompts.
+        """Compute each image's backbone features with the prompts of the client that holds it.
 
-        The similarity is a sum of cosines, or None if there is no prompt pool.
+        `counts` and `prompt_counts` give each client's numbers of images and of prompts. If images
+        select their prompts from a pool, also return each image's summed cosine similarity to its
+        selection; otherwise the second result is None.
         """
         if self.selected:
             query = inputs[:, -1, : self.model.width]
@@ -262,12 +272,12 @@ class PromptLearner(Learner):
             active_prompts = prompts if prompt_counts is None else prompts[:, : prompt_counts[0]]
             return self.model.features(inputs, active_prompts, counts), None
         # Clients with equal numbers of prompts go through the backbone together.
-        pieces = list(inputs.split(counts))
+        batches = list(inputs.split(counts))
         rows: list[Tensor] = [inputs] * len(counts)
         for count in sorted(set(prompt_counts)):
             group = [c for c, n in enumerate(prompt_counts) if n == count]
             sizes = [counts[c] for c in group]
-            x = torch.cat([pieces[c] for c in group])
+            x = torch.cat([batches[c] for c in group])
             features = self.model.features(x, prompts[group, :count], sizes).split(sizes)
             for c, part in zip(group, features, strict=True):
                 rows[c] = part
@@ -276,7 +286,11 @@ class PromptLearner(Learner):
     def _select(
         self, query: Tensor, prompts: Tensor, counts: Sequence[int]
     ) -> tuple[Tensor, Tensor]:
-        """Select each image's most similar prompts; return them and their summed similarity."""
+        """For each image, select the prompts in its client's pool that best match its features.
+
+        `query` holds the images' prompt-free CLS features. Return the selected prompts and, for
+        each image, the sum of their cosine similarities to its query.
+        """
         owners, _ = _padded_indices(tuple(counts), max(counts), prompts.device)
         keys = F.normalize(prompts, dim=-1)[owners]
         cosine = torch.einsum("bd,bnd->bn", F.normalize(query.float(), dim=-1), keys)
@@ -294,10 +308,10 @@ def on_device(values: tuple[int, ...], device: torch.device) -> Tensor:
 def _padded_indices(
     sizes: tuple[int, ...], pad: int, device: torch.device
 ) -> tuple[Tensor, Tensor]:
-    """Return the indices that place concatenated client batches into a padded tensor.
+    """Return the indices that scatter concatenated client batches into a padded tensor.
 
-    The two results give each image's client c and its row, c·pad + i for the client's i-th image.
-    `sizes` holds the batch sizes.
+    `sizes` holds the batch sizes, and each batch is padded to `pad` rows. Return each image's
+    client index c and its target row, which is c·pad + i for the client's i-th image.
     """
     owners = np.repeat(np.arange(len(sizes)), sizes)
     rows = np.concatenate([c * pad + np.arange(n) for c, n in enumerate(sizes)])
@@ -310,9 +324,10 @@ def _chunk_size(model: FastPrompted, tokens: Tensor, prompts: int) -> int:
 
 
 def _training_chunk_size(model: FastPrompted, tokens: Tensor, prompts: int, pad: int) -> int:
-    """Return the number of images per training pass. On a CPU, passes run in parallel threads.
+    """Return the number of images to process in one forward and backward pass.
 
-    Whether a client's batch is split depends only on `pad`, not on the other clients' batches.
+    On a CPU, passes run in parallel threads. Whether a client's batch is split depends only on the
+    maximum batch size `pad`, so rounding does not depend on the other clients.
     """
     if model.device.type != "cpu":
         return _chunk_size(model, tokens, prompts)

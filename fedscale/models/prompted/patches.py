@@ -13,7 +13,10 @@ from fedscale.part import Clients
 
 
 def initial_prompts(me: Clients) -> Tensor:
-    """Return the initial prompts (C, n, d) of a worker's C clients."""
+    """Initialize the prompts of a worker's clients, `me`, from embeddings of image patches.
+
+    The result has shape (clients, prompts, width).
+    """
     prompts, ids = me.run.prompts, list(me.ids)
     distinct_ids = ids[:1] if prompts.init == "shared" else ids
     streams = seeds.initialization_streams(me.run.seed, "prompts", distinct_ids, prompts.init)
@@ -24,8 +27,8 @@ def initial_prompts(me: Clients) -> Tensor:
 def sample_prompts(model: Any, count: int, rng: np.random.Generator) -> Tensor:
     """Sample initial prompts by embedding patches of random colour-gradient images.
 
-    Each prompt comes from a different image. The prompts are as diverse as real image patches, so
-    aggregation by matching can distinguish them.
+    Each prompt comes from a different image. This makes the prompts distinct enough for aggregation
+    methods that match similar prompts across clients.
     """
     patch_count = (model.spec.image_size // model.spec.patch) ** 2
 

@@ -1,11 +1,11 @@
-"""Text-encoder prompts: PromptFL and FedOTP.
+"""PromptFL and FedOTP, which tune the prompts of a text encoder to classify images.
 
 PromptFL (Guo et al. 2022, arXiv:2208.11625) and FedOTP (Li et al. 2024, arXiv:2403.00041) are
-designed for CLIP, whose text encoder g maps a prompt p and the name of class k to the class
-embedding w_k = g(p, c_k). Prompts affect only these embeddings, not the image features.
+designed for CLIP, whose text encoder maps a prompt and a class name to a class embedding. Prompts
+affect only these embeddings, not the image features.
 
-timm provides only CLIP's image encoder, so g is a random substitute at every scale; see
-`prompted.tower`.
+timm provides only CLIP's image encoder, so fedscale always substitutes a small, randomly
+initialized text encoder; see `prompted.tower`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from fedscale.part import Fraction, Positive, RunSettings, Step
 class Text(Prompts):
     """PromptFL: tunes text prompts and classifies images by similarity to the class embeddings.
 
-    The logit of class k is cos(h, g(p, c_k)) / τ for image features h and `count` prompt tokens p.
+    A logit is the cosine similarity of the image features and a class embedding, divided by `tau`.
     """
 
     key: ClassVar[str] = "text"
@@ -36,40 +36,43 @@ class Text(Prompts):
         return self
 
     def check(self, run: RunSettings) -> None:
-        """Reject settings that need visual prompts or a separate classifier head."""
-        name = self.as_setting
+        """Raise a ValueError for prompt or classifier settings that text prompts cannot use."""
         if not self.count:
             raise ValueError(
-                f"prompts.count=0: must be at least 1 when {name}, because only the prompts are "
-                "trained"
+                f"prompts.count=0: {self.as_setting} trains only the text prompts, so there would "
+                "be nothing to train; set prompts.count to at least 1"
             )
         if self.start != "noise":
             raise ValueError(
-                f"prompts.start={self.start}: {name} cannot start from image patches; "
-                "use prompts.start=noise"
+                f"prompts.start={self.start}: the text prompts of {self.as_setting} cannot be "
+                "initialized from image patches; use prompts.start=noise"
             )
         if run.head.key != "trained" or run.head.normalise:
-            word = (
+            head_setting = (
                 "normalise=True" if run.head.key == "trained" else f"name={run.head.display_name}"
             )
             raise ValueError(
-                f"head.{word}: {name} derives the classifier from the prompts; "
-                "use head.name=trained and head.normalise=False"
+                f"head.{head_setting}: {self.as_setting} derives the classifier from the text "
+                "prompts, so the classifier head cannot be configured; use head.name=trained and "
+                "head.normalise=False"
             )
         if run.merge.head != "mixed":
             raise ValueError(
-                f"merge.head={run.merge.head}: must be mixed when {name}, because text prompts "
-                "have no separate classifier head; set merge.head=mixed"
+                f"merge.head={run.merge.head}: {self.as_setting} has no separate classifier head "
+                "to which this aggregation setting could apply; set merge.head=mixed"
             )
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the model cache key: the prompt settings and the text encoder's random seed."""
+        """Return a key that is equal for runs that can reuse the same built model.
+
+        It consists of the prompt settings and the seed, which initializes the text encoder.
+        """
         return self.key, *self.model_dump().values(), run.seed
 
     def learner(
         self, run: RunSettings, problem: Problem, module: Any, precision: str, device: str
     ) -> Any:
-        """Create the PromptFL learner."""
+        """Build the object that trains and evaluates PromptFL's text prompts."""
         from fedscale.models.prompted import tower
 
         return tower.TextLearner.of(run, problem, module, precision, device)
@@ -78,9 +81,9 @@ class Text(Prompts):
 class Aligned(Text):
     """FedOTP: matches image patches to a global and a personalized prompt by optimal transport.
 
-    With s_vi = cos(h_v, w_ki) of V patches and the two class vectors, the logit of class k is
-    Σ T_vi s_vi / τ, where T minimises Σ T_vi (1 − s_vi) + ε Σ T_vi (log T_vi − 1) among plans with
-    Σ_i T_vi ≤ 1/V and Σ_v T_vi = γ/2. T is held fixed when prompts are trained.
+    Each prompt gives one embedding per class. A class's logit sums the cosine similarities of the
+    patches to its two embeddings, weighted by an entropic partial transport plan and divided by
+    `tau`. No gradient flows through the plan.
     """
 
     key: ClassVar[str] = "aligned"
@@ -91,13 +94,13 @@ class Aligned(Text):
     """Entropic regularization ε of the optimal transport problem."""
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
-        """Return the name prefix of the personalized prompts, which clients never send."""
+        """Return the parameter-name prefix of the personalized prompts, which are never sent."""
         return (f"{PERSONAL_PROMPT_PREFIX}.",)
 
     def learner(
         self, run: RunSettings, problem: Problem, module: Any, precision: str, device: str
     ) -> Any:
-        """Create the FedOTP learner, which trains global and personalized prompts."""
+        """Build the object that trains and evaluates FedOTP's global and personalized prompts."""
         from fedscale.models.prompted import tower
 
         return tower.AlignedLearner.of(run, problem, module, precision, device)

@@ -34,9 +34,10 @@ takes 79 MB (32 images × 16 heads × 196² float32 values)."""
 
 
 def convert_model(model: Any, *, dtype: torch.dtype, device: torch.device) -> Layers:
-    """Convert the layers that process prompts to `dtype`; the final norm stays float32.
+    """Convert a timm vision transformer to the optimized frozen layers for prompt tuning.
 
-    The attention scale is folded into the query weights, and LayerScale into the preceding layer.
+    The blocks use `dtype`, and the final norm stays float32. Constant factors (the attention scale
+    and LayerScale) are multiplied into the weights of the adjacent linear layers.
 
     Raises:
         UnsupportedLayerError: the model has a layer that cannot be converted exactly.
@@ -54,15 +55,15 @@ def convert_model(model: Any, *, dtype: torch.dtype, device: torch.device) -> La
 
 
 def embed(vit: Any, images: Tensor) -> Tensor:
-    """Embed images as the first block's input: CLS, any register tokens, and patches."""
+    """Embed images as a ViT's input tokens: CLS, any register tokens, and the patches."""
     tokens: Tensor = vit.norm_pre(vit._pos_embed(vit.patch_embed(images)))
     return tokens
 
 
 def embed_convit(model: Any, images: Tensor) -> Tensor:
-    """Run ConViT's positional blocks and prepend CLS: (B, 3, S, S) → (B, T + 1, d).
+    """Embed images with ConViT's positional attention blocks, and prepend the CLS token.
 
-    The CLS token has no position embedding.
+    The result has shape (batch, 1 + patches, width). The CLS token has no position embedding.
     """
     x = model.patch_embed(images)
     if model.use_pos_embed:
@@ -77,7 +78,7 @@ def embed_convit(model: Any, images: Tensor) -> Tensor:
 
 
 def check_supported(model: Any) -> None:
-    """Check that the optimized layers can reproduce a timm model's forward pass.
+    """Check that the optimized prompt-tuning layers can reproduce a timm model's forward pass.
 
     Raises:
         UnsupportedLayerError: names the first unsupported feature.
@@ -122,7 +123,11 @@ def require(holds: bool, model: nn.Module, what: str) -> None:
     `what` describes the unsupported feature of `model` in the error message.
     """
     if not holds:
-        raise UnsupportedLayerError(f"backbone {class_name(model)} with {what} is not supported")
+        raise UnsupportedLayerError(
+            f"backbone {class_name(model)} with {what} is not supported by the optimized "
+            "prompt-tuning implementation; choose a standard ViT",
+            feature=what,
+        )
 
 
 def class_name(module: Any) -> str:

@@ -1,4 +1,4 @@
-"""A small substitute for CLIP's text encoder, and the PromptFL and FedOTP learners.
+"""Training of PromptFL's and FedOTP's prompts, with a small substitute for CLIP's text encoder.
 
 The encoder is one frozen, randomly initialized transformer block. Its input is the prompt followed
 by a random token for the class, and its output at that token is the class embedding. Unlike CLIP it
@@ -41,13 +41,13 @@ CHUNK = 256
 
 
 class TextSettings(Protocol):
-    """The PromptFL setting that the learner reads: the softmax temperature."""
+    """The setting that PromptFL's training needs: the softmax temperature `tau`."""
 
     tau: float
 
 
 class TransportSettings(TextSettings, Protocol):
-    """FedOTP's additional settings: transported mass and entropic regularization."""
+    """FedOTP's optimal transport settings: mass `gamma` and entropic regularization `epsilon`."""
 
     gamma: float
     epsilon: float
@@ -86,7 +86,10 @@ class Tower:
         }
 
     def __call__(self, prompts: Tensor) -> Tensor:
-        """Return the class embeddings; each class token attends to the prompt and to itself."""
+        """Encode each client's prompts as unit-length class embeddings (clients, classes, width).
+
+        Each class's token attends to the prompt tokens and to itself.
+        """
         width, w = self.names.shape[1:], self.layers
         name, prompt = F.layer_norm(self.names, width), F.layer_norm(prompts, width)
         q, k, v = (self._split(name @ w[each]) for each in ("q", "k", "v"))  # (H, K, e)
@@ -105,10 +108,10 @@ class Tower:
 
 
 class TextLearner(Learner):
-    """Trains PromptFL's text prompts, (C, n, d), for C clients at once.
+    """Computes gradients and predictions for PromptFL's text prompts, for many clients at once.
 
     Attributes:
-        names: the payload entries that hold prompts.
+        names: the names of the prompt parameters, each of shape (clients, prompts, width).
     """
 
     names: ClassVar[tuple[str, ...]] = ("prompts",)
@@ -133,11 +136,11 @@ class TextLearner(Learner):
     def of(
         cls, run: RunSettings, problem: Problem, module: Any, precision: str, device: str
     ) -> Self:
-        """Create a text-prompt learner from image encoder `module` and a random text encoder."""
+        """Set up text-prompt training with the image encoder `module` and a random text encoder."""
         if module.cls_token is None:
             raise ValueError(
-                f"{run.prompts.as_setting}: text prompts need a CLS token, which "
-                f"{run.backbone.display_name} lacks; choose another backbone"
+                f"{run.prompts.as_setting}: text prompts need a CLS token in the image encoder, "
+                f"which {run.backbone.display_name} lacks; set backbone.name to a ViT that has one"
             )
         spec, place = run.backbone.spec, torch.device(device)
         tower = Tower(spec.width, problem.dataset.num_classes, run.seed, place)
@@ -168,7 +171,10 @@ class TextLearner(Learner):
         init: Literal["shared", "per_client"] = "shared",
         seed: int,
     ) -> Payload:
-        """Sample initial prompts from N(0, 0.02²); see `PromptLearner.initial`."""
+        """Sample the clients' initial text prompts from N(0, 0.02²).
+
+        With `init="shared"`, all clients get the same prompts.
+        """
         shape = (len(self.names), count, self.spec.width)
         streams = seeds.initialization_streams(seed, "prompts", clients, init)
         draws = [0.02 * rng.standard_normal(shape) for rng in streams]
@@ -176,11 +182,18 @@ class TextLearner(Learner):
         return Payload(zip(self.names, prompts, strict=True))
 
     def vectors(self, payload: Payload) -> Tensor:
-        """Encode text prompts as class embeddings of shape (clients, prompt sets, classes, d)."""
+        """Encode the clients' text prompts, held in `payload`, as class embeddings.
+
+        The shape is (clients, prompt sets, classes, width). PromptFL has one prompt set, and FedOTP
+        has a global and a personalized one.
+        """
         return torch.stack([self.tower(payload[name]) for name in self.names], 1)
 
     def scores(self, vectors: Tensor, inputs: Tensor) -> Tensor:
-        """Return one client's logits (B, K) from class embeddings and image features (B, V, d)."""
+        """Return one client's logits (batch, classes) from cosine similarities.
+
+        `vectors` holds the client's class embeddings, and `inputs` the image features.
+        """
         h = F.normalize(inputs.to(self.device).float(), dim=-1)
         return self._similarity(torch.einsum("bvd,ikd->ivbk", h, vectors)) / self.part.tau
 
@@ -197,7 +210,11 @@ class TextLearner(Learner):
         pad: int | None = None,
         chunk: int | None = None,
     ) -> tuple[Payload, Tensor]:
-        """Return each client's gradients and mean loss on its batch; see `Learner.gradients`."""
+        """Return each client's prompt gradients and mean loss on its mini-batch.
+
+        `payload` holds the clients' stacked prompts. `inputs` and `labels` concatenate their
+        batches, whose sizes are `counts`.
+        """
         leaves = {name: payload[name].detach().requires_grad_() for name in self.names}
         batches = zip(
             self.vectors(Payload(leaves)),
@@ -212,13 +229,17 @@ class TextLearner(Learner):
         return Payload(zip(leaves, grads, strict=True)), losses.detach()
 
     def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
-        """Return each client's logits (C, B, K) and the frozen image features (C, B, d)."""
+        """Classify each client's batch with its prompts; return the logits and image features.
+
+        `payload` holds the clients' stacked prompts. `inputs` and both results have the leading
+        axes (clients, batch).
+        """
         pairs = zip(self.vectors(payload), inputs, strict=True)
         return Outputs(torch.stack([self.scores(w, x) for w, x in pairs]), inputs.float().mean(2))
 
     @torch.no_grad()
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Return each client's logits (C, B, K) on one shared batch."""
+        """Return the logits (clients, batch, classes) of all clients' prompts on the same batch."""
         parts = inputs.split(CHUNK)
         return torch.stack(
             [torch.cat([self.scores(w, x) for x in parts]) for w in self.vectors(payload)]
@@ -233,7 +254,7 @@ class TextLearner(Learner):
 
 
 class AlignedLearner(TextLearner):
-    """Trains FedOTP's global `prompts` and personalized `own.prompts`, each (C, n, d)."""
+    """Computes gradients and predictions for FedOTP's global and personalized text prompts."""
 
     part: TransportSettings
     names = ("prompts", f"{PERSONAL_PROMPT_PREFIX}.prompts")
@@ -247,9 +268,11 @@ class AlignedLearner(TextLearner):
 
 
 def transport(cosines: Tensor, gamma: float, epsilon: float) -> Tensor:
-    """Compute FedOTP's transport plans (prompts, patches, …) with Sinkhorn iterations.
+    """Compute FedOTP's optimal transport plans between prompts and image patches (Sinkhorn).
 
-    Many small problems are solved at once; putting the batch axes last is five times as fast.
+    `cosines` and the result have shape (prompts, patches, …); putting the batch axes last is five
+    times as fast. `gamma` is the total mass to transport, and `epsilon` the entropic
+    regularization.
     """
     prompts, patches = cosines.shape[:2]
     kernel = torch.exp((cosines - 1) / epsilon)

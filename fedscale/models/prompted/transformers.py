@@ -48,7 +48,7 @@ UNUSED_PREFIXES = ("embeddings.mask_token", "embeddings.position_ids", "pooler."
 
 
 def describe_model(name: str, repo: str, config: Mapping[str, Any]) -> ModelSpec:
-    """Describe a vision or language model from its `transformers` configuration.
+    """Return the specification for building a Hugging Face model, given its config.json.
 
     Raises:
         UnknownModelError: the architecture is not supported.
@@ -89,10 +89,10 @@ def describe_model(name: str, repo: str, config: Mapping[str, Any]) -> ModelSpec
 def _normalization(
     repo: str, kind: str
 ) -> tuple[tuple[Channels, Channels], tuple[Channels, Channels] | None]:
-    """Return a Hugging Face model's image normalization as two (mean, std) pairs.
+    """Return the (mean, std) with which a Hugging Face model normalizes its input images.
 
-    The first pair is correct. The second is what older fedscale releases used for this model. The
-    second item is None if the two are equal.
+    The second result is the incorrect (mean, std) that older fedscale releases used for this model,
+    or None if they used the correct values.
     """
     names = "preprocessor_config.json", "processor_config.json"
     files = hub.fetch_optional(repo, *names)
@@ -164,7 +164,7 @@ def timm_arguments(kind: str, config: Mapping[str, Any]) -> dict[str, Any]:
 def from_transformers(state: dict[str, Tensor]) -> dict[str, Tensor]:
     """Rename a `transformers` state dict to timm's names; other formats are returned unchanged.
 
-    Of a vision-language model, only the image encoder is kept.
+    For a vision-language model such as CLIP, only the image encoder is kept.
     """
     cls_names = ("embeddings.cls_token", "embeddings.class_embedding")
     first = next((name for name in state if name.endswith(cls_names)), None)

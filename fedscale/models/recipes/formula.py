@@ -1,4 +1,4 @@
-"""Generates the synthetic images that are the only pretraining data of `nano`.
+"""Generates the synthetic images on which `nano`, the small bundled ViT, is pretrained.
 
 Each object is a class. There are two kinds:
 
@@ -56,7 +56,7 @@ class Shapes:
 
 
 def make_shapes(seed: int) -> Shapes:
-    """Sample the contour classes for a seed and render the symbols."""
+    """Create the shapes that serve as pretraining classes: random contours and font symbols."""
     rng = stream(seed, "pretrain")
     order = np.arange(1, HARMONICS + 1)
     amplitude = rng.normal(size=(CONTOURS, HARMONICS)) * 0.55 / np.sqrt(order)
@@ -91,7 +91,7 @@ def sample_labels(rng: np.random.Generator, count: int) -> np.ndarray:
 def batch(
     known: Shapes, seed: int, step: int, count: int, easy: float = 0.0
 ) -> tuple[Tensor, Tensor]:
-    """Render the batch of one training step, deterministically.
+    """Generate the synthetic images and labels of one pretraining step, deterministically.
 
     Args:
         known: the class geometry from `make_shapes`.
@@ -125,7 +125,10 @@ def render(known: Shapes, labels: np.ndarray, rng: np.random.Generator, easy: fl
 
 
 def _field(geometry: Shapes, labels: np.ndarray, rng: np.random.Generator) -> Tensor:
-    """Place each object randomly; return its signed distance field in pixels, positive inside."""
+    """Draw each label's shape at a random position, size and angle, as a signed distance field.
+
+    Each pixel of the result (batch, 32, 32) holds its distance to the outline, positive inside.
+    """
     count = len(labels)
     where = _coordinates(count, rng)
     size = _uniform(rng, count, 7.0, 14.5)
@@ -164,7 +167,10 @@ def _contour(geometry: Shapes, kind: Tensor, x: Tensor, y: Tensor) -> Tensor:
 
 
 def _mask(field: Tensor, labels: np.ndarray, rng: np.random.Generator) -> Tensor:
-    """Return alpha masks (B, 32, 32) that draw objects filled, outlined or with nested rings."""
+    """Convert the shapes' signed distance fields to opacity masks (batch, 32, 32).
+
+    Each shape is randomly drawn filled, as an outline or as nested rings.
+    """
     count = len(labels)
     view = (count, 1, 1)
     weight = _uniform(rng, view, -0.5, 1.3)
@@ -183,7 +189,10 @@ def _mask(field: Tensor, labels: np.ndarray, rng: np.random.Generator) -> Tensor
 
 
 def texture(count: int, rng: np.random.Generator, *, plain: float) -> Tensor:
-    """Sample textures (B, 3, 32, 32) that mix a colour, smooth fields, a grating and noise."""
+    """Sample `count` random 32×32 RGB textures from colours, smooth gradients, stripes and noise.
+
+    `plain` is the probability that a texture is one uniform colour.
+    """
     view = (count, 1, 1, 1)
     colour = _uniform(rng, (count, 3, 1, 1), 0, 1)
     grey = _uniform(rng, view, 0, 1)
@@ -235,7 +244,10 @@ def _augment(images: Tensor, rng: np.random.Generator) -> Tensor:
 
 
 def _coordinates(count: int, rng: np.random.Generator) -> Tensor:
-    """Return centred pixel coordinates (B, 2, 32, 32), warped by a smooth random field."""
+    """Return `count` randomly warped grids of pixel coordinates, for elastic distortion of shapes.
+
+    The result has shape (count, 2, 32, 32), with the origin at the image centre.
+    """
     bend = _normal(rng, (count, 2, 4, 4)) * _uniform(rng, (count, 1, 1, 1), 0, 1.0)
     bend = interpolate(bend, size=(SIDE, SIDE), mode="bilinear", align_corners=True)
     return _plane() + bend

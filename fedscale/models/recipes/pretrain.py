@@ -39,7 +39,7 @@ _EMBEDDINGS = ("pos_embed", "cls_token")
 
 @dataclass(frozen=True)
 class Recipe:
-    """Hyperparameters for pretraining `nano`.
+    """Hyperparameters for pretraining `nano`, the small bundled vision transformer.
 
     Attributes:
         images: the number of training images, rounded up to whole batches. None is repeated.
@@ -72,12 +72,15 @@ class Recipe:
         return math.ceil(self.images / self.batch)
 
     def easy_share(self, step: int) -> float:
-        """Return the fraction of plain, unaugmented images at a step (counted from 1)."""
+        """Return the fraction of easy (unaugmented) images in the batch of an optimizer step.
+
+        The fraction falls as training proceeds. Steps are counted from 1.
+        """
         passed = min(1.0, max(0.0, step / self.steps - 0.08) / 0.32)
         return 1 - (1 - self.easy) * passed
 
     def rate(self, step: int) -> float:
-        """Return the learning rate at a step (counted from 1)."""
+        """Return the learning rate at optimizer step 1, 2, …: linear warmup, then cosine decay."""
         rise = max(1, round(self.warmup * self.steps))
         if step <= rise:
             return self.lr * step / rise
@@ -87,7 +90,7 @@ class Recipe:
 def train(
     recipe: Recipe, on_step: Callable[[int, float, float, BundledViT], None] | None = None
 ) -> BundledViT:
-    """Train `nano` from its seeded random initialisation; return it frozen.
+    """Pretrain the small `nano` ViT from scratch on synthetic images; return the frozen model.
 
     Matrix products run in bfloat16 if the CPU supports it; the weights stay float32.
 
@@ -151,7 +154,7 @@ def thumbnails(images: Tensor) -> Tensor:
 
 
 def normalise(images: Tensor) -> Tensor:
-    """Normalise images (B, 3, S, S) in 0..1 as `nano` expects them."""
+    """Normalize RGB images with values in [0, 1] by the `nano` backbone's mean and std."""
     spec = Nano().spec
     mean, std = torch.tensor(spec.mean), torch.tensor(spec.std)
     return (images - mean[:, None, None]) / std[:, None, None]
@@ -245,7 +248,7 @@ def main(
     threads: int,
     probed: str | None,
 ) -> None:
-    """Pretrain `nano` on synthetic images, or evaluate its weights with a linear probe."""
+    """Pretrain the `nano` ViT on synthetic images, or evaluate its weights with a linear probe."""
     if threads:
         torch.set_num_threads(threads)
     if probed is None:

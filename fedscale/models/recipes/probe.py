@@ -43,10 +43,10 @@ DATA = ("offline", "scenes")
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """Linear probe results for one image domain.
+    """The linear probe results of several models on one source dataset.
 
-    They comprise the training and test set sizes, and each model's accuracy and inverse
-    regularization strength C.
+    `train` and `test` are the sample counts. `accuracy` and `strength` map each model's name to its
+    test accuracy and to the selected inverse regularization strength C.
     """
 
     domain: str
@@ -63,7 +63,7 @@ def probe(
     train_size: int = 0,
     test_size: int = 0,
 ) -> list[ProbeResult]:
-    """Evaluate a linear probe for every model on every domain of the `offline` dataset.
+    """Evaluate a linear probe for every model on each of the bundled `offline` image datasets.
 
     Args:
         name: the models' backbone, a key of `FROZEN_BACKBONES`.
@@ -92,9 +92,9 @@ def probe(
 
 @torch.no_grad()
 def features(name: str, model: BundledViT, images: np.ndarray) -> np.ndarray:
-    """Return the CLS features (N, d) float32 of uint8 images (N, H, W, 3).
+    """Return a frozen ViT's float32 CLS features (N, width) for uint8 images (N, H, W, 3).
 
-    Images are resized and normalised as in a run; the blocks are the model's own.
+    The images are resized and normalized as for the backbone called `name`.
     """
     tokens = FastPrompted(model, FROZEN_BACKBONES[name]().spec).tokens(images)
     batches = [model.norm(model.blocks(x))[:, 0].clone() for x in tokens.split(512)]
@@ -143,9 +143,10 @@ def tune_prompts(
     seed: int = 0,
     first: Tensor | None = None,
 ) -> np.ndarray:
-    """Train a head and prompts centrally; return the overall and per-domain test accuracies.
+    """Train prompts and a linear classifier on the whole dataset, without federation.
 
-    Training uses Adam with linear learning rate decay. Without prompts, features are computed once.
+    Return the overall test accuracy, followed by the accuracy on each source dataset. Training uses
+    Adam with linear learning rate decay.
 
     Args:
         model: the frozen backbone.
@@ -199,7 +200,9 @@ def _without_gradients(model: FastPrompted, tokens: Tensor, prompts: Tensor) -> 
 
 @dataclass(frozen=True)
 class Gain:
-    """One backbone's test accuracies on a dataset, overall and for each of D domains.
+    """One backbone's test accuracies with and without prompt tuning.
+
+    The accuracy on the whole dataset comes first, followed by those on its D source datasets.
 
     Attributes:
         head: (1 + D,) without prompts.
@@ -262,7 +265,7 @@ def gains_table(rows: list[Gain]) -> Table:
 @click.option("--size", default=0, help="Training images per domain; 0 = all.")
 @click.option("--weights", multiple=True, help="An additional nano weights file to evaluate.")
 def main(prompts: int, epochs: int, seeds: int, size: int, weights: tuple[str, ...]) -> None:
-    """Print the test accuracy (%) with and without prompts on `offline` and `scenes`."""
+    """Print the bundled backbones' test accuracies (%) with and without prompt tuning."""
     models = {
         "untrained": Nano(weights="random").module(),
         "nano": Nano().module(),

@@ -1,8 +1,8 @@
-"""Generates synthetic scenes of four objects, one of which is selected by its attributes.
+"""Generates pretraining images ("scenes") of four objects, one of which must be classified.
 
-Each object is a half-size greyscale image from `formula.py`. There are ten attributes (`marks`):
-eight hues, inverted and framed. A scene lists some attributes as relevant, and exactly one object,
-the target, has any of them. No dataset is read.
+Each object is a half-size greyscale shape from `formula.py`. It is drawn in one of eight hues and
+may be inverted or framed, which gives ten attributes. Each scene comes with a list of attributes
+that only the target object can have. No dataset is read.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Objects:
 
 @dataclass(frozen=True)
 class Scenes:
-    """A batch of scenes with one object per quadrant, in row-major order.
+    """A batch of B synthetic pretraining images, each with one object per quadrant (row-major).
 
     Attributes:
         images: (B, 3, 32, 32) float32 in [0, 1].

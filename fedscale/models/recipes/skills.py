@@ -1,11 +1,11 @@
-"""Pretrains the `skills` backbone: `nano` learns to classify the object its prompts select.
+"""Pretrains the bundled `skills` ViT, which classifies the object that its prompts point to.
 
     python -m fedscale.models.recipes.skills --steps 1200 --out skills.safetensors
 
-Each step uses scenes with prompt tokens for the target object's attributes (see `scenes.py`), and
-single-object images without prompts. The CLS feature is trained to classify and reconstruct the
-target or the whole image. The learned attribute tokens and the heads are then discarded, so prompt
-tuning has to rediscover the tokens.
+Training starts from the `nano` ViT. Each step uses images of four objects, with prompt tokens that
+encode attributes of the target such as its hue, and single-object images without prompts. The CLS
+feature is trained to classify and reconstruct the target. The learned prompt tokens and the heads
+are then discarded, so prompt tuning has to rediscover the tokens.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ PROMPTS_PER_MICROBATCH = (8, 4, 0, 4)
 
 @dataclass(frozen=True)
 class Recipe:
-    """Hyperparameters for pretraining `skills`.
+    """Hyperparameters for pretraining the bundled vision transformer named `skills`.
 
     Attributes:
         steps: the number of optimizer steps.
@@ -60,7 +60,7 @@ class Recipe:
     seed: int = 0
 
     def rate(self, step: int) -> float:
-        """Return the learning rate at a step (counted from 1)."""
+        """Return the learning rate at optimizer step 1, 2, …: linear warmup with cosine decay."""
         rise = min(1.0, step / self.warmup)
         return self.lr * rise * (1 + math.cos(math.pi * step / self.steps)) / 2
 
@@ -111,10 +111,11 @@ class Student(nn.Module):
     def tokens(
         self, known: scenes.Scenes, n: int, level: float, rng: np.random.Generator
     ) -> Tensor:
-        """Return prompts (B, n, d) that tell the model which object of each scene to classify.
+        """Return `n` prompt tokens per image that tell the model which of its objects to classify.
 
-        There is one learned token per attribute that selects the target, with noise scaled by
-        `level`. The other positions hold repeats or pure noise.
+        `known` is a batch of four-object images. Each attribute that identifies the target, such as
+        a hue, contributes its learned token plus noise scaled by `level`. The remaining prompts are
+        repeats or pure noise.
         """
         slot, count = np.arange(n), known.count[:, None]
         again = (rng.random((len(count), n)) * count).astype(int)
@@ -145,7 +146,7 @@ def _quadrants(x: Tensor) -> Tensor:
 
 
 def _cls(block: Any, x: Tensor) -> Tensor:
-    """Compute a block's output for the CLS token only: (B, T, d) → (B, d)."""
+    """Apply a transformer block to the tokens `x`, computing only the CLS token's output."""
     attention, (count, length, width) = block.attn, x.shape
     weight, bias = attention.qkv.weight, attention.qkv.bias
     y = block.norm1(x)
@@ -232,7 +233,7 @@ Report = Callable[[int, dict[str, float], BundledViT], None]
 
 
 def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> BundledViT:
-    """Train `skills` from the weights of `nano` and return the frozen backbone.
+    """Pretrain the `skills` ViT, starting from the `nano` ViT, and return the frozen model.
 
     Matrix products run in bfloat16 if the CPU supports it; the weights stay float32.
 
@@ -288,7 +289,10 @@ def train(recipe: Recipe, on_step: Report | None = None, threads: int = 2) -> Bu
 
 
 def provenance(recipe: Recipe, step: int, began: tuple[float, float], told: str) -> dict[str, str]:
-    """Return the metadata for the weights file; `began` is the wall and CPU time at the start."""
+    """Return the training metadata to store in the weights file.
+
+    `began` holds the wall-clock and CPU times at the start, and `told` the formatted accuracies.
+    """
     clock, cpu = (time.perf_counter() - began[0]) / 60, (time.process_time() - began[1]) / 60
     return {
         "command": f"python -m fedscale.models.recipes.skills --steps {recipe.steps} "
@@ -312,7 +316,7 @@ def provenance(recipe: Recipe, step: int, began: tuple[float, float], told: str)
 @click.option("--every", default=100, show_default=True, help="Steps between checkpoints.")
 @click.option("--threads", default=2, show_default=True, type=click.IntRange(1, 4))
 def main(steps: int, seed: int, out: Path, every: int, threads: int) -> None:
-    """Train `skills` on synthetic images, starting from the weights of `nano`."""
+    """Pretrain the `skills` ViT on synthetic images, starting from the bundled `nano` ViT."""
     recipe = Recipe(steps=steps, seed=seed)
     began = time.perf_counter(), time.process_time()
     sums: dict[str, float] = {}

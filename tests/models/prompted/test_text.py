@@ -135,25 +135,25 @@ def test_text_prompts_are_the_weights_of_a_linear_head():
 
 
 @pytest.mark.parametrize(
-    ("method", "own"), [("fedotp", "own.prompts"), ("fedprompt", "head.weight")]
+    ("method", "private"), [("fedotp", "own.prompts"), ("fedprompt", "head.weight")]
 )
-def test_only_global_prompts_are_communicated(method, own):
+def test_only_global_prompts_are_communicated(method, private):
     result = finish(run(config(method)))
     payload, c = result.payload(), result.config
     row = result.tables["rounds"][-1]
     one = 4 * c.prompts.count * WIDTH
     assert row["bytes_sent"] == row["bytes_prompts"] == c.data.clients * one
     assert (payload["prompts"] == payload["prompts"][:1]).all()
-    assert not np.allclose(payload[own][0], payload[own][1])
+    assert not np.allclose(payload[private][0], payload[private][1])
 
 
 @pytest.mark.parametrize(
     ("keys", "message"),
     [
-        ({"prompts.count": 0}, "prompts.count=0: must be at least 1 when prompts.name=text"),
+        ({"prompts.count": 0}, "prompts.count=0: prompts.name=text trains only"),
         ({"head.name": "ridge"}, "head.name=ridge: prompts.name=text derives the classifier"),
         ({"head.normalise": True}, "head.normalise=True: prompts.name=text derives the classifier"),
-        ({"merge.head": "local"}, "merge.head=local: must be mixed when prompts.name=text"),
+        ({"merge.head": "local"}, "merge.head=local: prompts.name=text has no separate"),
         ({"merge.name": "pfpt"}, "prompts.name=text: must be all when merge.name=pfpt"),
     ],
 )
