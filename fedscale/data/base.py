@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from functools import cache
 from typing import Annotated, Any, ClassVar
 
 import numpy as np
@@ -29,6 +30,12 @@ OWNER_FRACTION = 0.99
 log = logging.getLogger(__name__)
 
 
+@cache
+def _warn_once(message: str, *values: int) -> None:
+    """Log a warning once per process, although the runs of a sweep repeat the same partition."""
+    log.warning(message, *values)
+
+
 class _MayBeEmpty(Data):
     allow_empty: bool = False
     """Allow clients without any training samples."""
@@ -41,7 +48,8 @@ class _MayBeEmpty(Data):
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
         """Raise a ValueError if there are too few training samples for the number of clients.
 
-        `sizes` has the sample count of each domain. With `allow_empty`, some clients may get none.
+        `sizes` has the number of training samples of each source dataset in `domains`. With
+        `allow_empty`, some clients may get no samples.
         """
         super().check_sizes(domains, [10**12] * len(sizes) if self.allow_empty else sizes)
         self._check_mostly_empty(sum(sizes))
@@ -76,8 +84,9 @@ class Dirichlet(_MayBeEmpty):
     ) -> Partition:
         """Divide each class among the clients in proportion to Dirichlet-distributed weights.
 
-        If a client gets too few samples, the weights are redrawn up to 100 times. The best draw is
-        then completed with samples from the largest clients.
+        If a client gets fewer than `min_size` samples, the weights are redrawn up to 100 times. If
+        no draw succeeds, the closest one is used and the largest clients give up the missing
+        samples.
         """
         by_class, rng = partitioning.shuffle_by_class(labels, clients, self.floor, seed, domain)
         sizes = np.array([len(rows) for rows in by_class])
@@ -90,7 +99,7 @@ class Dirichlet(_MayBeEmpty):
             if partitioning.count_deficit(drawn, self.floor) < deficit:
                 best, deficit = drawn, partitioning.count_deficit(drawn, self.floor)
         if deficit:
-            log.warning(
+            _warn_once(
                 "data.partition=dirichlet: some clients of domain %d fell below data.min_size=%d; "
                 "moved %d of %d samples to them from the largest clients",
                 domain, self.floor, deficit, len(labels),
@@ -106,10 +115,10 @@ class Extreme(_MayBeEmpty):
     def _partition_domain(
         self, labels: np.ndarray, clients: int, seed: int, domain: int
     ) -> Partition:
-        """Give 99 % of each class to "owner" clients and spread 1 % over the others by Dir(1).
+        """Give 99 % of each class to randomly chosen "owner" clients and 1 % to the other clients.
 
-        Owners are chosen at random. With more clients than classes, several owners share a class
-        equally; with fewer, a client owns several classes.
+        With more clients than classes, several owners share a class equally; with fewer, a client
+        owns several classes. The 1 % is divided in proportions drawn from Dirichlet(1).
         """
         by_class, rng = partitioning.shuffle_by_class(labels, clients, self.floor, seed, domain)
         order, classes = rng.permutation(clients), rng.permutation(len(by_class))
@@ -127,7 +136,7 @@ class Extreme(_MayBeEmpty):
                     spread, rng.dirichlet(np.ones(len(rest)))
                 )
         if deficit := partitioning.count_deficit(table, self.floor):
-            log.warning(
+            _warn_once(
                 "data.partition=extreme: some classes of domain %d have too few samples; "
                 "moved %d of %d samples from the largest clients to the empty ones",
                 domain, deficit, len(labels),
@@ -154,24 +163,23 @@ class LabelsPerClient(Data):
         k = self.labels_per_client
         if k > classes:
             raise ValueError(
-                f"data.labels_per_client={k}: the domain has only {classes} classes; choose a "
-                f"value from 1 to {classes}"
+                f"data.labels_per_client={k}: the dataset that a client draws from has only "
+                f"{classes} classes; choose a value from 1 to {classes}"
             )
         if clients * k < classes:
             raise ValueError(
-                f"data.labels_per_client={k}: the {clients} clients of a domain cover only "
-                f"{clients * k} of {classes} classes; raise this setting or data.clients so that "
-                "every class has a client"
+                f"data.labels_per_client={k}: the {clients} clients that share a dataset can cover "
+                f"only {clients * k} of {classes} classes; increase this setting or data.clients "
+                "so that every class has a client"
             )
 
     def _partition_domain(
         self, labels: np.ndarray, clients: int, seed: int, domain: int
     ) -> Partition:
-        """Give each of M clients one shard from each of k = `labels_per_client` classes.
+        """Split each class into equal shards and give every client `labels_per_client` shards.
 
-        The M·k shards are allotted to classes in proportion to class size, from 1 to M per class.
-        Shards of a class differ by at most one sample. Clients have equal sizes if the classes do
-        and the number of classes divides M·k.
+        A client's shards come from different classes. Larger classes are split into more shards, so
+        that the clients get similar numbers of samples.
         """
         by_class, rng = partitioning.shuffle_by_class(labels, clients, 1, seed, domain)
         sizes, k = np.array([len(rows) for rows in by_class]), self.labels_per_client
@@ -179,9 +187,9 @@ class LabelsPerClient(Data):
         limits = np.minimum(clients, sizes)
         if limits.sum() < clients * k:
             raise ValueError(
-                f"data.labels_per_client={k}: {clients} clients need {clients * k} shards, "
-                f"but the {len(sizes)} classes yield only {limits.sum()}; raise data.train_size or "
-                "lower data.clients"
+                f"data.labels_per_client={k}: {clients} clients need {clients * k} shards "
+                f"(non-empty subsets of one class), but the {len(sizes)} classes have enough "
+                f"samples for only {limits.sum()}; increase data.train_size or lower data.clients"
             )
         shards = _allot_shards(sizes, limits, clients * k)
         order = rng.permutation(clients)
@@ -195,10 +203,10 @@ class LabelsPerClient(Data):
 
 
 def _allot_shards(sizes: np.ndarray, limits: np.ndarray, total: int) -> np.ndarray:
-    """Divide `total` shards among the classes in proportion to the class `sizes`.
+    """Decide into how many shards each class is split, in proportion to the class `sizes`.
 
-    Return the number of shards per class. Class k gets between 1 and `limits[k]`; rounding follows
-    the D'Hondt (highest averages) method.
+    The counts sum to `total`, and class k gets between 1 and `limits[k]`. Rounding follows the
+    D'Hondt (highest averages) method.
     """
     quotients = np.concatenate(
         [size / np.arange(1, limit) for size, limit in zip(sizes, limits, strict=True)]
@@ -210,12 +218,11 @@ def _allot_shards(sizes: np.ndarray, limits: np.ndarray, total: int) -> np.ndarr
 def _choose_classes(
     shards: np.ndarray, clients: int, k: int, rng: np.random.Generator
 ) -> np.ndarray:
-    """Choose k classes per client; return the class indices, flattened to (clients · k,).
+    """Choose k distinct classes per client; return the class indices, flattened to (clients · k,).
 
-    Each client in turn takes one shard from each of the k classes with the most unassigned shards.
-
-    Ties are broken at random. This always succeeds, because no class ever has more shards left than
-    there are clients left.
+    `shards[c]` is the number of clients that must get class c. Each client in turn takes the k
+    classes with the most shards left, with ties broken at random. This always succeeds, because no
+    class ever has more shards left than there are clients left.
     """
     remaining, chosen, batch = shards.tolist(), [], 256
     for start in range(0, clients, batch):
@@ -243,12 +250,13 @@ class IID(_MayBeEmpty):
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
         """Raise a ValueError if there are too few training samples for the number of clients.
 
-        `sizes` has the sample count of each domain. With `allow_empty`, some clients may get none.
+        `sizes` has the number of training samples of each source dataset in `domains`. With
+        `allow_empty`, some clients may get no samples.
         """
         if self.clients > sum(sizes) and not self.allow_empty:
             raise ValueError(
-                f"data.clients={self.clients}: more clients than the {sum(sizes)} training "
-                "samples; lower data.clients or use more data"
+                f"data.clients={self.clients}: there are more clients than the {sum(sizes)} "
+                "training samples; lower data.clients or use more data"
             )
         self._check_mostly_empty(sum(sizes))
 
@@ -295,11 +303,11 @@ class Natural(Data):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the data settings to keep when a user overrides an existing configuration.
+        """Return the data settings that carry over when a user overrides a configuration.
 
-        `old` is the existing component, `found` the candidate settings, and `new` the overrides.
-
-        A natural partition of custom data keeps its client count unless the dataset changes.
+        `old` is the previous data configuration, `found` holds the settings that would carry over
+        by default, and `new` holds the overrides. The number of clients also carries over, unless
+        the dataset changes.
         """
         found = super().inherit(old, found, new)
         if "name" not in new and isinstance(old, Natural) and not old._synthetic:
@@ -307,7 +315,7 @@ class Natural(Data):
         return found
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
-        """Check that the data has enough clients and that `train_size` is not set."""
+        """Raise a ValueError if the data has too few client IDs or `data.train_size` is set."""
         available = self.facts.clients if self.facts else 0
         if not available:
             raise ValueError(

@@ -1,7 +1,8 @@
 """The built-in datasets, and the `Dataset` and `Split` containers used for all data.
 
-Images are stored as uint8 at their native resolution, in one array per domain. Labels are offset by
-domain, so a dataset of four ten-class domains has 40 classes.
+A dataset combines one or more source datasets, called domains, such as MNIST and SVHN. Images are
+stored as uint8 at their native resolution, in one array per domain. Domains do not share classes,
+so a dataset of four ten-class domains has 40 classes.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _KINDS = {True: "training", False: "test"}
 
 @dataclass(frozen=True)
 class Domain:
-    """One data source within a dataset, with its default split sizes.
+    """The name, class count and default split sizes of one source dataset, such as MNIST.
 
     Attributes:
         source: a human-readable description.
@@ -50,18 +51,18 @@ class Domain:
     whole: bool = True
 
     def size(self, train: bool, asked: int = 0) -> int:
-        """Return the actual size of a split when `asked` samples are requested (0 = the default).
+        """Return the training or test set size when `asked` samples are requested (0 = default).
 
         Subsets are class-balanced, so their size is rounded down to a multiple of the class count.
 
         Raises:
             ValueError: the size would leave a class empty.
         """
-        key, default = _KEYS[train], self.train_size if train else self.test_size
+        size_setting, default = _KEYS[train], self.train_size if train else self.test_size
         if asked < 0 or 0 < asked < self.classes:
             raise ValueError(
-                f"data.{key}={asked}: {self.name} has {self.classes} classes; use 0 (the "
-                f"default of {default:,}) or at least {self.classes}"
+                f"data.{size_setting}={asked}: {self.name} has {self.classes} classes, and each "
+                f"needs a sample; use 0 (the default of {default:,}) or at least {self.classes}"
             )
         size = min(asked or default, default)
         return size if self.whole and size == default else size - size % self.classes
@@ -69,7 +70,7 @@ class Domain:
 
 @dataclass(frozen=True, eq=False)
 class Split:
-    """The samples and labels of a training or test set, ordered by domain.
+    """The samples and labels of a training or test set, ordered by domain (source dataset).
 
     Besides images, samples can be float32 features or int64 tokens of any shape, or `Texts`, which
     the model tokenizes before training.
@@ -99,7 +100,7 @@ class Split:
         return len(self.labels)
 
     def at(self, chosen: NDArray[np.int64]) -> Split:
-        """Return the subset at the given positions, without copying the samples."""
+        """Return a split with only the samples at the indices `chosen`, without copying them."""
         return replace(
             self,
             labels=self.labels[chosen],
@@ -128,7 +129,10 @@ class Split:
         return images if self.scale is None else self.scale(images)
 
     def partition(self, scheme: Callable[[Split], Partition]) -> Partition:
-        """Divide the samples among the clients; subclasses can keep related samples together."""
+        """Divide the samples among the clients by calling the partitioning function `scheme`.
+
+        Tokenized splits override this method to keep all sequences of a text on one client.
+        """
         return scheme(self)
 
     def groups(
@@ -176,15 +180,14 @@ class Dataset:
 
     @property
     def num_classes(self) -> int:
-        """The total number of classes over all domains."""
+        """The total number of classes over all source datasets."""
         return sum(self.classes)
 
     def validating(self, share: float) -> Dataset:
-        """Return a dataset for validation: a `share` of the training set replaces the test set.
+        """Return a copy whose test set is a validation set held out from the training set.
 
-        The held-out samples are stratified by class.
-
-        The selection is deterministic, and every class keeps at least one training sample.
+        `share` is the fraction of each class to hold out. The selection is deterministic, and every
+        class keeps at least one training sample.
         """
         train = self.train
         testing = stratified_holdout(train.labels, lambda n: min(max(1, round(share * n)), n - 1))
@@ -265,7 +268,7 @@ _OFFLINE: dict[str, Callable[[bool], tuple[NDArray[np.uint8], NDArray[np.int64]]
 
 
 def load(name: str, train_size: int = 0, test_size: int = 0) -> Dataset:
-    """Load a built-in dataset with at most `train_size` and `test_size` images per domain.
+    """Load a built-in dataset; `train_size` and `test_size` limit the images per source dataset.
 
     A size of 0 selects the default. A smaller size selects a deterministic, class-balanced subset.
 
@@ -342,7 +345,7 @@ def describe_shortage(domain: Domain, train: bool, size: int, split: RawSplit) -
 
 
 def describe_imbalance(domain: Domain, train: bool, size: int, split: RawSplit) -> str:
-    """Return a message if some classes are too small for a balanced subset, otherwise ""."""
+    """Return a warning if a class has too few images for a balanced subset of `size`, else ""."""
     share = size // domain.classes
     counts = np.bincount(split.labels, minlength=domain.classes)
     short = [f"{counts[label]:,} of class {label}" for label in np.flatnonzero(counts < share)]
@@ -360,10 +363,10 @@ def _load_domain(
 ) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
     size = domain.size(train, asked)
     split = read(domain, train, size)
-    if text := describe_shortage(domain, train, size, split):
+    if shortage := describe_shortage(domain, train, size, split):
         raise DataUnavailableError(
-            f"{domain.name}: {sources.find(domain.name)} {text}; lower data.{_KEYS[train]}, or "
-            f"complete the files: {sources.how_to_get(domain.name)}"
+            f"{domain.name}: the folder {sources.find(domain.name)} is incomplete (it {shortage}); "
+            f"lower data.{_KEYS[train]}, or complete the files: {sources.how_to_get(domain.name)}"
         )
     if text := describe_imbalance(domain, train, size, split):
         log.warning("%s: the balanced subset has %s", domain.name, text)

@@ -39,11 +39,14 @@ def domains(names: Sequence[str]) -> list[tuple[str, Domain]]:
     for name in names:
         if name == synthetic.NAME:
             raise ValueError(
-                f"NAME={name}: has no files; data.name={name} generates it on demand, so there is "
-                "nothing to download or check"
+                f"NAME={name}: this dataset has no files to download or check, because it is "
+                f"generated on demand; use data.name={name} directly in a run"
             )
         if name not in NAMES:
-            raise ValueError(f"NAME={name}: unknown; choose from {', '.join(NAMES)}")
+            raise ValueError(
+                f"NAME={name}: there is no built-in dataset with this name; choose from "
+                f"{', '.join(NAMES)}"
+            )
         if name in CATALOGUE:
             composite = len(CATALOGUE[name]) > 1
             domains += [(f"{name}/{d.name}" if composite else name, d) for d in CATALOGUE[name]]
@@ -54,10 +57,10 @@ def domains(names: Sequence[str]) -> list[tuple[str, Domain]]:
 
 
 def check(names: Sequence[str]) -> Iterator[CheckResult]:
-    """Open every image of the named datasets and yield one result per domain; never downloads.
+    """Verify the local files of built-in datasets, yielding one result per source dataset.
 
-    This verifies the image counts, that no class is empty, and any known MD5 checksums. One split
-    is in memory at a time, at most about 1.2 GB (notMNIST).
+    This opens every image, and checks the image counts, that no class is empty, and any known MD5
+    checksums. Nothing is downloaded. One split is in memory at a time (at most about 1.2 GB).
 
     Raises:
         ValueError: a name is unknown.

@@ -104,13 +104,15 @@ class Data(Part):
             for key in ("label", "text"):
                 if value := getattr(self.read_options, key):
                     raise ValueError(
-                        f"data.{key}={value}: applies only to custom tables; remove it, or set "
-                        "data.name to a table such as a CSV file"
+                        f"data.{key}={value}: this setting selects a column and applies only to "
+                        "custom tables; remove it, or set data.name to a table such as a CSV file"
                     )
             if not generated:
                 return self._resolve_scale(None)
             if side := self.read_options.side:
-                raise ValueError(f"data.image_size={side}: synthetic data has no images; remove it")
+                raise ValueError(
+                    f"data.image_size={side}: synthetic data has no images; remove the setting"
+                )
             self.__dict__["clients"] = self.clients or synthetic.DEFAULT_CLIENTS
             facts = synthetic.describe(self._synthetic_parameters())
             self.__dict__["sha256"] = facts.sha256
@@ -119,9 +121,10 @@ class Data(Part):
             return self._resolve_scale(self.facts)
         if not loading.exists(self.name):
             raise ValueError(
-                f"data.name={self.name!r}: unknown dataset or missing path; choose from "
-                f"{', '.join(catalogue.CATALOGUE)}, {synthetic.NAME}, or give a folder, a .csv, "
-                ".parquet, .npz or .json file, or hf:NAME"
+                f"data.name={self.name!r}: this is neither a built-in dataset nor an existing "
+                f"path; choose from {', '.join(catalogue.CATALOGUE)}, {synthetic.NAME}, or give a "
+                "folder, a .csv, .parquet, .npz or .json file, or hf:NAME for a Hugging Face "
+                "dataset"
             )
         try:
             facts = loading.inspect_dataset(self.name, self.read_options)
@@ -170,7 +173,10 @@ class Data(Part):
 
     @classmethod
     def settings_for(cls, value: Any) -> Mapping[str, Any]:
-        """Register in-memory arrays or a dataset object and return the settings that select it."""
+        """Keep a dataset that was passed in Python in memory; return the settings that select it.
+
+        For example, `(samples, labels)` gives {"name": "arrays:HASH"}.
+        """
         try:
             return {"name": loading.register_dataset(value)}
         except loading.BadDataError as error:
@@ -178,12 +184,11 @@ class Data(Part):
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the data settings to keep when a user overrides an existing configuration.
+        """Return the data settings that carry over when a user overrides a configuration.
 
-        `old` is the existing component, `found` the candidate settings, and `new` the overrides.
-
-        The content hash is kept if the dataset is unchanged. `train_size` and `test_size` are
-        dropped when switching to a custom dataset.
+        `old` is the previous data configuration, `found` holds the settings that would carry over
+        by default, and `new` holds the overrides. The content hash is kept if the dataset is
+        unchanged. `train_size` and `test_size` are dropped when switching to a custom dataset.
         """
         assert isinstance(old, Data)
         if "amounts" not in old._subclass_fields:
@@ -206,18 +211,17 @@ class Data(Part):
 
     @property
     def read_options(self) -> loading.ReadOptions:
-        """The options for reading a custom dataset."""
+        """The settings that affect how a custom dataset is parsed, such as its label column."""
         shadowed = self._subclass_fields
         label, text = ("" if key in shadowed else getattr(self, key) for key in ("label", "text"))
         side = 0 if "image_size" in shadowed else self.image_size
         return loading.ReadOptions(label, side, text, "amounts" not in shadowed and self.amounts)
 
     def reading(self, amounts: bool) -> Self:
-        """Copy these data settings, reading integer labels as regression targets if `amounts`.
+        """Return these data settings with integer labels interpreted as the task requires.
 
-        Otherwise, integer labels are read as classes.
-
-        The data is not read again until the copy is validated.
+        They are regression targets if `amounts` is True, and classes otherwise. The data is not
+        read again until the returned settings are validated.
         """
         if self.read_options.amounts == amounts or "amounts" in self._subclass_fields:
             return self
@@ -292,10 +296,10 @@ class Data(Part):
         return list(self._partition_split(train, seed))
 
     def rows(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Rows:
-        """Return each client's sample indices, given the label and domain of every sample.
+        """Partition the training set and return each client's sample indices.
 
-        Clients are assigned to domains in contiguous blocks of nearly equal size: 10 clients and 4
-        domains give blocks of 3, 3, 2 and 2.
+        `labels` and `domains` give each sample's class and source dataset. Each client draws from
+        one source dataset: with 10 clients and 4 sources, these get 3, 3, 2 and 2 clients.
 
         Raises:
             ValueError: the settings cannot be satisfied with these samples.
@@ -303,9 +307,9 @@ class Data(Part):
         return list(self._partition_samples(labels, domains, seed))
 
     def deal(self, labels: np.ndarray, clients: int, seed: int, domain: int) -> Rows:
-        """Split the samples of one domain (source dataset); return an index array per client.
+        """Partition one source dataset among its clients; return an index array per client.
 
-        By default, this calls `share` and validates its result.
+        By default, this calls the subclass's `share` method and validates the result.
         """
         return list(self._partition_domain(labels, clients, seed, domain))
 
@@ -321,9 +325,9 @@ class Data(Part):
         by_domain = partitioning.group_rows(domains)
         if self.clients < len(by_domain):
             raise ValueError(
-                f"data.clients={self.clients} is fewer than the {len(by_domain)} domains, and each "
-                "domain (source dataset) needs a client; raise data.clients or use "
-                "data.partition=iid"
+                f"data.clients={self.clients}: the dataset combines {len(by_domain)} domains "
+                "(source datasets), and each needs at least one client; increase data.clients or "
+                "use data.partition=iid"
             )
         blocks = np.array_split(np.arange(self.clients), len(by_domain))
         indices, sizes = [], []
@@ -338,26 +342,26 @@ class Data(Part):
     ) -> Partition:
         rng = seeds.component_stream(seed, type(self).__name__, 0, domain)
         arrays = [np.asarray(rows) for rows in self.share(labels, clients, rng)]
-        hook = f"{self.display_name}: share()"
         if len(arrays) != clients:
             raise ValueError(
-                f"{hook} returned {len(arrays)} clients, not {clients}; return exactly one array "
-                "of sample indices per client"
+                f"{self.display_name}: share() returned {len(arrays)} index arrays for {clients} "
+                "clients; return exactly one array of sample indices per client"
             )
         if any(rows.ndim != 1 or (len(rows) and rows.dtype.kind not in "iu") for rows in arrays):
             raise ValueError(
-                f"{hook} must return one 1-D array of integer positions per client, holding that "
-                "client's indices into the labels argument"
+                f"{self.display_name}: share() returned an array with the wrong shape or dtype; "
+                "return one 1-D array of integer sample indices per client"
             )
         parts = Partition.of(arrays)
         if len(parts.indices) and not 0 <= parts.indices.min() <= parts.indices.max() < len(labels):
             raise ValueError(
-                f"{hook} returned positions outside 0 … {len(labels) - 1}; return indices into its "
-                "labels argument"
+                f"{self.display_name}: share() returned sample indices outside 0 … "
+                f"{len(labels) - 1}; return valid indices into its labels argument"
             )
         if np.bincount(parts.indices).max(initial=0) > 1:
             raise ValueError(
-                f"{hook} returned overlapping partitions; assign each sample to at most one client"
+                f"{self.display_name}: share() returned overlapping partitions; assign each sample "
+                "to at most one client"
             )
         return partitioning.sort_rows(parts)
 
@@ -372,49 +376,52 @@ class Data(Part):
         return ignored
 
     def check(self, run: RunSettings) -> None:
-        """Check that the data suits the model, the scaling and the number of clients."""
+        """Raise a ValueError if the dataset does not suit the run's model or other settings."""
         facts = self.facts
         texts = facts is not None and facts.texts
         if texts != run.backbone.texts and (facts or not self.sha256):
             if texts:
                 raise ValueError(
-                    f"{run.backbone.as_setting}: cannot process the text in data.name={self.name}; "
-                    "use a language model (backbone.name=hf:OWNER/NAME or lstm)"
+                    f"{run.backbone.as_setting}: this model cannot process the text in "
+                    f"data.name={self.name}; use a language model (backbone.name=hf:OWNER/NAME or "
+                    "lstm)"
                 )
-            hint = "select a text column with data.text=NAME" if facts else "use a text dataset"
             raise ValueError(
-                f"{run.backbone.as_setting}: needs text, but data.name={self.name} has none; {hint}"
+                f"{run.backbone.as_setting}: this model needs text, but data.name={self.name} has "
+                "none that is used as input; choose a text dataset, or select a table's text "
+                "columns with data.text=NAME or data.text=PROMPT+RESPONSE"
             )
         if facts and run.backbone.pictures and not facts.pictures:
             flat = FLAT_IMAGE_SHAPES.get(facts.shape[0]) if len(facts.shape) == 1 else None
-            hint = f", or data.image_size={flat[1]} if these are pixels" if flat else ""
-            hint = ", or shape (N, 1, H, W) for grayscale images" if len(facts.shape) == 2 else hint
+            reshape_hint = f", or data.image_size={flat[1]} if these are pixels" if flat else ""
+            if len(facts.shape) == 2:
+                reshape_hint = ", or shape (N, 1, H, W) for grayscale images"
             raise ValueError(
-                f"{run.backbone.as_setting}: needs images, but data.name={self.name} has "
-                f"{facts.dtype} {facts.shape}; use backbone.name=mlp or a custom model"
-                f"{hint}"
+                f"{run.backbone.as_setting}: this model needs images, but data.name={self.name} "
+                f"has {facts.dtype} samples of shape {facts.shape}; use backbone.name=mlp or a "
+                f"custom model{reshape_hint}"
             )
         if self.scale == "standard" and (facts.dtype != "float32" if facts else not self.sha256):
-            kind = "images" if not facts or facts.pictures else "tokens"
+            sample_type = "images" if not facts or facts.pictures else "tokens"
             raise ValueError(
-                f"data.scale=standard: {self.name} has {kind}, not numeric features; "
-                "use data.scale=none or auto"
+                f"data.scale=standard: {self.name} has {sample_type}, not numeric features that "
+                "could be standardized; use data.scale=none or auto"
             )
         for name in ("random_crop", "random_flip") if facts and not facts.pictures else ():
             if value := getattr(run.local, name, 0):
                 raise ValueError(
-                    f"local.{name}={value}: applies only to images, but data.name={self.name} has "
-                    "none; remove it"
+                    f"local.{name}={value}: this augmentation applies only to images, but "
+                    f"data.name={self.name} has none; remove the setting"
                 )
         if self.eval_size == 1:
             raise ValueError(
-                "data.eval_size=1: one sample gives no confidence interval; use 0 (all) or at "
-                "least 2"
+                "data.eval_size=1: evaluating on one sample gives no confidence interval; use 0 "
+                "(the whole test set) or at least 2"
             )
         self.check_images()
 
     def check_images(self) -> None:
-        """Check the requested split sizes and that there are enough samples for all clients."""
+        """Raise a ValueError if a requested split size is invalid or too small for the clients."""
         facts = self.facts
         if self.sha256 and not facts:  # Already checked where the run was planned.
             return
@@ -431,19 +438,21 @@ class Data(Part):
         """
         if self.clients < len(domains):
             raise ValueError(
-                f"data.clients={self.clients}: {self.name} has {len(domains)} domains and each "
-                f"needs a client; raise data.clients to at least {len(domains)}"
+                f"data.clients={self.clients}: {self.name} has {len(domains)} domains (source "
+                "datasets), and each needs a client; increase data.clients to at least "
+                f"{len(domains)}"
             )
         for index, (domain, size) in enumerate(zip(domains, sizes, strict=True)):
             clients = self.clients // len(domains) + (index < self.clients % len(domains))
             if clients * self.least > size:
-                hint = ""
+                min_size_option = ""
                 if self.least > 1 and clients <= size:
-                    hint = f"data.min_size={size // clients}, "
+                    min_size_option = f"data.min_size={size // clients}, "
                 raise ValueError(
-                    f"data.clients={self.clients}: {clients} clients share domain {domain.name} "
-                    f"and need {clients * self.least} of its {size} training samples; use at most "
-                    f"{size // self.least} clients per domain, {hint}or a larger data.train_size"
+                    f"data.clients={self.clients}: {clients} clients share the source dataset "
+                    f"{domain.name} and need at least {clients * self.least} training samples, but "
+                    f"it has only {size}; use at most {size // self.least} clients per source "
+                    f"dataset, {min_size_option}or a larger data.train_size"
                 )
             self.check_domain(domain, clients)
 

@@ -158,7 +158,10 @@ def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str]
 
 @contextmanager
 def _with_progress(response: Any, length: str) -> Iterator[Any]:
-    """Wrap a response in a progress bar if stderr is a terminal and the size is known."""
+    """Show a progress bar while an HTTP response is read, if its size is known.
+
+    The bar is shown only if stderr is a terminal.
+    """
     from rich.console import Console
     from rich.progress import wrap_file
 

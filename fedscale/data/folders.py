@@ -41,7 +41,9 @@ def read_image(path: Path, side: int = 0) -> Images:
     except MemoryError:
         raise
     except Exception as error:  # decoders raise OSError, SyntaxError, struct.error, ...
-        raise ValueError(f"{path.parent.name}/{path.name} is not a valid image") from error
+        raise ValueError(
+            f"{path.parent.name}/{path.name} is not a valid image; replace it with an intact copy"
+        ) from error
     if side and colour.size != (side, side):
         colour = ImageOps.fit(colour, (side, side), Image.Resampling.BICUBIC)
     return np.asarray(colour)
@@ -50,7 +52,9 @@ def read_image(path: Path, side: int = 0) -> Images:
 def read_images(paths: Sequence[Path], side: int = 0) -> Images:
     """Read images as uint8 (N, H, W, 3); their sizes must match unless `side` is given."""
     if not paths:
-        raise ValueError("the dataset's folders contain no images")
+        raise ValueError(
+            "the dataset's folders contain no images; they must hold PNG or JPEG files"
+        )
     first = read_image(paths[0], side)
     images = np.empty((len(paths), *first.shape), np.uint8)
     for index, path in enumerate(paths):
@@ -66,7 +70,7 @@ def read_images(paths: Sequence[Path], side: int = 0) -> Images:
 
 
 def list_file_names(folder: Path, endings: tuple[str, ...] = IMAGE_SUFFIXES) -> list[str]:
-    """Return the sorted names of a folder's files with these endings."""
+    """Return the sorted names of a folder's files that have one of the extensions `endings`."""
     with os.scandir(folder) as entries:
         return sorted(
             entry.name
@@ -99,7 +103,7 @@ def class_folders(classes: Sequence[str], side: int = 0) -> Reader:
 
 
 def dtd(side: int) -> Reader:
-    """Return the reader of the Describable Textures Dataset, images/<class>/ and labels/*.txt.
+    """Return a function that reads the Describable Textures Dataset (DTD) from a folder.
 
     Like torchvision, it uses the first of the ten official splits: train1 and val1 for training,
     test1 for testing. The images differ in size and are resized to `side`.
@@ -113,8 +117,8 @@ def dtd(side: int) -> Reader:
         classes = sorted({line[0] for lines in listed.values() for line in lines})
         if len(classes) != DTD_CLASSES:
             raise ValueError(
-                f"labels/ names {len(classes)} classes, not {DTD_CLASSES} as expected for the DTD "
-                "dataset"
+                f"the DTD dataset's labels/ folder names {len(classes)} classes, not "
+                f"{DTD_CLASSES}; use the label files of the official archive"
             )
         number = {name: label for label, name in enumerate(classes)}
         entries = [*listed["train1"], *listed["val1"]] if train else listed["test1"]
@@ -152,7 +156,8 @@ def read_notmnist(folder: Path, train: bool, size: int) -> RawSplit:
             wanted -= 1
     if not images:
         raise ValueError(
-            f"the dataset's folders contain no PNG files for {'training' if train else 'testing'}"
+            "the notMNIST folders A to J contain no PNG files for "
+            f"{'training' if train else 'testing'}; extract the complete archive"
         )
     return RawSplit(rgb(np.stack(images)), np.array(labels, np.int64), total)
 
@@ -166,7 +171,7 @@ def _parse_entry(line: str) -> tuple[str, str]:
     parts = line.split("/")
     if len(parts) != 2 or not all(parts) or ".." in parts:
         raise ValueError(
-            f"{line[:80]!r} is not <class>/<file>, the format required for each line of DTD's "
-            "split lists"
+            f"the line {line[:80]!r} of a DTD label file does not have the form <class>/<file>; "
+            "use the label files of the official archive"
         )
     return parts[0], parts[1]

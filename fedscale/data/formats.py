@@ -22,10 +22,10 @@ LETTERS = "ABCDEFGHIJ"
 
 
 class RawSplit(NamedTuple):
-    """One split as read from disk: uint8 images (N, H, W, 3) and int64 labels (N,).
+    """A built-in dataset's training or test set: uint8 images (N, H, W, 3) and int64 labels (N,).
 
-    The attribute `there` counts the images on disk. The count exceeds N if only a subset was read
-    or some files were unreadable.
+    The third field, named `there`, is the total number of images on disk. It exceeds N if only a
+    subset was read or some files were unreadable.
     """
 
     images: Images
@@ -54,13 +54,14 @@ def _idx(folder: Path, name: str, dimensions: int) -> NDArray[np.uint8]:
     start = 4 + 4 * dimensions
     if content[:4] != bytes((0, 0, 8, dimensions)) or len(content) < start:
         raise ValueError(
-            f"{name} is not an IDX file of bytes in {dimensions} dimensions, as the MNIST format "
-            "requires"
+            f"{name} is not an IDX file (MNIST's format) with a {dimensions}-dimensional uint8 "
+            "array; use the official file"
         )
     shape = np.frombuffer(content, ">u4", dimensions, offset=4).astype(np.int64)
     if len(content) - start != shape.prod():
         raise ValueError(
-            f"{name} has {len(content) - start} bytes of {shape.prod()} declared in its IDX header"
+            f"{name} has {len(content) - start} bytes of data, but its header declares "
+            f"{shape.prod()}; use a complete copy of the file"
         )
     return np.frombuffer(content, np.uint8, offset=start).reshape(shape)
 
@@ -73,7 +74,11 @@ def read_decompressed(path: Path) -> bytes:
 
 
 def cifar(files: Mapping[bool, Sequence[str]], key: str) -> Reader:
-    """Return a reader for CIFAR's "python version" batches, whose labels are stored under `key`."""
+    """Return a function that reads CIFAR's pickled batch files from a folder.
+
+    `files[True]` and `files[False]` name the training and test files. `key` is the dictionary key
+    of the labels in each file.
+    """
 
     def read(folder: Path, train: bool, size: int) -> RawSplit:
         pixels, labels = [], []
@@ -89,7 +94,7 @@ def cifar(files: Mapping[bool, Sequence[str]], key: str) -> Reader:
 
 
 class _ArraysOnly(pickle.Unpickler):
-    """Unpickles dicts, lists, numbers, strings and NumPy arrays, and calls nothing else."""
+    """A restricted unpickler that loads only plain data and NumPy arrays, so no code can run."""
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) in (("numpy", "ndarray"), ("numpy", "dtype")):
@@ -97,8 +102,8 @@ class _ArraysOnly(pickle.Unpickler):
         if name == "_reconstruct" and module in ("numpy.core.multiarray", "numpy._core.multiarray"):
             return np.empty(0).__reduce__()[0]
         raise pickle.UnpicklingError(
-            f"{module}.{name} is not allowed in a dataset file, because unpickling it could run "
-            "code"
+            f"{module}.{name} is not allowed in a CIFAR batch file, because unpickling it could "
+            "run code; use the official CIFAR files"
         )
 
 

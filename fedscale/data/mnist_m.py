@@ -1,7 +1,7 @@
-"""MNIST-M: digits over crops of photographs, read from its files or made from MNIST.
+"""MNIST-M: MNIST digits blended with crops of photographs, read from files or generated.
 
-The recipe is |crop - digit| in each channel (Ganin et al., "Domain-adversarial training of neural
-networks", 2016), there with the photographs of BSDS500.
+Each channel is |crop - digit|, as in Ganin et al., "Domain-adversarial training of neural networks"
+(2016), who take the photographs from BSDS500.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ def read(folder: Path, train: bool, size: int) -> RawSplit:
         name, _, label = line.rpartition(" ")
         if Path(name).name != name or not name or label not in set("0123456789"):
             raise ValueError(
-                f"{split}_labels.txt: {line[:80]!r} is not <name> <digit>, the format required for "
-                "each line"
+                f"{split}_labels.txt: the line {line[:80]!r} is not <name> <digit>; write an "
+                "image's file name, a space and its label on each line"
             )
         paths.append(folder / split / name)
         labels.append(int(label))
@@ -56,15 +56,20 @@ def _read_tensors(file: Path) -> RawSplit:
         content = torch.load(file, map_location="cpu", weights_only=True)
     pair = content if isinstance(content, tuple | list) and len(content) == 2 else (None, None)
     if not all(isinstance(part, torch.Tensor) for part in pair):
-        raise ValueError(f"{file.name} is not a pair of tensors (images, labels)")
+        raise ValueError(
+            f"{file.name} is not a pair of tensors; an MNIST-M file must be saved with "
+            "torch.save((images, labels), path)"
+        )
     images, labels = (np.asarray(part) for part in pair)
     if images.dtype != np.uint8 or images.ndim != 4 or images.shape[3] != 3 or labels.ndim != 1:
         raise ValueError(
-            f"{file.name} has {images.dtype} {images.shape} and {labels.dtype} {labels.shape}, "
-            "not uint8 (N, H, W, 3) and integers (N,)"
+            f"{file.name} has {images.dtype} images of shape {images.shape} and labels of shape "
+            f"{labels.shape}; save MNIST-M as uint8 images (N, H, W, 3) and integer labels (N,)"
         )
     if labels.dtype.kind not in "iu":
-        raise ValueError(f"{file.name} has labels of {labels.dtype}, not integers")
+        raise ValueError(
+            f"{file.name} has labels of type {labels.dtype}; save the MNIST-M labels as integers"
+        )
     return RawSplit(images, labels.astype(np.int64), len(labels))
 
 
@@ -102,8 +107,8 @@ def _blend(digits: Images, photograph: Images, position: NDArray[np.float64], pa
     height, width = photograph.shape[:2]
     if min(height, width) < _SIDE:
         raise ValueError(
-            f"{path.name} is {width}x{height}, smaller than {_SIDE}x{_SIDE}, the size needed for "
-            "an MNIST-M background"
+            f"the background photograph {path.name} is {width}x{height}, smaller than "
+            f"{_SIDE}x{_SIDE}, the size of an MNIST-M image; use a larger photograph"
         )
     corners = (position * (height - _SIDE + 1, width - _SIDE + 1)).astype(np.int64)
     rows = corners[:, 0, None, None] + np.arange(_SIDE)[:, None]
@@ -120,8 +125,8 @@ def _photographs(folder: Path, train: bool) -> list[Path]:
     )
     if len(paths) < 2:
         raise ValueError(
-            f"found {len(paths)} photographs (PNG or JPEG); at least 2 are needed as backgrounds "
-            "to generate MNIST-M"
+            "generating MNIST-M needs at least 2 background photographs, but the folder has "
+            f"{len(paths)}; add PNG or JPEG files to it"
         )
     order = seeds.stream(0, "images", round=_TEST_PHOTOGRAPHS).permutation(len(paths))
     boundary = max(1, len(paths) // _TEST_SHARE)

@@ -1,8 +1,8 @@
 """Four small image datasets that are bundled with the package and need no download.
 
-fashion and glyphs are shipped as PNG sheets of tiles, sorted by class; digits and digits_m are
-computed from what scikit-learn bundles. `python -m fedscale.data.offline --build` remakes the
-sheets from the full Fashion-MNIST and from matplotlib's fonts.
+`fashion` and `glyphs` are each stored as one PNG file with a grid of images, sorted by class.
+`digits` and `digits_m` are computed from scikit-learn's sample data. To regenerate the PNG files
+from Fashion-MNIST and matplotlib's fonts, run `python -m fedscale.data.offline --build`.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _CROPS, _GLYPHS = 1, 2  # keys of the random streams; balanced subsets use 0
 
 
 def fashion(train: bool) -> tuple[Images, Labels]:
-    """Return the shipped balanced subset of Fashion-MNIST: images (N, 28, 28, 3), labels (N,)."""
+    """Return the bundled subset of Fashion-MNIST: images (N, 28, 28, 3) and labels (N,)."""
     return _from_sheet("fashion", FASHION, train)
 
 
@@ -149,9 +149,9 @@ def _from_sheet(name: str, sizes: dict[bool, int], train: bool) -> tuple[Images,
 def render_glyphs(train: bool) -> Images:
     """Render the letters A-J for the `glyphs` dataset: grayscale (N, 32, 32), sorted by letter.
 
-    Each letter is drawn at four times its size (22-30 pixels high type), thickened by up to one
-    pixel, centred, turned by up to 15 degrees, shifted by up to 2 pixels, and averaged down.
-    The bytes depend on the version of Pillow's FreeType, hence the shipped sheet.
+    Each letter gets a random font size, stroke width, rotation and shift. It is drawn at four times
+    the resolution and then downsampled. The exact pixels depend on the FreeType version, so runs
+    use a bundled copy of the result.
     """
     from matplotlib import get_data_path
     from PIL import Image, ImageDraw, ImageFont
@@ -172,10 +172,10 @@ def render_glyphs(train: bool) -> Images:
         corner = (64 - (x0 + x1) / 2, 64 - (y0 + y1) / 2)
         draw.text(corner, letter, fill=255, font=font, stroke_width=stroke)
         shift = (int(rng.integers(-8, 9)), int(rng.integers(-8, 9)))
-        turned = canvas.rotate(
+        rotated = canvas.rotate(
             rng.uniform(-15, 15), resample=Image.Resampling.BICUBIC, translate=shift
         )
-        images[index] = np.asarray(turned.reduce(4))
+        images[index] = np.asarray(rotated.reduce(4))
     return images
 
 

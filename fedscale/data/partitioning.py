@@ -1,4 +1,4 @@
-"""The `Partition` container and the array operations from which partitions are built.
+"""Data structures and array operations for dividing a dataset's samples among clients.
 
 Most schemes first draw a count table (clients, classes) and then assign samples to match it.
 """
@@ -39,8 +39,9 @@ class Partition(Sequence[np.ndarray]):
         self.offsets: Indices = np.asarray(offsets, dtype=np.int64)
         if not len(self.offsets) or self.offsets[0] or self.offsets[-1] != len(self.indices):
             raise ValueError(
-                f"offsets must start at 0 and end at {len(self.indices)}, the total number of "
-                "sample indices in the Partition"
+                "the client offsets of a Partition must start at 0 and end at "
+                f"{len(self.indices)}, the number of sample indices; use Partition.from_sizes to "
+                "compute them"
             )
 
     @staticmethod
@@ -59,7 +60,7 @@ class Partition(Sequence[np.ndarray]):
 
     @cached_property
     def sizes(self) -> Indices:
-        """The number of samples of each client, (M,)."""
+        """An array with the number of samples of each client."""
         return np.diff(self.offsets)
 
     def __len__(self) -> int:
@@ -100,9 +101,10 @@ def _ranges(starts: Indices, sizes: Indices) -> Indices:
 
 
 def _chunks(parts: Partition, width: int = 1) -> Iterator[tuple[slice, Partition]]:
-    """Yield (client slice, those clients' sample indices) in chunks that bound memory use.
+    """Split a partition into groups of consecutive clients, to process it in bounded memory.
 
-    `width` is the number of values that the caller allocates per client.
+    Yield (slice of client indices, those clients' sample indices). `width` is the number of values
+    that the caller allocates per client.
     """
     start = 0
     while start < len(parts):
@@ -141,7 +143,8 @@ def check_enough_samples(samples: int, clients: int, floor: int) -> None:
     """Raise a ValueError if there are fewer than `floor` samples per client."""
     if samples < clients and floor:
         raise ValueError(
-            f"data.clients: {clients} clients cannot share {samples} samples; lower data.clients"
+            f"data.clients: {clients} clients cannot share {samples} samples, because each client "
+            "needs at least one; lower data.clients"
         )
     if samples < clients * floor:
         raise ValueError(
@@ -153,7 +156,7 @@ def check_enough_samples(samples: int, clients: int, floor: int) -> None:
 def shuffle_by_class(
     labels: NDArray[np.integer], clients: int, floor: int, seed: int, domain: int
 ) -> tuple[list[Indices], np.random.Generator]:
-    """Return the shuffled sample indices of each class and the generator for further draws.
+    """Return the shuffled sample indices of each class, and the random generator that was used.
 
     Raises:
         ValueError: there are fewer than `floor` samples per client.
@@ -181,9 +184,10 @@ def balanced_subset(labels: NDArray[np.integer], size: int) -> Indices:
 def stratified_holdout(
     labels: NDArray[np.integer], many: Callable[[int], int]
 ) -> NDArray[np.bool_]:
-    """Return a stratified holdout mask (N,) that selects `many(n)` of a class's n samples.
+    """Return a boolean mask of the samples to hold out, stratified by class.
 
-    The selection is random with a fixed seed, because the data may be sorted by client.
+    The function `many` maps the size of a class to the number of its samples to hold out. They are
+    chosen at random with a fixed seed, because the data may be sorted by client.
     """
     mask, rng = np.zeros(len(labels), dtype=bool), np.random.default_rng(0)
     for rows in group_rows(labels):
@@ -229,7 +233,7 @@ def apportion(total: int, weights: NDArray[np.floating]) -> NDArray[np.int64]:
 
 
 def count_deficit(table: Table, floor: int) -> int:
-    """Return how many samples are missing in total for every client to have at least `floor`.
+    """Return the total number of samples that clients lack to reach the minimum size `floor`.
 
     `table` holds the sample counts, with shape (clients, classes).
     """
@@ -237,10 +241,11 @@ def count_deficit(table: Table, floor: int) -> int:
 
 
 def top_up(table: Table, floor: int) -> Table:
-    """Rebalance sample counts (clients, classes) so that every client has at least `floor`.
+    """Move samples from large to small clients until each has at least `floor` samples.
 
-    The result equals repeatedly moving one sample of the largest client's most frequent class to
-    the smallest client. The table must hold at least `floor` samples per client on average.
+    `table` and the result hold sample counts of shape (clients, classes). The result equals
+    repeatedly moving one sample of the largest client's most frequent class to the smallest client.
+    There must be at least `floor` samples per client on average.
     """
     table = table.copy()
     sizes = table.sum(axis=1)
@@ -282,12 +287,12 @@ def _histograms(values: NDArray[np.integer], chunk: Partition, width: int) -> Ta
 def majority_domains(parts: Sequence[Indices], domains: NDArray[np.integer]) -> NDArray[np.int64]:
     """Return the domain (source dataset) most common in each client's data; -1 if it has none."""
     packed, width = Partition.of(parts), int(domains.max(initial=0)) + 1
-    homes = np.zeros(len(packed), np.int64)
+    majority = np.zeros(len(packed), np.int64)
     if width > 1:
         for clients, chunk in _chunks(packed, width):
-            homes[clients] = _histograms(domains, chunk, width).argmax(axis=1)
-    homes[packed.sizes == 0] = -1
-    return homes
+            majority[clients] = _histograms(domains, chunk, width).argmax(axis=1)
+    majority[packed.sizes == 0] = -1
+    return majority
 
 
 def count_labels(

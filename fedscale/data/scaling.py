@@ -63,7 +63,7 @@ class FeatureStatistics:
 
     @staticmethod
     def of(items: np.ndarray, rows: np.ndarray) -> FeatureStatistics:
-        """Compute each feature's mean, std, largest magnitude and binary flag on `items[rows]`."""
+        """Compute per-feature statistics, such as mean and std, of the samples `items[rows]`."""
         axes = (0, *(axis + 1 for axis in _pooled_axes(items.shape[1:])))
 
         def total(of: Callable[[np.ndarray], np.ndarray]) -> Any:
@@ -88,7 +88,7 @@ class FeatureStatistics:
         return not (varies & ((size > LARGE) | (self.most < SMALL))).any()
 
     def scale(self) -> Scale:
-        """Return the `Scale` that standardizes features with these means and deviations.
+        """Return the transform that gives these features zero mean and unit variance.
 
         Binary features stay unchanged, and constant features become 0.
         """

@@ -1,8 +1,8 @@
 """The `scenes` dataset: each image shows four objects, and the marked one determines the label.
 
-Each domain uses its own marker: blue, a frame, red, or inverted intensities. The three distractors
-come from any domain and are unmarked. Objects are half-size grayscale images from the matching
-split of the bundled domains in `offline.py`.
+The dataset has four domains (subsets), which mark the object by blue colour, a frame, red colour or
+inverted intensities. The other three objects are unmarked distractors. All objects are half-size
+grayscale images from the bundled datasets in `offline.py`.
 """
 
 from __future__ import annotations
@@ -35,9 +35,10 @@ _SCENES = 6  # key of the random streams, see offline.py and mnist_m.py for the 
 
 
 def scenes(domain: str, train: bool) -> tuple[Images, Labels]:
-    """Generate one domain of the `scenes` dataset, whose images each show four objects.
+    """Generate images of four objects, one of which is marked and must be classified.
 
-    Return images (N, 32, 32, 3) sorted by class, and the marked object's label (N,) in 0..9.
+    `domain` selects the marker and the kind of object, such as "blue_fashion". Return images (N,
+    32, 32, 3) sorted by class, and the marked objects' labels (N,) from 0 to 9.
     """
     number, count = list(DOMAINS).index(domain), SIZES[train]
     rng = seeds.stream(0, "images", round=_SCENES, client=2 * number + train)
@@ -85,7 +86,7 @@ def _objects(train: bool) -> tuple[NDArray[np.uint8], Labels]:
 
 
 def draw(path: Path, columns: int = 12, zoom: int = 2) -> None:
-    """Save a figure of example test scenes, with one row per domain."""
+    """Save example test images of the `scenes` dataset, with one row for each of its subsets."""
     from PIL import Image
 
     gap = 2

@@ -1,4 +1,4 @@
-"""Read the small tables that settings refer to, such as device profiles and edge lists."""
+"""Read small CSV files named in a configuration, such as device profiles and graph edge lists."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def read_lines(path: str) -> list[Line]:
     from fedscale.data.custom.delimited import read_text
 
     if path.lower().endswith((".xlsx", ".xls", ".ods", ".numbers")):
-        raise ValueError("workbooks are not supported; save the sheet as CSV")
+        raise ValueError("spreadsheet workbooks are not supported; save the sheet as CSV")
     lines = [
         (number, line)
         for number, line in enumerate(read_text(path)[0].split("\n"), 1)
@@ -56,10 +56,10 @@ def file_hash(path: str) -> str:
 
 
 def with_file_hash(values: Any, slot: str) -> Any:
-    """Return settings with the `file` path made absolute and the file's `sha256` added.
+    """Return a copy of the settings `values` with an absolute `file` path and that file's `sha256`.
 
-    Settings without a file, or with a hash already, are unchanged. `slot` is the configuration
-    section named in errors.
+    Settings without a file, or with a hash already, are returned unchanged. `slot` is their
+    configuration section, such as "graph", for error messages.
     """
     if not isinstance(values, Mapping) or not values.get("file") or values.get("sha256"):
         return values
@@ -75,5 +75,8 @@ def with_file_hash(values: Any, slot: str) -> Any:
 def read_unchanged(path: str, digest: str) -> list[Line]:
     """Read a text table's rows, raising ValueError if the file's SHA-256 is not `digest`."""
     if file_hash(path) != digest:
-        raise ValueError("the file has changed or is missing on this machine; restore it and retry")
+        raise ValueError(
+            "the file has changed or is missing on this machine since the run was configured; "
+            "restore the original file at the same path and retry"
+        )
     return read_lines(path)

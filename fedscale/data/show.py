@@ -1,4 +1,4 @@
-"""Summarize and plot the label distribution of a partition, for `fedscale data show`."""
+"""Summarize and plot how classes are distributed over clients, for `fedscale data show`."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ class PartitionSummary:
 
 
 def partition_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> list[str]:
-    """Return the warnings about a dataset and its partition that are stored with a run.
+    """Return the warnings about a run's dataset and client partition, to save with its results.
 
     Args:
         data: the data settings.
@@ -162,7 +162,10 @@ def _size_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> list[st
         sizes = np.bincount(split.domains, minlength=len(dataset.domains)).tolist()
         if set(sizes) != {requested}:
             used = ", ".join(map(str, sizes))
-            warnings.append(f"data.{key}={requested}: {used} samples per domain are used")
+            warnings.append(
+                f"data.{key}={requested}: {used} samples per domain are used, because a subset "
+                "must be class-balanced and cannot exceed the dataset"
+            )
     facts = data.facts
     if facts and facts.clients and not isinstance(data, Natural):
         warnings.append(

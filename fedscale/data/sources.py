@@ -54,9 +54,8 @@ def read(name: str, train: bool, size: int = 0) -> RawSplit:
     folder = find(name) or fetch(name)
     reader = SOURCES[name].read
     assert reader is not None, name
-    if name == "mnist_m" and _missing_files(
-        name, folder
-    ):  # The folder holds background photographs.
+    if name == "mnist_m" and _missing_files(name, folder):
+        # The folder holds background photographs.
         reader = partial(mnist_m.generate_from_mnist, find("mnist") or fetch("mnist"))
     try:
         return _validate(reader(folder, train, size), SOURCES[name].classes)
@@ -115,9 +114,12 @@ def fetch(name: str, tell: Callable[[str], None] = _print_progress) -> Path:
         return photographs
     source, root = SOURCES[name], _roots()[0]
     target = root / source.folders[0]
-    absent = f"{name} was not found in {', '.join(str(path) for path in _search_paths(name))}"
+    searched_folders = ", ".join(map(str, _search_paths(name)))
     if not source.kind:
-        raise DataUnavailableError(f"{absent}; {how_to_get(name)}")
+        raise DataUnavailableError(
+            f"{name} was not found in {searched_folders} and cannot be downloaded "
+            f"automatically; {how_to_get(name)}"
+        )
     try:
         root.mkdir(parents=True, exist_ok=True)
         with FileLock(root / f".{name}.lock", timeout=LOCK_SECONDS):
@@ -125,7 +127,9 @@ def fetch(name: str, tell: Callable[[str], None] = _print_progress) -> Path:
                 return existing
             if target.exists():
                 raise OSError(
-                    f"{target} exists but lacks {_abbreviate(_missing_files(name, target))}"
+                    f"the dataset folder {target} exists but lacks "
+                    f"{_abbreviate(_missing_files(name, target))}; delete the folder so that the "
+                    "dataset can be downloaded again"
                 )
             for left_over in root.glob(f".{name}-*"):  # Left behind by a killed process.
                 shutil.rmtree(left_over)
@@ -136,12 +140,15 @@ def fetch(name: str, tell: Callable[[str], None] = _print_progress) -> Path:
                     download(Path(scratch) / file, addresses, digest, tell)
                     unpack(Path(scratch) / file, complete, source.forms[0])
                 if missing := _missing_files(name, complete):
-                    raise OSError(f"the download lacks {_abbreviate(missing)}")
+                    raise OSError(
+                        f"the download lacks {_abbreviate(missing)}; get these dataset files from "
+                        "another source"
+                    )
                 os.rename(complete, target)
     except (OSError, EOFError, zlib.error, tarfile.TarError, zipfile.BadZipFile, Timeout) as error:
         raise DataUnavailableError(
-            f"{absent}; download failed ({_one_line(error)}); "
-            f"{how_to_get(name)} with network access"
+            f"{name} was not found in {searched_folders}, and its download failed "
+            f"({_one_line(error)}); {how_to_get(name)} with network access"
         ) from error
     return target
 
@@ -150,13 +157,13 @@ def _validate(split: RawSplit, classes: int) -> RawSplit:
     images, labels, _ = split
     if len(images) != len(labels):
         raise ValueError(
-            f"there are {len(images)} images and {len(labels)} labels, but each image needs "
-            "exactly one label"
+            f"there are {len(images)} images and {len(labels)} labels; use image and label files "
+            "from the same split of the dataset"
         )
     if len(labels) and not 0 <= labels.min() <= labels.max() < classes:
         raise ValueError(
-            f"labels run from {labels.min()} to {labels.max()}, not 0 to {classes - 1} as expected "
-            "for this dataset"
+            f"the labels run from {labels.min()} to {labels.max()}, not 0 to {classes - 1} as "
+            "expected; check that the label file belongs to this dataset"
         )
     return split
 

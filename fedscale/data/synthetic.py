@@ -35,7 +35,7 @@ _SIZES, _SHIFTS, _MODELS, _CENTERS, _FEATURES = range(5)
 
 
 class Synthetic(NamedTuple):
-    """The parameters of a synthetic dataset.
+    """The parameters of the Synthetic(α, β) dataset from the FedProx paper.
 
     The data does not depend on the run's seed. For a given mean size, a client's samples do not
     depend on the number of clients either.
@@ -55,7 +55,7 @@ class Synthetic(NamedTuple):
 
     @property
     def sha256(self) -> str:
-        """A hash of the parameters, which identifies the data in run IDs and caches."""
+        """A hash of the generator's parameters, which identifies the data in run IDs and caches."""
         return hashlib.sha256(f"{NAME} {tuple(self)}".encode()).hexdigest()
 
     @property
@@ -75,7 +75,9 @@ class Synthetic(NamedTuple):
         return train, total - train
 
     def generate(self, train_size: int = 0, test_size: int = 0) -> Dataset:
-        """Generate the dataset; a size other than 0 selects a class-balanced subset of a split.
+        """Generate FedProx's synthetic dataset for all clients.
+
+        A nonzero `train_size` or `test_size` limits that split to a class-balanced subset.
 
         Raises:
             DataUnavailableError: the dataset does not fit in this machine's memory.
@@ -168,7 +170,11 @@ def _allocate(sizes: np.ndarray) -> Split:
 def _fill(
     split: Split, first: int, models: np.ndarray, centers: np.ndarray, rng: np.random.Generator
 ) -> None:
-    """Generate synthetic features and labels for a batch of clients, writing them into `split`."""
+    """Generate synthetic features and labels for a batch of clients, writing them into `split`.
+
+    `first` is the ID of the batch's first client. Each client's features are sampled around its
+    mean in `centers` and labelled by its linear model in `models`.
+    """
     assert split.clients is not None
     offsets = np.searchsorted(split.clients, first + np.arange(len(models) + 1))
     rows = slice(offsets[0], offsets[-1])

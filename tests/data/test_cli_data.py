@@ -93,7 +93,8 @@ def test_an_unknown_name_lists_the_allowed_ones(fedscale, command):
     status, out, err = fedscale(command, "offline", "imagenet")
     assert (status, out) == (2, [])
     assert err == [
-        "error: NAME=imagenet: unknown; choose from offline, five, four, fashion, scenes, mnist, "
+        "error: NAME=imagenet: there is no built-in dataset with this name; choose from "
+        "offline, five, four, fashion, scenes, mnist, "
         "fmnist, cifar10, cifar100, svhn, dtd, shakespeare, notmnist, mnist_m, cinic10, mmafedb"
     ]
     assert fedscale(command)[0] == 2

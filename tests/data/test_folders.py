@@ -56,8 +56,10 @@ def test_hidden_files_are_ignored(root):
 def test_only_images_of_the_subset_are_opened(root, monkeypatch):
     images, labels = tiny.cinic10(root / "cinic10", per_class=5)[True]
     opened = []
-    picture = folders.read_image
-    monkeypatch.setattr(folders, "read_image", lambda p, side: opened.append(p) or picture(p, side))
+    original = folders.read_image
+    monkeypatch.setattr(
+        folders, "read_image", lambda p, side: opened.append(p) or original(p, side)
+    )
     loaded = sources.read("cinic10", True, 20)
     assert len(opened) == len(set(opened)) == 20 and loaded.there == 50
     chosen = balanced_subset(labels, 20)
@@ -143,7 +145,7 @@ def test_invalid_path_in_a_dtd_list_is_rejected(root, line):
     tiny.dtd(root / "dtd")
     with (root / "dtd" / "labels" / "test1.txt").open("a") as file:
         file.write(line + "\n")
-    with pytest.raises(DataUnavailableError, match="is not <class>/<file>"):
+    with pytest.raises(DataUnavailableError, match="does not have the form <class>/<file>"):
         sources.load("dtd", False)
 
 
@@ -207,7 +209,10 @@ def test_tensor_file_cannot_execute_code(root):
         (lambda t: (t.zeros(3), 3), "not a pair of tensors"),
         (lambda t: (t.zeros(2, 28, 28, 3), t.zeros(2)), "float32"),
         (lambda t: (t.zeros(2, 3, 28, 28, dtype=t.uint8), t.zeros(2)), r"\(2, 3, 28, 28\)"),
-        (lambda t: (t.zeros(2, 28, 28, 3, dtype=t.uint8), t.full((2,), t.nan)), "labels of float"),
+        (
+            lambda t: (t.zeros(2, 28, 28, 3, dtype=t.uint8), t.full((2,), t.nan)),
+            "labels of type float",
+        ),
         (lambda t: (t.zeros(2, 28, 28, 3, dtype=t.uint8), t.zeros(3).long()), "2 images and 3"),
     ],
 )
@@ -290,7 +295,11 @@ def test_photographs_without_mnist_ask_for_mnist(root, photographs):
 
 @pytest.mark.parametrize(
     ("count", "size", "words"),
-    [(0, (30, 30), "found 0 photographs"), (1, (30, 30), "found 1"), (3, (27, 99), "is 27x99")],
+    [
+        (0, (30, 30), "the folder has 0"),
+        (1, (30, 30), "the folder has 1"),
+        (3, (27, 99), "is 27x99"),
+    ],
 )
 def test_too_few_or_too_small_photographs_are_rejected(root, count, size, words):
     tiny.mnist(root / "mnist")

@@ -266,7 +266,7 @@ def test_home_domain_is_the_majority_or_minus_one():
 @pytest.mark.parametrize(
     ("name", "change", "key"),
     [
-        ("dirichlet", {"clients": 3}, "data.clients=3 .* 4 domains"),
+        ("dirichlet", {"clients": 3}, "data.clients=3: .* 4 domains"),
         ("dirichlet", {"clients": 2000}, "data.clients: 500 clients .* 350 samples"),
         ("dirichlet", {"clients": 800}, "data.min_size=2: 200 clients .* 400 samples.* 350"),
         ("labels_per_client", {"labels_per_client": 11}, "data.labels_per_client=11"),

@@ -95,5 +95,5 @@ def test_example_figure_has_the_expected_size(tmp_path):
     from PIL import Image
 
     scenes.draw(tmp_path / "new" / "scenes.png")
-    with Image.open(tmp_path / "new" / "scenes.png") as picture:
-        assert picture.size == (2 * 12 * 36, 2 * 4 * 36)
+    with Image.open(tmp_path / "new" / "scenes.png") as image:
+        assert image.size == (2 * 12 * 36, 2 * 4 * 36)

@@ -1,1 +1,1 @@
-"""Custom datasets: read from files or Python objects, validated and cached. See `loading`."""
+"""Read, validate and cache the datasets that users supply as files or Python objects."""

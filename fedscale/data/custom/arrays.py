@@ -1,4 +1,4 @@
-"""Read named arrays from a .npz file or a Python mapping."""
+"""Read a dataset from arrays with names like x_train and y_test, in a .npz file or a dictionary."""
 
 from __future__ import annotations
 
@@ -52,9 +52,9 @@ def read_named_arrays(
         for role, array in (("samples", samples), ("labels", labels)):
             if array is None:
                 raise BadDataError(
-                    f"no array of {split} {role} was found among "
-                    f"{join_first([*arrays], 12) or 'nothing'}"
-                    f"; name it one of {', '.join(known[role])} (append _test for the test set)"
+                    f"no array of {split} {role} was found among the dataset's arrays "
+                    f"({join_first([*arrays], 12) or 'none'}); name it one of "
+                    f"{', '.join(known[role])}, and append _test to the names of the test arrays"
                 )
         tokens = any(name in sample_name for name in TOKENS)
         clients = find("clients", split)[1]

@@ -27,7 +27,7 @@ from fedscale.data.custom.values import TEXT_NOT_IMAGES, resize_to_square
 
 log = logging.getLogger(__name__)
 
-CACHE_VERSION = "10"
+CACHE_VERSION = "11"
 """Cache version. Increment it whenever the same files would be read differently."""
 MANY_IMAGES = 5_000
 """Number of images above which decoding is announced in the log."""
@@ -53,7 +53,11 @@ def entry_path(sha: str, options: ReadOptions) -> Path:
 def ensure_cached(
     sha: str, name: str, options: ReadOptions, read: Callable[[], tuple[RawSplit, RawSplit | None]]
 ) -> DatasetMetadata:
-    """Return a dataset's metadata, calling `read` to fill the cache entry if it is missing."""
+    """Decode a dataset into the disk cache unless it is already there, and return its metadata.
+
+    `sha` is the hash of the dataset's files. `read` parses them into training and test splits, and
+    is called only on a cache miss.
+    """
     from filelock import FileLock
 
     folder = entry_path(sha, options)
@@ -62,8 +66,8 @@ def ensure_cached(
     train, test = read()
     if options.label and not train.label:
         raise BadDataError(
-            f"data.label={options.label}: this dataset has no columns; remove the setting"
-            ", which selects the label column of a table"
+            f"data.label={options.label}: this setting selects the label column of a table, but "
+            "this dataset has no columns; remove the setting"
         )
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
@@ -79,23 +83,24 @@ def ensure_cached(
                     os.rename(complete, folder)
     except OSError as error:
         raise BadDataError(
-            f"cannot write the cache in {folder.parent} ({error.strerror or error}); set "
-            "XDG_CACHE_HOME to a writable folder"
+            f"cannot write the cache of decoded datasets in {folder.parent} "
+            f"({error.strerror or error}); set XDG_CACHE_HOME to a writable folder"
         ) from None
     return _link_by_hash(folder, options)
 
 
 def _link_by_hash(folder: Path, options: ReadOptions) -> DatasetMetadata:
-    """Return a cached dataset's metadata, and symlink its folder under the dataset's hash.
+    """Return a cached dataset's metadata, and make the dataset findable by its recorded hash.
 
-    The dataset hash differs from the hash of the files if an earlier release misread them.
+    Cache folders are named after the hash of the source files. The recorded hash differs from that
+    if a bug fix changed how the files are read, so a symbolic link is added under the second name.
     """
-    facts = read_metadata(folder)
-    link = entry_path(facts.sha256, options)
+    metadata = read_metadata(folder)
+    link = entry_path(metadata.sha256, options)
     if not link.exists():
         with suppress(FileExistsError):
             link.symlink_to(folder.name)
-    return facts
+    return metadata
 
 
 def _write(
@@ -128,12 +133,12 @@ def _write(
     if data.targets is not None:
         rows["targets"] = data.targets
     np.savez(folder / "rows.npz", **rows)
-    facts = replace(data.facts, sha256=sha)
-    (folder / "facts.json").write_text(json.dumps(asdict(facts)), "utf-8")
+    metadata = replace(data.facts, sha256=sha)
+    (folder / "facts.json").write_text(json.dumps(asdict(metadata)), "utf-8")
 
 
 def _decode_to_file(file: Path, name: str, decoder: Decoder) -> np.ndarray:
-    """Decode images into a .npy file block by block, and return the memory-mapped array."""
+    """Decode images into a .npy file in batches, and return the memory-mapped array."""
     count = len(decoder.pictures)
     width, height = decoder.size
     shape = (count, height, width, 3)

@@ -49,7 +49,8 @@ def to_split(columns: pa.Table, label: str = "") -> RawSplit:
     label_name, client, lacks = find_optional_label(columns.select(names), label)
     rest = [name for name in names if name not in (label_name, client)]
     items: np.ndarray | EncodedImages | Frame
-    sample, note = _sample_column(columns, rest), ""
+    is_dialogue = lacks and conversations.has_conversations(columns)
+    sample, note = "" if is_dialogue else _sample_column(columns, rest), ""
     if sample:
         items, note = read_samples(columns[sample], sample)
         if unused := [name for name in rest if name != sample]:
@@ -58,7 +59,10 @@ def to_split(columns: pa.Table, label: str = "") -> RawSplit:
     elif rest:
         items = Frame(columns.select(rest))
     else:
-        raise BadDataError(f"the table has only the label column {label_name}; add feature columns")
+        raise BadDataError(
+            f"the table has only the label column {label_name}; add at least one column of input "
+            "features"
+        )
     clients = None if client is None else _values(columns[client])
     tokens = name_key(sample) in TOKENS or "tokens" in note
     values = _values(columns[label_name]) if label_name else np.zeros(len(columns), np.int64)
@@ -114,8 +118,8 @@ def _sample_column(columns: pa.Table, names: Sequence[str]) -> str:
     nested = [name for name in names if not _is_scalar(columns[name].type)]
     if len(nested) > 1:
         raise BadDataError(
-            f"several columns could hold the samples ({join_first(nested)}); rename one to image, "
-            "x or tokens to mark it as the model input"
+            f"several columns could hold the samples ({join_first(nested)}); rename the column "
+            "that the model should read to 'image', 'x' or 'tokens'"
         )
     return nested[0] if nested else ""
 
@@ -128,18 +132,20 @@ def select_features(columns: pa.Table) -> Frame:
 def find_optional_label(columns: pa.Table, label: str = "") -> tuple[str, str | None, str]:
     """Find a table's label and client ID columns, allowing text data to have no labels.
 
-    Return both column names, and a message that explains why no label column was found (or "").
-
-    A table of texts may be unlabelled; its label column is then "".
+    Return (label column, client column or None, error message). For an unlabelled table of texts,
+    the label column is "" and the message says that none was found; otherwise the message is "".
 
     Raises:
         BadDataError: the table has neither labels nor texts.
     """
     names = columns.column_names
+    if (user := find_column(names, ["user"])) and user in conversations.find_layout(columns):
+        names.remove(user)  # It holds the user's messages, not client IDs.
     if label and conversations.is_response(columns, find_column(names, [name_key(label)]) or ""):
         raise BadDataError(
-            f"data.label={label}: this column holds the responses, which are used automatically; "
-            "remove the setting, or name a column to partition by"
+            f"data.label={label}: this column holds the responses of the instruction data, which "
+            "are always the training targets; remove the setting, or name a column to partition "
+            "the clients by, such as a category"
         )
     try:
         if not label and conversations.is_response(columns, find_column(names, LABELS) or ""):
@@ -149,7 +155,7 @@ def find_optional_label(columns: pa.Table, label: str = "") -> tuple[str, str | 
         has_text = any(is_prose(name, columns[name]) for name in columns.column_names)
         if label or not (has_text or conversations.has_conversations(columns)):
             raise
-        return "", find_column(columns.column_names, CLIENTS), str(error)
+        return "", find_column(names, CLIENTS), str(error)
 
 
 def find_label_and_client(names: Sequence[str], label: str = "") -> tuple[str, str | None]:
@@ -160,12 +166,16 @@ def find_label_and_client(names: Sequence[str], label: str = "") -> tuple[str, s
     """
     label_name = find_column(names, (name_key(label),) if label else LABELS)
     if label_name is None:
-        columns = f"the columns are {join_first([normalize_name(name) for name in names], 30)}"
+        column_names = join_first([normalize_name(name) for name in names], 30)
         if label:
-            raise BadDataError(f"no column matches data.label={label}; {columns}")
+            raise BadDataError(
+                f"no column matches data.label={label}; the columns are {column_names}, so set "
+                "data.label to one of them"
+            )
         raise BadDataError(
-            f"no label column was found (looked for {', '.join(LABELS)}); {columns}; set "
-            "data.label=NAME for a file, or rename the column"
+            f"no label column was found (looked for {', '.join(LABELS)}); the columns are "
+            f"{column_names}; set data.label=NAME if the data is a file, or rename the label "
+            "column to 'label'"
         )
     return label_name, find_column([name for name in names if name != label_name], CLIENTS)
 
@@ -173,7 +183,7 @@ def find_label_and_client(names: Sequence[str], label: str = "") -> tuple[str, s
 def to_splits(columns: pa.Table, label: str = "") -> tuple[RawSplit, RawSplit | None]:
     """Divide a table into training and test splits by its `split` column, if it has one.
 
-    If several evaluation splits occur, the first in `TESTS` is used.
+    Rows marked "test" form the test split. If there are none, validation rows are used instead.
 
     Raises:
         BadDataError: no row belongs to the training split.
@@ -186,8 +196,9 @@ def to_splits(columns: pa.Table, label: str = "") -> tuple[RawSplit, RawSplit | 
     rows = [next((split == n for n in names if n in split), None) for names in (TRAINS, TESTS)]
     if rows[0] is None:
         raise BadDataError(
-            f"column {name} marks no training rows (it has {', '.join(sorted({*split})[:6])}); use "
-            f"{' or '.join(TRAINS)} for training and one of {', '.join(TESTS)} for testing"
+            f"column {name} marks no training rows (its values are "
+            f"{', '.join(sorted({*split})[:6])}); write 'train' in it for training rows and 'test' "
+            "for test rows"
         )
     unused = ~rows[0] if rows[1] is None else ~(rows[0] | rows[1])
     train, test = (
@@ -196,7 +207,10 @@ def to_splits(columns: pa.Table, label: str = "") -> tuple[RawSplit, RawSplit | 
     assert train is not None
     if unused.any():
         kinds = ", ".join(sorted({*split[unused]})[:3])
-        train = train.with_notes(f"{int(unused.sum()):,} rows are ignored ({name}={kinds})")
+        train = train.with_notes(
+            f"{int(unused.sum()):,} rows are ignored ({name}={kinds}), because they belong to "
+            "neither the training nor the test set"
+        )
     return train, test
 
 
@@ -237,7 +251,7 @@ def _is_scalar(kind: pa.DataType) -> bool:
 
 
 def find_column(names: Iterable[str], known: Iterable[str]) -> str | None:
-    """Return the entry of `names` that matches a `known` column name, ignoring case.
+    """Return the column among `names` that has one of the `known` names, ignoring case.
 
     `known` is in order of preference. Return None if nothing matches.
     """
@@ -265,7 +279,10 @@ def _values(column: pa.ChunkedArray) -> np.ndarray:
 
 
 def read_samples(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray | EncodedImages, str]:
-    """Return a column of encoded images or numeric lists as samples, with a note for the user."""
+    """Convert a table column of image files or numeric lists to one sample per row.
+
+    Also return a message for the user if token lists had to be padded, and otherwise "".
+    """
     import pyarrow.types as kinds
 
     kind = column.type
@@ -315,16 +332,17 @@ def _stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
         if len(lengths) > 1:
             if len(shape) > 1 or not kinds.is_integer(values.type.value_type):
                 raise BadDataError(
-                    f"column {name}: the lists have {min(lengths)} to {max(lengths)} numbers; make "
-                    "them equally long (only lists of integer tokens are padded)"
+                    f"column {name}: the lists have {min(lengths)} to {max(lengths)} numbers; give "
+                    "every row a list of the same length, because only lists of token IDs are "
+                    "padded automatically"
                 )
             return _padded(values, max(lengths)), padding_note(min(lengths), max(lengths))
         values = values.flatten()
         shape.append(lengths[0] if lengths else 0)
     if len(shape) < 2 or not _is_number(values.type):
         raise BadDataError(
-            f"column {name} has the unsupported type {column.type}; use PNG or JPEG bytes, or "
-            "lists of numbers"
+            f"column {name} has the unsupported type {column.type}; store each sample as PNG or "
+            "JPEG bytes, a list of numbers or a string, or remove the column"
         )
     return values.to_numpy(zero_copy_only=False).reshape(shape), note
 

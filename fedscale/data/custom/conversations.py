@@ -6,12 +6,15 @@ sentence pair is a user message followed by an assistant message.
 
 from __future__ import annotations
 
+import ast
 import json
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from fedscale.data.custom.frame import MAX_CATEGORIES, Frame, is_prose
-from fedscale.data.custom.table import BadDataError, join_first, name_key
+from fedscale.data.custom.table import LABELS, BadDataError, Info, join_first, name_key
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -22,9 +25,10 @@ CHAT_COLUMNS = ("messages", "conversations", "conversation")
 LAYOUTS = (
     *(
         ("instruction", *context, response)
-        for context in (("input",), ("context",), ())
-        for response in ("output", "response")
+        for context in (("context", "input"), ("input",), ("context",), ())
+        for response in ("output", "response", "answer", "completion")
     ),
+    ("prompt", "context", "completion"),
     ("prompt", "completion"),
     ("sentence1", "sentence2"),
     ("question1", "question2"),
@@ -36,43 +40,68 @@ LAYOUTS = (
 GENERIC_LAYOUTS = (
     ("question", "context", "answer"),
     ("question", "answer"),
+    ("question", "context", "response"),
     ("question", "response"),
     ("question", "passage"),
+    ("prompt", "context", "response"),
     ("prompt", "response"),
+    ("user", "assistant"),
     ("input", "output"),
     ("input", "target"),
     ("inputs", "targets"),
     ("source", "target"),
 )
 """Layouts that are recognized only if the table has no `text` column and is not tabular data."""
-RESPONSE_COLUMNS = ("summary", "highlights", "response", "answer", "completion", "output")
+RESPONSE_COLUMNS = ("summary", "highlights", "response", "answer", "completion", "output", "chosen")
+SYSTEM_COLUMNS = ("system", "system_prompt")
+CONTEXT_COLUMNS = ("input", "context", "history")
 ROLES = {
     "system": "system",
+    "developer": "system",
     "user": "user",
     "human": "user",
     "assistant": "assistant",
     "gpt": "assistant",
+    "chatgpt": "assistant",
+    "model": "assistant",
+    "bot": "assistant",
 }
+_MESSAGE_LIST = re.compile(r"""\s*\[\s*\{\s*["'](role|from|content)["']\s*:""", re.I)
+"""Matches the start of a list of chat messages that was saved as a string, as in a CSV file."""
 
 
 def find_layout(table: pa.Table, generic: bool = True) -> list[str]:
-    """Return the columns that hold a chat, an instruction and its response, or a sentence pair.
+    """Return the table columns that hold chats, instructions and responses, or sentence pairs.
 
-    They are recognized by name and returned in reading order; [] means that there are none.
+    The columns are recognized by name, and the response comes last; [] means that there are none.
+    `generic` also accepts names that ordinary tables may have, such as input and output.
     """
     names = {name_key(name): name for name in table.column_names}
-    system = [names[key] for key in ("system", "system_prompt") if key in names][:1]
+    system = [names[key] for key in SYSTEM_COLUMNS if key in names][:1]
     for key in CHAT_COLUMNS:
         if key in names and _holds_messages(table[names[key]]):
             return [*system, names[key]]
     for layout in (*LAYOUTS, *(GENERIC_LAYOUTS if generic and "text" not in names else ())):
         columns = [names[key] for key in layout if key in names]
         if len(columns) == len(layout) and any(
-            is_prose(name, table[name]) or _holds_messages(table[name]) or _is_varied(table[name])
+            is_prose(name, table[name])
+            or _holds_messages(table[name])
+            or _is_free_text(table[name])
             for name in columns
         ):
             return [*system, *columns]
     return []
+
+
+def verbatim_columns(table: pa.Table, requested: str = "") -> list[str]:
+    """Return the prompt and response columns, which must not be parsed as numbers or dates.
+
+    Parsing would turn the answer "42" into "42.0". `requested` is the value of `data.text`.
+    """
+    if "+" in requested:
+        keys = {*map(name_key, requested.split("+"))}
+        return [name for name in table.column_names if name_key(name) in keys]
+    return [name for name in find_layout(table) if name_key(name) not in LABELS]
 
 
 def has_conversations(table: pa.Table) -> bool:
@@ -110,20 +139,47 @@ def choose_columns(frame: Frame, requested: str, labelled: bool) -> list[str]:
         if not names.keys() >= {*keys}:
             raise BadDataError(
                 f"no column matches data.text={requested}; the columns are "
-                f"{join_first(table.column_names, 30)}"
+                f"{join_first(table.column_names, 30)}, apart from labels and client IDs; name one "
+                "of them, or join several with +"
             )
         return [names[key] for key in keys]
     if layout := find_layout(table):
         others = Frame(table.drop_columns(layout), frame.train)
         tabular = labelled and not find_layout(table, generic=False) and others.has_features()
         return [] if tabular else layout
+    if labelled:
+        return []
+    chats = [name for name in table.column_names if _holds_messages(table[name])]
+    prose = [n for n in table.column_names if n not in chats and is_prose(n, table[n])]
+    if len(chats) == 1 and not prose:
+        return chats
     response = next((names[key] for key in RESPONSE_COLUMNS if key in names), "")
-    if response and not labelled and (text := frame.text()) not in ("", response):
+    text = response and (next((name for name in prose if name != response), "") or frame.text())
+    if text and text != response:
         raise BadDataError(
-            f"it is unclear whether column {response} is the response to {text}; set "
+            f"it is unclear whether column {response} is the response to column {text}; set "
             f"data.text={text}+{response} if it is, or data.text={text} to ignore it"
         )
     return []
+
+
+def describe_columns(table: pa.Table, used: Sequence[str]) -> Iterator[str]:
+    """Yield messages about the ignored columns and the empty cells of instruction data.
+
+    `used` names the columns from which the examples are built, with the response last.
+    """
+    if unused := [name for name in table.column_names if name not in used]:
+        note = (
+            f"each example is built from the columns {' + '.join(used)}; these columns are "
+            f"ignored: {join_first(unused, 8)}"
+        )
+        loses_text = {*map(name_key, unused)} & {*CONTEXT_COLUMNS, *RESPONSE_COLUMNS}
+        yield note if loses_text else Info(note)
+    prompt = next((name for name in used if name_key(name) not in SYSTEM_COLUMNS), used[-1])
+    for name in dict.fromkeys([prompt, used[-1]]):
+        values = table[name].to_pylist()
+        if empty := sum(value in (None, []) or not str(value).strip() for value in values):
+            yield f"column {name} is empty in {empty:,} of {len(table):,} examples"
 
 
 def encode_examples(table: pa.Table) -> list[str]:
@@ -133,9 +189,10 @@ def encode_examples(table: pa.Table) -> list[str]:
         BadDataError: a message has an unknown role or is not text.
     """
     examples = []
+    chat_columns = [name for name in table.column_names if _holds_messages(table[name])]
     for number, row in enumerate(table.to_pylist(), 1):
         try:
-            examples.append(json.dumps(_to_messages(row), ensure_ascii=False))
+            examples.append(json.dumps(_to_messages(row, chat_columns), ensure_ascii=False))
         except BadDataError as error:
             raise BadDataError(f"example {number:,}: {error}") from None
     return examples
@@ -144,7 +201,7 @@ def encode_examples(table: pa.Table) -> list[str]:
 def example_columns(preprocessing: str) -> list[str]:
     """Return the names of the table columns from which chat examples were built.
 
-    `preprocessing` is the dataset's saved encoding description. Plain text datasets give [].
+    `preprocessing` is the JSON record of how the dataset was read. Plain text datasets give [].
     """
     return [*json.loads(preprocessing or "{}").get("parts", ())]
 
@@ -155,11 +212,15 @@ def as_pair(example: str) -> tuple[str, str]:
     return "\n\n".join(first), second
 
 
-def _to_messages(row: Mapping[str, Any]) -> list[Message]:
+def _to_messages(row: Mapping[str, Any], chat_columns: Sequence[str]) -> list[Message]:
     messages: list[Message] = []
     for position, (name, value) in enumerate(row.items(), 1):
+        if isinstance(value, str) and name in chat_columns:
+            value = _parse_message_list(value)
         if isinstance(value, list):
-            messages += map(_parse_message, value)
+            turns = [*map(_parse_message, value)]
+            # Preference datasets repeat the prompt at the start of each candidate chat.
+            messages = turns if turns[: len(messages)] == messages else messages + turns
             continue
         text = "" if value is None else _content(value)
         if position == len(row):
@@ -169,23 +230,44 @@ def _to_messages(row: Mapping[str, Any]) -> list[Message]:
         elif messages and messages[-1]["role"] == "user":
             messages[-1]["content"] += f"\n\n{text}"
         else:
-            role = "system" if name_key(name) in ("system", "system_prompt") else "user"
+            role = "system" if name_key(name) in SYSTEM_COLUMNS else "user"
             messages.append({"role": role, "content": text})
     return messages
+
+
+def _parse_message_list(text: str) -> Any:
+    """Parse a list of chat messages that was saved as a string in JSON or Python syntax."""
+    with suppress(ValueError):
+        return json.loads(text or "[]")
+    try:
+        return ast.literal_eval(text.strip().replace("}\n {", "}, {"))  # NumPy omits the commas.
+    except (ValueError, SyntaxError, TypeError):
+        raise BadDataError(
+            f"the chat that starts with {text[:40]!r} is not a valid JSON list; check whether it "
+            "was cut off, or save the dataset as JSON Lines"
+        ) from None
 
 
 def _parse_message(message: Any) -> Message:
     if not isinstance(message, Mapping):
         raise BadDataError(
-            "a list does not hold messages; use objects with a role and a content, such as "
-            '{"role": "user", "content": "Hello"}'
+            "a prompt or response is a list of something other than chat messages; use one string, "
+            'or a list of objects such as {"role": "user", "content": "Hello"}'
         )
-    role = str(message.get("role") or message.get("from"))
+    fields = {str(key).lower(): value for key, value in message.items() if value is not None}
+    role = str(fields.get("role") or fields.get("from", "")).strip()
+    if not role:
+        raise BadDataError("a chat message has no role; set its role to system, user or assistant")
     if role.lower() not in ROLES:
         raise BadDataError(
             f"unknown role {role!r}; use system, user or assistant as the role of each chat message"
         )
-    content = message.get("content", message.get("value"))
+    if fields.get("weight") == 0 and ROLES[role.lower()] == "assistant":
+        raise BadDataError(
+            "an assistant message has weight 0, but every assistant message is trained on; remove "
+            "the message or its weight"
+        )
+    content = fields.get("content", fields.get("value"))
     return {"role": ROLES[role.lower()], "content": _content(content)}
 
 
@@ -193,7 +275,7 @@ def _content(value: Any) -> str:
     if isinstance(value, Mapping):
         return _content(value.get("text"))
     if value is None or isinstance(value, bytes):
-        raise BadDataError("a message has no text; give every message a string as its content")
+        raise BadDataError("a chat message has no text; give every message a string as its content")
     is_list = isinstance(value, Sequence) and not isinstance(value, str)
     return "".join(map(_content, value)) if is_list else str(value)
 
@@ -201,13 +283,28 @@ def _content(value: Any) -> str:
 def _holds_messages(column: pa.ChunkedArray) -> bool:
     import pyarrow.types as kinds
 
+    if kinds.is_string(column.type) or kinds.is_large_string(column.type):
+        cells = [*filter(None, column[:100].to_pylist())]
+        return 2 * sum(bool(_MESSAGE_LIST.match(cell)) for cell in cells) > len(cells)
     is_list = kinds.is_list(column.type) or kinds.is_large_list(column.type)
     if not is_list or not kinds.is_struct(column.type.value_type):
         return False
-    return any(field.name in ("role", "from", "content") for field in column.type.value_type)
+    return any(
+        field.name.lower() in ("role", "from", "content") for field in column.type.value_type
+    )
+
+
+def _is_free_text(column: pa.ChunkedArray) -> bool:
+    """Return whether a column holds strings that are mostly distinct and mostly not numbers."""
+    import pyarrow.compute as pc
+
+    if not _is_varied(column):
+        return False
+    is_number = pc.match_substring_regex(column[:200], r"^[-+]?[\d.,]+([eE][-+]?\d+)?$")
+    return bool((pc.mean(is_number).as_py() or 0) < 0.5)
 
 
 def _is_varied(column: pa.ChunkedArray) -> bool:
-    """Return whether a column holds strings of which most are distinct."""
+    """Return whether a table column holds strings of which most are distinct."""
     is_string = str(column.type) in ("string", "large_string")
     return is_string and 2 * len(column.unique()) > len(column)

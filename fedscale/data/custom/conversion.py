@@ -1,4 +1,4 @@
-"""Convert raw splits to model-ready arrays of samples, class indices and client indices."""
+"""Convert parsed training and test data to arrays of samples, class indices and client indices."""
 
 from __future__ import annotations
 
@@ -11,10 +11,17 @@ import numpy as np
 
 from fedscale.data.custom import conversations, labels
 from fedscale.data.custom.decoding import Decoder
-from fedscale.data.custom.frame import Frame, format_ignored
+from fedscale.data.custom.frame import Frame, format_ignored, is_prose
 from fedscale.data.custom.metadata import DatasetMetadata, UserData
 from fedscale.data.custom.parsing import FileFormat
-from fedscale.data.custom.table import BadDataError, EncodedImages, Info, RawSplit, join_first
+from fedscale.data.custom.table import (
+    BadDataError,
+    EncodedImages,
+    Info,
+    RawSplit,
+    join_first,
+    name_key,
+)
 from fedscale.data.custom.texts import TEXT, Texts
 from fedscale.data.custom.validation import find_problems, subsample
 from fedscale.data.custom.values import PAD, Concatenation, Samples, read_array
@@ -47,7 +54,8 @@ def convert_samples(
     kinds = {type(split.items) for split in (train, test) if split is not None}
     if len(kinds) > 1 and kinds & {EncodedImages, Frame, Texts}:
         raise BadDataError(
-            "the training and test samples have different types; use one format for both"
+            "the training and test samples have different types, such as images and table rows; "
+            "store both sets in the same format"
         )
     if text and not isinstance(train.items, Frame):
         raise BadDataError(f"data.text={text}: this dataset has no text column; remove the setting")
@@ -64,15 +72,22 @@ def convert_samples(
         if name := frame.text(text):
             texts = _texts(frame.columns[name].to_pylist(), name, frame.columns.column_names)
             return replace(texts, preprocessing={**source, "text": name})
+        prose = [n for n in frame.columns.column_names if is_prose(n, frame.columns[n])]
+        if train.lacks and prose:
+            raise BadDataError(
+                f"the table has no label column, and it is unclear how to use its texts "
+                f"({join_first(prose)}); set data.text=NAME for plain text, "
+                "data.text=PROMPT+RESPONSE for instruction data, or data.label=NAME for labels"
+            )
         features = frame.features(training)
         many = f"{len(features.used)} columns are" if len(features.used) > 1 else "one column is"
         numbers = read_array(features.items)
         about = f"{many} used: {join_first(features.used, MAX_LISTED_COLUMNS)}"
-        left = f"ignored: {format_ignored(features.left)}" if features.left else ""
+        ignored = f"ignored: {format_ignored(features.left)}" if features.left else ""
         return Samples(
             numbers.items,
             features.notes + numbers.notes,
-            (about, left),
+            (about, ignored),
             features.names,
             bool(features.left),
             preprocessing={**source, "columns": [vars(each) for each in features.encoders]},
@@ -81,26 +96,29 @@ def convert_samples(
 
 
 def _conversations(frame: Frame, parts: list[str], source: dict[str, Any]) -> Samples:
-    """Encode the columns `parts` of each row as one JSON conversation.
+    """Convert each table row to one JSON conversation, using the columns named in `parts`.
 
     The result includes warnings about ignored columns and missing responses.
     """
-    texts, notes = conversations.encode_examples(frame.columns.select(parts)), list[str]()
-    if unused := [name for name in frame.columns.column_names if name not in parts]:
-        notes.append(
-            Info(f"the examples are {' + '.join(parts)}; ignored: {join_first(unused, 8)}")
-        )
-    if empty := sum(value in (None, "", []) for value in frame.columns[parts[-1]].to_pylist()):
-        notes.append(f"column {parts[-1]} is empty in {empty:,} of {len(texts):,} examples")
+    texts = conversations.encode_examples(frame.columns.select(parts))
+    notes = conversations.describe_columns(frame.columns, parts)
     about, settings = (f"texts: {' + '.join(parts)}",), {**source, "parts": parts}
     return Samples(Texts.of(texts), tuple(notes), about, preprocessing=settings, revision=2)
 
 
 def _texts(texts: list[str | None], column: str = "", columns: Sequence[str] = ()) -> Samples:
-    """Wrap a text dataset's strings in `Samples`, warning of unused columns and empty texts."""
+    """Store the strings of a text dataset, with warnings about empty texts and unused columns.
+
+    For a table, `column` is the name of the text column and `columns` lists all input columns.
+    """
     notes = []
     if unused := [name for name in columns if name != column]:
         notes.append(f"only column {column} is used as input; ignored: {join_first(unused, 8)}")
+    if name_key(column) in ("instruction", "prompt"):
+        notes.append(
+            f"column {column} is read as plain text, without responses; for instruction tuning, "
+            f"set data.text={column}+RESPONSE_COLUMN"
+        )
     if empty := [row + 1 for row, text in enumerate(texts) if not (text or "").strip()]:
         notes.append(f"{len(empty):,} of {len(texts):,} texts are empty (first: row {empty[0]:,})")
     about = (f"texts: {column}",) if column else ()
@@ -125,9 +143,10 @@ def _join_images(train: EncodedImages, test: Any) -> EncodedImages:
 
 
 def _join_arrays(train: RawSplit, test: RawSplit) -> Samples:
-    """Convert training and test arrays to images, tokens or features, and concatenate them.
+    """Concatenate the training and test arrays, converted to images, token IDs or features.
 
-    Arrays of similar dtype and value range get the same conversion.
+    If both have the same dtype and a similar value range, they are converted together, so that
+    their pixels are rescaled identically.
     """
     splits = [np.asarray(train.items), np.asarray(test.items)]
     if train.tokens and all(split.ndim == 2 for split in splits):
@@ -148,19 +167,18 @@ def _join_arrays(train: RawSplit, test: RawSplit) -> Samples:
     read = [read_array(split, train.tokens) for split in splits]
     items = [split.items for split in read]
     if items[0].shape[1:] != items[1].shape[1:] or items[0].dtype != items[1].dtype:
-        text = [f"{split.dtype} {split.shape[1:]}" for split in items]
         raise BadDataError(
-            f"training samples are {text[0]} but test samples are {text[1]}; give both the same "
-            "type and shape"
+            f"training samples are {items[0].dtype} {items[0].shape[1:]} but test samples are "
+            f"{items[1].dtype} {items[1].shape[1:]}; give both sets the same dtype and sample shape"
         )
-    joined, anew = np.concatenate(items), any(split.anew for split in read)
-    return replace(read[0], items=joined, anew=anew)
+    joined, corrected = np.concatenate(items), any(split.anew for split in read)
+    return replace(read[0], items=joined, anew=corrected)
 
 
 def _encode_labels(
     train: RawSplit, test: RawSplit | None, regression: bool
 ) -> labels.EncodedLabels:
-    """Encode the labels of both splits, matching their classes by name."""
+    """Encode the training and test labels so that a class name has the same index in both."""
     if train.lacks or (test and test.lacks):
         return labels.encode_unlabelled(train.labels, None if test is None else test.labels)
     if test is None:
@@ -174,9 +192,18 @@ def _encode_labels(
 
 
 def _test_mask(train: RawSplit, test: RawSplit | None, strata: np.ndarray) -> np.ndarray:
-    """Return the (N,) mask of test samples, holding some out if there is no test split."""
+    """Return a boolean mask over all samples that marks the test set.
+
+    If the dataset has no test split, a fifth of each group in `strata` (usually the classes) is
+    held out.
+    """
     if test is not None:
         return np.repeat([False, True], [len(train.labels), len(test.labels)])
+    is_dialogue = isinstance(train.items, Frame) and conversations.has_conversations(
+        train.items.columns
+    )
+    if (train.lacks or is_dialogue) and np.bincount(strata).max(initial=0) < labels.HELD_OUT:
+        strata = np.zeros_like(strata)  # The clients or categories are too small to stratify by.
     if train.indices is None:
         return labels.hold_out(strata)
     # All copies of a repeated sample must end up in the same split.
@@ -187,7 +214,8 @@ def _test_mask(train: RawSplit, test: RawSplit | None, strata: np.ndarray) -> np
 def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
     """Return each sample's client index, after dropping clients without training samples.
 
-    The remaining clients are renumbered from 0. Samples of dropped or unknown clients get −1.
+    `owners` holds the original client indices, and `testing` marks the test samples. The remaining
+    clients are renumbered from 0. Samples of dropped or unknown clients get −1.
     """
     present = np.bincount(owners[~testing[: len(owners)]], minlength=owners.max() + 1) > 0
     clients = np.full(len(testing), -1)
@@ -196,7 +224,7 @@ def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
 
 
 def _store(samples: Samples, store: StoreSamples, side: int) -> Samples:
-    """Pass the samples to `store` (memory or disk cache) and return the stored version.
+    """Save samples in memory or in the disk cache by calling `store`; return the saved samples.
 
     Image files are decoded first, and resized to `side` pixels unless that is 0.
     """
@@ -216,10 +244,10 @@ def convert_splits(
     amounts: bool = False,
     side: int = 0,
 ) -> tuple[UserData, bool]:
-    """Validate raw training and test splits and convert them to one model-ready dataset.
+    """Validate parsed training and test data and convert it to one model-ready dataset.
 
-    Also return whether the earliest releases read this data differently, in which case their
-    results must not be reused.
+    Also return whether early fedscale releases misread this data. If so, the caller changes the
+    dataset's hash, so that their results are not reused.
 
     Args:
         train, test: the raw splits.
@@ -239,11 +267,11 @@ def convert_splits(
     if unlabelled and not isinstance(samples.items, Texts):
         raise BadDataError(unlabelled)
     samples = _store(samples, keep, side)
-    facts = _metadata(splits, samples, classes, testing)
-    facts = replace(facts, clients=0 if clients is None else int(clients.max()) + 1)
+    metadata = _metadata(splits, samples, classes, testing)
+    metadata = replace(metadata, clients=0 if clients is None else int(clients.max()) + 1)
     revision = max(samples.revision, classes.revision, *(split.revision for split in splits))
     data = UserData(
-        facts, samples.items, classes.numbers, clients, testing, classes.targets, revision
+        metadata, samples.items, classes.numbers, clients, testing, classes.targets, revision
     )
     return data, samples.anew or classes.anew or train.anew
 
@@ -251,7 +279,10 @@ def convert_splits(
 def _metadata(
     splits: Sequence[RawSplit], samples: Samples, classes: labels.EncodedLabels, testing: np.ndarray
 ) -> DatasetMetadata:
-    """Build the metadata of a converted dataset; the caller adds the hash and client count."""
+    """Summarize a converted dataset: its classes, split sizes, sample shape and warnings.
+
+    The caller fills in the content hash and the number of clients.
+    """
     train, items = splits[0], samples.items
     values = classes.numbers
     if classes.targets is not None and classes.labels_are == "numbers":

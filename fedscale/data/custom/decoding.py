@@ -41,8 +41,8 @@ def decode_image(
     with image:
         if image.mode in ("I", "F") and not _is_grey16(image):
             raise ValueError(
-                f"mode {image.mode} images are not supported; save the image with 8 or 16 bits per "
-                "channel"
+                f"images with 32-bit pixels (Pillow mode {image.mode}) are not supported; save the "
+                "image with 8 or 16 bits per channel"
             )
         if shrink and size:
             image.draft(None, (2 * max(size), 2 * max(size)))
@@ -134,9 +134,9 @@ def brightest_value(image: Any) -> int:
 
 
 def bits_to_drop(most: int) -> int:
-    """Return how many low bits to drop so that the brightest value, `most`, fits into 8 bits.
+    """Return the right shift that converts 16-bit pixels with the maximum `most` to 8 bits.
 
-    Scanners often use only 10 or 12 of the 16 bits.
+    Scanners often use only 10 or 12 of the 16 bits. For example, a maximum of 4095 gives 4.
     """
     return max(0, most.bit_length() - 8)
 

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from io import StringIO
 from typing import TYPE_CHECKING, Any
 
-from fedscale.data.custom import parsing
+from fedscale.data.custom import conversations, parsing
 from fedscale.data.custom.columns import find_optional_label
 from fedscale.data.custom.table import LABELS, TEXT_COLUMNS, BadDataError, join_first, name_key
 
@@ -48,12 +48,13 @@ def file_extension(path: str) -> str:
     return os.path.splitext(stem)[1] if end in DECOMPRESSORS else end
 
 
-def read(place: str, label: str = "") -> tuple[pa.Table, list[str]]:
-    """Read a delimited file and infer its column types. Return the table and notes for the user.
+def read(place: str, label: str = "", text: str = "") -> tuple[pa.Table, list[str]]:
+    """Read a CSV or TSV file and infer its column types; return the table and any warnings.
 
     Args:
         place: path of the file.
         label: name of the label column; empty to use the recognized names.
+        text: the value of `data.text`. Prompts and responses are never parsed as numbers or dates.
 
     Raises:
         BadDataError: the file is empty, has no label column, or contains an ambiguous value.
@@ -63,7 +64,8 @@ def read(place: str, label: str = "") -> tuple[pa.Table, list[str]]:
     table, notes, separator = read_cells(place, label)
     label_name, client_name, _ = find_optional_label(table, label)
     file_format = parsing.FileFormat.of(table)
-    typed = {}
+    verbatim = {*conversations.verbatim_columns(table, text)} - {label_name}
+    typed = {name: parsing.mask_empty(table[name]) for name in verbatim}
     if client_name:
         typed[client_name], revision = parsing.parse_clients(table[client_name])
         file_format.revision = max(file_format.revision, revision)
@@ -95,7 +97,7 @@ def _long_fields() -> Iterator[None]:
 def read_cells(
     place: str, label: str = "", features: Sequence[str] = ()
 ) -> tuple[pa.Table, list[str], str]:
-    """Read a delimited file as strings. Return the table, notes for the user and the delimiter.
+    """Read a CSV or TSV file with all cells as strings; return (table, warnings, delimiter).
 
     Args:
         place: path of the file.
@@ -115,6 +117,8 @@ def read_cells(
     if skipped:
         notes.append(f"{skipped} lines above the header are ignored")
     table, repeats = _read_columns(body, separator, names)
+    if separator == "\t" and "\n\t" in body and _any_cell_matches(table, r"\n\t"):
+        revision = 3  # Earlier releases could split such a cell into several rows.
     if repeats:
         notes.append(f"{repeats:,} repeated header rows are ignored")
     table, row_notes = _drop_non_data_rows(table, labels)
@@ -124,13 +128,13 @@ def read_cells(
 
 
 def _is_numbering(names: Sequence[str]) -> bool:
-    """Return whether the column names count up from 0 or from 1."""
+    """Return whether the column names are just consecutive numbers, starting at 0 or 1."""
     named = [*filter(None, names)]
     return any(named == [str(first + n) for n in range(len(named))] for first in (0, 1))
 
 
 def read_text(place: str) -> tuple[str, list[str]]:
-    """Return a file's text with Unix line endings, and a note if its encoding was guessed.
+    """Return a file's text with Unix line endings, and a warning if its encoding was guessed.
 
     Raises:
         BadDataError: the file cannot be read or decoded.
@@ -141,18 +145,22 @@ def read_text(place: str) -> tuple[str, list[str]]:
             content: bytes = stream.read()
     except (OSError, EOFError, lzma.LZMAError, zlib.error) as error:
         raise BadDataError(
-            f"the file cannot be read ({error}); check that it is complete and that you may read it"
+            f"the file cannot be read ({error}); check that it is complete and that you have read "
+            "permission"
         ) from None
-    kind = next((kind for mark, kind in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), "")
-    if not kind and content[1:400:2].count(0) > 100:
-        kind = "utf-16-le"
+    encoding = next(
+        (encoding for mark, encoding in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), ""
+    )
+    if not encoding and content[1:400:2].count(0) > 100:
+        encoding = "utf-16-le"
     notes = []
     try:
-        text = content.decode(kind or "utf-8")
+        text = content.decode(encoding or "utf-8")
     except UnicodeDecodeError:
-        if kind:
+        if encoding:
             raise BadDataError(
-                f"the file is not valid {kind} text; save it again as UTF-8"
+                f"the file starts like {encoding} text but cannot be decoded as such; save it "
+                "again as UTF-8"
             ) from None
         text = content.decode("cp1252", "replace")
         notes = ["the file is not UTF-8 and is read as Windows-1252; check accented characters"]
@@ -172,7 +180,10 @@ def _table_text(place: str) -> tuple[str, list[str]]:
 
 
 def _detect_layout(text: str, known: set[str]) -> tuple[str, list[str], str, int]:
-    """Return the delimiter, the column names, the text of the rows and the number of title lines.
+    """Detect the delimiter and the header row of a CSV file.
+
+    Return the delimiter, the column names, the text below the header, and the number of title lines
+    that were skipped above the header.
 
     Args:
         text: the content of the file.
@@ -194,13 +205,12 @@ def _detect_layout(text: str, known: set[str]) -> tuple[str, list[str], str, int
         raise BadDataError("the file is empty; provide a header row and one row per sample")
     wide = [n for n, count in enumerate(filled) if count >= max(2, 0.6 * usual[0][0])]
     first = next(row for row in rows if any(row))
-    if not wide and name_key(first[0]) in {*TEXT_COLUMNS, *known}:  # a single named column
+    if not wide and name_key(first[0]) in {*TEXT_COLUMNS, *conversations.CHAT_COLUMNS, *known}:
         wide = [n for n, count in enumerate(filled) if count]
     if not wide:
         raise BadDataError(
-            f"the file has only one column ({join_first(first)[:60]!r}); "
-            f"separate columns with commas, "
-            "tabs or semicolons"
+            f"the file has only one column ({join_first(first)[:60]!r}); separate the columns with "
+            "commas, tabs or semicolons, or name the column 'text' if it holds plain texts"
         )
     top = next(
         (n for n in wide[:20] if _is_header(rows[n], [rows[m] for m in wide if m > n], known)),
@@ -223,7 +233,12 @@ def _detect_layout(text: str, known: set[str]) -> tuple[str, list[str], str, int
 
 
 def _detect_separator(start: str) -> str:
-    """Return the delimiter that splits the most rows into the same number of columns."""
+    """Return the delimiter that splits the most rows into the same number of columns.
+
+    `start` is the beginning of the CSV file.
+    """
+    if name_key(start.partition("\n")[0]) in conversations.CHAT_COLUMNS:
+        return "\t"  # The only column holds lists of messages, whose commas are not delimiters.
     best, most = ",", 0.0
     for each in "\t;|,":
         widths = Counter(len(row) for row in csv.reader(StringIO(start), delimiter=each) if row)
@@ -253,14 +268,18 @@ def _is_data(names: Sequence[str], below: Sequence[Sequence[str]], known: set[st
 
 
 def _is_value(name: str, place: int, below: Sequence[Sequence[str]]) -> bool:
-    """Return whether a possible header cell, `name`, recurs in column `place` of later rows."""
+    """Return whether the cell `name` occurs again in the rows `below`, at column index `place`.
+
+    If it does, it is probably a data value and not a column name.
+    """
     return any(row[place : place + 1] == [name] for row in below)
 
 
 def _is_header(names: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
-    """Return whether the row `names` is a CSV header, judging by the `known` column names.
+    """Return whether a CSV row is the header, because it has a `known` column name like "label".
 
-    A name does not count if it also occurs as a value below, like "y" in a yes/no column.
+    `names` holds the row's cells. A cell does not count if it also occurs in its column in the rows
+    `below`, like "y" in a yes/no column.
     """
     if not any(map(_NUMBER.fullmatch, names)):
         below = [row for row in below if row != names]  # the header may be repeated
@@ -271,7 +290,11 @@ def _is_header(names: Sequence[str], below: Sequence[Sequence[str]], known: set[
 
 
 def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.Table, int]:
-    """Return the rows as trimmed string columns, and the number of repeated headers removed."""
+    """Parse the CSV text below the header into a table of whitespace-trimmed strings.
+
+    Copies of the header row, as left by concatenating files, are removed. Return the table and the
+    number of such copies.
+    """
     import pyarrow as pa
     import pyarrow.compute as pc
 
@@ -281,10 +304,10 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
         )
     positions = [str(number) for number in range(len(names))]
     table = _parse(body, separator, positions)
-    if separator == "\t" and '"' in body:
-        swallowed = (pc.any(pc.match_substring(c, "\t")).as_py() for c in table.columns)
-        if _STRAY_QUOTE.search(body) or any(swallowed):  # the quotation marks are part of the text
-            table = _parse(body, separator, positions, quotes=False)
+    quoted_tsv = separator == "\t" and '"' in body
+    # A tab in a cell suggests that its quotation marks are text, unless the tab indents a line.
+    if quoted_tsv and (_STRAY_QUOTE.search(body) or _any_cell_matches(table, r"(^|[^\n\t])\t")):
+        table = _parse(body, separator, positions, quotes=False)
     columns = [pc.utf8_trim_whitespace(column) for column in table.columns]
     repeats = 0
     if len(names) > 1 and not _is_numbering(names):
@@ -302,14 +325,20 @@ def _read_columns(body: str, separator: str, names: Sequence[str]) -> tuple[pa.T
     return pa.table(kept), repeats
 
 
+def _any_cell_matches(table: pa.Table, pattern: str) -> bool:
+    import pyarrow.compute as pc
+
+    return any(pc.any(pc.match_substring_regex(each, pattern)).as_py() for each in table.columns)
+
+
 def _parse(body: str, separator: str, positions: Sequence[str], quotes: bool = True) -> pa.Table:
     import pyarrow as pa
     import pyarrow.csv as pcsv
 
     quotes = quotes and '"' in body
+    if quotes and f'{separator} "' in body:  # Arrow cannot skip spaces before quotes.
+        return _parse_ragged(body, separator, positions)
     try:
-        if quotes and f'{separator} "' in body:
-            raise pa.ArrowInvalid("spaces before quotes")
         return pcsv.read_csv(
             pa.BufferReader(body.encode()),
             pcsv.ReadOptions(column_names=positions, block_size=1 << 24),
@@ -323,7 +352,7 @@ def _parse(body: str, separator: str, positions: Sequence[str], quotes: bool = T
 
 
 def _parse_ragged(body: str, separator: str, positions: Sequence[str]) -> pa.Table:
-    """Parse rows of unequal length, padding short rows with empty cells."""
+    """Parse CSV text whose rows differ in length, padding short rows with empty cells."""
     import pyarrow as pa
 
     rows: list[list[str]] = []
@@ -332,7 +361,8 @@ def _parse_ragged(body: str, separator: str, positions: Sequence[str]) -> pa.Tab
             if any(cell.strip() for cell in row[len(positions) :]):
                 raise BadDataError(
                     f"row {len(rows) + 1} has {len(row)} values for {len(positions)} columns "
-                    f"({separator.join(row)[:60]!r}); quote values that contain the delimiter"
+                    f"({separator.join(row)[:60]!r}); put double quotes around values that contain "
+                    "the delimiter"
                 )
             rows.append((row + [""] * len(positions))[: len(positions)])
     except csv.Error as error:
@@ -343,7 +373,11 @@ def _parse_ragged(body: str, separator: str, positions: Sequence[str]) -> pa.Tab
 
 
 def _drop_non_data_rows(table: pa.Table, known: set[str]) -> tuple[pa.Table, list[str]]:
-    """Drop empty rows, a row of units below the header, and trailing totals or footnotes."""
+    """Drop a CSV table's empty rows, a row of units, and trailing totals or footnotes.
+
+    `known` holds the possible names of the label column. Return the table and warnings about the
+    dropped rows.
+    """
     import pyarrow.compute as pc
 
     empty = pc.equal(table[0], "")

@@ -25,7 +25,7 @@ _CAMEL = re.compile(r"[a-z](ID|Id)$")
 
 @dataclass(frozen=True)
 class ColumnEncoder:
-    """Converts one column to features, identically for training and prediction.
+    """Converts one table column to numeric features, identically for training and prediction.
 
     Attributes:
         name: the column's name.
@@ -128,7 +128,8 @@ class Frame:
         names = self.columns.column_names
         if missing := [name for name in names if name not in test.columns.column_names]:
             raise BadDataError(
-                f"the test set lacks column {join_first(missing)}; use the same columns in both"
+                f"the test set lacks column {join_first(missing)}, which the training set has; use "
+                "the same columns in both sets"
             )
         try:
             both = pa.concat_tables(
@@ -149,7 +150,7 @@ class Frame:
         return not all(_reason_to_ignore(n, c, c[: self.train or len(c)]) for n, c in typed)
 
     def text(self, asked: str = "") -> str:
-        """Return the name of the text column, or "" if the table consists of features.
+        """Return the name of the column to use as text input, or "" for ordinary tabular data.
 
         Args:
             asked: the value of `data.text`. If it is empty, a text column is chosen only when no
@@ -163,12 +164,13 @@ class Frame:
             match = next((name for name in names if name_key(name) == name_key(asked)), None)
             if match is None:
                 raise BadDataError(
-                    f"no column matches data.text={asked}; the columns are {join_first(names, 30)}"
+                    f"no column matches data.text={asked}; the columns are "
+                    f"{join_first(names, 30)}, so set data.text to one of them"
                 )
             if not _is_string(self.columns[match]):
                 raise BadDataError(
                     f"data.text={asked}: the column has type {self.columns[match].type}; choose a "
-                    "text column"
+                    "column that contains strings"
                 )
             return match
         texts = []
@@ -184,13 +186,14 @@ class Frame:
             return match
         if len(texts) > 1:
             raise BadDataError(
-                f"several columns contain text ({join_first(texts)}); set data.text=NAME, "
-                "or data.text=FIRST+SECOND for pairs"
+                f"several columns contain text ({join_first(texts)}); set data.text=NAME to use "
+                "one of them, or data.text=FIRST+SECOND for a prompt and its response or for a "
+                "sentence pair"
             )
         return texts[0] if texts else ""
 
     def features(self, training: np.ndarray) -> Features:
-        """Encode the usable columns as a feature matrix.
+        """Encode the table's numeric, date and categorical columns as a feature matrix.
 
         Args:
             training: (N,) mask of the rows from which categories and means are learned.
@@ -239,7 +242,7 @@ class Frame:
 
 
 def _category_notes(name: str, column: pa.ChunkedArray, count: int) -> Iterator[str]:
-    """Describe the encoding of a categorical column, and warn about inconsistent spellings."""
+    """Yield a message that a column is one-hot encoded, and a warning if spellings vary in it."""
     empty = f"; {column.null_count:,} rows are empty" if column.null_count else ""
     yield Info(f"column {name} is one-hot encoded as {count} features{empty}{_hint(name, column)}")
     if note := similar_names(column.drop_null().unique().to_pylist(), "categories"):
@@ -298,7 +301,7 @@ def _has_high_cardinality(train: pa.ChunkedArray) -> bool:
 
 
 def _reason_to_ignore(name: str, column: pa.ChunkedArray, train: pa.ChunkedArray) -> str:
-    """Return why a column cannot be a feature, or "" if it can."""
+    """Return why a table column is unusable as a feature, such as "an ID"; otherwise ""."""
     import pyarrow.compute as pc
     import pyarrow.types as kinds
 
@@ -351,6 +354,7 @@ def _to_floats(name: str, column: pa.ChunkedArray) -> np.ndarray:
         values = pc.fill_null(column.cast(pa.float64(), safe=False), np.nan).to_numpy()
     if infinite := int((np.abs(values) > np.finfo(np.float32).max).sum()):
         raise BadDataError(
-            f"column {name}: {infinite:,} values are infinite or too large; correct or clear them"
+            f"column {name}: {infinite:,} values are infinite or too large for float32; correct "
+            "them or leave those cells empty"
         )
     return values

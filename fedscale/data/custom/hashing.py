@@ -23,7 +23,7 @@ CHUNK = 1 << 22
 
 
 def hash_files(place: str, files: Sequence[File], root: Path) -> str:
-    """Return the hash of the files' relative names and contents.
+    """Return one SHA-256 hash of the relative names and the contents of a dataset's files.
 
     The hash is cached under `root` and recomputed only if a name, size or change time differs.
     """

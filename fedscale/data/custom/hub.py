@@ -30,7 +30,8 @@ def load(name: str) -> Any:
             raise ImportError
     except ImportError:
         raise BadDataError(
-            f"the datasets library is missing; install it with: {install_command('huggingface')}"
+            "the datasets library is missing, and Hugging Face datasets need it; install it with: "
+            f"{install_command('huggingface')}"
         ) from None
     datasets.disable_progress_bars()
     datasets.logging.set_verbosity_error()
@@ -73,7 +74,7 @@ def _from_cache_if_offline() -> Iterator[None]:
 
 
 def read_splits(dataset: Any, label: str = "") -> tuple[RawSplit, RawSplit | None]:
-    """Return the training and test splits of a `Dataset` or `DatasetDict`.
+    """Return the training and test splits of a Hugging Face `Dataset` or `DatasetDict`.
 
     The validation split is used if there is no test split, or if all test labels are hidden (−1).
 
@@ -84,8 +85,8 @@ def read_splits(dataset: Any, label: str = "") -> tuple[RawSplit, RawSplit | Non
     if "train" not in splits:
         if len(splits) > 1:
             raise BadDataError(
-                f"no split is named train (found {', '.join(splits)}); rename one of the splits to "
-                "train to use it as the training set"
+                f"no split is named train (the dataset has {', '.join(splits)}); rename the split "
+                "that you want to train on to 'train'"
             )
         splits = {"train": next(iter(splits.values()))}
     rows = to_arrow(splits["train"])
@@ -125,7 +126,7 @@ def is_transformed(split: Any) -> bool:
 
 
 def class_names(split: Any) -> dict[str, tuple[str, ...]]:
-    """Return the class names of each `ClassLabel` column of a split."""
+    """Return the class names of each `ClassLabel` column of a Hugging Face dataset."""
     features = split.features.items()
     return {name: tuple(kind.names) for name, kind in features if getattr(kind, "names", None)}
 
@@ -134,13 +135,14 @@ def check_not_streamed(split: Any) -> None:
     """Reject a streaming dataset, which could download an unbounded amount of data."""
     if not hasattr(split, "with_format") or not hasattr(split, "__len__"):
         raise BadDataError(
-            "streaming datasets are not supported; load it without streaming=True, or use "
+            "streaming datasets are not supported; load the Hugging Face dataset without "
+            "streaming=True, or take a finite sample with "
             "Dataset.from_list(list(stream.take(10_000)))"
         )
 
 
 def to_arrow(split: Any) -> Any:
-    """Return a split as an Arrow table, without the input columns hidden by `set_format`."""
+    """Convert a Hugging Face dataset to an Arrow table, omitting inputs hidden by `set_format`."""
     check_not_streamed(split)
     rows = split.with_format("arrow")[:]
     if split.format["output_all_columns"]:
@@ -150,7 +152,10 @@ def to_arrow(split: Any) -> Any:
 
 
 def _table(rows: Any, classes: Mapping[str, tuple[str, ...]], label: str) -> RawSplit:
-    """Convert an Arrow table to a `RawSplit` with the class names of its label column."""
+    """Extract samples and labels from an Arrow table, and attach the names of the classes.
+
+    `classes` holds the class names of each Hugging Face `ClassLabel` column.
+    """
     table = columns.to_split(rows, label)
     if table.labels.dtype.kind in "iu" and table.labels.min(initial=0) >= 0:
         table = replace(table, classes=classes.get(table.label, ()))

@@ -91,34 +91,42 @@ def read(files: Sequence[File], label: str = "") -> tuple[RawSplit, RawSplit | N
     if not any("/" in file.name for file in train):
         if not images:
             raise BadDataError(
-                "the folder contains no supported images, tables or texts; use CLASS/FILE.png, "
-                "CLASS/FILE.txt, train.csv and test.csv, or one table per client"
+                "the folder contains no supported images, tables or texts; arrange the data as "
+                "CLASS/FILE.png, as CLASS/FILE.txt, as train.csv and test.csv, or as one table "
+                "per client"
             )
         raise BadDataError(
-            f"the folder has {len(images):,} images but no class folders; use CLASS/FILE.png, "
-            "train/CLASS/FILE.png, or a labels.csv with the columns file and label"
+            f"the folder has {len(images):,} images but no class folders; arrange them as "
+            "CLASS/FILE.png or train/CLASS/FILE.png, or add a labels.csv with the columns 'file' "
+            "and 'label'"
         )
     if all(file.name.startswith(CLIENTS_FOLDER) for file in train):
         return _from_client_folders(train), None if test is None else _from_client_folders(test)
-    root = train[0].path.removesuffix(train[0].name)
-    full = {file.name.partition("/")[0] for file in train}
-    with os.scandir(root) as entries:
-        empty = [e.name for e in entries if e.is_dir() and not e.name.startswith((".", "__"))]
-    if empty := sorted({*empty} - full):
-        raise BadDataError(
-            f"class folder {join_first(empty)} has no images; add some or remove the folder"
-        )
-    if loose := [file.name for file in [*train, *(test or ())] if "/" not in file.name]:
-        raise BadDataError(
-            f"some images are in no class folder: {join_first(loose)}; move or remove them"
-            ", since each image is labelled by its folder"
-        )
+    _check_class_folders(train, test)
     test_split, hidden = _test_split(images, train, test, tables)
     notes = [
         note for note in (_unsupported_files(files), _nested_classes_warning(train), hidden) if note
     ]
-    anew = test_split is not None and test is None  # early releases ignored these test images
-    return replace(_from_class_folders(train), note="; ".join(notes), anew=anew), test_split
+    corrected = test_split is not None and test is None  # Early releases ignored these images.
+    return replace(_from_class_folders(train), note="; ".join(notes), anew=corrected), test_split
+
+
+def _check_class_folders(train: Sequence[File], test: Sequence[File] | None) -> None:
+    """Raise `BadDataError` if a class folder is empty or an image is outside the class folders."""
+    root = train[0].path.removesuffix(train[0].name)
+    full = {file.name.partition("/")[0] for file in train}
+    with os.scandir(root) as entries:
+        names = [e.name for e in entries if e.is_dir() and not e.name.startswith((".", "__"))]
+    if empty_folders := sorted({*names} - full):
+        raise BadDataError(
+            f"class folder {join_first(empty_folders)} has no images; add images to it or remove "
+            "the folder"
+        )
+    if unlabelled := [file.name for file in [*train, *(test or ())] if "/" not in file.name]:
+        raise BadDataError(
+            f"some images are in no class folder: {join_first(unlabelled)}; move each one into the "
+            "folder of its class, or remove it"
+        )
 
 
 def _test_split(
@@ -127,7 +135,9 @@ def _test_split(
     test: Sequence[File] | None,
     tables: Sequence[File],
 ) -> tuple[RawSplit | None, str]:
-    """Return the test split, or None and a warning if the test images have no labels.
+    """Read the test images of an image folder, labelled by their class folders or by a CSV file.
+
+    Return (test split or None, warning). The warning is "" unless unlabelled images are ignored.
 
     Args:
         images: all image files.
@@ -154,8 +164,8 @@ def _from_client_folders(files: Sequence[File]) -> RawSplit:
     """Read images with their labels and client IDs from paths clients/CLIENT/CLASS/FILE.png."""
     if misplaced := [file.name for file in files if file.name.count("/") < 3]:
         raise BadDataError(
-            f"{join_first(misplaced)} is misplaced; use {CLIENTS_FOLDER}CLIENT/CLASS/FILE.png as "
-            "the path of every image"
+            f"{join_first(misplaced)} is misplaced: it is not inside both a client folder and a "
+            "class folder; store every image as clients/CLIENT/CLASS/FILE.png"
         )
     owners = np.array([file.name.split("/")[1] for file in files])
     return replace(_from_class_folders(files, depth=2), clients=owners)
@@ -197,7 +207,7 @@ def _nested_classes_warning(files: Sequence[File]) -> str:
 def _from_label_tables(
     images: Sequence[File], tables: Sequence[File], label: str
 ) -> tuple[RawSplit, RawSplit | None]:
-    """Read the splits from CSV files that list image names and labels.
+    """Read the training and test images from CSV files that list file names and labels.
 
     Raises:
         BadDataError: there is no usable training table, or a split has several tables.
@@ -217,13 +227,17 @@ def _from_label_tables(
         split = (split_from_name(name) if len(tables) > 1 else "") or TRAINS[0]
         if split in by_split:
             raise BadDataError(
-                f"found several label tables ({join_first([f.name for f in tables])}); keep one "
-                "CSV file of image labels per split"
+                "the image folder has several label tables for the same split "
+                f"({join_first([file.name for file in tables])}); keep one CSV file of labels per "
+                "split"
             )
         by_split[split] = rows
     first, second, unused = choose_splits(by_split)
     if not first:
-        raise BadDataError(f"no table contains training labels; {'; '.join(notes)}")
+        raise BadDataError(
+            "no table contains training labels for the images; add a train.csv with the columns "
+            f"'file' and 'label' ({'; '.join(notes) or 'there are only test tables'})"
+        )
     notes += [unused] if unused else []
     train, test = by_split[first], by_split.get(second)
     unnamed = len(images) - sum(len(split.labels) for split in by_split.values())
@@ -270,7 +284,7 @@ def _read_label_table(file: File, by_name: dict[str, File | None], label: str) -
                 rows, column = matches, name
     if rows.count(None) >= 0.5 * len(cells):
         raise BadDataError(
-            "no column matches the names of the image files in most rows; the columns are "
+            "no column matches the names of the image files in the label table, whose columns are "
             f"{join_first(cells.column_names, 9)}; add a column with each image's file name"
         )
     exists = np.array([row is not None for row in rows])

@@ -61,7 +61,9 @@ class EncodedLabels:
 def encode_labels(
     train: np.ndarray, test: np.ndarray | None, known: Sequence[str] = (), amounts: bool = False
 ) -> EncodedLabels:
-    """Encode labels. Non-integers mean regression, and a binary matrix means multi-label data.
+    """Convert a dataset's raw labels to class indices, regression targets or multi-label targets.
+
+    Fractional labels imply regression, and a matrix of zeros and ones implies multi-label data.
 
     Args:
         train, test: the labels of each split.
@@ -75,30 +77,45 @@ def encode_labels(
     splits = [train] if test is None else [train, test]
     if all(map(_is_binary_matrix, splits)) and not all(map(_is_one_hot, splits)):
         return encode_multilabel(train, test, known)
-    both = (
-        _validate_labels(train)
-        if test is None
-        else np.concatenate([_validate_labels(train), _validate_labels(test)])
+    all_labels = np.concatenate([_validate_labels(split) for split in splits])
+    fractions = (
+        all_labels.dtype.kind == "f"
+        and ((all_labels != np.rint(all_labels)) | ~np.isfinite(all_labels)).any()
     )
-    fractions = both.dtype.kind == "f" and ((both != np.rint(both)) | ~np.isfinite(both)).any()
     if amounts or fractions:
-        return encode_regression(both, len(train), () if amounts else (REGRESSION_NOTE,))
-    if both.dtype.kind == "f":
-        if np.abs(both).max(initial=0) >= 2.0**63:
-            raise BadDataError("some labels are too large to be classes; set task.name=regression")
-        both = both.astype(np.int64)
-    classes, numbers = _factorize(both)
-    if both.dtype.kind == "i" and len(both) and both.min() < 0 and classes.tolist() != [-1, 1]:
+        return encode_regression(all_labels, len(train), () if amounts else (REGRESSION_NOTE,))
+    return _encode_classes(all_labels, len(train), known)
+
+
+def _encode_classes(all_labels: np.ndarray, train_size: int, known: Sequence[str]) -> EncodedLabels:
+    """Map class labels to indices 0, 1, …, merging labels that are spellings of the same name.
+
+    The first `train_size` labels belong to the training set. `known` names the integer labels.
+    """
+    if all_labels.dtype.kind == "f":
+        if np.abs(all_labels).max(initial=0) >= 2.0**63:
+            raise BadDataError(
+                "some labels are too large to be class indices (2^63 or more); set "
+                "task.name=regression if they are quantities to predict"
+            )
+        all_labels = all_labels.astype(np.int64)
+    classes, numbers = _factorize(all_labels)
+    if (
+        all_labels.dtype.kind == "i"
+        and len(all_labels)
+        and all_labels.min() < 0
+        and classes.tolist() != [-1, 1]
+    ):
         raise BadDataError(
-            f"{int((both < 0).sum()):,} labels are negative ({both.min()}); use integers from 0 or "
-            "strings as classes, or set task.name=regression"
+            f"{int((all_labels < 0).sum()):,} labels are negative ({all_labels.min()}); use "
+            "non-negative integers or strings as class labels, or set task.name=regression"
         )
-    names, anew = [str(name) for name in classes], False
-    if known and both.dtype.kind == "i" and len(known) > classes[-1]:
+    names, corrected = [str(name) for name in classes], False
+    if known and all_labels.dtype.kind == "i" and len(known) > classes[-1]:
         names = [known[number] for number in classes]
-    if both.dtype.kind == "U" and len({*map(normalize_name, names)}) < len(names):
+    if all_labels.dtype.kind == "U" and len({*map(normalize_name, names)}) < len(names):
         names, place = merge_spellings(names)
-        numbers, anew = place[numbers], True
+        numbers, corrected = place[numbers], True
     notes = []
     present = {*map(normalize_name, names)} - {""}
     dotted = [n for n in map(normalize_name, names) if n.endswith(".") and n.rstrip(".") in present]
@@ -109,23 +126,21 @@ def encode_labels(
         numbers = place[numbers]
         notes.append(
             f"the labels {join_first([*map(repr, dotted)])} are merged with the same labels "
-            f"without the "
-            "final dot; rename them if they are different classes"
+            "without the final dot; rename them if they are different classes"
         )
-    _check_classes(names, numbers[: len(train)])
-    notes += _label_warnings(names, numbers, both.dtype.kind == "i")
+    _check_classes(names, numbers[:train_size])
+    notes += _label_warnings(names, numbers, all_labels.dtype.kind == "i")
     return EncodedLabels(
-        (*map(normalize_name, names),), numbers, (*notes,), anew, revision=int(bool(dotted))
+        (*map(normalize_name, names),), numbers, (*notes,), corrected, revision=int(bool(dotted))
     )
 
 
 def _check_classes(names: Sequence[str], training: np.ndarray) -> None:
-    """Require at least two classes, each with a training sample."""
+    """Raise `BadDataError` unless there are two or more classes, each with a training sample."""
     if len(names) < 2:
-        only = f" ({names[0]})" if names else ""
         raise BadDataError(
-            f"the dataset has {len(names)} class{only}; at least 2 are needed for classification, "
-            "so check that the right labels were selected"
+            f"the dataset has {len(names)} class ({join_first(names)}); at least 2 are needed for "
+            "classification, so check that the right labels were selected"
         )
     unseen = np.flatnonzero(np.bincount(training, minlength=len(names)) == 0)
     if len(unseen):
@@ -156,7 +171,7 @@ def _factorize(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 def match_classes(
     reference: Sequence[str], other: Sequence[str]
 ) -> tuple[tuple[str, ...], np.ndarray | None, str]:
-    """Match two lists of class names that may be ordered differently.
+    """Align the class names of one dataset split, `other`, with those of a `reference` split.
 
     Returns:
         The reference names followed by any new ones; the index in that list of each name in
@@ -180,14 +195,15 @@ def match_classes(
         names.append(other[position])
     if (codes == np.arange(len(codes))).all():
         return tuple(names), None, ""
-    note = "parts of the dataset number their classes differently; classes are matched by name"
+    note = "the splits or files number their classes differently; classes are matched by name"
     return tuple(names), codes, note
 
 
 def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.ndarray:
-    """Map each class index i to `codes[i]`, or reorder a multi-label matrix's columns likewise.
+    """Replace each class index i in `labels` by the new index `codes[i]`.
 
-    `count` is the new number of classes. If `codes` is None, the labels are unchanged.
+    For a multi-label matrix, column i moves to position `codes[i]` of `count` columns. If `codes`
+    is None, the labels are unchanged.
 
     Raises:
         BadDataError: a label has no class name.
@@ -200,14 +216,18 @@ def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.nda
         return reordered
     if _is_binary_matrix(labels) or not np.isin(labels, np.arange(len(codes))).all():
         raise BadDataError(
-            "parts of the dataset have different class names, and some labels match none of them; "
-            "use the same classes everywhere (in every split and file)"
+            "the dataset's splits or files have different class names, and cannot be matched by "
+            "name because some labels have no name; use the same list of classes in every split "
+            "and file"
         )
     return codes[labels.astype(np.int64)]
 
 
 def similar_names(names: Sequence[str], noun: str) -> str:
-    """Return a warning if some names differ only in case, spacing or punctuation, or else ""."""
+    """Return a warning if some names differ only in case, spacing or punctuation, or else "".
+
+    `noun` says what the names are, such as "classes" or "clients".
+    """
     groups: dict[str, list[str]] = {}
     for name in names:
         signed = re.sub(r"^-|-+$", lambda signs: "−" * len(signs[0]), normalize("NFKC", name))
@@ -253,18 +273,18 @@ def encode_regression(
         values = values.astype(np.float64)
     if not np.isfinite(values).all():
         raise BadDataError(
-            f"label {values[~np.isfinite(values)][0]:g} is not finite; remove the sample"
-            " or correct its regression target"
+            f"label {values[~np.isfinite(values)][0]:g} is not finite; correct this regression "
+            "target or remove its sample"
         )
     if not training:
         raise BadDataError(
             "the dataset has no samples; provide at least one labelled training sample"
         )
-    for name, split in (("", values[:training]), (" of the test set", values[training:])):
+    for split_name, split in (("training", values[:training]), ("test", values[training:])):
         if len(split) and split.min() == split.max():
             raise BadDataError(
-                f"all labels{name} are {split[0]:g}: there is nothing to predict; regression needs "
-                "targets that vary, so check the label column"
+                f"in the {split_name} set, all labels are {split[0]:g}: there is nothing to "
+                "predict; regression needs targets that vary, so check the label column"
             )
     known = np.sort(values[:training])
     count = max(2, min(QUANTILE_BINS, len(known) // QUANTILE_BINS))
@@ -293,8 +313,8 @@ def encode_multilabel(
     """
     if test is not None and test.shape[1:] != train.shape[1:]:
         raise BadDataError(
-            f"training labels have shape {train.shape} but test labels {test.shape}; use the same "
-            "label columns in both"
+            f"the multi-label training labels have shape {train.shape} but the test labels have "
+            f"shape {test.shape}; give the two matrices the same number of columns"
         )
     flags = (train if test is None else np.concatenate([train, test])).astype(np.float32)
     names = tuple(known) if len(known) == train.shape[1] else (*map(str, range(train.shape[1])),)
@@ -304,8 +324,8 @@ def encode_multilabel(
             "all training samples have the same labels: there is nothing to predict; check that "
             "the right label columns were selected"
         )
-    lone = [repr(names[place]) for place in np.flatnonzero(counts == 0)]
-    notes = (f"no training sample has the label {join_first(lone)}",) if lone else ()
+    rare = [repr(names[place]) for place in np.flatnonzero(counts == 0)]
+    notes = (f"no training sample has the label {join_first(rare)}",) if rare else ()
     order = np.argsort(counts, kind="stable")
     rarest = np.where(flags.any(1), order[flags[:, order].argmax(1)], order[-1])
     return EncodedLabels(names, rarest.astype(np.int64), notes, targets=flags)
@@ -336,9 +356,9 @@ def _label_warnings(names: Sequence[str], numbers: np.ndarray, integers: bool) -
             "task.name=regression if they are quantities"
         )
     else:
-        lone = [names[n] for n in np.flatnonzero(np.bincount(numbers) == 1).tolist()]
-        if lone:
-            yield f"these classes have a single sample: {join_first([repr(name) for name in lone])}"
+        rare = [names[n] for n in np.flatnonzero(np.bincount(numbers) == 1).tolist()]
+        if rare:
+            yield f"these classes have a single sample: {join_first([repr(name) for name in rare])}"
     if not integers and all(map(_is_number, names)):
         yield (
             f"the labels {join_first([repr(name) for name in names])} are treated as classes; set "
@@ -363,7 +383,8 @@ def _validate_labels(column: Any) -> np.ndarray:
         labels = labels.argmax(1)
     if labels.ndim > 1 and labels.dtype.kind == "f" and (missing := count_missing(labels)):
         raise BadDataError(
-            f"{missing:,} of {labels.size:,} labels are missing; remove those samples"
+            f"{missing:,} of {labels.size:,} labels are missing; fill them in or remove those "
+            "samples"
         )
     if labels.ndim != 1:
         raise BadDataError(
@@ -373,7 +394,8 @@ def _validate_labels(column: Any) -> np.ndarray:
     missing = count_missing(labels)
     if missing:
         raise BadDataError(
-            f"{missing:,} of {len(labels):,} labels are missing; remove those samples"
+            f"{missing:,} of {len(labels):,} labels are missing; fill them in or remove those "
+            "samples"
         )
     if labels.dtype.kind == "O":
         words = all(isinstance(each, str) for each in labels)
@@ -384,8 +406,8 @@ def _validate_labels(column: Any) -> np.ndarray:
         labels = labels.astype(np.int64)
     if labels.dtype.kind not in "ifU":
         raise BadDataError(
-            f"the labels have type {labels.dtype}; use either numbers or strings"
-            " as the class labels of the dataset"
+            f"the labels have type {labels.dtype}, which is not supported; make the labels either "
+            "all numbers or all strings"
         )
     return labels
 
@@ -447,17 +469,20 @@ def encode_clients(train: np.ndarray | None, test: np.ndarray | None) -> np.ndar
 def _clients(column: np.ndarray) -> np.ndarray:
     ids = _decode_bytes(np.asarray(column))
     if ids.ndim != 1:
-        raise BadDataError(f"the client IDs have shape {ids.shape}; use one ID per sample")
+        raise BadDataError(
+            f"the client IDs have shape {ids.shape}; pass a one-dimensional array with one client "
+            "ID per sample"
+        )
     if missing := count_missing(ids):
         raise BadDataError(
-            f"{missing:,} of {len(ids):,} samples have no client; assign or remove them, since "
-            "every training sample needs a client ID"
+            f"{missing:,} of {len(ids):,} samples have no client ID; fill in their IDs or remove "
+            "those samples"
         )
     return ids
 
 
 def hold_out(labels: np.ndarray) -> np.ndarray:
-    """Return an (N,) mask that holds out a fixed fifth of each class for testing.
+    """Select a fifth of each class as the test set, with a fixed seed; return a boolean mask.
 
     Raises:
         BadDataError: every class has fewer than five samples.
@@ -465,7 +490,7 @@ def hold_out(labels: np.ndarray) -> np.ndarray:
     chosen = partitioning.stratified_holdout(labels, lambda count: count // HELD_OUT)
     if not chosen.any():
         raise BadDataError(
-            f"no class has {HELD_OUT} samples, so none can be held out for testing; add samples or "
-            "a test set"
+            f"no class has {HELD_OUT} samples or more, so a test set cannot be held out "
+            "automatically; add more samples or provide a separate test set"
         )
     return chosen

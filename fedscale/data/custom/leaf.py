@@ -20,7 +20,7 @@ FEMNIST_PIXELS = 28 * 28
 
 
 def is_leaf(path: str) -> bool:
-    """Return whether a JSON file starts like a LEAF file."""
+    """Return whether a JSON file appears to be in the format of the LEAF federated benchmark."""
     with open(path, "rb") as stream:
         start = stream.read(delimited.SNIFF_LENGTH).replace(b"\0", b"")
     keys = rb'"user_data"\s*:\s*\{|^[^[{]*\{[^[{]*"(users|num_samples|hierarchies)"\s*:\s*\['
@@ -28,7 +28,9 @@ def is_leaf(path: str) -> bool:
 
 
 def read(files: Sequence[File]) -> tuple[RawSplit, RawSplit | None]:
-    """Read train/*.json and test/*.json, or all files as one training split.
+    """Read the JSON files of a LEAF dataset as training and test splits.
+
+    Without train/ and test/ folders, all files form the training split and the test split is None.
 
     Raises:
         BadDataError: a file is not valid JSON in LEAF's format.
@@ -49,7 +51,8 @@ def _read_users(files: Sequence[File]) -> RawSplit:
             ) from None
         if not _has_fields(content, users=list, user_data=dict):
             raise BadDataError(
-                f"{name} is not in LEAF format; it needs the keys users and user_data"
+                f"{name} is not in LEAF format; give the JSON file a list 'users' and an object "
+                "'user_data' with each user's samples"
             )
         for user in content["users"]:
             record = content["user_data"].get(str(user))
@@ -118,7 +121,9 @@ def _sequences(samples: Any, user: str) -> list[np.ndarray]:
         1, len(samples),
     ):  # fmt: skip
         raise BadDataError(
-            f"user {user}: the samples are not lists of numbers; convert them to .npz"
+            f"user {user}: the samples are not lists of numbers, and only numeric LEAF files are "
+            "supported; encode the samples as numbers, or save texts as a table with text, label "
+            "and client columns"
         )
     with np.errstate(over="ignore"):  # infinite values are rejected later
         return [each.astype(np.float32) if each.dtype.kind == "f" else each for each in rows]

@@ -39,15 +39,15 @@ def list_files(place: str) -> list[File]:
     if not os.path.isdir(place):
         status = os.stat(place)
         return [File("", place, status.st_size, status.st_ctime_ns)]
-    files, left = [], [("", place)]
-    while left:
-        prefix, folder = left.pop()
+    files, pending = [], [("", place)]
+    while pending:
+        prefix, folder = pending.pop()
         with os.scandir(folder) as entries:
             for entry in entries:
                 if entry.name.startswith((".", "__")):
                     continue
                 if entry.is_dir():
-                    left.append((f"{prefix}{entry.name}/", entry.path))
+                    pending.append((f"{prefix}{entry.name}/", entry.path))
                 else:
                     status = entry.stat()
                     name = prefix + entry.name
@@ -57,15 +57,15 @@ def list_files(place: str) -> list[File]:
 
 def split_files(files: Sequence[File]) -> tuple[list[File], list[File] | None]:
     """Return the training and test files, with `train/` and `test/` removed from their names."""
-    halves: dict[str, list[File]] = {}
+    by_split: dict[str, list[File]] = {}
     for file in files:
         top, _, rest = file.name.partition("/")
         if not rest and top.endswith(".json"):  # train.json
             top, rest = top.removesuffix(".json"), top
-        halves.setdefault(top.lower(), []).append(file._replace(name=rest))
+        by_split.setdefault(top.lower(), []).append(file._replace(name=rest))
     nested = {
         split: members
-        for split, members in halves.items()
+        for split, members in by_split.items()
         if any("/" in file.name or file.name.endswith(".json") for file in members)
     }
     train, test = (
@@ -75,7 +75,10 @@ def split_files(files: Sequence[File]) -> tuple[list[File], list[File] | None]:
 
 
 def strip_enclosing_folders(files: Sequence[File]) -> list[File]:
-    """Strip enclosing folders, as created by unpacking an archive, from the file names."""
+    """Remove the outer folders that all file names share, as after unpacking an archive.
+
+    For example, pets/cat/1.png and pets/dog/2.png become cat/1.png and dog/2.png.
+    """
     files = list(files)
     while files:
         top, _, _ = files[0].name.partition("/")
@@ -87,18 +90,20 @@ def strip_enclosing_folders(files: Sequence[File]) -> list[File]:
 
 
 def split_from_name(name: str) -> str:
-    """Return the split that a file name starts with (train.csv, val_labels.csv), or ""."""
+    """Return the dataset split that a file name starts with: "val" for val_labels.csv.
+
+    Return "" if the name does not start with a known split name.
+    """
     stem = re.split(r"[^a-z]", name.lower())[0]
     return stem if stem in (*TRAINS, *TESTS) else ""
 
 
 def choose_splits(halves: Collection[str]) -> tuple[str, str, str]:
-    """Choose which of a dataset's named splits to use for training and for testing.
+    """Choose which of a dataset's split names (`halves`) to use for training and for testing.
 
-    Return both names ("" if absent) and a message that lists any unused splits.
-
-    If there are several evaluation splits, the first in `TESTS` is used.
+    Return both names ("" if absent) and a message that lists any unused splits. A split named
+    "test" is preferred to a validation split.
     """
     train, test = (next((n for n in names if n in halves), "") for names in (TRAINS, TESTS))
-    left = sorted({*halves} - {train, test})
-    return train, test, f"the {join_first(left)} split is not used" if left else ""
+    unused = sorted({*halves} - {train, test})
+    return train, test, f"the {join_first(unused)} split is not used" if unused else ""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import time
 import unicodedata
 from collections.abc import Callable
@@ -46,6 +47,7 @@ __all__ = [
     "exists",
     "inspect_dataset",
     "load",
+    "omit_reported",
     "register_dataset",
     "short_name",
 ]
@@ -74,7 +76,7 @@ def resolve_path(name: str) -> str:
 def exists(name: str) -> bool:
     """Return whether a `data.name` value refers to a dataset that this module can load.
 
-    These are Hugging Face datasets, in-memory data, built-in play corpora and existing paths.
+    That is true for Hugging Face datasets, in-memory data, `shakespeare` and existing paths.
     """
     return (
         name.startswith((HUB_PREFIX, ARRAYS_PREFIX))
@@ -84,7 +86,7 @@ def exists(name: str) -> bool:
 
 
 def register_dataset(value: Any) -> str:
-    """Register data passed as a Python object, and return its `data.name`.
+    """Keep a dataset from Python in memory, and return the `data.name` value that selects it.
 
     Args:
         value: arrays, a table, a dataset or a data loader, or a (train, test) pair of these.
@@ -134,11 +136,11 @@ def inspect_dataset(name: str, options: ReadOptions = DEFAULT_OPTIONS) -> Datase
         sha = next((sha for sha in held if name == f"{ARRAYS_PREFIX}{sha[:12]}"), None)
         if sha is None:
             raise BadDataError(
-                "this dataset existed only in the memory of another process; pass it again with "
-                "data=(samples, labels)"
+                "this dataset existed only in the memory of another process, so it cannot be "
+                "loaded by name; pass it again in Python with data=(samples, labels)"
             )
         facts = _in_memory(sha, options).facts
-        report_once("given in Python", facts, *facts.notes)
+        report_once("given in Python", held[sha].facts, *facts.notes)
         return facts
     path = name if name.startswith(HUB_PREFIX) or name in plays.NAMES else resolve_path(name)
     started = time.monotonic()
@@ -161,7 +163,7 @@ def inspect_dataset(name: str, options: ReadOptions = DEFAULT_OPTIONS) -> Datase
 
 
 def report_once(name: str, facts: DatasetMetadata, *notes: str) -> None:
-    """Log the notes on how a dataset was read, each at most once per process.
+    """Log messages about how a dataset was read, each at most once per process.
 
     `facts` is the dataset's metadata; its content hash identifies the dataset.
     """
@@ -171,8 +173,19 @@ def report_once(name: str, facts: DatasetMetadata, *notes: str) -> None:
             log.warning("data.name=%s: %s", name, note)
 
 
+def omit_reported(warnings: str) -> str:
+    """Remove the dataset warnings that this process has already logged from a run's warnings.
+
+    Dataset warnings are logged before training and also saved in the results' `warnings` column.
+    Pass that column's value through this function before printing it, to avoid repeating them.
+    """
+    for note in sorted({note for _, note in _said}, key=len, reverse=True):
+        warnings = re.sub(rf"data\.name=[^;]*?: {re.escape(note)}(; |$)", "", warnings)
+    return warnings.removesuffix("; ")
+
+
 def cached_metadata(sha: str, options: ReadOptions = DEFAULT_OPTIONS) -> DatasetMetadata | None:
-    """Return the metadata for a dataset hash, or None if this machine has not read it."""
+    """Return the metadata of the dataset with content hash `sha`, or None if it is not cached."""
     if sha in held:
         return _in_memory(sha, options).facts
     try:
@@ -207,8 +220,9 @@ def load(
             raise DataUnavailableError(f"data.name={name}: {error}") from None
         if changed:
             raise DataUnavailableError(
-                f"data.name={name}: the content no longer matches data.sha256={sha}; restore the "
-                "original files or start a new run"
+                f"data.name={name}: the content no longer matches data.sha256={sha}, the hash "
+                "recorded for this run; restore the original files, or remove data.sha256 to "
+                "start a new run"
             )
     data = _in_memory(sha, options) if sha in held else cached.read(cached.entry_path(sha, options))
     return data.dataset(name, train_size, test_size)
@@ -222,13 +236,14 @@ def _in_memory(sha: str, options: ReadOptions) -> UserData:
     data = held[sha]
     if options.label:
         raise BadDataError(
-            f"data.label={options.label} applies only to files; pass (samples, labels) as the data "
-            "argument in Python, and remove data.label"
+            f"data.label={options.label} applies only to files, but the data is a Python object; "
+            "remove the setting, and either name the column 'label' or pass data=(samples, labels)"
         )
     if options.text:
         raise BadDataError(
-            f"data.text={options.text} applies only to files; pass (texts, labels) as the data "
-            "argument in Python, and remove data.text"
+            f"data.text={options.text} applies only to files, but the data is a Python object; "
+            "remove the setting, and either pass data=(texts, labels) or name the columns "
+            "'prompt' and 'completion'"
         )
     if sha in _classification_errors and not options.amounts:
         raise BadDataError(_classification_errors[sha])
@@ -250,28 +265,28 @@ def _in_memory(sha: str, options: ReadOptions) -> UserData:
 def _open_files(path: str, options: ReadOptions) -> tuple[float, str, Callable[[], readers.Tables]]:
     """List and hash a dataset's files without parsing them.
 
-    Return the seconds needed to check for changes, the content hash, and a function that reads the
-    splits.
+    Return the seconds that listing took (used to limit how often the files are checked for
+    changes), the content hash, and a function that parses the training and test splits.
     """
     started = time.monotonic()
     if not os.path.exists(path):
-        raise BadDataError("no such file or folder; check the dataset path")
+        raise BadDataError("there is no such file or folder; check the path in data.name")
     try:
         files = list_files(path)
         duration = time.monotonic() - started + 0.002  # plus the fixed cost of a cache look-up
         sha = hashing.hash_files(path, files, cached.root())
     except OSError as error:
         raise BadDataError(
-            f"the files cannot be read: {error.strerror or error}"
-            "; check that the dataset files exist and that you may read them"
+            f"the files cannot be read: {error.strerror or error}; check that the dataset's files "
+            "exist and that you have read permission"
         ) from None
-    return duration, sha, lambda: readers.read_path(path, files, options.label)
+    return duration, sha, lambda: readers.read_path(path, files, options.label, options.text)
 
 
 def _open_plays(name: str, options: ReadOptions) -> tuple[float, str, Callable[[], readers.Tables]]:
-    """Locate or download a built-in corpus of plays, such as Shakespeare's.
+    """Locate or download the Shakespeare dataset, and hash its files without parsing them.
 
-    Return the seconds needed to check for changes, the content hash, and a function that reads the
+    Return the seconds that listing the files took, the content hash, and a function that parses the
     speeches.
     """
     try:

@@ -89,7 +89,7 @@ class DatasetMetadata:
         return len(self.classes) > 1
 
     def domain(self, name: str) -> Domain:
-        """Return the dataset's name, class count and split sizes as a `Domain` record."""
+        """Return the dataset's name, class count and split sizes as a catalogue record."""
         return Domain(short_name(name), len(self.classes), self.train, self.test, "your own")
 
     @staticmethod
@@ -104,7 +104,7 @@ class DatasetMetadata:
 
 @dataclass(frozen=True, eq=False)
 class UserData:
-    """A converted custom dataset: the N samples of both splits, in their original order.
+    """The model-ready samples and labels of a custom dataset, with N training and test samples.
 
     Attributes:
         facts: the dataset's metadata, such as its class names, split sizes and sample shape.
@@ -130,8 +130,8 @@ class UserData:
         items: Any = self.items
         if not isinstance(items, Concatenation):
             domains = np.zeros(len(self.labels), np.int64)
-            whole = Split((items,), self.labels, domains, self.clients, targets=self.targets)
-            return whole.at(np.flatnonzero(self.testing != train))
+            combined = Split((items,), self.labels, domains, self.clients, targets=self.targets)
+            return combined.at(np.flatnonzero(self.testing != train))
         samples = items.train if train else items.test
         rows = slice(len(items.train)) if train else slice(len(items.train), None)
         clients, targets = (None if a is None else a[rows] for a in (self.clients, self.targets))
@@ -139,7 +139,10 @@ class UserData:
         return Split((samples,), self.labels[rows], domains, clients, targets=targets)
 
     def dataset(self, name: str, train_size: int = 0, test_size: int = 0) -> Dataset:
-        """Return the `Dataset` for a run. Non-zero sizes select class-balanced subsets."""
+        """Return the training and test splits as the `Dataset` that a run uses.
+
+        A nonzero `train_size` or `test_size` limits that split to a class-balanced subset.
+        """
         splits, domain = [], self.facts.domain(name)
         for train, requested in ((True, train_size), (False, test_size)):
             split, size = self._split(train), domain.size(train, requested)

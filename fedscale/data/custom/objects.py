@@ -15,13 +15,13 @@ from fedscale.data.custom.texts import Texts
 from fedscale.data.custom.values import pad_tokens
 
 SUPPORTED_OBJECTS = (
-    "pass (samples, labels), (samples, labels, clients), a DataFrame, a Dataset or DataLoader of "
+    "(samples, labels), (samples, labels, clients), a DataFrame, a Dataset or DataLoader of "
     "(sample, label) items, a Hugging Face dataset, or a (train, test) pair of these"
 )
 
 
 def read_object(value: Any) -> tuple[RawSplit, RawSplit | None]:
-    """Return the training split and the test split (None if there is none) of a Python object.
+    """Read a dataset that was passed in Python; return (training split, test split or None).
 
     Raises:
         BadDataError: the object is invalid or of an unsupported type.
@@ -34,8 +34,8 @@ def read_object(value: Any) -> tuple[RawSplit, RawSplit | None]:
         if all(map(_is_split, value)):
             if len(value) == 3:
                 raise BadDataError(
-                    "three splits were passed; pass two, as (train, test), in the data argument "
-                    "and leave out the third"
+                    "three splits were passed as the data, but only two are supported; pass "
+                    "data=(train, test), and set data.validation if you need a validation set"
                 )
             return _from_splits(*value)
         samples, labels, *clients = value
@@ -47,7 +47,7 @@ def read_object(value: Any) -> tuple[RawSplit, RawSplit | None]:
     if _is_split(value):
         return _from_splits(value)
     raise BadDataError(
-        f"this {type(value).__name__} is not a supported dataset; {SUPPORTED_OBJECTS}"
+        f"this {type(value).__name__} is not a supported dataset; pass {SUPPORTED_OBJECTS}"
     )
 
 
@@ -68,7 +68,7 @@ def _from_mapping(value: Mapping[Any, Any]) -> tuple[RawSplit, RawSplit | None]:
 
 
 def _from_splits(*splits: Any) -> tuple[RawSplit, RawSplit | None]:
-    """Convert a training set and an optional test set, given as Python objects, to raw splits."""
+    """Extract samples and labels from a training set and an optional test set given in Python."""
     splits = tuple(map(torch_datasets.simplify, splits))
     if all(map(_is_stored_table, splits)):
         return hub.read_splits(dict(zip(("train", "test"), splits, strict=False)))
@@ -106,13 +106,13 @@ def to_arrow(value: Any) -> Any:
         return pa.Table.from_pandas(value.rename(columns=str))
     except (pa.ArrowException, ValueError) as error:
         raise BadDataError(
-            f"the DataFrame cannot be converted ({str(error)[:80]}); give each column a unique "
-            "name and a single type"
+            f"the DataFrame cannot be converted to an Arrow table ({str(error)[:80]}); give each "
+            "column a unique name and a single type"
         ) from None
 
 
 def to_texts(samples: Any) -> Texts | None:
-    """Convert a sequence of strings to `Texts`; return None for any other value."""
+    """Pack a sequence of strings into a compact `Texts` container; return None for other values."""
     if isinstance(samples, str | bytes) or not hasattr(samples, "__len__"):
         return None
     texts = [*samples] if getattr(samples, "ndim", 1) == 1 else []
@@ -132,8 +132,9 @@ def _check_order(samples: Any, labels: Any) -> None:
     rows, labelled = samples.index, labels.index
     if not rows.equals(labelled) and rows.sort_values().equals(labelled.sort_values()):
         raise BadDataError(
-            "the samples and their labels or clients have the same index in a different order; "
-            "pass labels.loc[samples.index], or reset_index(drop=True) if the rows already match"
+            "the pandas samples and their labels or client IDs have the same index in a different "
+            "order, so rows could be mismatched; pass labels.loc[samples.index], or call "
+            "reset_index(drop=True) on both if the rows already correspond"
         )
 
 
@@ -141,7 +142,8 @@ def to_array(value: Any) -> np.ndarray:
     """Convert a tensor, sparse matrix or nested list to an array, padding ragged token lists."""
     if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
         raise BadDataError(
-            "the array has masked values; fill them with .filled() or remove the samples"
+            "the NumPy array has masked values; replace them with array.filled(VALUE) or remove "
+            "those samples"
         )
     if hasattr(value, "detach"):
         value = value.detach().cpu()
@@ -155,7 +157,10 @@ def to_array(value: Any) -> np.ndarray:
     if array.dtype.kind == "O" and array.ndim == 1 and len(array) and np.ndim(array[0]) == 1:
         return pad_tokens(array)[0]
     if not array.ndim:
-        raise BadDataError(f"expected an array but got {type(value).__name__}; {SUPPORTED_OBJECTS}")
+        raise BadDataError(
+            f"expected an array but got {type(value).__name__}; pass the samples and the labels as "
+            "arrays, tensors or lists with one element per sample"
+        )
     return array
 
 

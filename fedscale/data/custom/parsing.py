@@ -61,7 +61,7 @@ class FileFormat:
 def detect_decimal_mark(
     columns: Mapping[str, pa.ChunkedArray], semicolons: bool
 ) -> tuple[str, str]:
-    """Return a file's decimal mark, "," or ".", and a note if it had to be guessed.
+    """Return a CSV file's decimal mark, "," or ".", and a warning if it had to be guessed.
 
     Args:
         columns: the string columns, by name.
@@ -72,40 +72,43 @@ def detect_decimal_mark(
     """
     import pyarrow.compute as pc
 
-    sure: dict[str, str] = {}
-    either: dict[str, str] = {}
+    examples: dict[str, str] = {}
+    ambiguous: dict[str, str] = {}
     for mark in ",.":
-        if mark == "." and not (semicolons or sure or either):
+        if mark == "." and not (semicolons or examples or ambiguous):
             break  # no number contains a comma, so the decimal mark is a point
         for name, column in columns.items():
-            if len(sure) + len(either) < 4 and pc.any(pc.match_substring(column, mark)).as_py():
-                for pattern, form in ((sure, _UNAMBIGUOUS), (either, _AMBIGUOUS)):
+            if (
+                len(examples) + len(ambiguous) < 4
+                and pc.any(pc.match_substring(column, mark)).as_py()
+            ):
+                for pattern, form in ((examples, _UNAMBIGUOUS), (ambiguous, _AMBIGUOUS)):
                     if mark not in pattern and (
                         value := _first_match(column, _pattern_for(form, mark))
                     ):
                         pattern[mark] = f"column {name}: {value}"
-    if len(sure) == 2:
+    if len(examples) == 2:
         raise BadDataError(
-            f"the file mixes decimal commas and decimal points ({sure[',']}; {sure['.']}); use one "
-            "decimal mark throughout the file"
+            f"the file mixes decimal commas and decimal points ({examples[',']}; "
+            f"{examples['.']}); use one decimal mark throughout the file"
         )
-    if sure:
-        return next(iter(sure)), ""
-    if "," in either and "." in either:
+    if examples:
+        return next(iter(examples)), ""
+    if "," in ambiguous and "." in ambiguous:
         raise BadDataError(
-            f"the decimal mark is ambiguous ({either[',']}; {either['.']}); remove the thousands "
-            "separators from the numbers in the file"
+            f"the decimal mark is ambiguous ({ambiguous[',']}; {ambiguous['.']}); remove the "
+            "thousands separators from the numbers in the file"
         )
-    if "," in either:
-        value = either[","].rpartition(" ")[2]
+    if "," in ambiguous:
+        value = ambiguous[","].rpartition(" ")[2]
         meant = value.replace(",", "." if semicolons else "")
-        return "," if semicolons else ".", f"{either[',']} is read as {meant}"
-    if "." in either and semicolons:
-        value = either["."].rpartition(" ")[2]
+        return "," if semicolons else ".", f"{ambiguous[',']} is read as {meant}"
+    if "." in ambiguous and semicolons:
+        value = ambiguous["."].rpartition(" ")[2]
         raise BadDataError(
-            f"{either['.']} may mean {value.replace('.', '')} or a decimal number; write "
-            f"{value.replace('.', '')} or {value.replace('.', ',')} in the file to make the value "
-            "unambiguous"
+            f"the number in {ambiguous['.']} may mean {value.replace('.', '')} or a decimal "
+            f"number, because the point could be a thousands separator; write "
+            f"{value.replace('.', '')} or {value.replace('.', ',')} in the file instead"
         )
     return ".", ""
 
@@ -134,7 +137,6 @@ def parse_column(name: str, column: pa.ChunkedArray, mark: str = ".") -> pa.Chun
         BadDataError: a mostly numeric column has a value that is neither a number nor missing.
     """
     import pyarrow as pa
-    import pyarrow.compute as pc
 
     if mark == "." and (numbers := _cast(column, pa.float64())) is not None:
         return numbers
@@ -148,7 +150,7 @@ def parse_column(name: str, column: pa.ChunkedArray, mark: str = ".") -> pa.Chun
     if (numbers := parse_dates(text)) is not None:
         return numbers
     _reject_mixed(name, text, mark)
-    return pc.if_else(pc.equal(column, ""), None, column)
+    return mask_empty(column)
 
 
 def to_strings(column: pa.ChunkedArray) -> pa.ChunkedArray:
@@ -157,6 +159,13 @@ def to_strings(column: pa.ChunkedArray) -> pa.ChunkedArray:
     import pyarrow.compute as pc
 
     return pc.utf8_trim_whitespace(column.cast(pa.large_string()))
+
+
+def mask_empty(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Replace the empty strings in a table column by nulls."""
+    import pyarrow.compute as pc
+
+    return pc.if_else(pc.equal(column, ""), None, column)
 
 
 def _mask_missing(column: pa.ChunkedArray) -> pa.ChunkedArray:
@@ -191,9 +200,8 @@ def colliding_labels(column: pa.ChunkedArray) -> list[str]:
 def parse_clients(column: pa.ChunkedArray) -> tuple[pa.ChunkedArray, int]:
     """Parse a string column of client IDs without merging distinct IDs such as 1 and 01.
 
-    Return the IDs and a revision number: 1 if earlier releases parsed them differently, else 0.
-
-    Integer IDs become numbers, so that they sort numerically. All others stay strings.
+    Integer IDs become numbers, so that they sort numerically; all others stay strings. Return the
+    IDs and a flag, which is 1 if earlier fedscale releases misread them and otherwise 0.
     """
     import pyarrow as pa
 
@@ -215,7 +223,7 @@ def parse_labels(column: pa.ChunkedArray) -> pa.ChunkedArray:
         numbers = _cast(pc.replace_substring(column, ",", "."), pa.float64())
         if numbers is not None and pc.any(pc.not_equal(pc.floor(numbers), numbers)).as_py():
             return numbers
-    return pc.if_else(pc.equal(column, ""), None, column)
+    return mask_empty(column)
 
 
 def _cast(column: pa.ChunkedArray, kind: pa.DataType) -> pa.ChunkedArray | None:
@@ -228,7 +236,10 @@ def _cast(column: pa.ChunkedArray, kind: pa.DataType) -> pa.ChunkedArray | None:
 
 
 def _normalize_numbers(text: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
-    """Remove currency signs, percent signs and thousands separators, and use decimal points."""
+    """Rewrite number strings in plain form, for example "1.234,5 €" as "1234.5".
+
+    `mark` is the decimal mark that the strings use.
+    """
     import pyarrow.compute as pc
 
     text = pc.replace_substring(pc.utf8_normalize(text, "NFKC"), "−", "-")
@@ -242,7 +253,7 @@ def _normalize_numbers(text: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
 
 
 def _reject_mixed(name: str, text: pa.ChunkedArray, mark: str) -> None:
-    """Reject a mostly numeric column with stray text, which is unlikely to be categorical."""
+    """Raise `BadDataError` if a mostly numeric column has a non-numeric cell, such as a typo."""
     import pyarrow.compute as pc
 
     number = pc.match_substring_regex(

@@ -1,4 +1,4 @@
-"""Read plays as federated text data: each speaker is a client and each speech a sample."""
+"""Read theatre plays as federated text data: each speaker is a client and each speech a sample."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ MIN_CHARACTERS = 2_000
 
 
 def read(files: Sequence[File]) -> tuple[RawSplit, None]:
-    """Read speeches that start with a `NAME:` line and are separated by blank lines."""
+    """Read plays as a training split with one text per speech and one client per speaker.
+
+    A speech starts with a `NAME:` line and ends at a blank line. There is no test split.
+    """
     speeches: list[tuple[str, str]] = []
     for file in files:
         for part in delimited.read_text(file.path)[0].split("\n\n"):
@@ -32,8 +35,8 @@ def read(files: Sequence[File]) -> tuple[RawSplit, None]:
     kept = [(name, text) for name, text in speeches if spoken[name] >= MIN_CHARACTERS]
     names = np.array([name for name, _ in kept], dtype=object)
     note = Info(
-        f"using {len({*names}):,} of {len(spoken):,} speakers with at least {MIN_CHARACTERS:,} "
-        f"characters"
+        f"only the {len({*names}):,} of {len(spoken):,} speakers whose speeches total at least "
+        f"{MIN_CHARACTERS:,} characters are used"
     )
     texts = Texts.of(text for _, text in kept)
     labels = np.zeros(len(kept), np.int64)

@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 
 
 class Preprocessor:
-    """Converts tables, image files, datasets and arrays to a model's input array.
+    """Encodes raw prediction inputs (tables, images, arrays) in the same way as the training data.
 
     It is built from the sample description that is stored with every run and saved model. The
     description's `preprocessing` entry is a JSON object whose keys are all optional:
@@ -111,7 +111,7 @@ class Preprocessor:
         """Read prediction inputs from a path, as a table, named arrays or a list of image paths."""
         if not os.path.exists(path):
             raise BadDataError(
-                f"{path[:200]}: no such file or folder; check the path of the prediction input"
+                f"{path[:200]}: no such file or folder; check the path of the data to predict on"
             )
         extension = delimited.file_extension(path)
         if os.path.isdir(path) or extension in IMAGE_EXTENSIONS:
@@ -158,8 +158,9 @@ class Preprocessor:
             if len(names) == table.num_columns:
                 return table.rename_columns(names).replace_schema_metadata(table.schema.metadata)
         raise BadDataError(
-            f"the table has {table.num_columns} columns; pass the {len(self.inputs)} input columns "
-            "in the order of the training file"
+            f"the table has {table.num_columns} columns, but the model was trained on a file with "
+            f"{len(self.inputs)} unnamed input columns; pass those columns in the order of the "
+            "training file"
         )
 
     def _is_encoded(self, samples: Any) -> bool:
@@ -200,12 +201,12 @@ class Preprocessor:
             inputs = columns.select_features(table).columns.columns
             return np.stack([each.cast("float64", safe=False).to_numpy() for each in inputs], 1)
         except (ValueError, NotImplementedError):
-            remedy = (
+            expected_input = (
                 f"the columns {join_first(self.inputs, 8)}" if self.inputs else "a numeric array"
             )
             raise BadDataError(
-                f"the model has no encoding for columns {join_first(table.column_names)}; pass "
-                f"{remedy} as the prediction input, as in training"
+                f"the model has no encoding for columns {join_first(table.column_names)}, which "
+                f"are not all numeric and were not seen in training; pass {expected_input} instead"
             ) from None
 
     def _decimal_mark(self, table: pa.Table) -> str:
@@ -226,7 +227,8 @@ class Preprocessor:
         if self.dtype != np.uint8:
             raise BadDataError(
                 f"the samples are images or strings, but this model was trained on {self.dtype} "
-                f"arrays of shape {self.shape}; apply the same transform as for training"
+                f"arrays of shape {self.shape}; convert the samples to such arrays with the same "
+                "transform as for training"
             )
         white = int(self.pixel_range[1])
         shift = self.settings.get("shift", decoding.bits_to_drop(white) if white > 255 else 8)
@@ -294,8 +296,8 @@ def _without_labels(source: Any) -> Any:
     if isinstance(source, Mapping):
         if (samples := torch_loaders.sample_of(source)) is None:
             raise BadDataError(
-                "no array of samples was found in the prediction input; name it one of "
-                f"{', '.join(SAMPLES)}"
+                "no array of samples was found in the dictionary or .npz file to predict on; "
+                f"store the samples under one of the keys {', '.join(SAMPLES)}"
             )
         return samples
     if torch_loaders.is_loader(source) or torch_loaders.is_stream(source):
@@ -309,7 +311,7 @@ def _without_labels(source: Any) -> Any:
 
 
 def _input_of(item: Any) -> Any:
-    """Return the input part of a dataset item or batch, which need not have a label."""
+    """Return the model input of a dataset item or batch, such as x from (x, label)."""
     if isinstance(item, Mapping):
         return _without_labels(item)
     if isinstance(item, tuple) or (isinstance(item, list) and not np.isscalar(item[0])):
@@ -323,13 +325,17 @@ def _column(table: pa.Table, name: str) -> pa.ChunkedArray:
     if match := columns.find_column(table.column_names, [name_key(name)]):
         return table[match]
     raise BadDataError(
-        f"the table lacks column {name}, which this model was trained on; its columns are "
-        f"{join_first(table.column_names, 30)}"
+        f"the table lacks column {name}, which this model was trained on; add that column (the "
+        f"table has {join_first(table.column_names, 30)})"
     )
 
 
 def _encode(encoder: ColumnEncoder, column: pa.ChunkedArray, decimal_mark: str) -> np.ndarray:
-    """Encode a column with the type it had in training, whatever its values look like now."""
+    """Encode a column of prediction inputs as features, using the `encoder` fitted in training.
+
+    The column keeps its training type: a categorical column stays categorical even if all its new
+    values look like numbers.
+    """
     import pyarrow as pa
 
     name, dates = encoder.name, encoder.origin is not None
@@ -349,10 +355,9 @@ def _encode(encoder: ColumnEncoder, column: pa.ChunkedArray, decimal_mark: str) 
         column = parsing.parse_column(name, text, decimal_mark) if parsed is None else parsed
     wrong = column.type in strings or pa.types.is_nested(column.type)
     if len(column.drop_null()) and (wrong or pa.types.is_temporal(column.type) != dates):
+        first_values = [str(value)[:40] for value in column.drop_null()[:3].to_pylist()]
         raise BadDataError(
             f"column {name} must contain {'dates' if dates else 'numbers'}, as it did in training, "
-            f"but it has "
-            f"{join_first([str(value)[:40] for value in column.drop_null()[:3].to_pylist()])}"
-            "; correct that column in the prediction input"
+            f"but it has {join_first(first_values)}; correct that column in the data to predict on"
         )
     return encoder.encode(column)

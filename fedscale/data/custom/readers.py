@@ -33,35 +33,36 @@ Tables = tuple[RawSplit, RawSplit | None]
 TABLE_EXTENSIONS = (*delimited.CSV_EXTENSIONS, ".parquet", ".arrow", ".feather")
 
 
-def read_path(place: str, files: Sequence[File], label: str = "") -> Tables:
+def read_path(place: str, files: Sequence[File], label: str = "", text: str = "") -> Tables:
     """Read a dataset from a file or folder.
 
     Args:
         place: path of the file or folder.
         files: the files at that path.
         label: name of the label column; empty to use the recognized names.
+        text: the value of `data.text`, which names the text columns of a table.
 
     Raises:
         BadDataError: the format is unsupported or the content is invalid.
     """
     if os.path.isdir(place):
-        return _read_folder(files, label)
+        return _read_folder(files, label, text)
     ending = delimited.file_extension(place)
     if ending == ".zip":
-        return _read_zip(place, label)
+        return _read_zip(place, label, text)
     if ending == ".npz":
         return _read_npz(place, label)
     if ending == text_files.EXTENSION and not label and text_files.is_prose(place):
         return text_files.read(files)
     if ending == ".json" and leaf.is_leaf(place):
         return leaf.read([File(os.path.basename(place), place, 0, 0)])
-    table, notes = table_files.read_table(place, label)
+    table, notes = table_files.read_table(place, label, text)
     train, test = columns.to_splits(table, label)
     return train.with_notes(*notes), test
 
 
-def _read_folder(files: Sequence[File], label: str) -> Tables:
-    """Read a folder of images, LEAF files, tables or texts, in that order of preference."""
+def _read_folder(files: Sequence[File], label: str, text: str) -> Tables:
+    """Read a dataset folder as images, LEAF files, tables or texts, whichever matches first."""
 
     def having(*extensions: str) -> list[File]:
         return [file for file in files if delimited.file_extension(file.path) in extensions]
@@ -77,14 +78,14 @@ def _read_folder(files: Sequence[File], label: str) -> Tables:
     tables = having(*TABLE_EXTENSIONS) or tables or (texts if label else [])
     if not tables:
         return text_files.read(files) if texts else image_folders.read(files, label)
-    train, test = table_folders.read_folder(tables, label)
+    train, test = table_folders.read_folder(tables, label, text)
     if unused := sorted({*having(*secondary, ".json", *table_files.WORKBOOKS)} - {*tables}):
         names = join_first([file.name for file in unused])
         train = train.with_notes(f"files in other formats are ignored: {names}")
     return train, test
 
 
-def _read_zip(place: str, label: str) -> Tables:
+def _read_zip(place: str, label: str, text: str) -> Tables:
     """Unpack a ZIP archive into a temporary folder and read the dataset in it."""
     scratch = tempfile.TemporaryDirectory(prefix="fedscale-")
     try:
@@ -97,7 +98,7 @@ def _read_zip(place: str, label: str) -> Tables:
         ) from None
     files = list_files(scratch.name)
     inside = files[0].path if len(files) == 1 else scratch.name
-    train, test = read_path(inside, list_files(inside), label)
+    train, test = read_path(inside, list_files(inside), label, text)
     return _keep_alive(train, scratch), None if test is None else _keep_alive(test, scratch)
 
 
@@ -125,8 +126,9 @@ def load_npz(path: str) -> dict[str, np.ndarray]:
     except Exception as error:  # zipfile, zlib and NumPy raise many unrelated types
         if "Object arrays" in str(error):
             raise BadDataError(
-                "object arrays are not loaded because they require pickle; save lists of tokens "
-                "as .parquet"
+                "the .npz file contains object arrays, which are not loaded because they require "
+                "pickle; save plain numeric arrays, or use a .parquet file for token lists of "
+                "different lengths"
             ) from None
         raise BadDataError(
             "the file is not a valid .npz archive; save it with numpy.savez"

@@ -1,4 +1,4 @@
-"""The raw dataset split that every reader returns, and the recognized column names."""
+"""The container for a parsed training or test set, and the column names that are recognized."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ class BadDataError(ValueError):
 
 
 class Info(str):
-    """A note about a routine conversion, which is logged but not stored as a run's warning."""
+    """An informational message about how a dataset was read, such as "column x is one-hot encoded".
+
+    It is printed, but unlike a warning it is not saved with the run's results.
+    """
 
 
 SAMPLES = (
@@ -44,7 +47,7 @@ TESTS = ("test", "testing", "validation", "valid", "val", "dev", "eval")
 
 @dataclass(frozen=True)
 class EncodedImages:
-    """A lazy sequence of encoded images.
+    """A sequence of image files (paths or bytes) that have not been decoded yet.
 
     Attributes:
         count: the number of images.
@@ -65,7 +68,7 @@ class EncodedImages:
 
 @dataclass(frozen=True)
 class RawSplit:
-    """One raw dataset split: N samples, their labels and optionally their clients.
+    """A training or test set as parsed from its source: N samples, labels and optional client IDs.
 
     Attributes:
         items: an array (N, …), encoded images, texts or table columns.
@@ -101,11 +104,11 @@ class RawSplit:
 
     def __post_init__(self) -> None:
         """Check that every sample has exactly one label and one client."""
-        for what, column in (("labels", self.labels), ("clients", self.clients)):
+        for labels_or_clients, column in (("labels", self.labels), ("clients", self.clients)):
             if column is not None and len(column) != len(self.items):
                 raise BadDataError(
-                    f"there are {len(self.items):,} samples but {len(column):,} {what}; provide "
-                    "one per sample"
+                    f"there are {len(self.items):,} samples but {len(column):,} "
+                    f"{labels_or_clients}; provide exactly one per sample"
                 )
 
     def with_notes(self, *notes: str) -> RawSplit:

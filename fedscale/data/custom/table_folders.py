@@ -38,13 +38,15 @@ class _Shard:
     rows: pa.Table = None
 
 
-def read_folder(files: Sequence[File], label: str) -> tuple[RawSplit, RawSplit | None]:
+def read_folder(
+    files: Sequence[File], label: str, text: str = ""
+) -> tuple[RawSplit, RawSplit | None]:
     """Combine table files into a training and an optional test split, matching columns by name.
 
     Raises:
         BadDataError: the role of a file is unclear, or the files have different columns.
     """
-    shards, notes = _read_shards(_assign_splits(files), label)
+    shards, notes = _read_shards(_assign_splits(files), label, text)
     first, second, unused = choose_splits({shard.split for shard in shards})
     shards = [shard for shard in shards if shard.split in (first, second)]
     _unify_types(shards, label)
@@ -94,19 +96,22 @@ def _assign_splits(files: Sequence[File]) -> list[_Shard]:
     marked = any(shard.split in TRAINS for shard in shards)
     if marked and unmarked:
         raise BadDataError(
-            f"{join_first([shard.file.name for shard in unmarked])} belongs to neither the "
-            f"training nor "
-            "the test set; start its name with train or test, or remove it"
+            f"the file {join_first([shard.file.name for shard in unmarked])} belongs to neither "
+            "the training nor the test set; start its name with 'train' or 'test', or remove it "
+            "from the folder"
         )
     if not marked and not unmarked:
-        names = join_first([file.name for file in files])
-        raise BadDataError(f"the folder has no training table, only {names}; add a train.csv")
+        test_files = join_first([file.name for file in files])
+        raise BadDataError(
+            f"the folder has no training table, only {test_files}; add a file whose name starts "
+            "with 'train', such as train.csv"
+        )
     for shard in unmarked:
         shard.split = TRAINS[0]
     return sorted(shards, key=lambda shard: shard.split not in TRAINS)
 
 
-def _read_shards(shards: Sequence[_Shard], label: str) -> tuple[list[_Shard], list[str]]:
+def _read_shards(shards: Sequence[_Shard], label: str, text: str) -> tuple[list[_Shard], list[str]]:
     """Read each table file; return the loaded files and warnings about how they were read.
 
     Unusable test files are skipped with a warning.
@@ -116,7 +121,7 @@ def _read_shards(shards: Sequence[_Shard], label: str) -> tuple[list[_Shard], li
     for shard in shards:
         name, training = shard.file.name, shard.split in TRAINS
         try:
-            rows, file_notes = table_files.read_table(shard.file.path, label)
+            rows, file_notes = table_files.read_table(shard.file.path, label, text)
             no_labels = columns.find_optional_label(rows, label)[2]
             if no_labels and labelled and not training:
                 raise BadDataError(no_labels)
@@ -139,16 +144,16 @@ def _read_shards(shards: Sequence[_Shard], label: str) -> tuple[list[_Shard], li
 def _check_has_columns(test: pa.Table, train: pa.Table) -> None:
     """Raise `BadDataError` if a test table lacks columns of the training table.
 
-    GLUE's test files, for example, have no labels. The check passes if the client ID column is
-    among the missing ones.
+    This detects test files without labels, such as GLUE's. Test tables without the client ID column
+    are always accepted.
     """
     present = {*map(name_key, test.column_names)}
     names = columns.select_features(train).columns.column_names
     missing = [name for name in names if name_key(name) not in present]
     if missing and columns.find_column(missing, CLIENTS) is None:
         raise BadDataError(
-            f"it lacks column {join_first(missing)}, which the training table has"
-            "; add the column to this test table"
+            f"the test table lacks column {join_first(missing)}, which the training table has; use "
+            "the same columns in both tables"
         )
 
 
@@ -227,5 +232,6 @@ def _concatenate(shards: Sequence[_Shard]) -> pa.Table:
         return pa.concat_tables([shard.rows for shard in shards], promote_options="permissive")
     except pa.ArrowException as error:
         raise BadDataError(
-            f"column types differ between the files ({str(error)[:120]}); use one type per column"
+            f"column types differ between the files of the dataset folder ({str(error)[:120]}); "
+            "give each column the same type in every file"
         ) from None

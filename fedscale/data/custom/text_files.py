@@ -57,12 +57,13 @@ def _read_split(files: Sequence[File]) -> RawSplit:
         clients += [client] * len(samples)
         classes += [name] * len(samples)
         notes += [f"{os.path.basename(file.path)}: {note}" for note in file_notes]
-    for what, names in (("class", classes), ("client", clients)):
+    for class_or_client, names in (("class", classes), ("client", clients)):
         if any(names) and not all(names):
-            row = texts[names.index("")]
+            stray_text = texts[names.index("")]
             raise BadDataError(
-                f"some texts are in no {what} folder (such as the text {row[:40]!r}); move or "
-                "remove them"
+                f"some texts are in no {class_or_client} folder although others are (for example, "
+                f"{stray_text[:40]!r}); move their files into a {class_or_client} folder or remove "
+                "them"
             )
     return RawSplit(
         Texts.of(texts),
@@ -76,15 +77,15 @@ def _read_split(files: Sequence[File]) -> RawSplit:
 def _client_and_class(name: str) -> tuple[str, str]:
     """Parse (client ID, class name) from a path like clients/CLIENT/CLASS/FILE.txt.
 
-    A part that the path lacks is returned as "".
+    A name that the path lacks is returned as "".
     """
     first, *folders = [*name.split("/")[:-1], ""]
     if f"{first.lower()}/" != CLIENTS_FOLDER:
         return "", first
     if len(folders) < 2:
         raise BadDataError(
-            f"{name} is misplaced; use {CLIENTS_FOLDER}CLIENT/FILE{EXTENSION} as the path of each "
-            "client's text files"
+            f"{name} is misplaced: it is in clients/ but not in a client's subfolder; store each "
+            "text file as clients/CLIENT/FILE.txt"
         )
     return folders[0], folders[1]
 

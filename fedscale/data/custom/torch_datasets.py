@@ -79,7 +79,7 @@ def simplify(source: Any) -> Any:
 
 
 def read_splits(sources: Sequence[Any]) -> list[RawSplit]:
-    """Read each PyTorch dataset or `DataLoader` in full and convert it to a raw split.
+    """Load all samples and labels of each PyTorch dataset or `DataLoader` into arrays.
 
     The 16-bit images of all splits are scaled to 8 bits by the same factor.
     """
@@ -122,8 +122,8 @@ def _inspect(image: Any) -> tuple[tuple[int, int], int]:
         return decoding.inspect_image(image)
     except OSError:
         raise BadDataError(
-            "a sample consists of bytes that are not an image; decode it first in the dataset's "
-            "__getitem__, returning a tensor or an array"
+            "a sample consists of bytes that are not an image file; make the dataset's "
+            "__getitem__ decode the bytes and return a tensor or an array"
         ) from None
 
 
@@ -176,8 +176,8 @@ def _unzip(dataset: Any, items: Sequence[Any]) -> _Items:
     for position, item in enumerate(items):
         if (pair := as_pair(item)) is None:
             raise BadDataError(
-                f"item {position} of the dataset is not a (sample, label) pair; return a tuple, "
-                "or a dictionary with the keys x and label"
+                f"item {position} of the dataset is not a (sample, label) pair; make __getitem__ "
+                "return such a tuple, or a dictionary with the keys 'x' and 'label'"
             )
         if position == 0 and isinstance(item, Mapping) and len(item) > 2:
             unused = [str(key) for key in item if all(item[key] is not used for used in pair)]
@@ -194,8 +194,8 @@ def _unzip(dataset: Any, items: Sequence[Any]) -> _Items:
         return _Items(dataset, samples, np.array(labels), notes)
     except ValueError:
         raise BadDataError(
-            "the labels differ in shape; use one label per sample"
-            ", with the same shape in every item of the dataset"
+            "the labels differ in shape between the dataset's items; make __getitem__ return a "
+            "label of the same shape for every sample"
         ) from None
 
 
@@ -215,7 +215,8 @@ def _stack(samples: list[Any]) -> np.ndarray | Texts:
         return pad_tokens(samples)[0]
     if len(shapes) > 1:
         raise BadDataError(
-            f"the samples have {len(shapes)} different shapes; resize them to one shape"
+            f"the samples have {len(shapes)} different shapes and cannot be stacked; add a "
+            "transform that resizes them to one shape"
         )
     return np.stack([np.asarray(sample) for sample in samples])
 
@@ -258,9 +259,9 @@ def _class_names(dataset: Any) -> tuple[str, ...]:
 
 
 def _keeps_labels(dataset: Any, count: int) -> bool:
-    """Return whether a dataset's label transform, such as `target_transform`, keeps each class.
+    """Return whether a dataset's `target_transform` or `set_transform` leaves classes unchanged.
 
-    `count` is the number of classes. One-hot encoding counts as keeping the class.
+    `count` is the number of classes. One-hot encoding does not count as a change.
     """
     try:
         if hub.is_dataset(dataset):
@@ -300,8 +301,9 @@ def _align_classes(splits: Sequence[_Items]) -> tuple[str, ...]:
                 uncertain or np.size(split.labels[0]) not in (1, len(shared))
             ):
                 raise BadDataError(
-                    "parts of the dataset number their classes differently, and a wrapper or "
-                    "transform may change the labels; give all parts the same class_to_idx"
+                    "the training, test or concatenated datasets number their classes "
+                    "differently, and cannot be aligned because a wrapper or transform may change "
+                    "the labels; give all of them the same class_to_idx"
                 )
             split.labels[rows] = renumber(split.labels[rows], codes, len(shared))
             split.notes.append(note)

@@ -25,7 +25,10 @@ _INPUT_KEYS = ("pixel_values", *SAMPLES, *TEXT_COLUMNS)
 
 @dataclass(frozen=True)
 class Epoch:
-    """The dataset indices that a loader visits, grouped into batches, and a note for the user."""
+    """The batches of dataset indices that a `DataLoader` visits in one epoch.
+
+    `note` is a warning for the user, for example that `drop_last` omits samples.
+    """
 
     batches: list[list[Any]]
     note: str = ""
@@ -79,7 +82,7 @@ def _field(item: Any, names: Iterable[str]) -> Any:
 
 @contextmanager
 def seeded(loader: Any) -> Iterator[None]:
-    """Make a loader's random draws repeatable, and restore the caller's random state afterwards."""
+    """Seed the global random generators while a `DataLoader` is read, then restore their states."""
     import torch
 
     samplers = [
@@ -102,7 +105,10 @@ def seeded(loader: Any) -> Iterator[None]:
 
 
 def finite(values: Iterable[Any], name: str) -> Iterator[Any]:
-    """Iterate over items, batches or indices, raising `BadDataError` if they seem endless."""
+    """Yield from a dataset, loader or sampler, raising `BadDataError` if it appears to be endless.
+
+    `name` describes the iterable in the error message.
+    """
     try:
         length = len(values) if isinstance(values, Sized) else 0
     except (TypeError, NotImplementedError):  # a loader of a dataset without a length
@@ -115,8 +121,8 @@ def finite(values: Iterable[Any], name: str) -> Iterator[Any]:
             size += getattr(pair[0], "nbytes", 0) if pair else 0
             if count > MAX_STREAM_ITEMS or size > MAX_STREAM_BYTES:
                 raise BadDataError(
-                    f"the {name} did not end after {count:,} items; make it finite and give it a "
-                    "__len__"
+                    f"the {name} did not end after {count:,} items, but all data must be loaded "
+                    "before training; make this iterable finite and give it a __len__ method"
                 )
         yield value
 
@@ -141,7 +147,10 @@ def plan_epoch(loader: Any) -> Epoch:
     with seeded(loader):
         first, second = _draw(sampler), _draw(sampler)
         if not first.indices:
-            raise BadDataError("the DataLoader yields no samples; check its sampler and drop_last")
+            raise BadDataError(
+                "the DataLoader yields no samples; check that its sampler is not empty and that "
+                "drop_last=True does not drop its only batch"
+            )
         size, shuffled = max(map(len, first.batches)), first != second
         note = ""
         if type(sampler) is BatchSampler and sampler.drop_last:
@@ -191,8 +200,8 @@ def unbatch(batch: Any) -> list[Pair]:
     except (TypeError, ValueError):
         pass
     raise BadDataError(
-        "the DataLoader's batches are not (samples, labels) with the batch dimension first; change "
-        "its collate_fn, or pass loader.dataset"
+        "the DataLoader's batches are not (samples, labels) pairs with the batch dimension first; "
+        "make its collate_fn return such pairs, or pass loader.dataset instead of the loader"
     )
 
 

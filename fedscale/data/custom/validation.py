@@ -22,7 +22,7 @@ _NEARLY_BLACK = 16
 def find_problems(
     items: np.ndarray | Texts, labels: np.ndarray, testing: np.ndarray, names: Sequence[str] = ()
 ) -> Iterator[str]:
-    """Yield a warning for each problem found in a dataset.
+    """Yield warnings about duplicated test samples, label leakage, outliers and similar problems.
 
     Args:
         items: (N, …) the converted samples.
@@ -64,7 +64,7 @@ def warn_if_black(images: Iterable[np.ndarray]) -> Iterator[str]:
 
 
 def subsample(mask: np.ndarray, limit: int) -> np.ndarray:
-    """Return the rows selected by a mask, or a fixed random subset of `limit` of them."""
+    """Return the indices where `mask` is True, subsampled with a fixed seed to at most `limit`."""
     rows = np.flatnonzero(mask)
     if len(rows) <= limit:
         return rows

@@ -26,7 +26,9 @@ DARK = 64
 PixelRange = tuple[float, float]
 """A pixel range: the values of black and of white."""
 UINT8_RANGE: PixelRange = (0.0, 255.0)
-TEXT_NOT_IMAGES = "data.image_size={} applies only to images, but the samples are texts; remove it"
+TEXT_NOT_IMAGES = (
+    "data.image_size={} applies only to images, but the samples are texts; remove the setting"
+)
 
 
 class Concatenation:
@@ -60,7 +62,7 @@ class Concatenation:
 
 @dataclass(frozen=True)
 class Samples:
-    """Converted samples, and a record of how they were converted.
+    """Samples converted to a model's input type, with a record of how they were converted.
 
     Attributes:
         items: a uint8, float32 or int64 array (N, …), texts, or encoded images.
@@ -101,8 +103,9 @@ def read_array(samples: Any, tokens: bool = False) -> Samples:
     array = np.asarray(samples)
     if array.dtype.kind not in "buif" or array.ndim < 2 or not array.size:
         raise BadDataError(
-            f"the samples are {array.dtype} {array.shape}; use a non-empty numeric array of shape "
-            "(N, …) with at least two dimensions"
+            f"the samples are {array.dtype} {array.shape}, which is not a batch of numeric "
+            "samples; pass a non-empty numeric array with at least two dimensions, such as "
+            "(samples, features)"
         )
     if array.dtype.kind == "f":
         _check_finite(array)
@@ -115,8 +118,8 @@ def read_array(samples: Any, tokens: bool = False) -> Samples:
             else (black, white) == (0, 1) and array.ndim == 4
         )
         note = Info(f"the samples are read as images: {black:g} is black, {white:g} is white")
-        anew = not usual and not (integers and white == 1)
-        return Samples(images, (note,) * anew, anew=anew, black_white=(black, white))
+        corrected = not usual and not (integers and white == 1)
+        return Samples(images, (note,) * corrected, anew=corrected, black_white=(black, white))
     if array.dtype.kind in "ui":
         low, high = int(array.min()), int(array.max())
         flat = array.shape[1] in FLAT_IMAGE_SHAPES and array.ndim == 2 and high <= 255
@@ -142,8 +145,8 @@ def _check_finite(array: np.ndarray) -> None:
         broken = ~np.isfinite(array)
         rows = np.unique(np.nonzero(broken)[0])
         raise BadDataError(
-            f"{int(broken.sum()):,} values are missing or infinite, the first in sample "
-            f"{rows[0]}; fill them in or remove the {len(rows):,} affected samples"
+            f"{int(broken.sum()):,} values are missing or infinite, the first in sample {rows[0]}; "
+            f"replace them with finite numbers or remove the {len(rows):,} affected samples"
         )
 
 
@@ -167,7 +170,10 @@ def _flat_image_hint(array: np.ndarray) -> tuple[str, ...]:
 def to_images(
     array: np.ndarray, black_white: PixelRange | None = None
 ) -> tuple[np.ndarray, PixelRange] | None:
-    """Return images as uint8 (N, H, W, 3) with their pixel range, or None for other arrays.
+    """Convert an array to uint8 RGB images (N, H, W, 3), or return None if it does not hold images.
+
+    The result is (images, (black, white)), where black and white are the original pixel values that
+    were mapped to 0 and 255.
 
     Args:
         array: integers or floats.
@@ -205,7 +211,10 @@ def to_images(
 
 
 def _integer_range(array: np.ndarray, low: float, high: float) -> PixelRange | None:
-    """Return the pixel range of an integer array, or None if it does not look like images."""
+    """Guess the (black, white) pixel values of integer images; return None for other data.
+
+    `low` and `high` are the array's minimum and maximum.
+    """
     if low < 0 or high >= (2**16 if array.dtype == np.uint16 or array.ndim == 4 else 2**8):
         return None
     if high > 255:  # scanners often use only 10 or 12 of the 16 bits
@@ -214,7 +223,10 @@ def _integer_range(array: np.ndarray, low: float, high: float) -> PixelRange | N
 
 
 def _float_range(array: np.ndarray, low: float, high: float) -> PixelRange | None:
-    """Return the pixel range of a float array, or None if it does not look like images."""
+    """Guess the (black, white) pixel values of float images; return None for other data.
+
+    `low` and `high` are the array's minimum and maximum.
+    """
     flat = array.ndim == 3
     if not flat and low >= 0 and high <= 1:
         return 0.0, 1.0
@@ -248,8 +260,8 @@ def resize_to_square(items: np.ndarray, side: int) -> np.ndarray:
         images = None if rows is None else to_images(np.rint(rows), UINT8_RANGE)
         if images is None:
             raise BadDataError(
-                f"data.image_size={side} applies only to images, but the samples are "
-                f"{items.dtype} {items.shape[1:]}; remove it"
+                f"data.image_size={side} applies only to images, but the samples are {items.dtype} "
+                f"arrays of shape {items.shape[1:]}; remove the setting"
             )
         return images[0]
     return fit_images(items, side, side)
@@ -277,7 +289,7 @@ def unflatten_images(items: np.ndarray, height: int, width: int) -> np.ndarray |
 
 
 def pad_tokens(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
-    """Pad token sequences on the right to (N, longest). Return them and a note for the user.
+    """Right-pad token sequences to equal length; return the array and a message that says so.
 
     Raises:
         BadDataError: the samples are not sequences of integers.
@@ -286,8 +298,9 @@ def pad_tokens(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
     lengths = np.array([len(row) if row.ndim == 1 else -1 for row in rows])
     if (lengths < 0).any() or any(row.dtype.kind not in "ui" for row in rows if len(row)):
         raise BadDataError(
-            "the samples differ in size, and only token sequences are padded; resize them, or "
-            "pass images as a folder"
+            "the samples differ in size, and only sequences of token IDs are padded "
+            "automatically; give all samples the same shape, or pass images as a folder to have "
+            "them resized"
         )
     tokens = np.full((len(rows), max(1, lengths.max())), PAD, np.int64)
     tokens[np.arange(tokens.shape[1]) < lengths[:, None]] = np.concatenate(rows)
@@ -295,7 +308,7 @@ def pad_tokens(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
 
 
 def padding_note(least: int, most: int) -> str:
-    """Return the note that tells the user that sequences were padded."""
+    """Return a message saying that sequences of `least` to `most` tokens were padded."""
     return Info(
         f"the samples have {least:,} to {most:,} tokens; shorter ones are padded with {PAD}"
     )
@@ -329,10 +342,10 @@ def match_training_format(
         images = to_images(array if rows is None else rows, black_white)
         if images:
             return images[0]
-    allowed = f"images with values from {black_white[0]:g} to {black_white[1]:g}"
+    image_format = f"images with values from {black_white[0]:g} to {black_white[1]:g}"
     if black_white in (UINT8_RANGE, (0.0, 1.0)):
-        allowed = "images: integers from 0 to 255, or floats from 0 to 1"
+        image_format = "images: integers from 0 to 255, or floats from 0 to 1"
     raise BadDataError(
-        f"samples are {array.dtype} from {low:.3g} to {high:.3g}; this model was trained on "
-        f"{allowed if kind == np.uint8 else kind}; convert the samples to that format"
+        f"the samples are {array.dtype} from {low:.3g} to {high:.3g}, but this model was trained "
+        f"on {image_format if kind == np.uint8 else kind}; convert the samples to that format"
     )

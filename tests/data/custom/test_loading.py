@@ -399,7 +399,7 @@ def test_custom_models_learn_from_features_and_tokens(make, network, lr):
     if network is TokenClassifier:
         samples, model = make()[0], fs.load_model(result)
         assert torch.equal(model(samples.astype(np.uint8)), model(samples))  # any integer dtype
-    with pytest.raises(fs.ConfigError, match=r"backbone\.name=cnn: needs images, .* has (f|i)"):
+    with pytest.raises(fs.ConfigError, match=r"backbone\.name=cnn: .*needs images, .* has (f|i)"):
         fs.preset("fedavg", data=make())
 
 
@@ -543,7 +543,7 @@ X, Y = squares(40)
 FRAME = pd.DataFrame(RNG.random((40, 3)))
 WITH_NAN = np.where(np.arange(200).reshape(40, 5) == 17, np.nan, 1.0)
 BAD = {
-    "no such folder": (lambda: "fotos", "data.name='fotos': unknown dataset or missing path"),
+    "no such folder": (lambda: "fotos", "data.name='fotos': this is neither a built-in dataset"),
     "no class folders": (lambda: image_folder(flatten), "has 40 images but no class folders"),
     "one class": (lambda: image_folder(keep_one_class), r"has 1 class \(ash\); at least 2"),
     "unreadable files": (
@@ -560,7 +560,7 @@ BAD = {
         "in no class folder: a.png",
     ),
     "an unknown file type": (lambda: __file__, "file type is not supported"),
-    "no labels": (lambda: write_npz(x=X), "no array of train labels was found among x"),
+    "no labels": (lambda: write_npz(x=X), "no array of train labels was found among"),
     "a label missing": (
         lambda: write_npz(x=X, y=np.where(Y == 3, np.nan, Y)),
         "10 of 40 labels are",
@@ -573,7 +573,7 @@ BAD = {
     ),
     "an array of objects": (
         lambda: write_npz(x=np.array([{}, 2], dtype=object), y=[0, 1]),
-        "object arrays are not loaded",
+        "object arrays, which are not loaded",
     ),
     "a class only in the test set": (
         lambda: write_npz(x=X, y=Y % 3, x_test=X, y_test=Y),
@@ -594,7 +594,7 @@ BAD = {
         lambda: user(users=["a"], user_data={"a": {"x": [[1], [2]], "y": [0, [1]]}}),
         "labels differ in shape",
     ),
-    "a huge label": (lambda: write_npz(x=X, y=Y * 1e30), "too large to be classes"),
+    "a huge label": (lambda: write_npz(x=X, y=Y * 1e30), "too large to be class indices"),
     "a huge number": (lambda: rows(a=[1, 1e99] * 9, y=[0, 1] * 9), "a: 9 values .* too large"),
     "too few for a test set": (lambda: write_npz(x=X[:8], y=Y[:8]), "no class has 5 samples"),
     "datasets not installed": (lambda: "hf:mnist", re.escape(install_command("huggingface"))),
@@ -616,7 +616,7 @@ def test_invalid_files_give_a_one_line_error(name, capsys, monkeypatch):
 def test_impossible_partitions_are_rejected(tmp_path):
     write_images(tmp_path / "photos")
     for keys, text in (
-        ({"data.clients": 33}, r"data\.clients=33: 33 clients share domain photos"),
+        ({"data.clients": 33}, r"data\.clients=33: 33 clients share the source dataset photos"),
         ({"data.partition": "natural"}, r"data\.name=photos has no client IDs"),
         ({"data.partition": "labels_per_client", "data.labels_per_client": 5}, "only 4 classes"),
         ({"data.train_size": 3}, "has 4 classes"),
@@ -706,7 +706,7 @@ def test_image_folder_per_client():
     assert set(data.test.clients) == {0, 1}
     Path("wards/clients/bergen/ash/000.png").rename("wards/clients/bergen/000.png")
     Path("wards").rename("beds")
-    with pytest.raises(fs.ConfigError, match=r"use clients/CLIENT/CLASS/FILE\.png"):
+    with pytest.raises(fs.ConfigError, match=r"as clients/CLIENT/CLASS/FILE\.png"):
         small_config(**{"data.name": "beds"})
 
 
@@ -734,7 +734,9 @@ def test_splits_from_file_names_or_a_column():
     other = shutil.move(
         rows(x=X.reshape(40, -1).tolist(), y=Y.tolist(), split=["a"] * 40), "b.parquet"
     )
-    with pytest.raises(BadDataError, match=r"column split marks no training rows \(it has a\)"):
+    with pytest.raises(
+        BadDataError, match=r"column split marks no training rows \(its values are a\)"
+    ):
         loading.inspect_dataset(other)
 
 

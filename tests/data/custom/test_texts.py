@@ -153,5 +153,7 @@ def test_non_text_models_reject_texts():
     with open("t.jsonl", "w") as file:
         file.writelines(json.dumps({"text": text}) + "\n" for text in TEXTS)
     for backbone in ("nano", "mlp", "cnn"):
-        with pytest.raises(ConfigError, match=f"backbone.name={backbone}: cannot process the text"):
+        with pytest.raises(
+            ConfigError, match=f"backbone.name={backbone}: this model cannot process"
+        ):
             fs.preset("fedavg", **{"data.name": "t.jsonl", "backbone.name": backbone})

@@ -1,0 +1,132 @@
+"""Read JSON and JSON Lines files into Arrow tables."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import TYPE_CHECKING, Any
+
+from fedscale.data.custom import conversations, delimited
+from fedscale.data.custom.table import TRAINS, BadDataError
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+_NOT_SPACE = re.compile(r"[^\s\ufeff]")
+
+
+def read(path: str, lines: bool, text: str = "") -> tuple[pa.Table, list[str]]:
+    """Read a JSON document or JSON Lines; return an Arrow table and any warnings.
+
+    Args:
+        path: path of the file.
+        lines: whether its extension suggests JSON Lines. A list of rows is accepted regardless.
+        text: the value of `data.text`.
+    """
+    if lines and (table := _read_with_arrow(path, text)) is not None:
+        return table, []
+    content, notes = delimited.read_text(path)
+    values = _parse_values(content)
+    are_rows = len(values) > 1 or (lines and isinstance(values[0], dict))
+    try:
+        columns = _to_columns(values if are_rows else values[0])
+        return _to_table(columns, text), notes
+    except (ValueError, TypeError, AttributeError) as error:
+        raise BadDataError(
+            f"the JSON is not a table ({str(error)[:120]}); write a list with one object per "
+            "sample, or one object per line"
+        ) from None
+
+
+def _read_with_arrow(path: str, text: str) -> pa.Table | None:
+    """Read JSON Lines with Arrow's fast parser; return None if it fails or would alter texts."""
+    import pyarrow as pa
+    import pyarrow.json
+
+    try:
+        table = pyarrow.json.read_json(path)
+        table.validate(full=True)
+        types = [table[name].type for name in conversations.verbatim_columns(table, text)]
+    except (pa.ArrowException, OSError, ValueError):
+        return None
+    return None if any(map(pa.types.is_primitive, types)) else table
+
+
+def _parse_values(content: str) -> list[Any]:
+    """Parse consecutive JSON values: one for a JSON document, or one per line for JSON Lines."""
+    values, end, decoder = [], 0, json.JSONDecoder()
+    while start := _NOT_SPACE.search(content, end):
+        try:
+            value, end = decoder.raw_decode(content, start.start())
+        except json.JSONDecodeError as error:
+            line = content.split("\n", error.lineno)[error.lineno - 1].strip()
+            raise BadDataError(
+                f"the file is not valid JSON ({error}); correct the syntax near the line that "
+                f"starts with {line[:40]!r}"
+            ) from None
+        values.append(value)
+    if not values or values == [[]]:
+        raise BadDataError("the file is empty; write one JSON object per sample")
+    return values
+
+
+def _is_records(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and all(isinstance(v, dict) for v in value)
+
+
+def _to_columns(content: Any) -> dict[str, list[Any]]:
+    """Convert parsed JSON rows, columns or chats to a dictionary with one list per column."""
+    import pandas as pd
+
+    if isinstance(content, dict):
+        content = _unwrap(content)
+    elif all(map(_is_records, content)):  # Each row is a bare list of chat messages.
+        content = {"messages": content}
+    frame = pd.DataFrame(content, dtype=object)
+    return {
+        str(name): column.where(column.notna(), None).tolist() for name, column in frame.items()
+    }
+
+
+def _unwrap(content: dict[str, Any]) -> Any:
+    """Extract the rows or the columns of a table from a file's top-level JSON object."""
+    lists = {name: value for name, value in content.items() if isinstance(value, list)}
+    if lists and all(map(_is_records, lists.values())):
+        if lists.keys() & {*TRAINS}:  # {"train": [row, …], "test": [row, …]}
+            return [{**row, "split": name} for name, rows in lists.items() for row in rows]
+        if len(lists) == 1:  # {"version": 1, "data": [row, …]}
+            return next(iter(lists.values()))
+    if not all(isinstance(value, dict) for value in content.values()):
+        return content
+    inner_keys = (key for value in content.values() for key in value)
+    if all(map(str.isdecimal, content)) and not all(map(str.isdecimal, inner_keys)):
+        return [*content.values()]  # {row number: row}
+    # DataFrame.to_json writes {column: {row: value}} by default.
+    return {name: [*column.values()] for name, column in content.items()}
+
+
+def _to_table(columns: dict[str, list[Any]], text: str) -> pa.Table:
+    """Build an Arrow table, storing prompts, responses and mixed-type columns as strings."""
+    import pyarrow as pa
+
+    arrays = {}
+    for name, values in columns.items():
+        try:
+            arrays[name] = pa.array(values)
+        except (pa.ArrowException, OverflowError, UnicodeError):
+            arrays[name] = _to_strings(values)
+    for name in conversations.verbatim_columns(pa.table(arrays), text):
+        if pa.types.is_primitive(arrays[name].type):
+            arrays[name] = _to_strings(columns[name])
+    return pa.table(arrays)
+
+
+def _to_strings(values: list[Any]) -> pa.Array:
+    """Convert JSON values to an Arrow string column, writing non-strings in JSON syntax."""
+    import pyarrow as pa
+
+    def encode(value: Any) -> bytes:
+        text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+        return text.encode("utf-8", "replace")  # JSON allows unpaired surrogates.
+
+    return pa.array([None if value is None else encode(value) for value in values], pa.string())
