@@ -97,7 +97,7 @@ BAD = {
     "more clients than samples": (
         ["dfrost", "data.clients=400", "data.train_size=40", "data.partition=dirichlet"],
         "data.clients=400",
-        "clients per domain",
+        "clients per source dataset",
     ),
     "more clients than iid samples": (
         ["dfrost", "data.partition=iid", "data.clients=2000", "data.train_size=40"],

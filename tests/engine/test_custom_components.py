@@ -470,8 +470,8 @@ BEFORE = [
     ("merge.name=program.py:A", "program.py: this module exits when it is imported; move its"),
     ("merge.name=bad.py:Locked workers=2", "cannot be sent to workers: cannot pickle"),
     ("data.partition=bad.py:Twice", "returned overlapping partitions"),
-    ("data.partition=bad.py:Far", "share() returned positions outside"),
-    ("data.partition=bad.py:Few", "share() returned 0 clients"),
+    ("data.partition=bad.py:Far", "share() returned sample indices outside"),
+    ("data.partition=bad.py:Few", "share() returned 0 index arrays"),
     ("data.partition=bad.py:Falls", "bad.py:"),
 ]
 LATER = [

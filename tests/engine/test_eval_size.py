@@ -122,7 +122,7 @@ def test_interval_is_not_empty_when_all_predictions_are_wrong():
 @pytest.mark.parametrize(
     ("keys", "message"),
     [
-        ({"data.eval_size": 1}, r"^data\.eval_size=1: one sample gives no confidence interval"),
+        ({"data.eval_size": 1}, r"^data\.eval_size=1: evaluating on one sample gives no"),
         ({"data.eval_size": -1}, r"^data\.eval_size=-1: .*greater than or equal to 0"),
     ],
 )
