@@ -236,7 +236,7 @@ def _choose_classes(
 
 
 class IID(_MayBeEmpty):
-    """IID partition: the samples of all domains are shuffled and divided equally."""
+    """IID partition: the samples of all source datasets are shuffled and divided equally."""
 
     key: ClassVar[str] = "iid"
 

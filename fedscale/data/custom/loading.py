@@ -67,7 +67,7 @@ _said: set[tuple[str, str]] = set()
 
 
 def resolve_path(name: str) -> str:
-    """Return the absolute path, in whichever Unicode normalization exists on disk."""
+    """Make a dataset path absolute, encoding its accents (NFC or NFD) as the file system does."""
     path = os.path.abspath(os.path.expanduser(name))
     forms = (path, *(unicodedata.normalize(form, path) for form in ("NFC", "NFD")))
     return next((form for form in forms if os.path.exists(form)), path)

@@ -12,10 +12,10 @@ import numpy as np
 
 
 class BadDataError(ValueError):
-    """A custom dataset is invalid. The message is one line; callers add the dataset's name."""
+    """Raised if a user's dataset is invalid. Callers prefix the message with the dataset's name."""
 
     def __str__(self) -> str:
-        """Return the message on one line, even if it quotes a multi-line cell."""
+        """Return the error message on one line, even if it quotes a multi-line table cell."""
         return " ".join(super().__str__().splitlines())
 
 

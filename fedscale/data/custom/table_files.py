@@ -65,7 +65,7 @@ def _read_binary(path: str, parquet: bool) -> pa.Table:
 
 
 def _validated(table: pa.Table) -> pa.Table:
-    """Return the table, raising ValueError if its strings, names or metadata are corrupt."""
+    """Return an Arrow table, raising ValueError if its strings, names or metadata are corrupt."""
     table.validate(full=True)
     _ = table.column_names, table.schema.pandas_metadata  # both are decoded on access
     return table

@@ -84,7 +84,7 @@ def _duplicates(items: np.ndarray | Texts, testing: np.ndarray) -> Iterator[str]
 
 
 def _contents(items: np.ndarray | Texts) -> Iterator[str | bytes]:
-    """Yield the content of each sample as a hashable value."""
+    """Yield each sample as a string or as bytes, so that duplicates can be found by hashing."""
     if isinstance(items, Texts):
         yield from items
         return

@@ -35,7 +35,7 @@ class Concatenation:
     """Training and test arrays that can be read as one array without copying them."""
 
     def __init__(self, train: np.ndarray, test: np.ndarray) -> None:
-        """Wrap two arrays that have the same dtype and sample shape."""
+        """Wrap training and test arrays that have the same dtype and sample shape."""
         self.train, self.test = train, test
         self.dtype, self.nbytes = train.dtype, train.nbytes + test.nbytes
         self.shape = (len(train) + len(test), *train.shape[1:])
@@ -45,7 +45,7 @@ class Concatenation:
         return self.shape[0]
 
     def __getitem__(self, rows: slice | np.ndarray) -> np.ndarray:
-        """Return the samples in a contiguous slice, or at ascending indices."""
+        """Index the training and test samples as one array, by a slice or by sorted indices."""
         count = len(self.train)
         if isinstance(rows, slice):
             start, stop, _ = rows.indices(len(self))
@@ -56,7 +56,7 @@ class Concatenation:
         return np.concatenate([self.train[first], self.test[second]])
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
-        """Copy both splits into one array."""
+        """Copy the training and test samples into one array."""
         return np.concatenate([self.train, self.test], dtype=dtype)
 
 

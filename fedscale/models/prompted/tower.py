@@ -148,7 +148,7 @@ class TextLearner(Learner):
 
     @torch.no_grad()
     def inputs(self, images: np.ndarray) -> Tensor:
-        """Encode uint8 images (N, H, W, 3) as CLS features, or as patch features for FedOTP."""
+        """Run the frozen image encoder; return CLS features (PromptFL) or patch ones (FedOTP)."""
 
         def read_from(start: int) -> Tensor:
             x = preprocess_images(images[start : start + CHUNK], self.spec, self.device).to(

@@ -425,7 +425,7 @@ def test_validation_split_keeps_every_natural_client(tmp_path):
     for share in (0.1, 0.3, 0.5):
         result = fs.run(run.replace({"data.validation": share, "rounds": 1}))
         assert len(result.facts["samples"]) == 3
-    with pytest.raises(fs.ConfigError, match=r"test_size=9: changes nothing .*validation=0\.5"):
+    with pytest.raises(fs.ConfigError, match=r"test_size=9: .*changes nothing .*validation=0\.5"):
         run.replace({"data.validation": 0.5, "data.test_size": 9})
 
 

@@ -154,7 +154,7 @@ def test_only_global_prompts_are_communicated(method, private):
         ({"head.name": "ridge"}, "head.name=ridge: prompts.name=text derives the classifier"),
         ({"head.normalise": True}, "head.normalise=True: prompts.name=text derives the classifier"),
         ({"merge.head": "local"}, "merge.head=local: prompts.name=text has no separate"),
-        ({"merge.name": "pfpt"}, "prompts.name=text: must be all when merge.name=pfpt"),
+        ({"merge.name": "pfpt"}, "; set prompts.name=all"),
     ],
 )
 def test_incompatible_settings_are_rejected(keys, message):
