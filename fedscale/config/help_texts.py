@@ -11,35 +11,33 @@ import sys
 import textwrap
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any
+from typing import Any, Literal, get_args, get_origin
 
 from pydantic import BaseModel
 
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config.presets import preset
 from fedscale.config.run import RunConfig
-from fedscale.config.settings import documented_choices
-from fedscale.config.slots import BASES
+from fedscale.config.settings import documented_choices, inherited_settings
+from fedscale.config.slots import BASES, DEFAULTS
 from fedscale.methods import METHODS
+from fedscale.models.full.custom import Made
+from fedscale.part import Part
 from fedscale.records.keys import OPTIONAL_SLOTS
 
 START = """# Settings
 
-Pass settings as `KEY=VALUE` on the command line or as overrides to `fs.preset`. A run has the
-settings of the components it uses. `fedscale run METHOD --dry-run` prints all of its values.
+Pass settings as `KEY=VALUE` on the command line or as overrides to `fs.preset`. A sweep takes
+`--seeds` and `--workers` instead of `seed` and `workers`.
 
-- **Defaults** are the effective values at the default `offline` scale, for the method named in
-  parentheses. Related methods mostly share them. The *base* value applies where a preset sets none.
-- The method is a command's first argument, and the scale is chosen with `--scale`.
-- A sweep takes `--seeds` and `--workers` instead of `seed` and `workers`.
-- `FILE.py:CLASS` in place of a name selects a [custom component](components.md).
-- [Custom models](models.md) also have `backbone.train` and `backbone.rank`, and timm models have
-  `backbone.image_size`.
-- Results store the tasks `classification`, `regression` and `causal_lm` as `classes`, `numbers` and
-  `tokens`. Both spellings are accepted and give the same run ID.
+Each key is shown with its default for `fedavg` at the `offline` scale (`dpsgd` for graphs, `dfrost`
+for prompts). Parentheses give the main exceptions, which related methods mostly share.
+`fedscale run METHOD --dry-run` prints the values for any method and scale.
 """
 MAIN_METHODS = ("fedavg", "dfrost", "ssdfl", "fedopal")
-"""The methods whose defaults the reference shows."""
+"""The methods whose defaults the settings reference always shows."""
+REFERENCE_METHODS = {"graph": "dpsgd", "prompts": "dfrost"}
+"""The methods that supply the documented defaults of the components that FedAvg lacks."""
 
 
 @lru_cache(maxsize=256)
@@ -73,11 +71,12 @@ def settings_help(run: RunConfig) -> dict[str, str]:
 def render_reference() -> str:
     """Render the settings reference, docs/settings.md."""
     runs = {method: preset(method) for method in dict.fromkeys((*MAIN_METHODS, *METHODS))}
-    lines = [START, "## Run\n", "| Key | Default | Description |", "|---|---|---|"]
-    for key, field in RunConfig.model_fields.items():
+    lines = [START, "## Run\n"]
+    for key in RunConfig.model_fields:
         if key not in (*BASES, "method", "scale"):
-            default = _defaults(field.default, {m: getattr(run, key) for m, run in runs.items()})
-            lines.append(_row(f"`{key}`", default, field_help(RunConfig)[key]))
+            values = {method: getattr(runs[method], key) for method in MAIN_METHODS}
+            setting = _with_defaults(key, values["fedavg"], values)
+            lines.append(f"- {setting}: {_description(RunConfig, key)}")
     for slot in BASES:
         lines += _slot_section(slot, {method: getattr(run, slot) for method, run in runs.items()})
     return "\n".join(lines) + "\n"
@@ -86,56 +85,102 @@ def render_reference() -> str:
 def _slot_section(slot: str, components: dict[str, Any]) -> list[str]:
     """Render the Markdown reference for one kind of component, such as "merge".
 
-    `components` gives the component of that kind that each method uses by default.
+    `components` gives the component of that kind that each method uses by default. A setting is
+    listed under its class, or after all classes if several of them share it.
     """
-    classes = documented_choices(BASES[slot])
-    header = _row(f"`{slot}.{BASES[slot].selector}`", "Default for", "Description")
-    lines = [f"\n## `{slot}`\n", header, "|---|---|---|"]
-    if slot in OPTIONAL_SLOTS:
-        lines.append(_row("`none`", "most methods", "Leave this optional slot empty."))
-    groups: dict[tuple[str, Any, str], list[str]] = {}
+    classes = _documented_classes(slot)
+    reference = components[REFERENCE_METHODS.get(slot, "fedavg")]
+    settings = _setting_lines(classes, components, reference)
+    names = {cls: name for name, cls in classes.items()}
+    chosen = {m: names[type(components[m])] for m in MAIN_METHODS if type(components[m]) in names}
+    selector = f"{slot}.{BASES[slot].selector}"
+    if type(reference) in names:
+        lead = f"The default is {_with_defaults(selector, names[type(reference)], chosen)}."
+    elif slot in OPTIONAL_SLOTS:
+        implied = names[type(DEFAULTS[slot])]
+        lead = f"The default is `{selector}=none`, or `{implied}` if you set one of its keys."
+    else:
+        lead = f"`{selector}` is unset by default."
+    lines = [f"\n## `{slot}`\n", lead, ""]
     for name, cls in classes.items():
-        users = {method: each for method, each in components.items() if type(each) is cls}
-        lines.append(_row(f"`{name}`", ", ".join(_representatives(users)), _first_line(cls)))
-        for key, field in cls.model_fields.items():
-            if key not in cls.derived:
-                groups.setdefault((key, field.default, field_help(cls).get(key, "")), []).append(
-                    name
-                )
-    if groups:
-        lines += ["", "| Key | Applies to | Default | Description |", "|---|---|---|---|"]
-    for (key, base, text), names in groups.items():
-        types = [classes[name] for name in names]
-        values = {m: getattr(each, key) for m, each in components.items() if type(each) in types}
-        scope = "all" if len(names) == len(classes) else ", ".join(names)
-        lines.append(_row(f"`{slot}.{key}`", scope, _defaults(base, values), text))
+        lines.append(f"- **`{name}`**: {_first_line(cls)}")
+        lines += [f"    {line}" for line in settings.pop((name,), [])]
+    for group in sorted(settings, key=len, reverse=True):
+        scope = "all" if len(group) == len(classes) else ", ".join(f"`{name}`" for name in group)
+        lines += [f"\nShared by {scope}:\n", *settings[group]]
     return lines
 
 
-def _representatives(by_method: dict[str, Any]) -> list[str]:
-    return [method for method in MAIN_METHODS if method in by_method] or [*by_method][:1]
+def _documented_classes(slot: str) -> dict[str, type[Part]]:
+    """Return the built-in classes of one kind of component, such as "merge", by their names."""
+    classes = documented_choices(BASES[slot])
+    if slot == "backbone":
+        # Defining these Pydantic classes would slow down the start of every command.
+        from fedscale.models.language.component import Language
+        from fedscale.models.named import Named, OfHubForPictures
+
+        classes |= {"timm:NAME": Named, "hf:VISION_MODEL": OfHubForPictures}
+        classes |= {"hf:LANGUAGE_MODEL": Language, "FILE.py:FUNCTION": Made}
+    return classes
 
 
-def _defaults(base: Any, by_method: dict[str, Any]) -> str:
-    """Format a setting's default values for the settings reference.
+def _setting_lines(
+    classes: dict[str, type[Part]], components: dict[str, Any], reference: Part | None
+) -> dict[tuple[str, ...], list[str]]:
+    """Render one Markdown list item per setting, grouped by the classes that have the setting.
 
-    For example, "0.25 (fedavg); base 1" means that fedavg uses 0.25 and the class default is 1.
+    Args:
+        classes: the alternatives for one kind of component, such as all optimizers, by name.
+        components: each method's default component of that kind.
+        reference: the component whose values a class inherits when the user switches to it.
     """
-    methods: dict[Any, list[str]] = {}
-    for method in _representatives(by_method):
-        methods.setdefault(by_method[method], []).append(method)
-    if methods.keys() <= {base}:  # show an exception, if there is one
-        methods = dict([(value, [m]) for m, value in by_method.items() if value != base][:1])
-    cells = [f"{_format(value)} ({', '.join(names)})" for value, names in methods.items()]
-    return "; ".join([*cells, f"base {_format(base)}"]) if cells else _format(base)
+    owners: dict[tuple[str, Any, str], list[str]] = {}
+    for name, cls in classes.items():
+        inherited = inherited_settings(reference, cls, {}) if reference else {}
+        for key, field in cls.model_fields.items():
+            if key not in cls.derived:
+                default = inherited.get(key, field.default)
+                owners.setdefault((key, default, _description(cls, key)), []).append(name)
+    lines: dict[tuple[str, ...], list[str]] = {}
+    for (key, default, text), names in owners.items():
+        types = [classes[name] for name in names]
+        users = {method: each for method, each in components.items() if type(each) in types}
+        values = {m: value for m in users if (value := _preset_value(users[m], key)) != default}
+        values = {m: values[m] for m in MAIN_METHODS if m in values} or values
+        setting = _with_defaults(f"{types[0].slot}.{key}", default, values)
+        lines.setdefault(tuple(names), []).append(f"- {setting}: {text}")
+    return lines
+
+
+def _preset_value(component: Part, key: str) -> Any:
+    """Return the value of a component's setting before any `auto` was resolved for the dataset."""
+    is_set = key in component.model_fields_set
+    return getattr(component, key) if is_set else type(component).model_fields[key].default
+
+
+def _with_defaults(key: str, default: Any, by_method: dict[str, Any]) -> str:
+    """Format a setting with its default and the methods that differ: "`rounds=30` (dfrost: 24)"."""
+    exceptions: dict[str, list[str]] = {}
+    for method, value in by_method.items():
+        if value != default:
+            exceptions.setdefault(_format(value), []).append(method)
+    others = "; ".join(f"{', '.join(methods)}: {value}" for value, methods in exceptions.items())
+    return f"`{key}={_format(default)}`" + (f" ({others})" if others else "")
+
+
+def _description(kind: type[BaseModel], key: str) -> str:
+    """Return a setting's docstring, followed by its allowed values unless it already names them."""
+    text, field = field_help(kind)[key], kind.model_fields[key]
+    values = get_args(field.annotation) if get_origin(field.annotation) is Literal else ()
+    if all(f"`{value}`" in text for value in values if value != field.default):
+        return text
+    return f"{text} Values: {', '.join(f'`{value}`' for value in values)}."
 
 
 def _format(value: Any) -> str:
-    return f"{value:g}" if isinstance(value, float) else str(value)
-
-
-def _row(*cells: str) -> str:
-    return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
+    if isinstance(value, bool):
+        return str(value).lower()
+    return f"{value:g}" if isinstance(value, float) else str(value) or '""'
 
 
 def _first_line(kind: type[BaseModel]) -> str:

@@ -1,10 +1,13 @@
-"""The manual's structure: navigation, links, glossary and the list of methods."""
+"""The manual's structure: navigation, links, glossary, and the lists of methods and settings."""
 
 import re
 from pathlib import Path
 
 import pytest
 
+from fedscale.config import help_texts, preset
+from fedscale.config.settings import documented_choices
+from fedscale.config.slots import BASES
 from fedscale.methods import METHODS
 
 ROOT = Path(__file__).parents[2]
@@ -46,3 +49,28 @@ def test_the_navigation_lists_every_page():
 def test_every_method_is_documented():
     text = "".join(prose(DOCS / f"{page}.md") for page in ("dfrost", "ssdfl", "fedopal", "methods"))
     assert not [name for name in METHODS if f"`{name}`" not in text]
+
+
+@pytest.fixture(scope="module")
+def settings():
+    """Return the key, default and per-method exceptions of every setting with a description."""
+    return re.findall(r"- `([\w.]+)=([^`]+)`(?: \((.*?)\))?: \S", help_texts.render_reference())
+
+
+def test_the_settings_reference_describes_every_key(settings):
+    keys = {"rounds", "backbone.image_size", "backbone.template"}
+    for slot, base in BASES.items():
+        for cls in documented_choices(base).values():
+            keys |= {f"{slot}.{key}" for key in cls.model_fields if key not in cls.derived}
+    assert not keys - {key for key, _, _ in settings}
+
+
+@pytest.mark.parametrize("method", [*help_texts.MAIN_METHODS, "dpsgd", "fedavgm", "fedbn"])
+def test_the_settings_reference_shows_effective_defaults(method, settings):
+    shown = {}
+    for key, default, exceptions in settings:
+        exception = re.search(rf"\b{method}\b[^:;]*: ([^;]+)", exceptions)
+        shown.setdefault(key, set()).add(exception[1] if exception else default)
+    actual = preset(method).flat() | {"data.scale": "auto"}  # resolved for each dataset
+    for key in shown.keys() & actual.keys():
+        assert (str(actual[key]).lower().removesuffix(".0") or '""') in shown[key], key
