@@ -193,8 +193,8 @@ class Space:
     def check(self) -> None:
         """Validate the search space before any trial starts.
 
-        Raise ConfigError if no run has one of the searched settings, or if a configuration built
-        from the first value of each setting is invalid.
+        Raise ConfigError if no run has one of the searched settings, or if an end of a search
+        range is invalid.
         """
         for key, axis in self.axes.items():
             if not any(self._accepts(run, key) for run in self._runs(key)):
@@ -210,6 +210,22 @@ class Space:
                 if key != "method" and self.applies(point, key):
                     point[key] = _first(self.axes[key])
             self.run(point)
+            self._check_upper_bounds(point)
+
+    def _check_upper_bounds(self, lowest: Mapping[str, Any]) -> None:
+        """Raise ConfigError if a search range extends beyond the valid values of its setting.
+
+        `lowest` holds the first value of each setting. An upper bound passes if it is valid with
+        those values or with all other upper bounds. A continuous range excludes the bound itself.
+        """
+        highest = {
+            key: axis.high if self._is_integer(key) else math.nextafter(axis.high, axis.low)
+            for key, axis in self.axes.items()
+            if axis.searched and key in lowest
+        }
+        for key in highest if self.error({**lowest, **highest}) else ():
+            if self.error({**lowest, key: highest[key]}):
+                self.run({**lowest, key: self.axes[key].high})  # raises the error that explains why
 
     def examples(self) -> list[RunConfig]:
         """Return sample run configurations for validating the search and estimating its cost.
@@ -299,6 +315,14 @@ class Space:
             if key != "method"
         }
         return base.replace(changes if seed is None else {**changes, "seed": seed}, [])
+
+    def error(self, point: Mapping[str, Any]) -> str:
+        """Return why the hyperparameter values in `point` are invalid, or "" if they are valid."""
+        try:
+            self.run(point)
+        except ConfigError as error:
+            return str(error)
+        return ""
 
     def _runs(self, key: str) -> Iterator[RunConfig]:
         """Yield the run configurations in which to look for the setting `key`.

@@ -6,6 +6,7 @@ import time
 from collections.abc import Collection, Sequence
 
 from fedscale.config import RunConfig
+from fedscale.local.base import Train
 from fedscale.methods import METHODS
 from fedscale.sweep.axes import Space
 from fedscale.sweep.request import Point, Request
@@ -135,7 +136,7 @@ def _replaced_component_notes(runs: Sequence[tuple[RunConfig, str]]) -> list[str
     names = {method for method, _ in kinds}
     texts = []
     for (method, slot), actual in kinds.items():
-        expected = METHODS[method].parts.get(slot)
+        expected = METHODS[method].parts.get(slot, Train() if slot == "local" else None)
         if len(names) > 1 and expected is not None and type(expected) not in actual:
             texts.append(
                 f"{method} is no longer the published method, because an override replaces its "

@@ -68,7 +68,7 @@ class TuneRunner:
             plan.grid = plan.grid or self.adaptive_seeds.next()
         if plan.grid or self.remaining_samples:
             Thread(target=import_tune).start()  # overlaps with loading the data
-            problems = self._load_problems()
+            problems = load_problems(plan.every, self.stop)
             budget = self._estimate_memory(problems)
             disk = local.disk_space_warning() if plan.address == "local" else ""
             for note in filter(None, (sessions.unused_cluster_hint(plan.address), disk)):
@@ -92,26 +92,6 @@ class TuneRunner:
         points = max(0, plan.samples - len(plan.study.told)) if plan.space else 0
         runs = points * len(plan.request.seeds)
         return runs, runs * plan.base.total_steps
-
-    def _load_problems(self) -> dict[tuple[Any, ...], Problem]:
-        """Load each dataset and set of pretrained weights once, and validate the runs on them."""
-        from fedscale.engine.problems import check_data, check_partition, load_problem, problem_key
-
-        problems: dict[tuple[Any, ...], Problem] = {}
-        runs = self.plan.every
-        for config in runs:
-            if problem_key(config) not in problems:
-                problems[problem_key(config)] = load_problem(config)
-            self.stop.check()
-        for config in {(c.data, c.seed, type(c.head)): c for c in runs}.values():
-            check_partition(config, problems[problem_key(config)].dataset)
-        distinct = {
-            (c.data, c.backbone, c.merge.head, c.head.from_statistics, c.metric): c for c in runs
-        }
-        for config in distinct.values():
-            check_data(config, problems[problem_key(config)])
-        self.stop.check()
-        return problems
 
     def _estimate_memory(self, problems: dict[tuple[Any, ...], Problem]) -> MemoryBudget | None:
         """Estimate the runs' memory, and refuse a local sweep with a run that cannot fit."""
@@ -337,6 +317,26 @@ class TuneRunner:
         plan.run_ids -= {run.run_id for run in runs[1:]}
         skipped_rounds = sum(run.total_steps for run in runs) - result["reached"]
         self.progress.pruned(result["title"], len(runs) - 1, skipped_rounds)
+
+
+def load_problems(runs: list[RunConfig], stop: StopHandler) -> dict[tuple[Any, ...], Problem]:
+    """Load each dataset and set of pretrained weights once, and validate the runs on them."""
+    from fedscale.engine.problems import check_data, check_partition, load_problem, problem_key
+
+    problems: dict[tuple[Any, ...], Problem] = {}
+    for config in runs:
+        if problem_key(config) not in problems:
+            problems[problem_key(config)] = load_problem(config)
+        stop.check()
+    for config in {(c.data, c.seed, type(c.head)): c for c in runs}.values():
+        check_partition(config, problems[problem_key(config)].dataset)
+    distinct = {
+        (c.data, c.backbone, c.merge.head, c.head.from_statistics, c.metric): c for c in runs
+    }
+    for config in distinct.values():
+        check_data(config, problems[problem_key(config)])
+    stop.check()
+    return problems
 
 
 def _check_shared(plan: Plan, nodes: int) -> None:

@@ -76,8 +76,18 @@ class Search:
         return sum(number not in self.study.told for number in range(total))
 
     def runs(self, point: Mapping[str, Any]) -> list[RunConfig]:
-        """Return one validation run per seed for the hyperparameter values in `point`."""
+        """Return one validation run per seed for the hyperparameter values in `point`.
+
+        The list is empty if the values are not a valid combination.
+        """
+        if self.space.error(point):
+            return []
         return [self.space.run(point, seed) for seed in self.seeds]
+
+    @property
+    def test_space(self) -> TuningSpace:
+        """The same hyperparameter ranges, applied to the run that is scored on the test set."""
+        return TuningSpace({self.base.method: self.base}, self.space.axes)
 
     @cached_property
     def study(self) -> Study:
@@ -120,7 +130,7 @@ class Search:
         if winner is None:
             return None
         point = study.points[winner]
-        run = TuningSpace({self.base.method: self.base}, self.space.axes).run(point)
+        run = self.test_space.run(point)
         before = self.base.flat()
         defaults = {k: before.get(k) for k, value in run.flat().items() if value != before.get(k)}
         return run, Selection(
@@ -157,15 +167,22 @@ class TuningPlan(Plan):
         ranges = {key: axis for key, axis in sweep.axes.items() if not axis.values}
         ranges |= request.ranges
         by_run_id: dict[str, Search] = {}
+        unused: list[str] = []
         with fingerprint.cache_fingerprints():
             for point in [*sweep.reference_points(), *sweep.points(request.scale)]:
                 base, overrides = sweep.config(request, point, []), sweep.changes(request, point)
                 if base.run_id not in by_run_id:
                     overrides |= sweep.tune_overrides
-                    trial = _hold_out(base.replace(sweep.tune_overrides, []), overrides)
+                    trial = _hold_out(base.replace(sweep.tune_overrides, unused), overrides)
                     space = TuningSpace.around(trial, overrides, ranges)
                     by_run_id[base.run_id] = Search(final, point, base, space)
         searches = [*by_run_id.values()]
+        for key, value in sweep.tune_overrides.items():
+            if unused.count(key) >= len(searches):
+                raise ConfigError(
+                    f"{key}={value}: no method in this sweep has this setting; check its spelling "
+                    "or remove it from tune_overrides"
+                )
         axes = {key: axis for search in searches for key, axis in search.space.axes.items()}
         _check_axes(final, axes, ranges)
         sweep.name, sweep.penalty = validation_name(final), None
@@ -188,8 +205,14 @@ class TuningPlan(Plan):
         return sum(search.trials for search in self.searches)
 
     def clear(self, console: Console) -> None:
-        """With `--fresh`, discard the saved searches and their runs."""
+        """With `--fresh`, delete the saved searches with their validation runs and test runs.
+
+        The test runs are deleted now, so that resuming an interrupted sweep cannot reuse them.
+        """
         for search in self.searches if self.request.fresh else ():
+            final, space = search.final, search.test_space
+            points = [point for point in search.study.replaced if not space.error(point)]
+            final.ledger.ready([space.run(p, s) for p in points for s in final.request.seeds], ())
             runs = [run for point in search.study.replaced for run in search.runs(point)]
             search.study.forget()
             self.ledger.ready(runs, self.done)

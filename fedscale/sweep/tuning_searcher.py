@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -26,7 +27,8 @@ class TuningSearcher(Searcher):
     ) -> None:
         """Create one Ray Tune searcher that draws trials from all of `searches`.
 
-        `prepare(search, trial_index)` is called before each trial and returns its runs.
+        `prepare(search, trial_index)` is called before each trial and returns its runs. A trial
+        without runs has invalid hyperparameters and counts as failed.
         """
         super().__init__(metric="score", mode=mode)
         self.searches, self.prepare = [*searches], prepare
@@ -43,6 +45,16 @@ class TuningSearcher(Searcher):
 
     def suggest(self, trial_id: str) -> Any:
         """Return the runs of the next trial, None to make Tune wait, or FINISHED."""
+        while trial := self._next_trial():
+            search, number = trial
+            if runs := self.prepare(search, number):
+                self.running[trial_id] = trial
+                return {"runs": runs}
+            search.study.tell(number, math.nan)
+        return None if self.running else self.FINISHED
+
+    def _next_trial(self) -> tuple[Search, int] | None:
+        """Return the search and index of a trial that can start now, or None if there is none."""
         for search in sorted(self.searches, key=lambda search: len(search.study.points)):
             study = search.study
             upcoming = min(study.waiting, default=len(study.points))
@@ -51,9 +63,8 @@ class TuningSearcher(Searcher):
             if upcoming >= search.trials or study.is_exhausted or not is_ready:
                 continue
             if (number := study.next()) is not None:
-                self.running[trial_id] = search, number
-                return {"runs": self.prepare(search, number)}
-        return None if self.running else self.FINISHED
+                return search, number
+        return None
 
     def report(self, trial_id: str, step: int, value: float) -> tuple[Search, int] | None:
         """Report a trial's score at round `step` to the pruner.

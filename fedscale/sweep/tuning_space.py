@@ -38,7 +38,11 @@ class TuningSpace(Space):
         for part in overrides.values():
             if isinstance(part, Part):
                 fixed |= {f"{part.slot}.{name}" for name in part.model_fields_set}
-        axes = {key: axis for key, axis in _declared_axes(base) if key not in fixed}
+        axes = {
+            key: axis
+            for key, axis in _declared_axes(base)
+            if key not in fixed and not _is_set_by_alias(base, overrides, key, axis)
+        }
         axes |= {key: axis for key, axis in ranges.items() if has_setting(base, key)}
         space = TuningSpace({base.method: base}, axes)
         space.distributions()
@@ -98,16 +102,22 @@ class TuningSpace(Space):
             margin = 0 if is_integer else EDGE * (high - low)
             for distance, bound, sign in ((x - low, axis.low, -1), (high - x, axis.high, 1)):
                 beyond = bound + sign if is_integer else math.nextafter(bound, sign * math.inf)
-                if distance <= margin and self._is_valid({key: beyond}):
+                if distance <= margin and not self.error({key: beyond}):
                     keys.append(key)
         return keys
 
-    def _is_valid(self, point: Mapping[str, Any]) -> bool:
-        try:
-            self.run(point)
-        except ConfigError:
-            return False
-        return True
+
+def _is_set_by_alias(run: RunConfig, overrides: Mapping[str, Any], key: str, axis: Axis) -> bool:
+    """Return whether `overrides` fix the setting `key` under a name from an older release.
+
+    For example, `local.rho` sets `optimizer.rho`. Such an override undoes any change to `key`.
+    """
+    known = run.flat()
+    aliases = {name: v for name, v in overrides.items() if "." in name and name not in known}
+    if not aliases or not axis.searched:
+        return False
+    ends = (run.replace({key: end}, []).replace(aliases, []) for end in (axis.low, axis.high))
+    return len({setting_value(end, key) for end in ends}) == 1
 
 
 def _declared_axes(run: RunConfig) -> Iterator[tuple[str, Axis]]:

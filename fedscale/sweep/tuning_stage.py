@@ -12,7 +12,7 @@ from fedscale.records import reading, tuning
 from fedscale.sweep import downloads
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.plan import ABORTED, Plan
-from fedscale.sweep.tune_runner import TuneRunner, import_tune
+from fedscale.sweep.tune_runner import TuneRunner, import_tune, load_problems
 from fedscale.sweep.tuning_plan import Search, TuningPlan
 
 
@@ -42,7 +42,11 @@ class ValidationRunner(TuneRunner):
         from fedscale.sweep.tuning_searcher import TuningSearcher
 
         def prepare(search: Search, number: int) -> list[RunConfig]:
-            return self._prepare_runs(search.runs(search.study.points[number]), search.space.base)
+            point, base, seeds = search.study.points[number], search.space.base, len(search.seeds)
+            if error := search.space.error(point):
+                self.console.print(f"{search.title}: trial {number + 1} counts as failed: {error}")
+                self.progress.expect(-seeds * base.total_steps, -seeds)
+            return self._prepare_runs(search.runs(point), base)
 
         def on_pruned(trial: tuple[Search, int], result: dict[str, Any]) -> None:
             search, number = trial
@@ -79,6 +83,8 @@ def tune(
         for search in plan.searches:
             plan.restore_search_runs(search.study, search.runs, recorded)
         runner = ValidationRunner(plan, console, stop, stack)
+        if runner.remaining_samples:  # An unusable test set must not surface after hours of trials.
+            load_problems(final.every, stop)
         if finished := plan.samples - runner.remaining_samples:
             console.print(f"{finished} of {plan.samples} trials are complete and are reused")
         try:

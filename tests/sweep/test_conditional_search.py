@@ -123,3 +123,9 @@ def test_joint_script_compares_methods_on_the_same_data(tmp_path, scale, capsys)
     dry_run.describe(planned, Console(soft_wrap=True))
     assert "regime.tau_a = 1 … 5  (searched)" in capsys.readouterr().out
     assert not (tmp_path / "joint").exists()
+
+
+def test_upper_bounds_are_checked_before_the_search_starts(tmp_path):
+    assert plan(tmp_path, Sweep("fedavg", grid={"optimizer.momentum": Axis(low=0, high=1)})).space
+    with pytest.raises(ConfigError, match=r"optimizer\.momentum=2"):
+        plan(tmp_path, Sweep("fedavg", grid={"optimizer.momentum": Axis(low=0, high=2)}))

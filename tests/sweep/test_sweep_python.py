@@ -319,3 +319,9 @@ def test_rerunning_a_complete_sweep_reports_no_other_settings(tmp_path, capsys):
         sweep.run(results=str(tmp_path), workers=0)
     text = capsys.readouterr().out
     assert "2 of 2 runs are complete" in text and "saved in the same folder" not in text
+
+
+def test_a_proximal_term_that_turns_fedavg_into_fedprox_is_reported():
+    sweep = Sweep(["fedavg", "fedprox"], overrides={"local.mu": 0.1})
+    (note,) = Plan.make(sweep, Request(address="local")).notes
+    assert note.startswith("fedavg is no longer the published method")

@@ -1,17 +1,21 @@
 """`--tune`: search spaces, the order of trials, selection on validation data, and reports."""
 
+import json
 import math
 import runpy
+from dataclasses import replace
 
 import numpy as np
 import pytest
+from rich.console import Console
 
 import fedscale as fs
 from fedscale.cli import cli
 from fedscale.methods import METHODS
+from fedscale.records import reading
 from fedscale.report.layout import render
 from fedscale.report.tables import summary_options, sweep_table
-from fedscale.report.tuning import comparison_table
+from fedscale.report.tuning import budget_curve, comparison_table
 from fedscale.sweep import Request, shipped
 from fedscale.sweep.options import run_command
 from fedscale.sweep.plan import Plan
@@ -23,10 +27,10 @@ from tests.support import records, tabular
 SMALL = {"backbone.name": "linear", "data.clients": 4, "rounds": 2, "eval_every": 1}
 
 
-def plan_of(folder, methods="fedavg", tune=8, prune="", **options):
+def plan_of(folder, methods="fedavg", tune=8, prune="", fresh=False, **options):
     sweep = fs.Sweep(methods, tune=tune, name="tiny", **options)
     request = Request(results=str(folder), address="local", tune=tune, prune=prune, workers=0)
-    return TuningPlan.of(Plan.make(sweep, request))
+    return TuningPlan.of(Plan.make(sweep, replace(request, fresh=fresh)))
 
 
 def peak(run):
@@ -37,7 +41,7 @@ def train(run, root=""):
     orchestrator = tabular.start(run, root)
     while not orchestrator.done:
         row = orchestrator.advance()
-    return row["accuracy_mean"]
+    return row[run.task.main_measure.mean]
 
 
 def search(plan, score=peak, parallel=1, results=1000):
@@ -100,6 +104,11 @@ def test_given_values_stay_fixed_and_ranges_do_not_add_components(tmp_path):
     assert points[:2] == [[{}], [{}]] and points[2][0] == points[3][0] == {"server.lr": 0.5}
 
 
+def test_a_value_given_under_its_old_name_stays_fixed(tmp_path):
+    axes = plan_of(tmp_path, "dfedsam_pt", **{"local.rho": 0.2}).searches[0].space.axes
+    assert {*axes} == {"local.lr", "local.prompt_lr"}
+
+
 def test_custom_components_declare_ranges_and_choices(tmp_path):
     class Mine(fs.Local):
         pull: float = 5.0
@@ -146,6 +155,111 @@ def test_the_table_pairs_the_current_winners_at_each_grid_point(tmp_path):
     assert table["difference"].fillna(0).tolist() == pytest.approx((means - means.max(0)).ravel())
     assert table["tuned.local.lr"].tolist() == [run.local.lr for run, _ in final.grid[::3]]
     assert "test set" in str(render(table).caption)
+
+
+def natural_clients(_):
+    """Return three large clients and twelve with one sample, which the holdout may take."""
+    (x, y), test = tabular.dataset(102)
+    owners = np.r_[np.arange(90) % 3, 3:15]
+    data = (x, y, owners), (*test, np.arange(60) % 3)
+    return {"data": data, "data.partition": "natural", "data.clients": 0}
+
+
+def regression(_):
+    data = tuple((x, 3 * x[:, 0] + 10) for x, _ in tabular.dataset(100))
+    return {"data": data, "task.name": "regression"}
+
+
+def language(folder):
+    rows = [{"text": "abc"[n % 3 :] * (3 + n % 5) + str(n), "user": n % 4} for n in range(80)]
+    (folder / "texts.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    model = {"backbone.name": "lstm", "backbone.width": 4, "backbone.length": 8}
+    data = {"data.name": str(folder / "texts.jsonl"), "data.partition": "natural"}
+    return {**model, **data, "task.name": "tokens"}
+
+
+@pytest.mark.parametrize(
+    ("settings", "ranges"),
+    [
+        ({"privacy.noise": 0.5}, {"privacy.clip": (0.01, 2)}),
+        ({"compression.name": "topk"}, {"compression.ratio": (0.1, 0.9)}),
+        ({"attack.name": "sign_flip", "attack.fraction": 0.25}, {}),
+        (natural_clients, {}),
+        (regression, {}),
+        (language, {}),
+    ],
+    ids=["privacy", "compression", "attack", "natural", "regression", "language"],
+)
+def test_other_kinds_of_experiments_are_tuned_and_reported(settings, ranges, tmp_path, cache):
+    keys = settings(tmp_path) if callable(settings) else {"data": tabular.dataset(100), **settings}
+    keys = {**SMALL, "data.partition": "iid", "regime.participation": 1, **keys}
+    ranges = {"local.lr": (0.01, 8), **ranges}
+    grid = {key: fs.Axis(low=low, high=high) for key, (low, high) in ranges.items()}
+    plan = plan_of(tmp_path, "fedavg", 3, grid=grid, **keys)
+    (points,), (only,) = search(plan, train), plan.searches
+    validation = [only.study.told[number] for number in range(3)]
+    assert len({*validation}) > 1 and np.isfinite(validation).all()
+    adopt_winners(plan, final := only.final)
+    winner = final.grid[0][0]
+    assert winner.run_id == only.base.replace(points[np.argmax(validation)]).run_id
+    score = train(winner, tmp_path)
+    table = comparison_table(final.folder, fs.load(final.folder), fs.load(final.folder, "runs"))
+    (row,) = table.to_dict("records")
+    assert row["tuned.validation"] == max(validation)
+    assert row[winner.task.main_measure.name] == pytest.approx(score)
+    assert {*table.attrs["tuned"]} == {*ranges}
+    assert "test set" in str(render(table).caption)
+    assert len(budget_curve([only.select()[1]]).axes[0].lines) == 1
+
+
+def test_an_invalid_combination_counts_as_a_failed_trial(tmp_path):
+    class Ordered(fs.Local):
+        low: float = 0.0
+        high: float = 1.0
+
+        def search_space(self, run):
+            return {"low": "0..1", "high": "0..1"}
+
+        def check(self, run):
+            if self.low > self.high:
+                raise ValueError("local.low must not exceed local.high")
+
+    plan = plan_of(tmp_path, local=Ordered())
+    (points,), (only,) = search(plan, lambda run: run.local.low), plan.searches
+    valid = [point["local.low"] for point in points if point["local.low"] <= point["local.high"]]
+    assert len(valid) < len(points) == 8 and only.select()[0].local.low == max(valid)
+
+
+def test_fresh_deletes_the_old_test_runs_before_the_first_trial(tmp_path):
+    options = {**SMALL, "data": tabular.dataset(200)}
+    search(plan := plan_of(tmp_path, tune=2, **options))
+    winner = plan.searches[0].select()[0]
+    for run in (winner, unrelated := winner.replace({"rounds": 1})):
+        train(run, tmp_path)
+    plan_of(tmp_path, tune=2, fresh=True, **options).clear(Console())
+    assert reading.completed_run_ids(str(tmp_path), "tiny") == {unrelated.run_id}
+    assert plan_of(tmp_path, tune=2, **options).searches[0].remaining == 2
+
+
+def test_an_unusable_test_set_is_reported_before_the_first_trial(tmp_path):
+    class NeedsAllClasses(fs.Metric):
+        columns = ("inverse",)
+
+        def measure(self, labels, logits):
+            return {"inverse": 1 / int(labels.max())}
+
+    training, (x, y) = tabular.dataset(200)
+    overrides = {**SMALL, "data": (training, (x, 0 * y)), "metric": NeedsAllClasses()}
+    with pytest.raises(fs.ConfigError, match="division by zero"):
+        fs.Sweep("fedavg", tune=2, overrides=overrides).run(results=str(tmp_path), address="local")
+    assert not [*tmp_path.rglob("_search.json")]
+
+
+def test_tune_overrides_must_apply_to_some_method(tmp_path):
+    plan = plan_of(tmp_path, ["fedavg", "feddyn"], tune_overrides={"local.alpha": 0.5})
+    assert plan.searches[1].space.base.local.alpha == 0.5
+    with pytest.raises(fs.ConfigError, match="remove it from tune_overrides"):
+        plan_of(tmp_path, tune_overrides={"local.alpha": 0.5})
 
 
 def test_last_evaluations_and_costs_to_a_target(tmp_path):
