@@ -35,7 +35,7 @@ from fedscale.tasks import measures
 )
 @click.version_option(fedscale.__version__, message="fedscale %(version)s")
 def cli() -> None:
-    """Root of the `fedscale` subcommands."""
+    """Define the top-level `fedscale` command, to which Click attaches the subcommands."""
 
 
 @cli.command(
@@ -68,7 +68,7 @@ def run_(
     save_model: str | None,
     dry_run: bool,
 ) -> int:
-    """Run one configuration and print a line per evaluation."""
+    """Implement `fedscale run`: train one method once and print a line per evaluation."""
     config = _parse_config(method, scale, overrides)
     if results is not None:
         try:
@@ -119,7 +119,7 @@ def run_(
 
 
 def _describe_run(config: RunConfig, address: str, console: Console) -> None:
-    """Print a run's settings and ID, then its memory estimate, which takes a few seconds."""
+    """Print the output of `fedscale run --dry-run`: the settings, run ID and estimated memory."""
     descriptions = help_texts.settings_help(config)
     for key, value in config.flat().items():
         setting = f"{key} = {value}"
@@ -139,13 +139,16 @@ def _parse_config(method: str, scale: str, words: Sequence[str]) -> RunConfig:
     try:
         return preset(method, scale, parse_overrides(words))
     except ConfigError as error:
-        if command := suggest_sweep_command(method, scale, words):
-            raise ConfigError(f"{error}; to compare several values, run {command}") from None
+        if sweep_command := suggest_sweep_command(method, scale, words):
+            raise ConfigError(
+                f"{error}; `fedscale run` takes one value per setting, so to compare several "
+                f"values, run {sweep_command}"
+            ) from None
         raise
 
 
 def _print_evaluation_interval(config: RunConfig, console: Console) -> None:
-    """Print the evaluation interval, which explains the wait for the first line of output."""
+    """Print how often the model is evaluated, since no progress is printed between evaluations."""
     every = config.eval_every * (config.total_steps // max(config.rounds, 1))  # in steps
     if config.total_steps > every > 1:
         console.print(f"{config.total_steps} rounds, evaluated every {every} ...")
@@ -155,7 +158,11 @@ cli.add_command(sweep_)
 
 
 def _format_evaluation(record: dict[str, Any], config: RunConfig) -> str:
-    """Format one evaluation: mean score, confidence interval, client range and other metrics."""
+    """Format the metrics of one evaluation as a progress line.
+
+    The line shows the clients' mean score with its confidence interval, the lowest and highest
+    client scores, and further metrics such as the loss.
+    """
     score, *others = measures.task_metrics(config.flat())
     values = (record[f"{score.name}_{kind}"] for kind in ("mean", "min", "max", "ci"))
     mean, low, high, error = (math.nan if v is None else score.factor * v for v in values)
@@ -180,17 +187,22 @@ def _format_evaluation(record: dict[str, Any], config: RunConfig) -> str:
 @click.option("--run", "run_id", help="The run ID, if SOURCE holds several completed runs.")
 @click.option("--client", default=0, show_default=True, help="The client whose model to export.")
 def export(source: str, folder: str, run_id: str | None, client: int) -> None:
-    """Export one client's adapter."""
+    """Implement `fedscale export`: save a client's LoRA adapter or soft prompts for PEFT."""
     from fedscale.engine.api import load_run
     from fedscale.engine.saved_models import export_adapter
     from fedscale.records.reading import load
 
     if run_id is None and not source.endswith(".safetensors"):
         run_ids = load(source, "runs", {"status": "completed"})["run_id"].tolist()
-        if len(run_ids) != 1:
+        if not run_ids:
             raise ConfigError(
-                f"{source}: found {len(run_ids)} completed runs; choose one with --run "
-                f"{' or '.join(run_ids[:4]) or 'RUN_ID'}"
+                f"{source}: found 0 completed runs to export; finish the sweep first, or give a "
+                "file written by --save-model"
+            )
+        if len(run_ids) > 1:
+            raise ConfigError(
+                f"{source}: found {len(run_ids)} completed runs, but only one can be exported; "
+                f"choose one with --run {' or '.join(run_ids[:4])}"
             )
         run_id = run_ids[0]
     export_adapter(source if run_id is None else load_run(source, run_id), folder, client)
@@ -199,7 +211,7 @@ def export(source: str, folder: str, run_id: str | None, client: int) -> None:
 
 @cli.command("methods", help="List the built-in methods with a summary and the source paper.")
 def methods() -> None:
-    """Print one row per method."""
+    """Print a table of the built-in federated learning methods, with summaries and papers."""
     table = Table(box=None, pad_edge=False)
     table.add_column("method", no_wrap=True)
     table.add_column("summary", overflow="fold")
@@ -212,7 +224,7 @@ def methods() -> None:
 
 @cli.command("models", help="List the cached Hugging Face models with their sizes and folders.")
 def models() -> None:
-    """Print one line per cached model, then the download location."""
+    """List the Hugging Face models cached on this machine, and print the cache folder."""
     from huggingface_hub import constants
 
     from fedscale.models import hub
@@ -224,12 +236,12 @@ def models() -> None:
 
 @cli.group("data", help="List, download, verify and inspect datasets.")
 def data() -> None:
-    """Root of the `fedscale data` subcommands."""
+    """Define the `fedscale data` command, to which Click attaches the dataset subcommands."""
 
 
 @data.command("list", help="List the built-in datasets, their sizes and their availability.")
 def data_list() -> None:
-    """Print one row per dataset."""
+    """Print a table of the built-in datasets, with their sizes and whether they are downloaded."""
     table = Table(box=None, pad_edge=False)
     for title in ("name", "domains", "classes", "train", "test", "available", "location"):
         table.add_column(title, overflow="fold")
@@ -273,7 +285,10 @@ def data_fetch(names: Sequence[str]) -> int:
 @data.command("check", help="Verify the files of the named datasets against the published data.")
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 def data_check(names: Sequence[str]) -> int:
-    """Print one line per domain; return 1 if any is missing or incomplete."""
+    """Verify the files of the named datasets, and print one line for each source dataset.
+
+    Return the exit status, which is 1 if any dataset is missing or incomplete.
+    """
     _data_domains(names)
     failed = False
     for finding in check.check(names):
@@ -293,7 +308,7 @@ def data_check(names: Sequence[str]) -> int:
 @click.option("--seed", default=0, show_default=True, type=click.IntRange(0, 2**62))
 @click.option("--out", help="Output file: .png, .pdf or .svg.  [default: NAME-PARTITION.png]")
 def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> int:
-    """Print the client sizes and save a plot of the partition."""
+    """Partition a dataset, print the clients' sample counts and plot their label distributions."""
     from fedscale.config.settings import apply_overrides
     from fedscale.config.user_errors import wrap_component_error
     from fedscale.data.show import PartitionSummary
@@ -304,8 +319,8 @@ def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> in
     for key, value in overrides.items():
         if not key.startswith(("data.", "backbone.")) or (key == "data.name" and value != name):
             raise ConfigError(
-                f"{key}={value}: this command takes one dataset name followed by data.* settings "
-                "and a language model's backbone.* settings; remove this argument"
+                f"{key}={value}: `fedscale data show` takes one dataset name, followed only by "
+                "data.* settings and a language model's backbone.* settings; remove this argument"
             )
     settings, model = (
         {key.removeprefix(slot): value for key, value in overrides.items() if key.startswith(slot)}
@@ -315,25 +330,28 @@ def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> in
     part = apply_overrides(Dirichlet(clients=20), Data, settings)
     assert isinstance(part, Data)
     try:
-        shares = PartitionSummary.of(part, seed)
-        example = shares.example(backbone)
+        summary = PartitionSummary.of(part, seed)
+        example = summary.example(backbone)
     except (ValueError, WeightsUnavailableError, sources.DataUnavailableError) as error:
         raise ConfigError(str(error)) from None
     except Exception as error:
         if part.origin is None:
             raise
         raise wrap_component_error(part, error) from None
-    path = Path(out or f"{shares.dataset.name}-{shares.data.display_name.partition(':')[0]}.png")
+    path = Path(out or f"{summary.dataset.name}-{summary.data.display_name.partition(':')[0]}.png")
     if path.suffix not in (".png", ".pdf", ".svg"):
-        raise ConfigError(f"--out {out}: the file name must end in .png, .pdf or .svg")
+        raise ConfigError(
+            f"--out {out}: the plot cannot be saved in this format; the file name must end in "
+            ".png, .pdf or .svg"
+        )
     try:
-        shares.figure().savefig(path, dpi=200)
+        summary.figure().savefig(path, dpi=200)
     except OSError as error:
         raise ConfigError(
-            f"--out {path}: {error.strerror or error}; "
-            "the plot could not be saved, so choose a writable path"
+            f"--out {path}: the plot could not be saved ({error.strerror or error}); choose a "
+            "writable path"
         ) from None
-    print(*shares.lines(), *example, f"wrote {path}", sep="\n")
+    print(*summary.lines(), *example, f"wrote {path}", sep="\n")
     return 0
 
 
@@ -346,7 +364,7 @@ def _data_domains(names: Sequence[str]) -> list[tuple[str, catalogue.Domain]]:
 
 @cli.command("doctor", help="Check this machine's hardware, packages, datasets and model weights.")
 def doctor_() -> None:
-    """Print hardware, versions, data, weights and the cluster that would be used."""
+    """Print this machine's hardware, package versions, datasets, model weights and Ray cluster."""
     from fedscale.placement.doctor import overview
 
     _console().print(overview())
@@ -396,7 +414,10 @@ def report(
             legends.update_legend(join(results, sweep), dict(label), dict(color))
 
     if html and form != "png":
-        raise ConfigError(f"--format {form}: cannot be combined with --html; use one of them")
+        raise ConfigError(
+            f"--format {form}: this option is for figure files and cannot be combined with --html; "
+            "remove one of the two options"
+        )
     with tables.summary_options(last, target):
         if html:
             print(display_path(html_report.write(results, dispatch.find_sweeps(results, name))))
@@ -413,7 +434,7 @@ def report(
 )
 @click.option("--once", is_flag=True, help="Print once and exit.")
 def watch_(results: str, name: str | None, every: float, once: bool) -> None:
-    """Poll the saved results and show progress; works on any machine that can read them."""
+    """Implement `fedscale watch`: show the progress of sweeps by polling their results folder."""
     from fedscale.report.dispatch import find_sweeps
     from fedscale.report.watch import watch
 
@@ -430,7 +451,8 @@ def dashboard_(folder: str, port: int) -> None:
 
     if find_spec("optuna_dashboard") is None:
         raise ConfigError(
-            f"dashboard: not installed; install it with: {install_command('dashboard')}"
+            "the optional package optuna-dashboard is not installed; install it with: "
+            f"{install_command('dashboard')}"
         )
     searches.dashboard(folder, port)
 

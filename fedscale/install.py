@@ -1,6 +1,7 @@
-"""Installation commands for error messages, matched to how this package was installed.
+"""Build the pip or uv commands that error messages suggest for installing missing packages.
 
-The distribution is not on the package index, so no command here asks the index for it by name.
+fedscale is not published on PyPI, so the commands name its dependencies, or the folder, wheel or
+Git URL from which it was installed.
 """
 
 from __future__ import annotations

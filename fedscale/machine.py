@@ -29,7 +29,10 @@ OUT_OF_MEMORY_ADVICE = (
 
 
 def cpu_count() -> int:
-    """Return the number of usable CPUs; a fractional quota is rounded down, to at least 1."""
+    """Return the number of CPUs that this process may use.
+
+    A container's fractional CPU limit is rounded down, but the result is at least 1.
+    """
     if hasattr(os, "sched_getaffinity"):
         allowed = len(os.sched_getaffinity(0))
     else:
@@ -38,7 +41,7 @@ def cpu_count() -> int:
 
 
 def _quotas() -> Iterator[float]:
-    """Yield the CPU quota of each cgroup that contains this process."""
+    """Yield the CPU limit, in cores, of each Linux control group that contains this process."""
     for group in _groups("cpu"):
         for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
             numbers = [number for name in names for number in _numbers(group / name)]
@@ -65,7 +68,7 @@ def total_memory() -> int:
 
 
 def free_memory() -> int:
-    """Return the bytes of memory that new processes can use now; the total if that is unknown."""
+    """Return the bytes of RAM that are available now, or the total RAM if that is unknown."""
     for line in _lines(Path("/proc/meminfo")):
         if line.startswith("MemAvailable:"):
             return min(total_memory(), 1024 * int(line.split()[1]))
@@ -87,7 +90,10 @@ def memory_kills() -> int:
 
 
 def describe_out_of_memory(text: str) -> str:
-    """Describe the out-of-memory kill behind Ray's error `text`; return "" for other errors."""
+    """Return a message for the user if a Ray worker was killed because memory ran out.
+
+    `text` is Ray's error message. Return "" if the failure had another cause.
+    """
     numbers = re.search(r"was ([\d.]+)GB used / ([\d.]+)GB limit", text)
     largest = re.search(r"MEM\(GB\)\s+COMMAND\s+\d+\s+([\d.]+)\s+(.+)", text)
     if numbers:
@@ -103,9 +109,10 @@ def describe_out_of_memory(text: str) -> str:
 
 
 def _groups(controller: str) -> Iterator[Path]:
-    """Yield the v1 and v2 cgroup directories of this process, innermost first.
+    """Yield the directories of the Linux control groups (cgroups) that limit this process.
 
-    A container may see its own cgroup as the root, or a host path that does not exist inside it.
+    `controller` is "cpu" or "memory". Each cgroup is followed by its ancestors, for both cgroups v1
+    and v2. Inside a container, some of these directories may not exist.
     """
     paths = {"": "", controller: ""}
     for line in _lines(CGROUP_MEMBERSHIP):
@@ -136,7 +143,10 @@ def _lines(path: Path) -> list[str]:
 
 
 def local_gpus() -> int:
-    """Return the number of GPUs; 0, with a warning, if PyTorch does not support all of them."""
+    """Return the number of usable GPUs on this machine.
+
+    If the installed PyTorch build does not support one of the GPUs, print a warning and return 0.
+    """
     if problem := diagnose_gpus():
         _warn_once(f"GPUs are not used: {problem}")
         return 0
@@ -153,7 +163,7 @@ def _visible_gpus() -> int:
 
 
 def diagnose_gpus() -> str:
-    """Return cause and remedy if PyTorch has no kernels for a visible GPU, otherwise ""."""
+    """Return an error message if this PyTorch build does not support a GPU, otherwise ""."""
     count = _visible_gpus()
     architectures = " ".join(torch.cuda.get_arch_list()) if count else ""
     builds = [(kind, int(n)) for kind, n in re.findall(r"(sm|compute)_(\d+)", architectures)]

@@ -26,9 +26,10 @@ JOIN_S = 180.0
 
 @dataclass(frozen=True)
 class Machine:
-    """The resources that Ray can schedule on one node.
+    """The CPUs, GPUs and memory (in bytes) of one node in a Ray cluster.
 
-    Memory is in bytes. It is left out of comparisons because autoscaler node types do not state it.
+    Two nodes compare equal if their CPU and GPU counts match. Memory is ignored because the
+    autoscaler's configuration does not state it.
     """
 
     cpus: float
@@ -40,7 +41,10 @@ class Machine:
 def count_fitting_workers(
     machines: Sequence[Machine], cpus: int, share: float, memory: int = 0
 ) -> int:
-    """Return how many workers with `cpus` CPUs, `share` GPUs and `memory` bytes fit at once."""
+    """Return how many worker processes can run on `machines` at the same time.
+
+    Each worker needs `cpus` CPUs, `share` GPUs (possibly a fraction) and `memory` bytes of RAM.
+    """
     count = 0
     for machine in machines:
         available = min(machine.cpus, 10**9) // cpus if cpus else 10**9
@@ -55,7 +59,11 @@ def count_fitting_workers(
 
 
 def max_worker_memory(machines: Sequence[Machine], workers: int, cpus: int, share: float) -> int:
-    """Return the most memory that each of `workers` workers can get; 0 if they do not fit."""
+    """Return the largest amount of RAM, in bytes, that every worker can reserve on `machines`.
+
+    Each of the `workers` processes also needs `cpus` CPUs and `share` GPUs. Return 0 if the
+    machines have too few of those.
+    """
     options = sorted(
         int(machine.memory // count)
         for machine in machines
@@ -85,25 +93,22 @@ def check_fit(config: RunConfig, machines: Sequence[Machine]) -> float:
     largest = largest_share(machines, workers)
     requested = gpu_share(config.gpus_per_worker)
     share = largest if requested < 0 else requested
-    if share and count_fitting_workers(machines, 0, share) < workers:
+    if share and (fitting_workers := count_fitting_workers(machines, 0, share)) < workers:
         gpus = sum(machine.gpus for machine in machines)
         raise ConfigError(
-            f"gpus_per_worker={config.gpus_per_worker}: {workers} worker(s) of {share:g} GPU need "
-            f"more than the {gpus:g} GPUs available; "
-            f"{count_fitting_workers(machines, 0, share)} would fit, or set "
-            f"gpus_per_worker={largest:g}"
+            f"gpus_per_worker={config.gpus_per_worker}: {workers} worker(s) with {share:g} GPU "
+            f"each need more than the {gpus:g} GPUs available, on which {fitting_workers} would "
+            f"fit; use fewer workers or set gpus_per_worker={largest:g}"
         )
     possible = count_fitting_workers(machines, cpus, share)
     if possible < workers:
         most = max((int(m.cpus) for m in machines if m.gpus >= share), default=0)
-        remedy = (
-            f"workers={possible} would fit" if possible else f"use at most cpus_per_worker={most}"
-        )
-        with_gpu = f" and {share:g} GPU" if share else ""
+        largest_fitting_setting = f"workers={possible}" if possible else f"cpus_per_worker={most}"
+        worker_resources = f"{cpus} CPUs and {share:g} GPU" if share else f"{cpus} CPUs"
         raise ConfigError(
-            f"workers={workers}: with cpus_per_worker={cpus} each worker needs {cpus} "
-            f"CPUs{with_gpu} on one machine, but the machines have {describe_nodes(machines)}; "
-            f"{remedy}"
+            f"workers={workers}: with cpus_per_worker={cpus} each worker needs {worker_resources} "
+            f"on one machine, but the machines have {describe_nodes(machines)}; use at most "
+            f"{largest_fitting_setting}"
         )
     return share
 
@@ -118,7 +123,7 @@ def describe_nodes(machines: Sequence[Machine]) -> str:
 
 
 def live_nodes() -> list[Machine]:
-    """Return the live nodes of the connected cluster."""
+    """Return the CPUs, GPUs and memory of each running node in the connected Ray cluster."""
     import ray
 
     alive = [node["Resources"] for node in ray.nodes() if node["Alive"]]
@@ -164,13 +169,13 @@ def admit(
     growth_s: float = GROWTH_S,
     join_s: float = JOIN_S,
 ) -> float:
-    """Wait until the connected cluster can hold a run; return the GPUs per worker.
+    """Wait until the Ray cluster has enough nodes for a run; return the GPUs per worker.
 
-    A `ray up` cluster is given time to scale up. Any other cluster is checked as it is now. No
-    resource request is left pending.
+    A cluster started with `ray up` is given time to autoscale. Any other cluster must already be
+    large enough.
 
     Args:
-        config: The run.
+        config: The configuration of the run.
         address: The resolved cluster address.
         tell: Called with a message before each wait.
         growth_s: Timeout in seconds for scaling up.
@@ -203,7 +208,10 @@ def admit_memory(
     require: Callable[[int, int, str], None],
     tell: Callable[[str], Any] = lambda line: None,
 ) -> int:
-    """Return the bytes of Ray's `memory` resource to reserve per worker; call it after `admit`.
+    """Check that the cluster has enough RAM for a run; return the bytes to reserve per worker.
+
+    This waits for the autoscaler if more nodes are needed. Call `admit` first to check CPUs and
+    GPUs.
 
     Args:
         config: The run with the most workers.
@@ -233,17 +241,17 @@ def worker_bundle(cpus: int, share: float, memory: int = 0) -> dict[str, float]:
 
 
 def _grow(cpus: int, share: float, workers: int, growth_s: float, memory: int = 0) -> None:
-    """Request the resources of one run from the autoscaler and wait for them."""
+    """Ask Ray's autoscaler for enough nodes for a run's workers; wait up to `growth_s` seconds."""
     from ray.util import placement_group, remove_placement_group
 
     group = placement_group([worker_bundle(cpus, share, memory)] * workers)
     try:
         if not group.wait(timeout_seconds=growth_s):
             raise ConfigError(
-                f"workers={workers}: workers with {cpus} CPUs and {share:g} GPU could not be "
-                f"placed within {growth_s:.0f} s on {describe_nodes(live_nodes())}; "
-                f"run `ray status` on "
-                "the head node to see why no more nodes started"
+                f"workers={workers}: workers with {cpus} CPUs and {share:g} GPU each could not be "
+                f"placed within {growth_s:.0f} s on the cluster, whose nodes have "
+                f"{describe_nodes(live_nodes())}; run `ray status` on the head node to see why no "
+                "more nodes started"
             )
     finally:
         remove_placement_group(group)

@@ -34,7 +34,11 @@ def describe_gpus(devices: str = "/dev") -> str:
 
 
 def overview() -> Table:
-    """Return a table of hardware, versions, datasets, weights and the cluster to be used."""
+    """Return the table that `fedscale doctor` prints about this machine.
+
+    It lists the hardware, package versions, available datasets and model weights, and any running
+    Ray cluster.
+    """
     table = Table(box=None, pad_edge=False, show_header=False)
     table.add_column(style="bold")
     table.add_column(overflow="fold")

@@ -36,7 +36,7 @@ MAX_DISK_USAGE = 0.95
 
 @contextmanager
 def session(**options: Any) -> Iterator[None]:
-    """Run a local Ray session for the duration of the block; `options` go to `ray.init`.
+    """Start Ray on this machine for the duration of a `with` block; `options` go to `ray.init`.
 
     Raises:
         ConfigError: The session directory cannot be created.
@@ -105,7 +105,7 @@ def _session_directory() -> Iterator[Path]:
 
 
 def _remove_if_abandoned(folder: Path) -> None:
-    """Remove a session directory if this user owns it and no running driver has locked it."""
+    """Delete a Ray session's temporary directory if it is this user's and no longer in use."""
     with suppress(OSError):
         if folder.lstat().st_uid == os.getuid():
             with (folder / "lock").open() as lock:
@@ -176,10 +176,10 @@ def loopback_only() -> Iterator[None]:
 
 @contextmanager
 def _block_termination_signals() -> Iterator[None]:
-    """Block SIGTERM and SIGHUP in the processes started in this block (Linux only).
+    """Make Ray processes started in a `with` block ignore SIGTERM and SIGHUP (Linux only).
 
-    A sweep needs Ray's processes in order to stop gracefully. On other systems Ray relies on
-    SIGTERM to end them when the driver dies.
+    Job schedulers send these signals to all processes at once, but Ray must stay alive until the
+    sweep has stopped cleanly. On other operating systems, Ray needs SIGTERM for its cleanup.
     """
     if not BLOCKS_SIGNALS:
         yield
@@ -192,7 +192,7 @@ def _block_termination_signals() -> Iterator[None]:
 
 
 def _shutdown() -> None:
-    """Shut down the local session and kill its remaining processes, which ignore SIGTERM."""
+    """Shut down Ray on this machine and kill any of its processes that are still running."""
     import psutil  # bundled with Ray
     import ray
 

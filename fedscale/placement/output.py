@@ -55,12 +55,15 @@ class TolerantStream(io.RawIOBase):
 
 @contextmanager
 def tolerate_write_errors() -> Iterator[list[TolerantStream]]:
-    """Suppress write errors on stdout and stderr; yield the streams, which record their errors."""
+    """Ignore write errors on stdout and stderr, such as a broken pipe, inside a `with` block.
+
+    Yield the replacement streams. Each stream keeps its first error in its `error` attribute.
+    """
     before = sys.stdout, sys.stderr
-    outlets: list[TolerantStream] = []
-    sys.stdout, sys.stderr = (_wrap_stream(stream, outlets) for stream in before)
+    raw_streams: list[TolerantStream] = []
+    sys.stdout, sys.stderr = (_wrap_stream(stream, raw_streams) for stream in before)
     try:
-        yield outlets
+        yield raw_streams
     finally:
         for stream in (sys.stdout, sys.stderr):
             with suppress(ValueError):  # it was closed
@@ -69,7 +72,10 @@ def tolerate_write_errors() -> Iterator[list[TolerantStream]]:
 
 
 def ignore_write_errors() -> None:
-    """Suppress write errors for the rest of this process; used by workers, which log to files."""
+    """Ignore errors on stdout and stderr for the rest of this process.
+
+    Ray workers call this so that a full log disk does not make `print` abort their training.
+    """
     sys.stdout, sys.stderr = (_wrap_stream(stream, []) for stream in (sys.stdout, sys.stderr))
 
 
@@ -79,7 +85,7 @@ def in_notebook() -> bool:
     return getattr(shell, "kernel", None) is not None
 
 
-def _wrap_stream(stream: Any, outlets: list[TolerantStream]) -> Any:
+def _wrap_stream(stream: Any, raw_streams: list[TolerantStream]) -> Any:
     if stream is None:  # closed by the parent process
         return io.StringIO()
     if not isinstance(stream, io.TextIOWrapper):  # for example, in a notebook
@@ -88,15 +94,15 @@ def _wrap_stream(stream: Any, outlets: list[TolerantStream]) -> Any:
     if isinstance(getattr(stream.buffer, "raw", None), TolerantStream):
         return stream
     try:
-        outlet = TolerantStream(stream.fileno())
+        raw_stream = TolerantStream(stream.fileno())
     except OSError:  # an in-memory stream
         stream.reconfigure(errors=errors)
         return stream
-    outlets.append(outlet)
+    raw_streams.append(raw_stream)
     with suppress(OSError):
         stream.flush()
     return io.TextIOWrapper(
-        io.BufferedWriter(outlet),
+        io.BufferedWriter(raw_stream),
         encoding=stream.encoding,
         errors=errors,  # "×" on a terminal that only knows ASCII
         line_buffering=stream.line_buffering,

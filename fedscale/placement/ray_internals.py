@@ -86,7 +86,7 @@ def isolated_nodes() -> Iterator[None]:
 
 
 def prepare_shutdown(force: bool) -> list[int]:
-    """Return the IDs of the processes that the local session started.
+    """Return the process IDs of the local Ray session, so they can be cleaned up at shutdown.
 
     Args:
         force: Make `ray.shutdown` kill them at once instead of trying SIGTERM for a second each.
@@ -115,17 +115,17 @@ def diagnose_cluster(address: str, remedy: str) -> str:
         from ray._private.services import find_node_ids
         from ray._raylet import GcsClient  # type: ignore[attr-defined]
 
-        answer = _probe(GcsClient, address)
-        if "InvalidAuthToken" in answer and "RAY_AUTH_MODE" not in os.environ:
+        reply = _probe(GcsClient, address)
+        if "InvalidAuthToken" in reply and "RAY_AUTH_MODE" not in os.environ:
             # Ray presents a stored token by itself only when no address is given.
             authentication_token_setup.maybe_enable_token_auth_if_token_available(False)
-            answer = _probe(GcsClient, address)
-        if "InvalidAuthToken" in answer:
+            reply = _probe(GcsClient, address)
+        if "InvalidAuthToken" in reply:
             return (
                 "the cluster rejected the authentication token; put the cluster's token in "
                 "~/.ray/auth_token or RAY_AUTH_TOKEN"
             )
-        if "WrongClusterID" not in answer:
+        if "WrongClusterID" not in reply:
             return f"no Ray cluster answers there; {remedy}"
         try:
             nodes = GcsClient(address=address).get_all_node_info(timeout=5)
@@ -139,10 +139,10 @@ def diagnose_cluster(address: str, remedy: str) -> str:
 
 
 def _probe(client_class: Any, address: str) -> str:
-    """Contact a Ray cluster with a deliberately wrong cluster ID and return the error text.
+    """Test the connection to a Ray cluster quickly, and return the error text of its reply.
 
-    With the correct ID, Ray retries for 20 s before it reports a wrong token. A wrong ID is
-    answered immediately.
+    The request deliberately has a wrong cluster ID, which Ray rejects immediately; the error shows
+    whether the authentication token was accepted. A normal request with a bad token takes 20 s.
     """
     try:
         client_class(address=address, cluster_id="ab" * 28).check_alive([], timeout=3)
@@ -154,7 +154,7 @@ def _probe(client_class: Any, address: str) -> str:
 
 
 def reset_failure_count(trial: Any) -> None:
-    """Reset the number of failures that Tune compares with `max_failures`."""
+    """Reset a Ray Tune trial's failure count, so that earlier crashes do not use up its retries."""
     with _fallback("all lost nodes count toward a run's retry limit, not only consecutive ones"):
         if trial.run_metadata.num_failures:
             trial.run_metadata.num_failures = 0

@@ -53,10 +53,10 @@ def reachable(address: str) -> bool:
             if os.environ.get("RAY_USE_TLS") == "1":
                 return True
             connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + settings)
-            answer = b""
-            while len(answer) < 4 and (more := connection.recv(len(settings))):
-                answer += more
-            return answer[3:4] == settings[3:4]
+            reply = b""
+            while len(reply) < 4 and (more := connection.recv(len(settings))):
+                reply += more
+            return reply[3:4] == settings[3:4]
     except (OSError, ValueError, OverflowError):
         return False
 
@@ -74,7 +74,9 @@ def running_cluster() -> str:
 
 
 def resolve(address: str) -> str:
-    """Resolve "auto", "local" or "host:port" to "local" or the host:port of a usable cluster.
+    """Convert the user's `--address` option to "local" or the host:port of a usable Ray cluster.
+
+    "auto" selects a running cluster if this machine belongs to one, and "local" otherwise.
 
     Raises:
         ConfigError: The address is malformed, or this machine cannot join the cluster.
@@ -89,10 +91,11 @@ def resolve(address: str) -> str:
     host, colon, port = requested.rpartition(":")
     number = int(port) if re.fullmatch("[0-9]{1,5}", port) else 0
     if not (colon and host and "/" not in host and 0 < number < 65536):
-        raise ConfigError(f"{key}={requested}: not a Ray address; use auto, local or host:port")
-    problem = _diagnose(requested)
-    if problem:
-        raise ConfigError(f"{key}={requested}: {problem}")
+        raise ConfigError(
+            f"{key}={requested}: this is not a Ray address; use auto, local or host:port"
+        )
+    if cause_and_remedy := _diagnose(requested):
+        raise ConfigError(f"{key}={requested}: {cause_and_remedy}")
     return requested
 
 
@@ -109,8 +112,8 @@ def resolve_for_run(config: RunConfig, address: str) -> str:
         return place
     if address not in ("auto", "local"):
         raise ConfigError(
-            f"address={address}: workers={config.workers} runs in this process, not on a cluster; "
-            "set workers=1 or more, or omit the address"
+            f"address={address}: with workers={config.workers}, training runs in this process and "
+            "cannot use a cluster; set workers=1 or more, or omit the address"
         )
     return "local"
 
@@ -152,9 +155,10 @@ def import_ray() -> None:
 
 @contextmanager
 def session(address: str) -> Iterator[None]:
-    """Connect to the resolved `address`, or start a local session, for the duration of the block.
+    """Connect to the Ray cluster at `address` for the duration of a `with` block.
 
-    If the caller has already initialized Ray, that session is used and left running.
+    The address "local" starts Ray on this machine. If the caller has already initialized Ray, that
+    session is used and left running.
 
     Raises:
         ConfigError: The cluster refused the connection (for example, over a version mismatch), or
@@ -189,10 +193,10 @@ def session(address: str) -> Iterator[None]:
 
 
 def preflight(config: RunConfig, address: str) -> float:
-    """Check a run against this machine's CPUs and GPUs before Ray starts.
+    """Check, before Ray starts, that this machine has enough CPUs and GPUs for a run.
 
     Returns:
-        The GPUs for a run without Ray workers. For other runs, `capacity.admit` decides later.
+        The number of GPUs to use if the run trains in this process, without Ray workers.
 
     Raises:
         ConfigError: The run does not fit.

@@ -10,15 +10,19 @@ from fedscale.sweep.plan import Plan
 
 
 class AdaptiveSeeds:
-    """Adds seeds to each configuration until its difference from its baseline is precise enough."""
+    """Implements `--until`: repeats a sweep's configurations with more random seeds as needed.
+
+    A configuration gets more seeds until the confidence interval of its score difference from the
+    baseline is conclusive.
+    """
 
     def __init__(self, plan: Plan, within: float) -> None:
-        """Start from the plan's initial seeds.
+        """Prepare to add random seeds beyond those with which the sweep was planned.
 
         Args:
             plan: The sweep's plan.
-            within: Target confidence-interval half-width in percentage points; 0 waits for the sign
-                of each difference.
+            within: Target confidence-interval half-width in percentage points; with 0, seeds are
+                added until the sign of each score difference is known.
         """
         from fedscale.report.sequential import MAX_SEEDS
 
@@ -33,13 +37,14 @@ class AdaptiveSeeds:
                 plan.labels |= dict.fromkeys(names, label)
 
     def next(self, at_once: int = 1) -> list[tuple[RunConfig, str]]:
-        """Return runs with further seeds, as (configuration, baseline label) pairs.
+        """Return the next batch of runs, which repeat inconclusive comparisons with new seeds.
 
-        The list is empty once no comparison with a baseline needs more seeds.
+        Each item is a (configuration, label) pair; the label is "" unless the run is a named
+        baseline. The list is empty once no comparison needs more seeds.
 
         Args:
-            at_once: How many runs the cluster executes in parallel. A point gets several seeds in
-                one batch if resources would otherwise be idle.
+            at_once: How many runs the cluster executes in parallel. A configuration gets several
+                seeds in one batch if resources would otherwise be idle.
         """
         while chosen := self._choose(at_once):
             self.plan.run_ids |= {config.run_id for config, _ in chosen}

@@ -57,7 +57,7 @@ class Axis:
 
     @staticmethod
     def of(values: Any) -> Axis:
-        """Convert a single value or an iterable, including a NumPy array, to an axis."""
+        """Return an `Axis` (the values to sweep for one setting) from a value, list or array."""
         if isinstance(values, Axis):
             return values
         single = isinstance(values, str | Part | type) or not hasattr(values, "__iter__")
@@ -72,8 +72,8 @@ class Axis:
         """
         if len(self.values) > MAX_RUNS:
             raise ConfigError(
-                f"{key}: more than {MAX_RUNS:,} values; use fewer, or search a range with "
-                "Axis(low=…, high=…)"
+                f"{key}: the grid lists more than {MAX_RUNS:,} values for this setting; use fewer, "
+                "or search a range with Axis(low=…, high=…)"
             )
         if key == "seed":
             raise ConfigError(
@@ -87,8 +87,8 @@ class Axis:
             )
         if not self.values and not self.searched:
             raise ConfigError(
-                f"{key}=(): the axis is empty, so there is nothing to sweep; give values in a "
-                "list, or a range with low < high"
+                f"{key}=(): this setting has no values, so there is nothing to sweep; give a list "
+                "of values, or a range with low < high"
             )
         if self.searched and self.log and self.low <= 0:
             raise ConfigError(
@@ -97,13 +97,14 @@ class Axis:
             )
         if not self.values and not search:
             raise ConfigError(
-                f"{key}={self.text(True)}: a range needs a search, because a grid takes only lists "
-                "of values; add --search optuna (in Python: search=20) or --tune 16"
+                f"{key}={self.text(True)}: a range needs a search, but this sweep is a grid; list "
+                "the values with commas, or add --tune 16 or --search optuna (in Python: tune=16 "
+                "or search=20)"
             )
 
     @property
     def searched(self) -> bool:
-        """Whether the axis has a range, which a search uses instead of the grid values."""
+        """Whether this setting has a `low` to `high` range for a hyperparameter search."""
         return self.low < self.high
 
     @property
@@ -115,14 +116,17 @@ class Axis:
         return {label(value): value for value in self.values}
 
     def text(self, search: bool) -> str:
-        """Format the grid values, or the search range, for display."""
+        """Format the setting's values as "1, 2, 3", or its range as "1 … 3" if `search` is true."""
         if search and self.searched:
             return f"{self.low:g} … {self.high:g}"
         return ", ".join(str(name) for name in self.choices)
 
 
 def parse_axis(key: str, value: str) -> Axis | None:
-    """Parse V1,V2 or LOW..HIGH[:log] into an axis; return None for a single value."""
+    """Parse a command-line list ("0.1,1") or range ("0.01..1:log") for the setting `key`.
+
+    Return None if `value` is a single value, which is not swept.
+    """
     if ".." in value and "/" not in value and ".py" not in value:
         interval, _, kind = value.partition(":")
         try:
@@ -135,8 +139,9 @@ def parse_axis(key: str, value: str) -> Axis | None:
             or (kind == "log" and low <= 0)
         ):
             raise ConfigError(
-                f"{key}={value}: invalid range; use LOW..HIGH with LOW below HIGH, or "
-                "LOW..HIGH:log with LOW above 0"
+                f"{key}={value}: invalid range; write LOW..HIGH with LOW below HIGH, such as "
+                "0..0.9, or add :log for a logarithmic range of positive numbers, such as "
+                "0.001..1:log"
             )
         return Axis(low=low, high=high, log=kind == "log")
     if key == "data.name" and os.path.exists(os.path.expanduser(value)):
@@ -160,7 +165,8 @@ def check_name(sweep: str) -> None:
         raise ConfigError(str(error)) from None
     if sweep == RUNS:
         raise ConfigError(
-            f"sweep={sweep!r}: this name is reserved for single runs; choose another name"
+            f"sweep={sweep!r}: this name is reserved for the folder that stores the results of "
+            "single runs; choose another name for the sweep"
         )
 
 
@@ -181,9 +187,9 @@ def label(value: Any) -> Any:
 
 @dataclass(frozen=True)
 class Space:
-    """A conditional search space: a key is sampled only for runs that have that setting.
+    """A hyperparameter search space in which a setting is sampled only for runs that use it.
 
-    For example, `merge.epsilon` is sampled only when the chosen aggregation rule has an ε.
+    For example, `merge.epsilon` is sampled only if the trial's aggregation rule has that setting.
     """
 
     bases: Mapping[str, RunConfig]
@@ -200,8 +206,8 @@ class Space:
             if not any(self._accepts(run, key) for run in self._runs(key)):
                 next(iter(self.bases.values())).replace({key: _first(axis)})
                 raise ConfigError(
-                    f"{key}: no run in this search has this setting; remove the axis from the "
-                    "search space, or add a method that uses the setting"
+                    f"{key}: no run in this search has this setting; remove it from the search "
+                    "space, or add a method that uses it"
                 )
         distributions = self.distributions()
         for method in self.bases:
@@ -215,8 +221,9 @@ class Space:
     def _check_upper_bounds(self, lowest: Mapping[str, Any]) -> None:
         """Raise ConfigError if a search range extends beyond the valid values of its setting.
 
-        `lowest` holds the first value of each setting. An upper bound passes if it is valid with
-        those values or with all other upper bounds. A continuous range excludes the bound itself.
+        Settings can constrain each other, so each upper bound is tried twice: with the other
+        settings at their lower bounds (`lowest`), and at their upper bounds. One valid try
+        suffices.
         """
         highest = {
             key: axis.high if self._is_integer(key) else math.nextafter(axis.high, axis.low)
@@ -261,7 +268,8 @@ class Space:
                     )
                 if axis.high > 2**53:  # Optuna represents integers as floats
                     raise ConfigError(
-                        f"{key}={axis.text(True)}: the range is too large; lower its upper bound"
+                        f"{key}={axis.text(True)}: the range is too large for Optuna; use an upper "
+                        "bound of at most 2^53"
                     )
                 by_key[key] = distributions.IntDistribution(axis.low, axis.high, log=axis.log)
             else:
@@ -342,12 +350,12 @@ class Space:
                     yield from (base.replace({name: value}) for value in axis.values)
 
     def _is_integer(self, key: str) -> bool:
-        """Return whether the setting takes integers."""
+        """Return whether the hyperparameter named `key` takes integer values."""
         return any(type(setting_value(run, key)) is int for run in self._runs(key))
 
 
 def _is_selector(key: str) -> bool:
-    """Return whether `key` selects a method or component, and thus which other settings exist."""
+    """Return whether the setting `key` chooses a method or component, as `optimizer.name` does."""
     slot, _, name = key.partition(".")
     return key == "method" or (slot in BASES and name in ("", BASES[slot].selector))
 

@@ -66,8 +66,8 @@ def sweep_(
     if path := shipped.find(methods):
         if name:
             raise ConfigError(
-                f"--name {name}: the built-in sweep {methods} cannot be renamed; use --results to "
-                "choose another folder"
+                f"--name {name}: the built-in sweep {methods} cannot be renamed; remove --name, "
+                "and use --results if you want its results in another folder"
             )
         sweep, fixed = shipped.load(path), [*words]
         defaults = {"seeds": sweep.seeds, "search": "optuna" if sweep.search else "grid"}
@@ -80,8 +80,9 @@ def sweep_(
     if path:
         if words:
             raise ConfigError(
-                f"--save {save}: a built-in script is copied unchanged, so extra settings cannot "
-                f"be saved in it; pass {words[0]} when you run the copy"
+                f"--save {save}: the script of a built-in sweep is copied unchanged, so extra "
+                f"settings cannot be saved in it; remove them here, and pass {words[0]} when you "
+                "run the copy"
             )
         script.write(path.read_text(encoding="utf-8"), save)
     else:

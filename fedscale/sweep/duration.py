@@ -69,7 +69,10 @@ def preview(plan: Plan, max_parallel: float = math.inf) -> list[str]:
 
 
 def expected(plan: Plan) -> list[str]:
-    """Return a message with the sweep's estimated duration, if that needs no trial training."""
+    """Return a list with one message that estimates how long the sweep will take.
+
+    The estimate comes from saved runs or stored benchmark timings. Without either, return [].
+    """
     examples = _examples(plan, [config for config, _ in plan.grid])
     seconds = _saved_durations(plan, {*examples}) if examples and plan.request.until is None else {}
     if not seconds or examples.keys() - seconds.keys():
@@ -86,10 +89,10 @@ def _from_benchmark(
     """
     examples = _examples(plan, pending)
     seconds = {
-        kind: TRAIN_SECONDS * _gradient_count(run)
+        key: TRAIN_SECONDS * _gradient_count(run)
         if run.prompts.held
         else FORWARD_SECONDS * run.data.train_size
-        for kind, run in examples.items()
+        for key, run in examples.items()
         if run.scale == "pretrained"
         and run.prompts
         and run.backbone == preset(run.method, run.scale).backbone
@@ -110,7 +113,7 @@ def _gradient_count(run: RunConfig) -> int:
 
 
 def _examples(plan: Plan, pending: Sequence[RunConfig]) -> dict[str, RunConfig]:
-    """Return one pending run for each distinct configuration, ignoring seeds."""
+    """Choose the runs from which to estimate a sweep's duration: one seed per configuration."""
     return {_cost_key(config): config for config in [*pending, *(plan.every if plan.space else [])]}
 
 
@@ -126,16 +129,16 @@ def _format_estimate(
     `seconds` maps configurations to the duration of one run. Other configurations are assumed to
     take the average of those durations.
     """
-    kinds = Counter(_cost_key(config) for config in pending)
+    keys = Counter(_cost_key(config) for config in pending)
     if plan.space:  # assume that searched points cost as much as the examples
-        only_searched = _examples(plan, pending).keys() - kinds.keys()
-        kinds.update({kind: plan.searched / len(only_searched) for kind in only_searched})
+        only_searched = _examples(plan, pending).keys() - keys.keys()
+        keys.update({key: plan.searched / len(only_searched) for key in only_searched})
     average = sum(seconds.values()) / len(seconds)
     workers = max(1, len(plan.widest.blocks()) if plan.widest.uses_ray else 1)
     cpus = sessions.cpu_count() if plan.address == "local" else workers * plan.base.cpus
     parallel = max(1, int(min(max_parallel, cpus // (workers * plan.base.cpus))))
     durations = [
-        seconds.get(kind, average) for kind, count in kinds.items() for _ in range(round(count))
+        seconds.get(key, average) for key, count in keys.items() for _ in range(round(count))
     ]
     total = max(sum(durations) / min(parallel, len(durations) or 1), max(durations, default=0.0))
     high = total * (1.2 if source == FROM_SAVED_RUNS else PARALLEL_SLOWDOWN)
@@ -147,22 +150,26 @@ def _cost_key(config: RunConfig) -> str:
     return RerunKey.of(config.json_text()).settings
 
 
-def _saved_durations(plan: Plan, kinds: set[str]) -> dict[str, float]:
-    """Return the mean duration in seconds of the saved runs of each given configuration."""
+def _saved_durations(plan: Plan, keys: set[str]) -> dict[str, float]:
+    """Return the mean duration in seconds of a sweep's completed runs, per configuration.
+
+    `keys` holds the keys (from `_cost_key`) of the configurations to look up.
+    """
     runs = plan.recorded()
     runs = runs[runs["status"] == "completed"]
     durations: dict[str, list[float]] = {}
     for config, seconds in zip(runs["config"], runs["seconds"], strict=True):
-        kind = RerunKey.of(config).settings
-        if kind in kinds and seconds == seconds:
-            durations.setdefault(kind, []).append(float(seconds))
-    return {kind: sum(measured) / len(measured) for kind, measured in durations.items()}
+        key = RerunKey.of(config).settings
+        if key in keys and seconds == seconds:
+            durations.setdefault(key, []).append(float(seconds))
+    return {key: sum(measured) / len(measured) for key, measured in durations.items()}
 
 
 def _time_examples(examples: dict[str, RunConfig], seconds: dict[str, float]) -> str:
-    """Estimate run durations from short trial runs, until the time limit is reached.
+    """Estimate the duration of each run in `examples` by training it for two rounds.
 
-    The estimates are added to `seconds`. Returns the last error message, or "".
+    The estimates are added to the dict `seconds`. Timing stops when the time allowed for a dry run
+    is used up. Return the last error message, or "" if nothing failed.
     """
     if not BUDGET:
         return ""
@@ -170,13 +177,13 @@ def _time_examples(examples: dict[str, RunConfig], seconds: dict[str, float]) ->
 
     pools.import_worker()
     reason, start = "", time.monotonic()
-    for kind, config in examples.items():
+    for key, config in examples.items():
         deadline = start + (BUDGET if seconds else FIRST_BUDGET)
-        if kind in seconds or time.monotonic() > deadline:
+        if key in seconds or time.monotonic() > deadline:
             continue
         try:
             with downloads.hub_offline(), time_limit(deadline - time.monotonic()):
-                seconds[kind] = _time_run(api, config)
+                seconds[key] = _time_run(api, config)
         except Exception as error:  # the real sweep reports the error in full
             timed_out = time.monotonic() > deadline
             text = (
@@ -224,7 +231,8 @@ def time_limit(seconds: float) -> Iterator[None]:
 
     def expire(*_: Any) -> None:
         raise TimeoutError(
-            f"it took longer than {seconds:.0f} seconds to measure a sample run for this estimate"
+            f"the measurement for --dry-run took longer than {seconds:.0f} seconds and was "
+            "skipped; run the command without --dry-run to start training anyway"
         )
 
     before = signal.signal(signal.SIGALRM, expire)

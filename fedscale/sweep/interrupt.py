@@ -29,10 +29,10 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class StopHandler:
-    """Turns termination signals into a graceful or an immediate stop of the sweep.
+    """Stops a running sweep when it receives Ctrl-C, SIGTERM or SIGHUP.
 
-    Tune's SIGINT handler is disabled. A graceful stop is forwarded to Tune as SIGUSR1, which ends
-    each trial after its current step. Committed results are always kept.
+    During training, the first signal asks Ray Tune (through SIGUSR1) to shut down its trials
+    cleanly, and a second signal stops immediately. Saved results are kept in both cases.
     """
 
     def __init__(self, console: Console) -> None:
@@ -42,9 +42,10 @@ class StopHandler:
 
     @contextmanager
     def immediate(self) -> Iterator[None]:
-        """Raise KeyboardInterrupt on any termination signal in this block.
+        """Raise KeyboardInterrupt on Ctrl-C, SIGTERM or SIGHUP inside a `with` block.
 
-        Some libraries swallow all exceptions during import; `check` raises the interrupt again.
+        The signal is also remembered, so that `check` can raise the exception again if a library
+        has swallowed it.
         """
         with _signal_handlers(dict.fromkeys(SIGNALS, self._stop_immediately)):
             yield
@@ -62,7 +63,10 @@ class StopHandler:
 
     @contextmanager
     def graceful(self) -> Iterator[None]:
-        """Stop Tune gracefully on the first signal in this block, and immediately on the second."""
+        """Inside a `with` block, let Ctrl-C or SIGTERM shut down Ray Tune's trials cleanly.
+
+        A second signal raises KeyboardInterrupt immediately.
+        """
         os.environ["TUNE_DISABLE_SIGINT_HANDLER"] = "1"
         with _signal_handlers(
             {signal.SIGUSR1: signal.SIG_IGN, **dict.fromkeys(SIGNALS, self._stop_gracefully)}
@@ -113,7 +117,11 @@ def build_resume_command(fresh: bool) -> str:
 
 
 def qualify_commands(text: str) -> str:
-    """Prefix `python` and `fedscale` in `text` with their path if the environment is not active."""
+    """Make the shell commands suggested in `text` work without an activated virtual environment.
+
+    For example, `fedscale report` becomes `.venv/bin/fedscale report` if that folder is not on
+    PATH.
+    """
     bin_directory, on_path = os.path.dirname(sys.executable), shutil.which("python")
     if on_path and os.path.dirname(os.path.abspath(on_path)) == bin_directory:
         return text

@@ -14,10 +14,13 @@ from fedscale.records import checkpoint, files, packs, reading, reuse
 
 
 class Ledger:
-    """Manages a sweep's stored results and checkpoints while the sweep holds the folder's lock."""
+    """Prepares a sweep's saved results and checkpoints for runs that start, resume or restart.
+
+    The caller must hold the lock on the sweep's results folder.
+    """
 
     def __init__(self, results: str, sweep: str, fresh: bool) -> None:
-        """Select the sweep's results folder.
+        """Manage the results and checkpoints in the folder `<results>/<sweep>`.
 
         Args:
             results: Results folder or URI.
@@ -36,9 +39,10 @@ class Ledger:
         return packs.clean_up(*self.place) | checkpoint.saved_runs(*self.place)
 
     def ready(self, runs: Sequence[RunConfig], done: Collection[str]) -> int:
-        """Prepare runs to start or resume; return how many extend a shorter completed run.
+        """Find the checkpoints from which `runs` can resume, and delete unusable partial results.
 
-        Partial results that cannot be resumed are removed.
+        A new run can also continue from a completed run that had the same settings but fewer
+        rounds. Return the number of runs that do so.
 
         Args:
             runs: The runs that are about to start.
@@ -69,7 +73,7 @@ class Ledger:
 
         Args:
             runs: The runs that this sweep has not completed.
-            labels: Labels of reference runs, by run ID.
+            labels: Display names of baseline runs, by run ID.
 
         Raises:
             StoreError: A file cannot be written.
@@ -117,7 +121,7 @@ class Ledger:
 
     @backward_compatible("records.pack")
     def pack(self, console: Console, run_ids: Collection[str] | None = None) -> None:
-        """Merge the result files of finished runs into larger ones (`fedscale.records.packs`)."""
+        """Combine the many small Parquet files of finished runs into a few larger files."""
         if self.lost:
             return
         try:

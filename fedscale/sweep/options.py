@@ -19,7 +19,7 @@ from fedscale.sweep.interrupt import STOPPED
 from fedscale.sweep.request import MAX_RUNS, MAX_SEEDS, PRUNING_RULES
 
 DEFAULT_SAMPLES = 16
-"""Default number of points in a hyperparameter search."""
+"""Default number of trials in a hyperparameter search."""
 FAILED = 1
 """Exit status when work was started but failed."""
 BAD_INPUT = 2
@@ -32,7 +32,7 @@ class Seeds(click.ParamType):
     name = "seeds"
 
     def convert(self, value: Any, param: Any, ctx: Any) -> tuple[int, ...]:
-        """Return the seeds as a tuple."""
+        """Parse the `--seeds` option, such as "0,1,2" or "0-4", into a tuple of integers."""
         if isinstance(value, tuple):
             return value
         seeds: list[int] = []
@@ -46,7 +46,9 @@ class Seeds(click.ParamType):
                     f"seeds={value}: seeds must be integers >= 0, such as 0,1,2 or 0-4"
                 )
             if last > 2**62:
-                raise ConfigError(f"seeds={value}: seeds must be in the range 0 to 2^62")
+                raise ConfigError(
+                    f"seeds={value}: a seed is too large; seeds must be in the range 0 to 2^62"
+                )
             if len(seeds) + last - first >= MAX_SEEDS:
                 raise ConfigError(f"seeds={value}: too many seeds; use at most {MAX_SEEDS:,} seeds")
             seeds += range(first, last + 1)
@@ -74,7 +76,7 @@ SWITCHES = (
         metavar="N",
         type=click.IntRange(0, MAX_RUNS),
         help="Tune each method at each grid point with N trials on validation data, then score "
-        "the winners on the test set.",
+        "the best hyperparameters on the test set.",
     ),
     click.option(
         "--until",
@@ -129,7 +131,7 @@ def _options(seeds: Sequence[int], search: int) -> tuple[Callable[[Any], Any], .
         click.option(
             "--num-samples",
             type=click.IntRange(1, MAX_RUNS),
-            help=f"Number of points that a search tries.  [default: {search or DEFAULT_SAMPLES}]",
+            help=f"Number of trials in a search.  [default: {search or DEFAULT_SAMPLES}]",
         ),
         click.option(
             "--seeds",
@@ -187,7 +189,7 @@ def sweep_options(
     search: int,
     run: Callable[..., int],
 ) -> click.Command:
-    """Build the click command for a sweep script."""
+    """Build the Click command that parses a sweep script's options and passes them to `run`."""
 
     @click.command(
         name=name,
@@ -204,13 +206,16 @@ def sweep_options(
 
 @backward_compatible("calls.run_command")
 def run_command(command: click.Command, arguments: Sequence[str] | None = None) -> int:
-    """Run a click command; bad input becomes one line on stderr and status 2."""
-    with output.tolerate_write_errors() as outlets:
+    """Run a Click command and return its exit status.
+
+    Invalid user input is reported in one line on stderr, without a traceback, and gives status 2.
+    """
+    with output.tolerate_write_errors() as streams:
         status = _run(command, arguments)
         sys.stdout.flush()
-        for outlet in outlets:
-            if outlet.error and outlet.error.errno not in output.READER_GONE:  # e.g. a full disk
-                print(f"error: {outlet.error.strerror}", file=sys.stderr)
+        for stream in streams:
+            if stream.error and stream.error.errno not in output.READER_GONE:  # e.g. a full disk
+                print(f"error: {stream.error.strerror}", file=sys.stderr)
                 return status or FAILED
     return status
 

@@ -42,7 +42,10 @@ def parse_sweep(
 
 
 def suggest_sweep_command(method: str, scale: str, words: Sequence[str]) -> str:
-    """Return the `fedscale sweep` command for `run` arguments with several values, or ""."""
+    """Suggest a `fedscale sweep` command to a user who gave `fedscale run` a list or range.
+
+    `words` holds the KEY=VALUE arguments. Return "" if they do not describe a valid sweep.
+    """
     overrides = parse_overrides(words)
     seeds = overrides.pop("seed", "")
     axes = {key: axis for key, value in overrides.items() if (axis := parse_axis(key, value))}

@@ -39,7 +39,7 @@ ABORTED = "the sweep ended early"
 
 @dataclass
 class Plan:
-    """The validated runs of a sweep, and their state during execution."""
+    """The list of training runs in a sweep, with a record of which have started or completed."""
 
     sweep: SweepSpec
     request: Request
@@ -71,7 +71,7 @@ class Plan:
 
     @staticmethod
     def make(sweep: SweepSpec, request: Request) -> Plan:
-        """Expand and validate a sweep without starting or writing anything.
+        """Build and validate the configurations of a sweep's runs, without starting any of them.
 
         Raises:
             ConfigError: A configuration is invalid or does not fit on this machine.
@@ -104,19 +104,22 @@ class Plan:
         return plan
 
     def set_grid(self, grid: list[tuple[RunConfig, str]]) -> None:
-        """Replace the sweep's planned runs with these (configuration, label) pairs."""
+        """Replace the sweep's planned runs with the (configuration, label) pairs in `grid`.
+
+        The label is a baseline's display name, and "" for all other runs.
+        """
         self.grid, self.full_grid = grid, tuple(grid)
         self.run_ids = {config.run_id for config, _ in grid}
         self.planned = len(self.run_ids)
         self.labels = {config.run_id: label for config, label in grid if label}
 
     def _check_metric(self) -> None:
-        """Raise ConfigError unless every run records the sweep's metric."""
+        """Raise ConfigError unless every run records the metric by which the sweep ranks runs."""
         if not self.metric and (self.space or self.request.tune):
-            several = " and ".join(dict.fromkeys(run.task.as_setting for run in self.every))
+            task_settings = " and ".join(dict.fromkeys(run.task.as_setting for run in self.every))
             raise ConfigError(
-                f"{several}: a search cannot compare different tasks; choose one task per sweep, "
-                "so that all trials have the same metric"
+                f"{task_settings}: a search cannot compare different tasks, because their metrics "
+                "differ; run a separate sweep for each task"
             )
         custom_columns = (
             tuple(name for part in run.parts for name in part.columns) for run in self.every
@@ -164,8 +167,9 @@ class Plan:
     def _metric_notes(self) -> Iterator[str]:
         """Yield warnings about the metric that the user chose for ranking the sweep's runs.
 
-        Warn if the metric is maximized only because its direction is unknown, and if `--until`
-        decides when to add seeds from the task's primary metric instead of the chosen metric.
+        One warning appears if it is unknown whether higher or lower values are better. Another
+        appears if `--until`, which adds seeds until results are conclusive, uses a different
+        metric.
         """
         if not self.sweep.mode and not self._direction:
             yield (
@@ -174,7 +178,7 @@ class Plan:
             )
         score = self.base.task.main_measure.mean
         if self.request.until is not None and self.sweep.metric not in ("", score):
-            yield f"until: adds seeds according to the table's score, {score}, not {self.metric}"
+            yield f"--until adds seeds according to the table's score, {score}, not {self.metric}"
 
     @property
     def folder(self) -> str:
@@ -216,12 +220,16 @@ class Plan:
         return self.planned + self.searched
 
     def check_storage(self) -> None:
-        """Raise ConfigError if the results folder is not writable, or is another sweep's."""
+        """Raise ConfigError if the sweep cannot save its results in its folder.
+
+        The folder must be writable, and an untuned sweep must not use the folder of a tuned one.
+        """
         try:
             files.check_writable(self.folder)
         except files.StoreError as error:
             raise ConfigError(
-                f"results={files.display_path(self.request.results)}: {error}"
+                f"results={files.display_path(self.request.results)}: {error}; choose a writable "
+                "folder or URI for the results"
             ) from None
         if not self.request.tune and files.read_bytes(self.folder, tuning.NAME):
             raise ConfigError(
@@ -241,7 +249,7 @@ class Plan:
         return [note] if self.base.total_steps else []
 
     def recorded(self) -> pd.DataFrame:
-        """Return the saved `runs` table, or an empty one if it cannot be read."""
+        """Return a table with one row per saved run of this sweep; it is empty if reading fails."""
         try:
             return reading.load(self.folder, "runs")
         except files.StoreError:
@@ -249,7 +257,7 @@ class Plan:
 
     @contextmanager
     def only_writer(self) -> Iterator[None]:
-        """Hold the lock on the sweep's folder (a lease, on object stores) during the block.
+        """Lock the sweep's results folder against other writers during a `with` block.
 
         Raises:
             ConfigError: Another sweep holds the lock.
@@ -310,10 +318,10 @@ class Plan:
                 console.print(line)
 
     def clear(self, console: Console) -> None:
-        """Prepare the grid's runs to start, deleting results that will be replaced.
+        """Delete the saved results that the planned runs will replace, before those runs start.
 
-        This removes partial runs that cannot resume, and with `--fresh` all planned runs, so call
-        it only after every check has passed.
+        These are partial results without a usable checkpoint or, with `--fresh`, all results of the
+        planned runs. Deletion is permanent, so validate the sweep first.
         """
         runs = [config for config, _ in self.grid]
         if self.request.fresh and self.space is not None:
@@ -331,7 +339,10 @@ class Plan:
         return self.prepare_runs(self.runs(point))
 
     def prepare_runs(self, runs: list[RunConfig]) -> list[RunConfig]:
-        """Add runs to the plan, prepare those that have not started yet, and return them all."""
+        """Add a search trial's runs to the sweep and return them, ready to start or resume.
+
+        Partial results from an earlier attempt are deleted unless they have a usable checkpoint.
+        """
         ready = self.started | self.done
         self.ledger.ready([run for run in runs if run.run_id not in ready], self.done)
         self.started |= {run.run_id for run in runs}
@@ -348,7 +359,7 @@ class Plan:
         """The sweep's Optuna search, resumed from its saved event log if there is one.
 
         Raises:
-            StoreError: The journal is damaged or was written by an incompatible Optuna version.
+            StoreError: The log is damaged or was written by an incompatible Optuna version.
         """
         from fedscale.sweep.search import Study, startup_trials
 

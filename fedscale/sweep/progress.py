@@ -113,10 +113,10 @@ class Display:
         self.total_runs += runs
 
     def pruned(self, title: str, runs: int, rounds: int) -> None:
-        """Update the progress display after the pruner has stopped a trial early.
+        """Update the progress display after a search has stopped an unpromising trial early.
 
-        The stopped run counts as finished. `runs` and `rounds` are the trial's skipped seeds and
-        training rounds, which are subtracted from the totals.
+        The stopped run counts as finished. `runs` and `rounds` are the numbers of runs and training
+        rounds that the trial no longer needs; they are subtracted from the totals.
         """
         self.runs += 1
         self.total_runs -= runs
@@ -182,7 +182,10 @@ def _clock(seconds: float) -> str:
 
 
 class SilentReporter(tune.ProgressReporter):
-    """Replaces Tune's notebook reporter, which would clear the cell that `Display` writes to."""
+    """A Ray Tune progress reporter that prints nothing.
+
+    In notebooks, Tune's default reporter would erase fedscale's progress line.
+    """
 
     def should_report(self, trials: list[Any], done: bool = False) -> bool:
         """Always False, so that Tune prints nothing."""
@@ -190,7 +193,7 @@ class SilentReporter(tune.ProgressReporter):
 
 
 class ShowProgress(tune.Callback):
-    """Forwards Tune's events to the active `Display`; stateless, so that Tune can serialize it."""
+    """A Ray Tune callback that sends trial results and errors to the sweep's progress display."""
 
     def on_trial_result(
         self, iteration: int, trials: list[Any], trial: Any, result: dict[str, Any], **info: Any

@@ -13,7 +13,7 @@ from ray.tune.schedulers import FIFOScheduler, TrialScheduler
 
 
 class PrunableSearcher(Protocol):
-    """A searcher that passes intermediate evaluations to a pruner."""
+    """The interface of a Ray Tune searcher that can decide to stop unpromising trials early."""
 
     def report(self, trial_id: str, step: int, value: float) -> Any:
         """Report a trial's score at round `step` to the pruner.
@@ -23,16 +23,16 @@ class PrunableSearcher(Protocol):
 
 
 class Pruning(FIFOScheduler):
-    """Tune scheduler that passes each evaluation to the pruner and stops pruned trials."""
+    """A Ray Tune scheduler that stops a trial early when Optuna's pruner finds it unpromising."""
 
     def __init__(
         self, search: PrunableSearcher, pruned: Callable[[Any, dict[str, Any]], None]
     ) -> None:
-        """Attach the scheduler to a search.
+        """Create a Ray Tune scheduler that asks `search` which trials to stop early.
 
         Args:
-            search: The searcher that maps Tune trials to search points.
-            pruned: Called with the point's identifier and last result when it is pruned.
+            search: The searcher that passes intermediate scores to Optuna's pruner.
+            pruned: Called with a trial's identifier and last result when it is pruned.
         """
         super().__init__()
         self.search, self.pruned = search, pruned

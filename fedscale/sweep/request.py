@@ -21,9 +21,10 @@ DECIDED = "decided"
 
 
 def half_width(until: Any) -> float | None:
-    """Parse `until` into a target confidence-interval half-width, in percentage points.
+    """Parse the `--until` option, which adds seeds until score differences are precise enough.
 
-    "decided" gives 0, and None (a fixed set of seeds) gives None.
+    Return the target half-width of their confidence intervals, in percentage points. "decided"
+    gives 0, which means that only the sign of each difference is needed. None gives None.
 
     Raises:
         ConfigError: The value is neither of these nor a number from 0.01 to 100.
@@ -36,9 +37,9 @@ def half_width(until: Any) -> float | None:
         points = 0.0
     if not 0.01 <= points <= 100:
         raise ConfigError(
-            f"until={until}: must be {DECIDED}, or a precision from 0.01 to 100 percentage points "
-            "(1 means ±1); seeds are added until each score difference has a known sign or that "
-            "precision"
+            f"until={until}: must be 'decided' or a number from 0.01 to 100; use 'decided' to add "
+            "seeds until it is clear which method is better, or 1 to add seeds until score "
+            "differences are known to ±1 percentage point"
         )
     return points
 

@@ -19,11 +19,11 @@ MAX_HINTED_SEED = 30
 def resolve_runs(
     sweep: SweepSpec, request: Request, points: Sequence[Point]
 ) -> tuple[RunConfig, list[tuple[RunConfig, str]], tuple[str, ...], Space | None]:
-    """Expand a sweep into run configurations.
+    """Build one run configuration for each method, combination of grid values and seed.
 
-    Return the base configuration, the (configuration, baseline label) pairs, warnings for the user,
-    and the search space (None for a grid). A key applies only to the methods that have it.
-    Identical runs are listed once.
+    Duplicate runs are dropped, and a method ignores settings that it does not have. The result has
+    four items: the first method's configuration without grid values, the runs as (configuration,
+    baseline name or "") pairs, warnings for the user, and the search space (None for a grid).
 
     Raises:
         ConfigError: A configuration is invalid, or no method has one of the keys.
@@ -43,7 +43,7 @@ def resolve_runs(
         unused: list[str] = []
         config = sweep.config(request, point, unused)
         for key in unused:
-            ignored_by.setdefault(key, []).append(_ignoring_party(config, key))
+            ignored_by.setdefault(key, []).append(_ignored_by(config, key))
         for seed in request.seeds if not space or point not in starts else ():
             progress.advance()
             run = config.replace({"seed": seed})
@@ -78,7 +78,7 @@ def resolve_runs(
     return bases[sweep.methods[0]], runs, tuple(notes), space
 
 
-def _ignoring_party(config: RunConfig, key: str) -> str:
+def _ignored_by(config: RunConfig, key: str) -> str:
     """Return the name of the component or method that ignores the setting `key`, for messages."""
     part = getattr(config, key.partition(".")[0])
     return part.as_setting if part and key not in config.ignored_settings else config.method
@@ -105,7 +105,7 @@ class _PlanningProgress:
         self.total, self.count, self.last_line = total, 0, time.monotonic()
 
     def advance(self) -> None:
-        """Count one more planned run, and print the progress if a line is due."""
+        """Count one more planned run, and print the count if none was printed for a few seconds."""
         self.count += 1
         if self.count % 500 == 0 and time.monotonic() - self.last_line > self.INTERVAL_S:
             print(f"planning: {self.count:,} of {self.total:,} runs ...", flush=True)

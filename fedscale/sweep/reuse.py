@@ -76,7 +76,9 @@ def describe_code_changes(grid: Grid, runs: pd.DataFrame) -> list[str]:
 def describe_other_settings(
     configs: Sequence[RunConfig], axes: Collection[str], runs: pd.DataFrame
 ) -> list[str]:
-    """Return a warning if saved runs differ in a setting that this sweep holds constant.
+    """Return a warning if the results folder holds earlier runs with different fixed settings.
+
+    For example, saved runs with `rounds=10` would appear in the tables of a sweep with `rounds=20`.
 
     Args:
         configs: The planned runs.
@@ -111,7 +113,7 @@ def describe_other_settings(
 
 
 def describe_other_versions(runs: pd.DataFrame) -> list[str]:
-    """Return messages that name the package versions of reused runs, if they have changed."""
+    """Return messages about saved runs that used package versions other than the current ones."""
     counts = Counter(map(provenance.changed_versions, runs["versions"]))
     return [
         f"{count} of them were computed with {versions}"

@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 @output.tolerate_write_errors()
 def run(plan: Plan) -> int:
-    """Execute a plan; return 0 on success, 130 if interrupted, 1 if runs failed or are unfinished.
+    """Run a planned sweep, print its results and return the exit status.
+
+    The status is 0 on success, 130 after an interruption, and 1 if runs failed or did not finish.
 
     Raises:
         ConfigError: The input is invalid; no run has started.
@@ -75,7 +77,10 @@ def run(plan: Plan) -> int:
 
 
 def _execute(plan: Plan, console: Console, stop: StopHandler) -> None:
-    """Execute a sweep's unfinished runs and compact the results. The caller holds the lock."""
+    """Train a sweep's unfinished runs, then combine their small result files into larger ones.
+
+    The caller must hold the lock on the results folder.
+    """
     from fedscale.sweep import tune_runner
 
     plan.ledger.pack(console)  # files left by a killed sweep
@@ -89,7 +94,7 @@ def _execute(plan: Plan, console: Console, stop: StopHandler) -> None:
 
 
 def _finish(plan: Plan, console: Console, resume_command: str) -> int:
-    """Print the report, failures, output paths and a next command; return the exit status."""
+    """Print a finished sweep's results table, failures and file paths; return the exit status."""
     sweep, results, written = plan.sweep, plan.request.results, list[str]()
     try:
         runs = reading.load(plan.folder, "runs")
@@ -116,7 +121,7 @@ def _finish(plan: Plan, console: Console, resume_command: str) -> int:
 
 
 def _report_problems(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str) -> int:
-    """Print the unfinished runs with their reasons, and all warnings; return the exit status."""
+    """Print why any runs failed or did not finish, and all warnings; return the exit status."""
     unsuccessful = runs[
         ~runs["status"].isin(["completed", "pruned"]) & runs["run_id"].isin(plan.run_ids)
     ]

@@ -34,12 +34,13 @@ def write(written: str, path: str) -> None:
         raise ConfigError(f"--save {path}: the file already exists; choose another name") from None
     except OSError as error:
         raise ConfigError(
-            f"--save {path}: {error.strerror}; choose a path where the script can be written"
+            f"--save {path}: the script could not be written ({error.strerror}); choose a writable "
+            "path"
         ) from None
 
 
 def render_script(plan: Plan) -> str:
-    """Return the source of a script that produces the same runs as `plan`."""
+    """Return the source code of a Python script that reproduces the planned sweep."""
     sweep, request = plan.sweep, plan.request
     known: dict[str, Any] = {}
     searched = plan.space.examples() if plan.space else []

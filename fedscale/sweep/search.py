@@ -1,8 +1,8 @@
-"""A crash-safe Optuna search, backed by a journal in the sweep's results folder.
+"""An Optuna hyperparameter search that can resume after a crash.
 
-The journal lists every suggestion and result in order, and is rewritten atomically after each. To
-resume, the events are replayed on a new study with the same seed, which restores the sampler
-exactly. Suggestions without a result are then run again.
+Every suggestion and score is logged to a JSON file, the journal, in the sweep's results folder. To
+resume, the log is replayed on a new Optuna study with the same seed, which restores the sampler
+exactly. Trials without a score then run again.
 """
 
 from __future__ import annotations
@@ -92,18 +92,18 @@ class Study:
 
         Args:
             place: The sweep's results folder.
-            space: The distribution of each key.
+            space: The Optuna distribution of each hyperparameter.
             mode, seed: The optimization direction ("max" or "min") and the seed of the sampler.
             about: All other settings that affect the results; they identify the search.
             fresh: Replace a saved search instead of resuming it.
-            applies: Returns whether a key is sampled for a partly specified point.
+            applies: Returns whether to sample a hyperparameter, given the values sampled so far.
             prune: Name of the pruning rule, or "".
             rounds: Number of rounds in a full run.
-            startup: Number of random start-up trials. A resumed search keeps its own.
-            first: The point to try first, which `about` and `space` must determine.
+            startup: Number of initial random trials; a resumed search keeps its saved number.
+            first: The hyperparameter values of the first trial; they must be the same on resuming.
 
         Raises:
-            StoreError: The journal is unreadable, damaged, or from an incompatible Optuna version.
+            StoreError: The search log is unreadable or from an incompatible Optuna version.
         """
         self.place, self.space, self.applies = place, dict(space), applies
         to_json = optuna.distributions.distribution_to_json
@@ -170,14 +170,14 @@ class Study:
     def _ask(self, before: Point | None = None) -> bool:
         """Ask Optuna for a new hyperparameter combination and append it to `self.points`.
 
-        Return False if every combination has been tried. Optuna tends to repeat good points.
-        Duplicates are rejected, and the last attempt enqueues a random untried point.
+        If Optuna keeps suggesting combinations that were already tried, a random untried one is
+        used. Return False if none is left.
 
         Args:
-            before: During replay, the point stored in the journal. It may be a duplicate.
+            before: When a search resumes, the saved combination that Optuna must reproduce.
 
         Raises:
-            StoreError: The installed Optuna does not reproduce the stored point.
+            StoreError: The installed Optuna does not reproduce the saved combination.
         """
         for attempt in range(ATTEMPTS):
             if attempt == ATTEMPTS - 1:
@@ -196,10 +196,10 @@ class Study:
                 return True
             if is_new:
                 raise SearchJournalError(
-                    f"{files.display_path(self.place)}: cannot resume the search because "
-                    "another version of Optuna suggested "
-                    f"{before} where this one ({optuna.__version__}) suggests {point}; "
-                    f"{journal.RESTART_HINT}"
+                    f"{files.display_path(self.place)}: cannot resume the search, because another "
+                    f"version of Optuna suggested {before} where the installed version "
+                    f"({optuna.__version__}) suggests {point}; remove {journal.NAME} from this "
+                    "folder to restart the search (completed runs are kept)"
                 )
             self.study.tell(trial, state=optuna.trial.TrialState.FAIL)
         return False
@@ -216,13 +216,13 @@ class Study:
         )
 
     def next(self, busy: Collection[int] = ()) -> int | None:
-        """Return the index of the next hyperparameter combination (point) to run.
+        """Return the index in `self.points` of the next hyperparameter combination to evaluate.
 
-        Return None if no point can start at the moment. Unfinished points come first. A new point
-        is written to the journal before it is returned.
+        Trials that were interrupted come first. Otherwise Optuna suggests a new combination, which
+        is saved to the search log. Return None if no trial can start now.
 
         Args:
-            busy: Indices of running points; a duplicate of one of them has to wait.
+            busy: Indices of running trials; a trial with the same values has to wait for them.
         """
         running = [self.points[number] for number in busy]
         for number in self.waiting:
@@ -247,7 +247,7 @@ class Study:
             self._write(kind, number, result)
 
     def report(self, number: int, step: int, value: float) -> bool:
-        """Record the score of trial `number` at round `step`; return whether it is now pruned."""
+        """Pass trial `number`'s score at round `step` to Optuna; return True to stop it early."""
         if number in self.told or (number, step) in self.reported or not math.isfinite(value):
             return False
         events: dict[str, Any] = {"report": [step, value]}
@@ -309,14 +309,14 @@ class Study:
         """Return summary lines with the best hyperparameter values and their importances.
 
         Args:
-            failed: Indices of points with a failed run. They cannot be the best, even if they were
+            failed: Indices of trials with a failed run. They cannot be the best, even if they were
                 scored with a finite penalty.
         """
         metric = self.about["metric"]
         failed = {*failed, *(n for n, value in self.told.items() if not math.isfinite(value))}
         completed = sorted(self.told.keys() - self.pruned - {*failed})
         if not completed:
-            return [f"the search found nothing: no point completed with a finite {metric}"]
+            return [f"the search found nothing: no trial completed with a finite {metric}"]
         sign = 1 if self.about["mode"] == "max" else -1
         number = max(completed, key=lambda n: sign * self.told[n])
         point = ", ".join(
@@ -366,7 +366,10 @@ class StudySearcher(Searcher):
         return True
 
     def suggest(self, trial_id: str) -> Any:
-        """Return the next trial's run configurations, None to make Ray Tune wait, or FINISHED."""
+        """Give Ray Tune the run configurations of the next trial, one per seed.
+
+        Return None if Tune must wait for running trials, or FINISHED if nothing is left to try.
+        """
         running, finished, startup = len(self.numbers), len(self.study.told), self.study.startup
         # A small search waits for its start-up results; else all its points might start at random.
         if startup < DEFAULT_STARTUP and finished < startup <= finished + running:
@@ -379,7 +382,10 @@ class StudySearcher(Searcher):
         return {"runs": self.prepare(self.study.points[number])}
 
     def report(self, trial_id: str, step: int, value: float) -> int | None:
-        """Record a trial's score at round `step`; return its index if it is pruned, else None."""
+        """Pass a trial's score at round `step` to Optuna's pruner.
+
+        Return the trial's index in the search if it should stop early, otherwise None.
+        """
         number = self.numbers[trial_id]
         return number if self.study.report(number, step, value) else None
 

@@ -14,7 +14,7 @@ from fedscale.sweep.sweep import Sweep
 
 
 def scripts() -> dict[str, Path]:
-    """Return the built-in scripts by name, from `sweeps/` in a clone or from the installation."""
+    """Return the paths of the sweep scripts that ship with fedscale, keyed by sweep name."""
     package = Path(fedscale.__file__).parent
     folders = (package / "scripts", package.parent / "sweeps")  # setup.py installs the first
     return {path.stem: path for folder in folders for path in sorted(folder.glob("*.py"))}
@@ -48,10 +48,11 @@ def find(word: str) -> Path | None:
     if word in paths:
         return paths[word]
     if word.endswith(".py"):
-        known = f"fedscale sweep {Path(word).stem}" if Path(word).stem in paths else ""
+        name = Path(word).stem
+        correct_command = f"fedscale sweep {name}" if name in paths else f"python {word}"
         raise ConfigError(
             f"{word}: `fedscale sweep` expected a name of a method or built-in sweep, not a "
-            f"script; run: {known or f'python {word}'}"
+            f"script; run: {correct_command}"
         )
     matches = difflib.get_close_matches(word, [*METHODS, *paths], n=1)
     if matches and matches[0] in paths:
@@ -60,7 +61,7 @@ def find(word: str) -> Path | None:
 
 
 def load(path: Path) -> Sweep:
-    """Execute a sweep script and return its `SWEEP` object."""
+    """Execute a sweep script and return the `Sweep` that it assigns to the variable `SWEEP`."""
     sweep = runpy.run_path(str(path))["SWEEP"]
     assert isinstance(sweep, Sweep)
     return sweep

@@ -1,4 +1,4 @@
-"""The interface through which planning reads a sweep's definition."""
+"""The protocol that lets the planning code use a `Sweep` without a circular import."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class SweepSpec(Protocol):
     report: Report | None
 
     def check(self, request: Request) -> None:
-        """Validate the sweep together with the options of this invocation."""
+        """Raise ConfigError if the sweep is invalid or conflicts with the options in `request`."""
 
     def changes(self, request: Request, point: Point) -> dict[str, Any]:
         """Return all setting overrides for the grid point `point`.

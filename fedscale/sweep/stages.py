@@ -37,7 +37,10 @@ class BatchSearcher(Searcher):
         return True
 
     def suggest(self, trial_id: str) -> Any:
-        """Return the next trial's configuration, None to make Tune wait, or FINISHED."""
+        """Give Ray Tune the configuration of the next run.
+
+        Return None while the rest of the batch is still running, or FINISHED after the last batch.
+        """
         if not self.pending and self.trials:
             return None
         self.pending = self.pending or [*self.following()]

@@ -15,7 +15,7 @@ Point = dict[str, Any]
 def suggest_value(
     trial: optuna.Trial, key: str, axis: optuna.distributions.BaseDistribution
 ) -> Any:
-    """Ask an Optuna trial for a value of `key` from the given distribution."""
+    """Ask an Optuna trial to sample the hyperparameter `key` from the distribution `axis`."""
     if isinstance(axis, optuna.distributions.CategoricalDistribution):
         return trial.suggest_categorical(key, axis.choices)
     if isinstance(axis, IntDistribution):
@@ -35,8 +35,8 @@ def combinations(
     has to be sampled.
 
     Args:
-        space: The distribution of each key.
-        applies: Returns whether a key applies to a partly specified point.
+        space: The Optuna distribution of each hyperparameter.
+        applies: Returns whether a hyperparameter is used, given the values chosen so far.
         start: Values that have already been chosen.
     """
     point = start or {}

@@ -47,7 +47,7 @@ class Sweep:
         seeds: The seeds, or their number: 3 means (0, 1, 2).
         name: Name of the results subfolder; by default derived from the methods and keys.
         overrides: Settings or components for all runs.
-        search: Number of points for an Optuna search; 0 runs the full grid.
+        search: Number of trials for an Optuna search; 0 runs the full grid.
         tune: Number of validation trials for each method and grid point, whose winner is then
             scored on the test set. Lists remain grid axes, and ranges are tuned.
         tune_seeds: Number of seeds that each validation trial averages.
@@ -61,8 +61,8 @@ class Sweep:
         paper_cases: Cases that replace `cases` at the paper scale.
         metric: The result column to optimize; by default the task's primary score.
         mode: "max" or "min"; by default the metric's own direction.
-        penalty: A score to give Optuna for a failed run, instead of ranking its point last. Such a
-            point is never reported as the best in either case.
+        penalty: A score to give Optuna for a failed run, instead of ranking its trial last. Such a
+            trial is never reported as the best in either case.
         labels: Display names of methods, components, values or keys; saved with the results.
         colors: Their colours in figures, such as {"dfrost": "tab:red"}.
         about: Description for the script's `--help`.
@@ -133,13 +133,13 @@ class Sweep:
         return f"<Sweep {self.name}>"
 
     def check(self, request: Request) -> None:
-        """Raise ConfigError if the sweep is invalid, too large, or conflicts with `request`."""
+        """Raise ConfigError if the sweep is invalid or conflicts with the options in `request`."""
         check_name(self.name)
-        for key, other in (("seed", "seeds=(0, 1)"), ("workers", "run(workers=2)")):
+        for key in ("seed", "workers"):
             if key in self.overrides:
                 raise ConfigError(
-                    f"{key}={self.overrides[key]}: not a setting of a sweep; use {other} instead "
-                    "of passing it as an override"
+                    f"{key}={self.overrides[key]}: this is not a setting of a sweep; pass seeds as "
+                    "Sweep(seeds=(0, 1)) and the number of workers as sweep.run(workers=2)"
                 )
         if request.colors:
             from fedscale.report import legends
@@ -151,11 +151,13 @@ class Sweep:
             tracking.check(request.track, request.results)
         if type(self.search) is not int or self.search < 0:
             raise ConfigError(
-                f"search={self.search!r}: must be the number of points to try, such as 20; each "
-                "point is one hyperparameter combination"
+                f"search={self.search!r}: must be the number of hyperparameter combinations to "
+                "try; use an integer such as 20, or 0 to run the full grid"
             )
         if not request.seeds:
-            raise ConfigError("seeds=(): give at least one seed (an integer >= 0)")
+            raise ConfigError(
+                "seeds=(): the sweep has no random seeds; give at least one seed, such as seeds=[0]"
+            )
         self._check_tuning(request)
         for key, axis in {**self.axes, **request.ranges}.items():
             axis.check(key, request.search != "grid" or bool(request.tune))
@@ -166,32 +168,36 @@ class Sweep:
             )
         if request.prune not in ("", *PRUNING_RULES):
             raise ConfigError(
-                f"prune={request.prune}: unknown rule; choose from {', '.join(PRUNING_RULES)}"
+                f"prune={request.prune}: unknown rule for stopping trials early; choose from "
+                f"{', '.join(PRUNING_RULES)}"
             )
         if request.prune and request.search == "grid" and not request.tune:
-            name = "--prune" if request.typed else "prune=True"
+            option = "--prune" if request.typed else "prune=True"
             raise ConfigError(
-                f"{name}: pruning applies only to searches; remove it or run a search over "
-                "hyperparameters with --search optuna (in Python: search=20)"
+                f"{option}: pruning applies only to searches, but this sweep is a grid; remove the "
+                "option, or add --tune 16 or --search optuna (in Python: tune=16 or search=20)"
             )
         if request.search == "grid":
             return
         if request.until is not None:
-            name = "--until" if request.typed else "until"
+            option = "--until" if request.typed else "until"
             raise ConfigError(
-                f"{name}: adaptive seeds apply only to grids, not to hyperparameter searches; "
-                "remove this option, or use --search grid (in Python: search=0)"
+                f"{option}: seeds can be added automatically only to grids, not to hyperparameter "
+                "searches; remove this option, or use --search grid (in Python: search=0)"
             )
         if not self.axes:
             raise ConfigError(
-                "search=optuna: this sweep has no axis to search; add a hyperparameter range, "
-                "such as local.lr=0.001..1:log"
+                "search=optuna: this sweep has no hyperparameter to search; add a range, such as "
+                "local.lr=0.001..1:log"
             )
 
     def _check_tuning(self, request: Request) -> None:
-        """Reject an invalid tuning budget, and options that conflict with tuning."""
+        """Raise ConfigError if the number of `--tune` trials is invalid or an option conflicts."""
         if type(request.tune) is not int or request.tune < 0:
-            raise ConfigError(f"tune={request.tune!r}: must be the number of trials, such as 16")
+            raise ConfigError(
+                f"tune={request.tune!r}: must be the number of tuning trials per method; use an "
+                "integer such as 16, or 0 to disable tuning"
+            )
         if type(self.tune_seeds) is not int or self.tune_seeds < 1:
             raise ConfigError(
                 f"tune_seeds={self.tune_seeds!r}: must be an integer of at least 1; "
@@ -199,43 +205,44 @@ class Sweep:
             )
         if request.tune and request.search != "grid":
             raise ConfigError(
-                f"tune={request.tune}: tuning runs its own search per method; remove the search "
-                "option (--search, or search= in Python)"
+                f"tune={request.tune}: tuning already runs a hyperparameter search for each "
+                "method, so it cannot be combined with --search (in Python: search=); remove one "
+                "of the two"
             )
         if request.tune and "data.validation" in self.axes:
             raise ConfigError(
-                "data.validation: tuning uses one validation split; give one value, such as "
-                "data.validation=0.2, instead of sweeping it"
+                "data.validation: the validation fraction cannot be swept with --tune, because "
+                "all trials must use the same split; give one value, such as data.validation=0.2"
             )
 
     def _check_size(self, request: Request) -> None:
-        """Reject an oversized sweep by counting its runs, without building them."""
+        """Raise ConfigError if the sweep has too many seeds, trials or runs."""
         seeds = len(request.seeds)
         if seeds > MAX_SEEDS:
             raise ConfigError(f"seeds: too many seeds; use at most {MAX_SEEDS:,} seeds")
         if request.search == "grid":
             points = len(self.methods) * max(1, len(self.cases_at(request.scale)))
             points *= math.prod(len(axis.values) or 1 for axis in self.axes.values())
-            search = "--search optuna" if request.typed else "search=100"
-            limit, remedy = MAX_RUNS, f"use fewer values or seeds, or sample the grid with {search}"
+            limit = MAX_RUNS
         else:
             points = request.num_samples
             if points > MAX_RUNS:
                 raise ConfigError(
-                    f"search={points}: too many points; use at most {MAX_RUNS:,} hyperparameter "
-                    "combinations in one search"
+                    f"search={points}: the search has too many trials; use at most {MAX_RUNS:,}"
                 )
-            limit, remedy = MAX_SEARCH_RUNS, "use fewer samples or seeds"
+            limit = MAX_SEARCH_RUNS
         points += len(self.references)
         if (trials := points * request.tune * self.tune_seeds) > MAX_SEARCH_RUNS:
             raise ConfigError(
-                f"tune={request.tune}: needs {trials:,} validation runs, above the limit of "
-                f"{MAX_SEARCH_RUNS:,}; use fewer trials or grid points"
+                f"tune={request.tune}: tuning would need {trials:,} validation runs, above the "
+                f"limit of {MAX_SEARCH_RUNS:,}; use fewer trials or grid values"
             )
         if points * seeds > limit:
             raise ConfigError(
-                f"this sweep has {points * seeds:,} runs ({points:,} points × {seeds:,} seeds), "
-                f"above the limit of {limit:,}; {remedy}"
+                f"this sweep has {points * seeds:,} runs ({points:,} configurations × {seeds:,} "
+                f"seeds), above the limit of {limit:,}; use fewer values or seeds, or try only "
+                "some configurations with --search optuna --num-samples 100 (in Python: "
+                "search=100)"
             )
 
     def config(self, request: Request, point: Point, spare: list[str] | None = None) -> RunConfig:
@@ -244,7 +251,8 @@ class Sweep:
         Args:
             request: The options of this invocation.
             point: A method and its overrides.
-            spare: Collects the keys that the method does not have. If None, they are an error.
+            spare: A list that receives the names of settings that the method does not have. If it
+                is None, such settings raise ConfigError.
         """
         changes = self.changes(request, point)
         if request.tune:  # Only trials hold out data; winners train on all of it.
@@ -252,10 +260,10 @@ class Sweep:
         return preset(point.method, request.scale, changes, spare)
 
     def changes(self, request: Request, point: Point) -> dict[str, Any]:
-        """Return all setting overrides for one grid combination, `point`.
+        """Return all settings that override the method's defaults at the grid point `point`.
 
-        In increasing priority, they come from the sweep, its scale preset, the command line and
-        `point`.
+        Later sources take priority: the sweep's fixed settings, its settings for the chosen
+        `--scale`, the command line, and the swept values in `point`.
         """
         changes: dict[str, Any] = {"workers": request.workers, **self.overrides}
         by_scale = {"offline": self.offline, "paper": self.paper, "pretrained": self.pretrained}
@@ -354,11 +362,11 @@ class Sweep:
         rounds, runs = self.rounds, self.runs
         with summary_options(last, target):
             table = comparison_table(self._plan.folder, rounds, runs)
-        spare = [name for name in ("reference", *schemas.STATUSES) if name in table]
-        return table.drop(columns=[name for name in spare if not table[name].any()])
+        optional = [name for name in ("reference", *schemas.STATUSES) if name in table]
+        return table.drop(columns=[name for name in optional if not table[name].any()])
 
     def figure(self, key: str = "") -> Figure:
-        """Return a Matplotlib figure of the score and the consensus error.
+        """Plot the sweep's scores and consensus errors (disagreement between client models).
 
         Args:
             key: The x-axis: a setting, "round", or "trials" for the tuning budget. The default is
@@ -386,12 +394,12 @@ class Sweep:
 
     @property
     def rounds(self) -> pd.DataFrame:
-        """The results per run and round, in the format of `fedscale.load`."""
+        """A DataFrame of the sweep's metrics, with one row per run and communication round."""
         return self._load_table("rounds")
 
     @property
     def clients(self) -> pd.DataFrame:
-        """The results per run, evaluation and client."""
+        """A DataFrame of per-client metrics, with one row per run, evaluation round and client."""
         return self._load_table("clients")
 
     @property
@@ -428,7 +436,7 @@ class Sweep:
         return running.run(Plan.make(self, self.request(overrides, **flags)))
 
     def request(self, overrides: Sequence[str], **flags: Any) -> Request:
-        """Build a `Request` from parsed command-line options.
+        """Combine command-line options and KEY=VALUE arguments with this sweep's defaults.
 
         Raises:
             ConfigError: Options or overrides conflict with each other or with the sweep.
@@ -445,13 +453,13 @@ class Sweep:
         for key, flag in (("seed", "--seeds"), ("workers", "--workers")):
             if key in swept:
                 raise ConfigError(
-                    f"{key}={swept[key]}: not a setting of a sweep; use {flag} {swept[key]} "
-                    "instead of the KEY=VALUE form"
+                    f"{key}={swept[key]}: a sweep takes this setting as an option, not as "
+                    f"KEY=VALUE; use {flag} {swept[key]}"
                 )
         if flags["search"] == "grid" and flags["num_samples"] is not None:
             raise ConfigError(
-                f"--num-samples {flags['num_samples']}: applies only to searches; add --search "
-                "optuna"
+                f"--num-samples {flags['num_samples']}: applies only to searches, but this sweep "
+                "is a grid; add --search optuna or remove --num-samples"
             )
         flags["num_samples"] = flags["num_samples"] or self.search or DEFAULT_SAMPLES
         requested = flags.get("until")
@@ -466,7 +474,10 @@ class Sweep:
 
 
 def _default_name(methods: Sequence[str], keys: Sequence[str]) -> str:
-    """Derive a stable folder name from methods and keys, so that a rerun finds its results."""
+    """Name a sweep's results folder after its methods and swept settings.
+
+    The name is deterministic, so that repeating a command finds its saved results.
+    """
     text = re.sub(r"[^A-Za-z0-9_.-]", "_", "-".join([*methods, *keys]))
     return (
         text if len(text) <= 60 else f"{text[:50]}-{hashlib.sha256(text.encode()).hexdigest()[:8]}"

@@ -22,7 +22,7 @@ FLUSH_TIMEOUT_S = 20.0
 
 
 class TensorBoard:
-    """Writes event files to `<results>/tensorboard/<sweep>`, one folder per run."""
+    """Logs metrics to TensorBoard, with one folder per run in `<results>/tensorboard/<sweep>`."""
 
     needs = "tensorboard"
 
@@ -33,18 +33,18 @@ class TensorBoard:
         self.runs: dict[str, Any] = {}
 
     def begin(self, run_id: str, settings: Mapping[str, Any]) -> None:
-        """Open a run in the tracker and log its settings."""
+        """Create the TensorBoard writer for a training run and log the run's settings."""
         self.runs[run_id] = self.make(os.path.join(self.folder, run_id))
         text = "\n".join(f"    {key} = {value}" for key, value in settings.items())
         self.runs[run_id].add_text("settings", text)
 
     def log(self, run_id: str, round: int, row: Mapping[str, float]) -> None:
-        """Log the metrics of one evaluation."""
+        """Write the metrics in `row` to TensorBoard, with the communication round as the step."""
         for name, value in row.items():
             self.runs[run_id].add_scalar(name, value, round)
 
     def end(self, run_id: str, status: str) -> None:
-        """Close a run in the tracker."""
+        """Close the TensorBoard writer of a finished training run."""
         self.runs.pop(run_id).close()
 
 
@@ -67,7 +67,7 @@ class MLflow:
         self.runs: dict[str, str] = {}
 
     def begin(self, run_id: str, settings: Mapping[str, Any]) -> None:
-        """Open a run in the tracker and log its settings."""
+        """Create an MLflow run for a training run and log its settings as parameters."""
         tags = {"method": str(settings["method"]), "seed": str(settings["seed"])}
         run = self.client.create_run(self.experiment, run_name=run_id, tags=tags)
         self.runs[run_id] = run.info.run_id
@@ -75,12 +75,12 @@ class MLflow:
             self.client.log_param(run.info.run_id, key, value)
 
     def log(self, run_id: str, round: int, row: Mapping[str, float]) -> None:
-        """Log the metrics of one evaluation."""
+        """Send the metrics in `row` to MLflow, with the communication round as the step."""
         for name, value in row.items():
             self.client.log_metric(self.runs[run_id], name, value, step=round)
 
     def end(self, run_id: str, status: str) -> None:
-        """Close a run in the tracker."""
+        """Mark the MLflow run as FINISHED if training completed, and as FAILED otherwise."""
         state = "FINISHED" if status == "completed" else "FAILED"
         self.client.set_terminated(self.runs.pop(run_id), state)
 
@@ -97,7 +97,7 @@ class Wandb:
         self.runs: dict[str, Any] = {}
 
     def begin(self, run_id: str, settings: Mapping[str, Any]) -> None:
-        """Open a run in the tracker and log its settings."""
+        """Create a Weights & Biases run for a training run, with `settings` as its config."""
         self.runs[run_id] = self.library.init(
             project=os.environ.get("WANDB_PROJECT", "fedscale"),
             group=self.sweep,
@@ -109,11 +109,11 @@ class Wandb:
         )
 
     def log(self, run_id: str, round: int, row: Mapping[str, float]) -> None:
-        """Log the metrics of one evaluation."""
+        """Send the metrics in `row` to Weights & Biases, with the round number as the step."""
         self.runs[run_id].log(dict(row), step=round)
 
     def end(self, run_id: str, status: str) -> None:
-        """Close a run in the tracker."""
+        """Finish the Weights & Biases run, marking it as failed unless training completed."""
         self.runs.pop(run_id).finish(exit_code=int(status != "completed"))
 
 
@@ -135,7 +135,7 @@ TRACKERS: dict[str, Any] = {"tensorboard": TensorBoard, "mlflow": MLflow, "wandb
 
 
 def check(names: Sequence[str], results: str) -> None:
-    """Check that each tracker is known, installed and able to log.
+    """Check that each named experiment tracker, such as "wandb", is installed and able to log.
 
     Raises:
         ConfigError: A tracker cannot be used.
@@ -145,9 +145,8 @@ def check(names: Sequence[str], results: str) -> None:
             raise ConfigError(f"track={name}: unknown tracker; choose from {', '.join(TRACKERS)}")
         if name == "tensorboard" and "://" in results:
             raise ConfigError(
-                f"--track tensorboard: cannot write to {files.display_path(results)}; "
-                f"use a local results "
-                "folder or another tracker"
+                f"--track tensorboard: cannot write to {files.display_path(results)}, which is "
+                "remote storage; use a local results folder or another tracker"
             )
         try:
             library = import_module(TRACKERS[name].needs)
@@ -155,25 +154,26 @@ def check(names: Sequence[str], results: str) -> None:
                 raise ImportError
         except ImportError:
             raise ConfigError(
-                f"--track {name}: not installed; install it with: {install_command(name)}"
+                f"--track {name}: this experiment tracker is not installed; install it with: "
+                f"{install_command(name)}"
             ) from None
         if name == "wandb" and not has_login():
             raise ConfigError(
-                "--track wandb: not logged in; run `wandb login` once, or set WANDB_API_KEY, or "
-                "WANDB_MODE=offline"
+                "--track wandb: you are not logged in to Weights & Biases; run `wandb login`, set "
+                "WANDB_API_KEY, or set WANDB_MODE=offline to log locally"
             )
 
 
 class Tracking:
-    """Forwards a sweep's results to its trackers from a background thread."""
+    """Sends a sweep's metrics to experiment trackers, such as MLflow, from a background thread."""
 
     def __init__(
         self, names: Sequence[str], results: str, sweep: str, tell: Callable[[str], None]
     ) -> None:
-        """Prepare the background thread; entering the context starts it.
+        """Create the thread that logs to experiment trackers; a `with` block starts it.
 
         Args:
-            names: Keys of `TRACKERS`.
+            names: The trackers to use: "tensorboard", "mlflow" or "wandb".
             results: Results folder or URI.
             sweep: Name of the sweep.
             tell: Called with a message when a tracker fails.

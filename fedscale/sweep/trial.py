@@ -1,8 +1,8 @@
-"""The Ray Tune trainable that executes one configuration of a sweep with each of its seeds.
+"""The Ray Tune trainable that trains one configuration of a sweep with each of its seeds.
 
-One Tune step trains up to the next evaluation. The workers are actors in the trial's placement
-group and are kept when Tune reuses the trial's actor. Checkpoints are stored with the sweep's
-results, so a restarted trial resumes from its last committed round.
+Each call of `step` trains until the next evaluation. Worker processes are reused between trials.
+Checkpoints are saved with the sweep's results, so a trial that Tune restarts resumes from its last
+saved round.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class Trial(tune.Trainable):
         self._begin(config)
 
     def reset_config(self, new_config: dict[str, Any]) -> bool:
-        """Reuse this actor for the next trial and return True; compatible workers are kept."""
+        """Let Ray Tune reuse this process for another trial; return True to signal success."""
         self._begin(new_config)
         return True
 
@@ -199,6 +199,6 @@ class Trial(tune.Trainable):
         """Ignore Tune's checkpoint; runs resume from their own checkpoints."""
 
     def cleanup(self) -> None:
-        """Shut down the workers."""
+        """Shut down the worker processes that train this trial's clients."""
         if self.pool is not None:
             self.pool.close()

@@ -1,4 +1,4 @@
-"""Execute a sweep's plan with Ray Tune."""
+"""Run the training runs of a sweep as Ray Tune trials."""
 
 from __future__ import annotations
 
@@ -87,14 +87,17 @@ class TuneRunner:
         return sessions.session(self.plan.address)
 
     def _search_work(self) -> tuple[int, int]:
-        """Return the number of runs and of rounds that the search has left."""
+        """Return how many runs and training rounds remain in the hyperparameter search."""
         plan = self.plan
         points = max(0, plan.samples - len(plan.study.told)) if plan.space else 0
         runs = points * len(plan.request.seeds)
         return runs, runs * plan.base.total_steps
 
     def _estimate_memory(self, problems: dict[tuple[Any, ...], Problem]) -> MemoryBudget | None:
-        """Estimate the runs' memory, and refuse a local sweep with a run that cannot fit."""
+        """Estimate the RAM that the sweep's runs need; return None if the estimate fails.
+
+        Without a cluster, raise ConfigError if a run needs more RAM than this machine has.
+        """
         from fedscale.engine.problems import problem_key
 
         try:
@@ -156,7 +159,10 @@ class TuneRunner:
         return self.memory_limit or max(1, workers // len(run.blocks()))
 
     def _broadcast(self, problems: dict[tuple[Any, ...], Problem]) -> TrialContext:
-        """Put datasets and weights into Ray's object store; return the trials' shared context."""
+        """Put datasets and model weights into Ray's object store, where all trials can read them.
+
+        Return the references to them, together with the settings that all trials share.
+        """
         import ray
 
         from fedscale.sweep.trial import TrialContext
@@ -178,7 +184,7 @@ class TuneRunner:
         )
 
     def _run_trials(self) -> None:
-        """Run the grid and the search with progress display and experiment tracking."""
+        """Execute all grid runs and search trials, while showing progress and logging metrics."""
         from fedscale.sweep.progress import Display
         from fedscale.sweep.tracking import Tracking
 
@@ -200,7 +206,10 @@ class TuneRunner:
         plan.reasons |= self.progress.reasons
 
     def _run_grid(self) -> None:
-        """Run all grid configurations and baselines; with `--until`, add seeds as needed."""
+        """Train every configuration in the sweep's grid, and its baselines.
+
+        With `--until`, keep adding seeds until the score differences are statistically conclusive.
+        """
         from ray import tune
 
         from fedscale.sweep.stages import BatchSearcher
@@ -212,7 +221,7 @@ class TuneRunner:
             self._fit("grid", param_space={"runs": tune.grid_search([[run] for run in runs])})
 
     def _run_search(self) -> None:
-        """Run Optuna's suggestions until the search has `num_samples` results."""
+        """Train with hyperparameters suggested by Optuna until the trial budget is used up."""
         from fedscale.sweep.pruning import Pruning
         from fedscale.sweep.search import StudySearcher
 
@@ -228,7 +237,7 @@ class TuneRunner:
         )
 
     def _fit(self, name: str, param_space: dict[str, Any] | None = None, **options: Any) -> None:
-        """Run one Tune experiment; record an error that aborts it in `plan.reasons`."""
+        """Run one Ray Tune experiment; if it aborts, keep the error for the final report."""
         from ray import tune
 
         from fedscale.engine.worker_group import MAX_WORKER_LOSSES
@@ -266,10 +275,7 @@ class TuneRunner:
                 plan.reasons[ABORTED] = cause or type(error).__name__
 
     def _on_completed(self, run_id: str) -> None:
-        """Note that a run has completed, and periodically merge small result files.
-
-        The files are merged whenever `packs.SIZE` completed runs have accumulated.
-        """
+        """Record that a run has completed, and periodically combine the small result files."""
         self.unpacked.add(run_id)
         if len(self.unpacked) >= packs.SIZE:
             self.plan.ledger.pack(self.console, self.unpacked)
@@ -280,10 +286,10 @@ class TuneRunner:
         return self._prepare_runs(self.plan.runs(point), self.plan.base)
 
     def _prepare_runs(self, runs: list[RunConfig], assumed: RunConfig) -> list[RunConfig]:
-        """Prepare `runs` to start or resume, and return them.
+        """Add a search trial's runs to the sweep and return them, ready to start or resume.
 
-        Also correct the progress bar's total number of rounds, which was estimated as if every run
-        had as many rounds as the configuration `assumed`.
+        The progress bar's total was estimated from the number of rounds in the configuration
+        `assumed`, so it is updated with the rounds that these runs actually need.
         """
         plan = self.plan
         prepared = plan.done | plan.started
@@ -320,7 +326,10 @@ class TuneRunner:
 
 
 def load_problems(runs: list[RunConfig], stop: StopHandler) -> dict[tuple[Any, ...], Problem]:
-    """Load each dataset and set of pretrained weights once, and validate the runs on them."""
+    """Load the datasets and pretrained weights that `runs` need, each only once.
+
+    Raise ConfigError if a run cannot partition its data, or its model or metric rejects the data.
+    """
     from fedscale.engine.problems import check_data, check_partition, load_problem, problem_key
 
     problems: dict[tuple[Any, ...], Problem] = {}
@@ -343,9 +352,9 @@ def _check_shared(plan: Plan, nodes: int) -> None:
     """Raise ConfigError if other cluster nodes may be unable to write to the results folder."""
     if nodes > 1 and "://" not in plan.request.results and not plan.request.shared_path:
         raise ConfigError(
-            f"results={files.display_path(plan.request.results)}: this is a local folder, but the "
-            f"cluster may have {nodes} nodes; use a URI (s3://…, gs://…), or add --shared-path if "
-            "all nodes share the disk"
+            f"results={files.display_path(plan.request.results)}: this folder is local to one "
+            f"machine, but the cluster may have {nodes} nodes; use a URI (s3://…, gs://…) that all "
+            "nodes can write to, or add --shared-path if they share the disk"
         )
 
 

@@ -1,4 +1,7 @@
-"""The validation stage of `--tune`: one search for each method and grid point of a sweep."""
+"""Plan the hyperparameter searches of `--tune`, which are scored on held-out validation data.
+
+Each method gets a separate search for each combination of the sweep's grid values.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +89,7 @@ class Search:
 
     @property
     def test_space(self) -> TuningSpace:
-        """The same hyperparameter ranges, applied to the run that is scored on the test set."""
+        """The search space used to build the final test runs, which hold out no validation data."""
         return TuningSpace({self.base.method: self.base}, self.space.axes)
 
     @cached_property
@@ -146,19 +149,24 @@ class Search:
 
 
 def validation_name(final: Plan) -> str:
-    """Return the name of the sweep that stores the validation runs."""
+    """Return the name of the results subfolder for the tuning trials of the sweep `final`."""
     return f"{final.sweep.name}-validation"
 
 
 @dataclass
 class TuningPlan(Plan):
-    """The validation runs of a tuned sweep. They are stored apart from the test runs."""
+    """The hyperparameter searches that `--tune` runs on validation data before the final test.
+
+    Their results are saved in a different folder from those of the test runs.
+    """
 
     searches: list[Search] = field(default_factory=list)
 
     @staticmethod
     def of(final: Plan) -> TuningPlan:
-        """Plan one search per configuration of the sweep `final`; nothing is started or written.
+        """Plan a hyperparameter search for each method and grid point, without starting any.
+
+        `final` is the plan of the runs that will be scored on the test set after tuning.
 
         Raises:
             ConfigError: There is nothing to tune, too little data, or a range is invalid.
@@ -240,7 +248,10 @@ class TuningPlan(Plan):
 
 
 def _check_axes(final: Plan, axes: Mapping[str, Axis], ranges: Mapping[str, Axis]) -> None:
-    """Raise ConfigError if a range applies to no method, or if no method has anything to tune."""
+    """Raise ConfigError if no method has a setting that the user wants tuned, or nothing is tuned.
+
+    `ranges` holds the user's search ranges, and `axes` those that the methods will actually use.
+    """
     for key in sorted(ranges.keys() - axes.keys()):
         raise ConfigError(
             f"{key}={ranges[key].text(True)}: no method in this sweep has this setting; check "
@@ -248,9 +259,9 @@ def _check_axes(final: Plan, axes: Mapping[str, Axis], ranges: Mapping[str, Axis
         )
     if not axes:
         raise ConfigError(
-            f"tune={final.request.tune}: nothing to tune, because every hyperparameter of "
-            f"{', '.join(final.sweep.methods)} is fixed or has no default range; give a range as "
-            "KEY=LOW..HIGH:log"
+            f"tune={final.request.tune}: there is nothing to tune, because every hyperparameter of "
+            f"{', '.join(final.sweep.methods)} is fixed or has no default search range; give a "
+            "range, such as local.lr=0.001..1:log"
         )
 
 
@@ -266,7 +277,9 @@ def _hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
         if str(error).startswith("data.validation"):
             raise
         raise ConfigError(
-            f"data.validation={fraction}: the data is too small to split for tuning; {error}"
+            f"data.validation={fraction}: the data is too small to split for tuning; use more data "
+            "or a smaller validation fraction, or fix this error of the remaining training set: "
+            f"{error}"
         ) from None
     data = run.data
     if not data.validation:
@@ -275,7 +288,9 @@ def _hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
             "20 % of the training set"
         )
     if not run.total_steps:
-        raise ConfigError("rounds=0: nothing to tune without training; use at least one round")
+        raise ConfigError(
+            "rounds=0: there is nothing to tune without training; use at least one round"
+        )
     domains = [data.facts.domain(data.name)] if data.facts else catalogue.CATALOGUE[data.name]
     size = sum(domain.size(True, data.train_size) for domain in domains)
     held_out = min(round(data.validation * size), size - sum(each.classes for each in domains))

@@ -13,10 +13,10 @@ from fedscale.sweep.tuning_plan import Search
 
 
 class TuningSearcher(Searcher):
-    """Interleaves independent searches so that their results do not depend on timing.
+    """A Ray Tune searcher that runs several independent Optuna searches side by side.
 
-    A search's random start-up trials run in parallel. A trial that depends on earlier results,
-    through the sampler or a pruner, waits for all of them.
+    The initial random trials of a search run in parallel. Each later trial (with pruning, every
+    trial) waits for all earlier trials of its search, so results do not depend on timing.
     """
 
     def __init__(
@@ -44,7 +44,10 @@ class TuningSearcher(Searcher):
         return True
 
     def suggest(self, trial_id: str) -> Any:
-        """Return the runs of the next trial, None to make Tune wait, or FINISHED."""
+        """Give Ray Tune the run configurations of the next tuning trial, one per seed.
+
+        Return None if Tune must wait for running trials, or FINISHED if all searches have ended.
+        """
         while trial := self._next_trial():
             search, number = trial
             if runs := self.prepare(search, number):

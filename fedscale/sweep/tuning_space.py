@@ -24,7 +24,9 @@ class TuningSpace(Space):
     def around(
         base: RunConfig, overrides: Mapping[str, Any], ranges: Mapping[str, Axis]
     ) -> TuningSpace:
-        """Combine the components' default ranges with the user's, and validate their bounds.
+        """Build the hyperparameter search space for the run configuration `base`.
+
+        Each component, such as the optimizer, declares default ranges; the user can override them.
 
         Args:
             base: The untuned configuration.
@@ -49,9 +51,9 @@ class TuningSpace(Space):
         for key, axis in axes.items():
             if key.partition(".")[0] in _EXPERIMENT_SLOTS:
                 raise ConfigError(
-                    f"{key}={axis.text(True)}: defines the experiment, so it cannot be tuned; give "
-                    "a list of values instead of a range, and the methods are tuned separately at "
-                    "each value"
+                    f"{key}={axis.text(True)}: settings of the data, task or metric cannot be "
+                    "tuned, because they change the problem being solved; give one value, or a "
+                    "comma-separated list of values to compare"
                 )
             for value in (axis.low, axis.high) if axis.searched else axis.choices:
                 space.run({key: value})
@@ -73,8 +75,8 @@ class TuningSpace(Space):
     def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:
         """Return the run configuration with the hyperparameter values in `point`.
 
-        Tuning `regime.tau_a` changes the length of a training cycle, so `rounds` is then adjusted
-        to keep the same budget of training steps.
+        In semi-decentralized methods, a run trains for `rounds` × `regime.tau_a` steps. If `tau_a`
+        is tuned, `rounds` is adjusted so that no trial trains longer than the untuned run.
         """
         run = super().run(point, seed)
         if "regime.tau_a" not in point or not run.regime.cycles:
@@ -82,8 +84,9 @@ class TuningSpace(Space):
         budget = run.rounds * setting_value(self.base, "regime.tau_a")
         if (length := point["regime.tau_a"]) > budget:
             raise ConfigError(
-                f"regime.tau_a={length}: this cycle length exceeds the budget of {budget} training "
-                "steps per run; narrow the range of regime.tau_a or increase rounds"
+                f"regime.tau_a={length}: this number of training steps per cycle exceeds the "
+                f"budget of {budget} steps for the whole run; narrow the search range of "
+                "regime.tau_a or increase rounds"
             )
         return run.replace({"rounds": budget // length})
 
@@ -108,9 +111,10 @@ class TuningSpace(Space):
 
 
 def _is_set_by_alias(run: RunConfig, overrides: Mapping[str, Any], key: str, axis: Axis) -> bool:
-    """Return whether `overrides` fix the setting `key` under a name from an older release.
+    """Return whether the user has set the hyperparameter `key` under a deprecated name.
 
-    For example, `local.rho` sets `optimizer.rho`. Such an override undoes any change to `key`.
+    For example, `local.rho` is an old name of `optimizer.rho`. A value set in this way is not
+    tuned.
     """
     known = run.flat()
     aliases = {name: v for name, v in overrides.items() if "." in name and name not in known}
@@ -126,17 +130,18 @@ def _declared_axes(run: RunConfig) -> Iterator[tuple[str, Axis]]:
     Each range is widened, where possible, to include the value that `run` currently uses.
     """
     for part in run.parts:
-        declared, hook = part.search_space, f"{part.as_setting}: search_space"
+        declared = part.search_space
         ranges = call_config_hook(declared, run) if callable(declared) else declared
         if not isinstance(ranges, Mapping):
             raise ConfigError(
-                f"{hook} must return a dict such as {{'lr': '0.001..1:log'}}, which maps each "
-                "setting to its tuning range"
+                f"{part.as_setting}: search_space() must return a dict that maps each setting to "
+                f"its tuning range, such as {{'lr': '0.001..1:log'}}"
             )
         for name, values in ranges.items():
             if name not in type(part).model_fields:
                 raise ConfigError(
-                    f"{hook} has the unknown setting {name!r}; choose from "
+                    f"{part.as_setting}: search_space() returned a tuning range for {name!r}, "
+                    "which is not a setting of this component; choose from "
                     f"{', '.join(type(part).model_fields)}"
                 )
             key = f"{part.slot}.{name}"

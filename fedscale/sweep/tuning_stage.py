@@ -63,14 +63,16 @@ class ValidationRunner(TuneRunner):
 def tune(
     plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
 ) -> bool:
-    """Finish tuning and plan test runs with the best values; return whether testing can start.
+    """Run the remaining tuning trials, then plan test runs with the best hyperparameters.
+
+    Return False if tuning was interrupted or every trial failed, so that nothing can be tested.
 
     Args:
-        plan: The validation stage.
-        final: The test stage, whose grid is replaced.
+        plan: The hyperparameter searches on validation data.
+        final: The plan of the test runs, which receives the best hyperparameters.
         console: Receives progress and failures.
         stop: Handles interruptions.
-        stack: Keeps the Ray session open.
+        stack: Keeps the Ray session open for the test runs.
     """
     for line in (*plan.describe(), *downloads.pending(plan.every)):
         console.print(line, highlight=False)
@@ -97,12 +99,17 @@ def tune(
         return False
     adopt_winners(plan, final)
     if final.grid:
-        console.print(f"testing the winners with seeds {', '.join(map(str, final.request.seeds))}")
+        console.print(
+            f"testing the best values with seeds {', '.join(map(str, final.request.seeds))}"
+        )
     return bool(final.grid)
 
 
 def adopt_winners(plan: TuningPlan, final: Plan) -> None:
-    """Save each search's best hyperparameters, and plan test runs with them in `final`."""
+    """Save the best hyperparameters of each search in `plan`, and schedule test runs with them.
+
+    The test runs, one per seed, replace the untuned runs in the sweep plan `final`.
+    """
     selections, grid = [], {}
     for search in plan.searches:
         if (selected := search.select()) is None:

@@ -17,11 +17,11 @@ Top 10 memory users: PID\tMEM(GB)\tCOMMAND
 def groups(tmp_path, monkeypatch):
     """Return a function that writes fake cgroup files and this process's cgroup membership."""
     monkeypatch.setattr(machine, "CGROUP_ROOT", tmp_path / "cgroup")
-    monkeypatch.setattr(machine, "CGROUP_MEMBERSHIP", tmp_path / "own")
+    monkeypatch.setattr(machine, "CGROUP_MEMBERSHIP", tmp_path / "membership")
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)), raising=False)
 
     def write(files, membership="0::/\n"):
-        (tmp_path / "own").write_text(membership)
+        (tmp_path / "membership").write_text(membership)
         for name, text in files.items():
             path = tmp_path / "cgroup" / name
             path.parent.mkdir(parents=True, exist_ok=True)

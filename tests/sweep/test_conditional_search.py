@@ -101,7 +101,7 @@ def test_conditional_search_resumes_and_reports_importances(tmp_path):
         ({"regime.tau_a": Axis(low=1, high=5)}, "tau_a belongs to"),
         ({"merge.epsilon": Axis(low=-1, high=5)}, "merge.epsilon=-1"),
         ({"prompts.count": Axis(low=1, high=4.5)}, "whole numbers"),
-        ({}, "no axis to search"),
+        ({}, "no hyperparameter to search"),
     ],
 )
 def test_invalid_space_is_rejected(tmp_path, grid, message):

@@ -19,7 +19,7 @@ SEARCH = ["--search", "optuna"]
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (HUGE_GRID, "30,000,000 runs (10,000,000 points × 3 seeds)"),
+        (HUGE_GRID, "30,000,000 runs (10,000,000 configurations × 3 seeds)"),
         ([*HUGE_GRID[:2], "--seeds", "0-9999"], "1,000,000 runs"),
         (["--seeds", "0-999999999999"], "too many seeds"),
         (["--seeds", "0-9000,10000-19000"], "too many seeds"),
@@ -39,9 +39,12 @@ def test_oversized_command_is_rejected(arguments, message, capsys):
     [
         ({"seeds": 10**12}, "too many seeds"),
         ({"seeds": range(10**12)}, "too many seeds"),
-        ({"grid": {"rounds": range(1, 10**12)}}, "rounds: more than 100,000 values"),
-        ({"grid": {"rounds": itertools.count(1)}}, "rounds: more than 100,000 values"),
-        ({"grid": {"rounds": (1, 2)}, "search": 10**9}, "too many points"),
+        ({"grid": {"rounds": range(1, 10**12)}}, "rounds: the grid lists more than 100,000 values"),
+        (
+            {"grid": {"rounds": itertools.count(1)}},
+            "rounds: the grid lists more than 100,000 values",
+        ),
+        ({"grid": {"rounds": (1, 2)}, "search": 10**9}, "too many trials"),
         ({"grid": {"local.lr": Axis(low=0, high=1, log=True)}, "search": 2}, "start above 0"),
     ],
 )
@@ -55,7 +58,7 @@ def test_infinite_range_is_rejected():
         Axis(low=1, high=math.inf)
 
 
-@pytest.mark.parametrize("axes", [HUGE_GRID, ["merge.steps=1..1e12"]])
+@pytest.mark.parametrize("axes", [HUGE_GRID, ["data.eval_size=2..1e9"]])
 def test_a_huge_space_can_be_searched(axes, capsys):
     assert run_command(cli, [*COMMAND, *axes, *SEARCH]) == 0
     assert "runs: 48 " in capsys.readouterr().out

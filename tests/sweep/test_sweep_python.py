@@ -138,7 +138,7 @@ def test_replacing_a_defining_component_is_reported():
         sweep = Sweep(methods, grid={"local.lr": (0.1, 0.2)}, seeds=1, **keys)
         return Plan.make(sweep, Request(seeds=(0,), address="local")).notes
 
-    (note,) = notes(["fedavg", "scaffold"], local="fedprox")
+    (note,) = notes(["fedprox", "scaffold"], local="fedprox")
     assert note.startswith("scaffold is no longer") and note.endswith("its local.name=scaffold")
     assert not notes("scaffold", local="fedprox") and not notes(["fedavg", "scaffold"])
 

@@ -107,7 +107,7 @@ def test_unusable_tracker_is_rejected_before_the_sweep_starts(monkeypatch, capsy
     (tmp_path / "a_folder").mkdir()  # importable as a namespace package, like ./wandb
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(tracking.TRACKERS["wandb"], "needs", "a_folder")
-    with pytest.raises(ConfigError, match="--track wandb: not installed"):
+    with pytest.raises(ConfigError, match=r"--track wandb: .* is not installed"):
         tracking.check(["wandb"], "results")
     with pytest.raises(ConfigError, match="track=other: unknown tracker; choose from tensorboard"):
         tracking.check(["other"], "results")
@@ -125,7 +125,7 @@ def test_wandb_login_is_checked_before_the_sweep_starts(monkeypatch):
     modes, keys = ["online"], [True]
     tracking.check(["wandb"], "results")
     keys[0] = False
-    with pytest.raises(ConfigError, match="not logged in; run `wandb login`"):
+    with pytest.raises(ConfigError, match=r"not logged in .*; run `wandb login`"):
         tracking.check(["wandb"], "results")
     modes[0] = "offline"
     tracking.check(["wandb"], "results")
@@ -146,12 +146,12 @@ def tracked(tmp_path_factory):
         patch.setenv("MLFLOW_TRACKING_URI", f"sqlite:///{folder}/mlflow.db")
         patch.setenv("WANDB_MODE", "offline")
         patch.setenv("WANDB_DIR", str(folder))
-        client().delete_experiment(client().create_experiment("own"))
-        words = ["sweep", "davg_adam_pt", *TINY, "graph.name=ring", "--name", "own"]
+        client().delete_experiment(client().create_experiment("tracked"))
+        words = ["sweep", "davg_adam_pt", *TINY, "graph.name=ring", "--name", "tracked"]
         flags = ["--seeds", "0,1", "--workers", "0", "--address", "local"]
         flags += [f"--track={name}" for name in tracking.TRACKERS]
         assert run_command(cli, [*words, *flags]) == 0
-        rounds = fedscale.load("results/own")
+        rounds = fedscale.load("results/tracked")
         rounds = rounds[rounds["accuracy_mean"].notna()].set_index(["run_id", "round"])
         yield folder, rounds
 
@@ -169,7 +169,7 @@ def test_tensorboard_matches_the_saved_results(tracked):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     logged = {}
-    for folder in (tracked[0] / "results/tensorboard/own").iterdir():
+    for folder in (tracked[0] / "results/tensorboard/tracked").iterdir():
         events = EventAccumulator(str(folder)).Reload()
         for name in events.Tags()["scalars"]:
             logged |= {(folder.name, e.step, name): e.value for e in events.Scalars(name)}
@@ -180,7 +180,7 @@ def test_mlflow_matches_the_saved_results_in_a_restored_experiment(tracked):
     from mlflow.tracking import MlflowClient
 
     logged, client = {}, MlflowClient()
-    experiment = client.get_experiment_by_name("own")
+    experiment = client.get_experiment_by_name("tracked")
     assert experiment.lifecycle_stage == "active"
     for run in client.search_runs([experiment.experiment_id]):
         assert run.info.status == "FINISHED" and run.data.params["method"] == "davg_adam_pt"

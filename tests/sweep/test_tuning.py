@@ -288,7 +288,7 @@ def test_last_evaluations_and_costs_to_a_target(tmp_path):
         ("fedavg local.mu=0.1..1", "no method in this sweep"),
         ("fedavg data.alpha=0.1..1", "cannot be tuned"),
         ("fedavg data.validation=0", "needs validation data"),
-        ("fedavg --search optuna", "its own search"),
+        ("fedavg --search optuna", "cannot be combined with --search"),
         ("sdfl regime.tau_a=1..500", "exceeds the budget"),
     ],
 )
