@@ -19,6 +19,7 @@ from fedscale.config import ConfigError, RunConfig, help_texts, parse_overrides,
 from fedscale.data import catalogue, check, layouts, sources
 from fedscale.data.base import Data, Dirichlet
 from fedscale.data.custom import plays
+from fedscale.data.custom.loading import omit_reported
 from fedscale.install import install_command
 from fedscale.methods import METHODS
 from fedscale.placement import sessions
@@ -103,8 +104,8 @@ def run_(
     except RUN_ERRORS as error:
         print(f"{config.run_id}: {error}", file=sys.stderr)
         return FAILED
-    if result.summary["warnings"]:
-        console.print(f"warning: {result.summary['warnings']}")
+    if warnings := omit_reported(result.summary["warnings"]):
+        console.print(f"warning: {warnings}")
     if len(result.clusters):
         chosen = result.clusters.loc[result.clusters["chosen"], "clusters"].iloc[0]
         sizes = ", ".join(str(len(members)) for members in chosen)

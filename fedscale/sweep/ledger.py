@@ -133,9 +133,8 @@ class Ledger:
 def _is_extendable(run: RunConfig) -> bool:
     """Return whether a run can continue from the checkpoint of a run with fewer rounds.
 
-    This requires that early rounds do not depend on the total number of rounds. The result is False
-    with a cosine schedule, with server training after the last round, and (as a precaution) with
-    custom components other than models.
+    This requires that early rounds do not depend on the total number of rounds. They do with a
+    cosine schedule or a target privacy budget, for example, and they may with custom components.
     """
     if getattr(getattr(run, "devices", None), "budget", 0):  # The run may have ended early.
         return False
@@ -143,6 +142,8 @@ def _is_extendable(run: RunConfig) -> bool:
         return False
     if run.local is not None and run.local.lr_schedule == "cosine":
         return False
+    if run.privacy is not None and (run.privacy.epsilon or run.head.from_statistics):
+        return False  # The noise level or the releases of statistics depend on the run's length.
     return run.total_steps % run.rounds == 0  # no further step after the last round
 
 

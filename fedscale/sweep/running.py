@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import shlex
+from collections import Counter
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from rich.console import Console
 
+from fedscale.data.custom.loading import omit_reported
 from fedscale.placement import output
 from fedscale.placement.output import in_notebook
 from fedscale.records import files, reading
@@ -140,7 +142,7 @@ def _report_problems(plan: Plan, runs: pd.DataFrame, console: Console, resume_co
     early = ABORTED in plan.reasons
     if missing or early or (unsuccessful["status"].eq("running") | resumable).any():
         console.print(f"resume with: {resume_command}")
-    warned = runs[runs["run_id"].isin(plan.run_ids) & runs["warnings"].fillna("").ne("")]
-    for warning, group in warned.groupby("warnings"):
-        console.print(f"warning: {len(group)} of {len(plan.run_ids)} runs: {warning}")
+    warnings = runs.loc[runs["run_id"].isin(plan.run_ids), "warnings"].dropna()
+    for warning, count in sorted(Counter(filter(None, map(omit_reported, warnings))).items()):
+        console.print(f"warning: {count} of {len(plan.run_ids)} runs: {warning}")
     return 1 if missing or early or unsuccessful["status"].ne("diverged").any() else 0
