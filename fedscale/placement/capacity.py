@@ -97,8 +97,8 @@ def check_fit(config: RunConfig, machines: Sequence[Machine]) -> float:
         gpus = sum(machine.gpus for machine in machines)
         raise ConfigError(
             f"gpus_per_worker={config.gpus_per_worker}: {workers} worker(s) with {share:g} GPU "
-            f"each need more than the {gpus:g} GPUs available, on which {fitting_workers} would "
-            f"fit; use fewer workers or set gpus_per_worker={largest:g}"
+            f"each need more than the {gpus:g} GPUs available; only {fitting_workers} would fit, "
+            f"so use fewer workers or set gpus_per_worker={largest:g}"
         )
     possible = count_fitting_workers(machines, cpus, share)
     if possible < workers:

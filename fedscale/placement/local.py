@@ -134,7 +134,7 @@ def _remove(folder: Path) -> None:
 
 @contextmanager
 def environment_variable(name: str, value: str) -> Iterator[None]:
-    """Set an environment variable for the duration of the block."""
+    """Set an environment variable inside a `with` block, and restore it afterwards."""
     before = os.environ.get(name)
     os.environ[name] = value
     try:
@@ -166,7 +166,7 @@ def _token() -> Iterator[None]:
 
 @contextmanager
 def loopback_only() -> Iterator[None]:
-    """Restrict Ray nodes started in this block, and their workers, to the loopback interface."""
+    """Make Ray processes started inside a `with` block listen only on localhost."""
     with (
         ray_internals.isolated_nodes(),
         environment_variable("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0"),

@@ -60,7 +60,11 @@ def reload_authentication() -> bool:
 
 @contextmanager
 def isolated_nodes() -> Iterator[None]:
-    """Bind nodes started in this block to the loopback interface and omit Ray's API server."""
+    """Keep Ray nodes started inside a `with` block off the network.
+
+    The nodes listen only on localhost. Ray's API server is not started, because it would contact
+    cloud metadata services.
+    """
     with ExitStack() as undo:
 
         def override(owner: Any, name: str, value: Any) -> None:

@@ -286,7 +286,10 @@ class Space:
         return len(points) if all(is_discrete for _, is_discrete in points) else most
 
     def applies(self, point: Mapping[str, Any], key: str) -> bool:
-        """Return whether the setting `key` exists, given the values sampled so far in `point`."""
+        """Return whether a trial uses the hyperparameter `key`, given its values so far (`point`).
+
+        For example, `optimizer.rho` is used only if the trial has sampled the SAM optimizer.
+        """
         known = {name: value for name, value in point.items() if _is_selector(name)}
         if key == "method":
             return True

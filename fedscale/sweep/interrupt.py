@@ -57,7 +57,7 @@ class StopHandler:
         raise KeyboardInterrupt
 
     def check(self) -> None:
-        """Raise KeyboardInterrupt if a stop has been requested."""
+        """Raise KeyboardInterrupt if the sweep has received Ctrl-C or a termination signal."""
         if self.requested:
             raise KeyboardInterrupt
 

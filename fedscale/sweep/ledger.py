@@ -1,4 +1,4 @@
-"""Prepare the stored results of runs before they start, and compact them after they finish."""
+"""Decide which saved runs of a sweep can be reused or resumed, and tidy up their result files."""
 
 from __future__ import annotations
 

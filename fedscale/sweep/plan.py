@@ -161,7 +161,7 @@ class Plan:
 
     @property
     def mode(self) -> str:
-        """Whether the metric is maximized ("max") or minimized ("min")."""
+        """Whether the sweep looks for the highest ("max") or lowest ("min") value of its metric."""
         return self.sweep.mode or self._direction or "max"
 
     def _metric_notes(self) -> Iterator[str]:
@@ -201,7 +201,7 @@ class Plan:
 
     @cached_property
     def ledger(self) -> Ledger:
-        """The manager of this sweep's stored results and checkpoints."""
+        """The `Ledger` that prepares this sweep's saved results and checkpoints for resuming."""
         return Ledger(self.request.results, self.sweep.name, self.request.fresh)
 
     @cached_property

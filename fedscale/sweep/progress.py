@@ -125,7 +125,7 @@ class Display:
         self._log(f"{title}: pruned{left}")
 
     def measured(self, result: dict[str, Any]) -> None:
-        """Update the display with a trial's latest evaluation."""
+        """Update the sweep's progress bar and best score with a trial's latest evaluation."""
         value, status, metric = float(result["latest"]), result["status"], result["metric"]
         self.track(result)
         if status != "running":
@@ -188,7 +188,7 @@ class SilentReporter(tune.ProgressReporter):
     """
 
     def should_report(self, trials: list[Any], done: bool = False) -> bool:
-        """Always False, so that Tune prints nothing."""
+        """Return False, so that Ray Tune never prints its status table."""
         return False
 
 

@@ -64,7 +64,7 @@ def optuna_study(
 
 
 def _identity(search: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that must match for a saved search to be resumed."""
+    """Return the settings by which a saved hyperparameter search is recognized when resuming."""
     return {key: value for key, value in search["about"].items() if key != "startup"}
 
 

@@ -404,7 +404,7 @@ class Sweep:
 
     @property
     def runs(self) -> pd.DataFrame:
-        """One row per run, with its settings, status and duration."""
+        """A DataFrame with one row per run of the sweep: its settings, status and duration."""
         return self._load_table("runs")
 
     def _load_table(self, table: str) -> pd.DataFrame:
@@ -447,8 +447,8 @@ class Sweep:
         for key in swept:
             if key in varied:
                 raise ConfigError(
-                    f"{key}={swept[key]}: this sweep already varies this setting; remove the "
-                    "override from the command line"
+                    f"{key}={swept[key]}: this sweep already varies this setting, so it cannot be "
+                    "fixed to one value; remove the argument from the command line"
                 )
         for key, flag in (("seed", "--seeds"), ("workers", "--workers")):
             if key in swept:

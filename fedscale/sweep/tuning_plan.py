@@ -74,7 +74,7 @@ class Search:
 
     @property
     def remaining(self) -> int:
-        """The number of trials that have no result yet."""
+        """The number of trials of this hyperparameter search that have not finished yet."""
         total = len(self.study.points) if self.study.is_exhausted else self.trials
         return sum(number not in self.study.told for number in range(total))
 
@@ -277,9 +277,9 @@ def _hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
         if str(error).startswith("data.validation"):
             raise
         raise ConfigError(
-            f"data.validation={fraction}: the data is too small to split for tuning; use more data "
-            "or a smaller validation fraction, or fix this error of the remaining training set: "
-            f"{error}"
+            f"data.validation={fraction}: the data is too small to split for tuning, because too "
+            f"few training samples would remain ({error}); use more data or a smaller validation "
+            "fraction"
         ) from None
     data = run.data
     if not data.validation:
