@@ -65,7 +65,9 @@ class Backbone(Part):
         )
 
     def arrays(self) -> Weights:
-        """Load the pretrained weights by name. Runs with the same backbone share the result.
+        """Load the pretrained weights as a dictionary of NumPy arrays, keyed by parameter name.
+
+        The default is empty, for models that are trained from scratch.
 
         Raises:
             WeightsUnavailableError: the weights cannot be downloaded or loaded.
@@ -88,7 +90,7 @@ class Backbone(Part):
     def loaded_weight_bytes(self, run: RunSettings) -> int:
         """Return the bytes of memory that a worker needs for weights that it loads from disk.
 
-        The default is 0, for models whose weights reach the workers as shared arrays.
+        The default is 0, for models whose weights reach the workers through shared memory.
         """
         return 0
 
@@ -110,7 +112,7 @@ class Backbone(Part):
         return data, ""
 
     def encoded(self, texts: Sequence[str]) -> np.ndarray:
-        """Tokenize N texts into an (N, T) array of token IDs."""
+        """Tokenize texts into a padded array of token IDs with shape (texts, length)."""
         raise NotImplementedError(
             f"{self.display_name} does not accept text input; pass arrays like its training "
             "samples, or train a language model"
@@ -121,7 +123,7 @@ class Backbone(Part):
 
         Args:
             network: the model with the client's weights.
-            prompts: the client's prompts (n, d), or None.
+            prompts: the client's soft prompts (prompts, width), or None.
             text: the text to continue.
             how: generation options, such as `max_new_tokens`.
 
@@ -182,7 +184,7 @@ class Prompts(Part):
 
     @property
     def offers(self) -> Set[str]:
-        """The feature tags used to validate a configuration: {"prompts"} if `count` > 0.
+        """The capabilities that other components may require: {"prompts"} if `count` > 0.
 
         Components that work only with prompt tuning require this tag.
         """
@@ -255,12 +257,11 @@ class Pool(Prompts):
         return self.count, self.pull
 
     def check(self, run: RunSettings) -> None:
-        """Require `count` to be between 1 and the pool size."""
+        """Check that each image selects at least one prompt and no more than the pool holds."""
         if not 0 < self.count <= self.pool:
             raise ValueError(
-                f"prompts.pool={self.pool}: must be at least prompts.count={self.count}, the "
-                "number of prompts selected from the pool per image; set prompts.count between 1 "
-                "and prompts.pool"
+                f"prompts.pool={self.pool}: each image cannot select prompts.count={self.count} "
+                "prompts from a pool of this size; set prompts.count between 1 and prompts.pool"
             )
 
 
@@ -355,7 +356,10 @@ class Frozen(Stored):
         return self.spec.patch
 
     def module(self, weights: Weights | None = None) -> Any:
-        """Build the frozen model without a classifier, sharing memory with `weights` if given."""
+        """Build the frozen vision transformer as a PyTorch module without a classifier.
+
+        Its parameters share memory with the arrays in `weights`, which are loaded if omitted.
+        """
         from fedscale.models import weights as files
 
         arrays = self.arrays() if weights is None else weights
@@ -381,7 +385,7 @@ class Frozen(Stored):
         )
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
-        """Create the learner that trains prompts and linear heads."""
+        """Create the `Learner` that trains each client's prompts and linear classifier."""
         module = self.module(problem.weights)
         return run.prompts.learner(run, problem, module, precision, device)
 
@@ -460,7 +464,7 @@ class CNN(Backbone):
 
     @property
     def offers(self) -> Set[str]:
-        """The feature tags used to validate a configuration: {"cnn"}.
+        """The capabilities that other components may require of the model: here {"cnn"}.
 
         Components that work only with the built-in CNN, such as distillation, require this tag.
         """
@@ -475,7 +479,7 @@ class CNN(Backbone):
         return self.key, self.channels
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
-        """Create the learner that trains one CNN per client."""
+        """Create the `Learner` that computes gradients and predictions of the clients' CNNs."""
         import torch
 
         from fedscale.models.full.cnn import Cnn

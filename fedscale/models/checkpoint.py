@@ -53,7 +53,8 @@ def _read(file: Path) -> State:
         names = list(opened.keys())
         if "clients" in names and "samples" in (opened.metadata() or {}):
             raise WeightsMismatchError(
-                "the file was written by --save-model; open it with fedscale.load_model"
+                "the file was written by --save-model and holds a run's client models, not "
+                "pretrained weights; open it with fedscale.load_model"
             )
         state = {name: opened.get_tensor(name) for name in names}
     return {name: v.float() if v.is_floating_point() else v for name, v in state.items()}
@@ -116,15 +117,17 @@ def _compare(state: State, module: nn.Module, spare: bool) -> None:
     ]
     missing = [name for name in expected if name in needed and name not in state]
     unexpected = [] if spare else [name for name in state if name not in expected]
-    problems = []
+    mismatches = []
     if missing:
-        problems.append(f"lacks {len(missing)} of the {len(needed)} tensors{_examples(missing)}")
+        mismatches.append(f"lacks {len(missing)} of the {len(needed)} tensors{_examples(missing)}")
     if shapes:
-        problems.append(f"has {len(shapes)} with the wrong shape{_examples(shapes)}")
+        mismatches.append(f"has {len(shapes)} with the wrong shape{_examples(shapes)}")
     if unexpected:
-        problems.append(f"has {len(unexpected)} unexpected{_examples(unexpected)}")
-    if problems:
-        raise WeightsMismatchError(f"the file {', '.join(problems)}")
+        mismatches.append(f"has {len(unexpected)} unexpected{_examples(unexpected)}")
+    if mismatches:
+        raise WeightsMismatchError(
+            f"the file {', '.join(mismatches)}; use weights saved from the same architecture"
+        )
 
 
 def _examples(names: Sequence[str]) -> str:

@@ -137,10 +137,10 @@ def _signature(make: Callable[..., Any]) -> inspect.Signature:
 
 
 def _forwarded_parameters(make: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
-    """Return the parameters that a callable presumably forwards through `**kwargs`.
+    """Guess which options a function or class accepts through `**kwargs`.
 
-    These come from a function's annotated return class, or from a class's base classes. The
-    callable may override their defaults.
+    For `def resnet18(**kwargs) -> ResNet`, these are the constructor parameters of `ResNet`. For a
+    class, they are the constructor parameters of its base classes.
     """
     signature = _signature(make)
     if not any(each.kind is each.VAR_KEYWORD for each in signature.parameters.values()):

@@ -68,7 +68,7 @@ def split_revision(repo: str) -> tuple[str, str | None]:
     except ValueError:
         pass
     raise HubError(
-        "this is neither a valid repository name nor a folder containing config.json; "
+        "the model name is neither a valid repository name nor a folder containing config.json; "
         "use hf:OWNER/NAME, hf:OWNER/NAME@REVISION or hf:FOLDER"
     )
 
@@ -100,8 +100,8 @@ def fetch(repo: str, name: str) -> Path:
 def fetch_optional(repo: str, *names: str) -> dict[str, Path]:
     """Download whichever of the named files the repository has, and return their paths by name.
 
-    `hf download` does not record which files a repository lacks. Offline, the uncached files of an
-    otherwise cached model therefore count as absent, with a warning if none of them is cached.
+    Offline, a file that was never downloaded cannot be told from one that does not exist. If the
+    model itself is cached, such files are assumed not to exist.
 
     Raises:
         HubError: a download failed and the cache cannot replace it.
@@ -193,9 +193,15 @@ def read_config(repo: str, name: str, need: bool = True) -> dict[str, Any]:
     try:
         values = json.loads(file.read_bytes())
     except (OSError, ValueError) as error:
-        raise HubError(f"cannot read {name} ({error}); {_repair_hint(repo, file)}") from None
+        raise HubError(
+            f"cannot read {name} ({error}); the file may be damaged, so "
+            f"{_how_to_replace(repo, file)}"
+        ) from None
     if not isinstance(values, dict):
-        raise HubError(f"{name} is not a JSON object; {_repair_hint(repo, file)}")
+        raise HubError(
+            f"{name} is not a JSON object; the file may be damaged, so "
+            f"{_how_to_replace(repo, file)}"
+        )
     return values
 
 
@@ -208,11 +214,11 @@ def verify_checksum(name: str, file: Path, sha256: str, repo: str = "") -> None:
     if sha256 and file_sha256(str(file)) != sha256:
         raise WeightsUnavailableError(
             f"{name}: {file.name} does not match backbone.sha256, so it is damaged or has "
-            f"changed; {_repair_hint(repo, file)}"
+            f"changed; {_how_to_replace(repo, file)}"
         )
 
 
-def _repair_hint(repo: str, file: Path) -> str:
+def _how_to_replace(repo: str, file: Path) -> str:
     if repo and local_folder(repo):  # possibly the user's only copy
         return f"restore {file} or export the model again"
     return f"delete {file.resolve()} to download it again"
@@ -248,7 +254,9 @@ def _local_file(repo: str, name: str) -> Path | None:
     """
     if folder := local_folder(repo):
         if not (folder / name).is_file():
-            raise MissingFileError(f"the folder has no {name}")
+            raise MissingFileError(
+                f"the folder has no {name}; save the complete model with save_pretrained"
+            )
         return folder / name
     from huggingface_hub import try_to_load_from_cache
 
@@ -257,7 +265,9 @@ def _local_file(repo: str, name: str) -> Path | None:
     if isinstance(entry, str):
         return Path(entry)
     if entry is not None:  # the cache has recorded a 404
-        raise MissingFileError(f"the repository has no {name}")
+        raise MissingFileError(
+            f"the repository has no {name}; choose a model that includes this file"
+        )
     return None
 
 
@@ -352,7 +362,9 @@ def _translate_error(error: Exception, repo: str, name: str) -> HubError:
             "the repository does not exist or is private; check its name or run `hf auth login`"
         )
     if status == 404:
-        return MissingFileError(f"the repository has no {name}")
+        return MissingFileError(
+            f"the repository has no {name}; choose a model that includes this file"
+        )
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
         return HubError("the disk is full; free some space or set HF_HUB_CACHE")
     cause = f"HTTP status {status}" if status else kind

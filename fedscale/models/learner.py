@@ -14,9 +14,10 @@ from fedscale.tasks.base import Task
 
 
 class Learner:
-    """The interface for computing gradients and evaluation metrics of C clients at once.
+    """The interface for computing the gradients and test metrics of many clients at once.
 
-    Methods take a payload: parameters and buffers by name, stacked along a leading client axis.
+    The `payload` argument of its methods is a dictionary of parameters and buffers, each stacked
+    along a leading client axis.
 
     Attributes:
         task: defines the loss and the score.
@@ -48,13 +49,13 @@ class Learner:
         pad: int | None = None,
         chunk: int | None = None,
     ) -> tuple[Payload, Tensor]:
-        """Return the gradients of each client's mean loss on its batch, and the losses (C,).
+        """Return each client's gradients and mean loss on its own mini-batch.
 
         Args:
             payload: the clients' parameters and buffers.
-            inputs: (B, …) the clients' batches, concatenated.
-            labels: (B, …) the targets.
-            counts: C positive batch sizes that sum to B.
+            inputs: the clients' batches, concatenated.
+            labels: the targets.
+            counts: each client's batch size, which must be positive.
             pad: the largest possible batch size. Padding to a constant makes a client's rounding
                 independent of the other clients' batch sizes.
             chunk: samples per forward pass; None uses the device's default.
@@ -66,13 +67,16 @@ class Learner:
 
         Args:
             payload: the clients' parameters and buffers.
-            inputs: (C, B, …) one batch per client.
+            inputs: one batch per client, with shape (clients, batch, …).
             training: apply dropout and update BatchNorm statistics.
         """
         raise NotImplementedError
 
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
-        """Return every client's logits (C, B, K) for the same samples (B, …)."""
+        """Run every client's model on the same batch; return logits (clients, batch, classes).
+
+        `payload` holds the clients' stacked parameters.
+        """
         raise NotImplementedError
 
     def one(self, payload: Payload) -> torch.nn.Module | None:
@@ -88,10 +92,12 @@ class Learner:
         return {}
 
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
-        """Load the frozen tensors of a saved model, as returned by `fixed`.
+        """Restore the frozen weights, `fixed`, when a saved model is loaded.
+
+        `payload` holds one client's saved trainable parameters, whose shapes are checked.
 
         Raises:
-            ValueError: the tensors or the payload belong to a different architecture.
+            ValueError: the saved tensors belong to a different architecture.
         """
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
@@ -103,7 +109,7 @@ class Learner:
         return self.sharing
 
     def total(self, logits: Tensor, labels: Tensor) -> Tensor:
-        """Return each client's summed loss (C,), given logits (C, B, K) and labels (C, B)."""
+        """Return each client's summed loss, given logits of shape (clients, batch, classes)."""
         pairs = zip(logits, labels, strict=True)
         return torch.stack([self.task.total(outputs, y) for outputs, y in pairs])
 
@@ -116,10 +122,13 @@ class Learner:
         chunk: int | None = None,
         keep: Tensor | None = None,
     ) -> tuple[Tensor, Tensor]:
-        """Evaluate every client on the same samples, writing the logits to `keep` if given.
+        """Evaluate every client's model on the same samples.
+
+        `payload` holds the clients' stacked parameters, and `chunk` limits the samples per forward
+        pass. If the tensor `keep` is given, the logits are written to it.
 
         Returns:
-            Per-sample scores (C, B) and mean losses (C,), both on the CPU.
+            Per-sample scores (clients, samples) and each client's mean loss, both on the CPU.
         """
         size = chunk or self.scored_at_once(payload, inputs)
         sharing = self.clients_per_pass(len(next(iter(payload.values()))), inputs[: max(1, size)])

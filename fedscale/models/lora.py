@@ -63,6 +63,7 @@ class LoRA(Part):
                 names = dict.fromkeys(path.rpartition(".")[2] for path in layers)
                 raise ValueError(
                     f"lora.target_modules={self.target_modules}: the model has no adaptable layer "
-                    f"{suffix[1:]}; choose from {', '.join(names)}, or omit the setting for all"
+                    f"{suffix[1:]}; choose from {', '.join(names)}, or omit the setting to adapt "
+                    "all layers"
                 )
         return [path for path in layers if f".{path}".endswith(suffixes)]

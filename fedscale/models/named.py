@@ -43,8 +43,8 @@ class Published(Frozen, Own):
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
         """Return the settings to keep when the user switches from backbone `old` to this model.
 
-        These are `found`, with `train` defaulting to "prompts" if `old` was a prompt-tuning
-        backbone.
+        `found` holds the old settings that this model also accepts. If `old` was used for prompt
+        tuning, `train` defaults to "prompts", so that the run still tunes prompts.
         """
         prompted = isinstance(old, Frozen) and not isinstance(old, Own)
         return {"train": "prompts", **found} if prompted else found
@@ -88,7 +88,7 @@ class Named(Published):
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
         """Create the `Learner`, which trains and evaluates this model for many clients at once.
 
-        It carries a warning if the image size was chosen automatically or is very small.
+        If the image size was chosen automatically or is very small, the run shows a warning.
         """
         part = self.sized(problem)
         sized_run = run.model_copy(update={"backbone": part})
@@ -151,7 +151,9 @@ class OfHub(Published):
         try:
             return {**values, "sha256": hub.weights_sha256(spec.repo, spec.file)}
         except hub.HubError as error:
-            raise ValueError(f"{spec.name}: {error}") from None
+            raise ValueError(
+                f"{spec.name}: cannot locate the pretrained weights: {error}"
+            ) from None
 
 
 class OfHubForPictures(OfHub, Named):

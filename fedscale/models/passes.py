@@ -117,22 +117,25 @@ def score(
     keep: Tensor | None = None,
     sharing: int = CLIENTS_PER_PASS,
 ) -> tuple[Tensor, Tensor]:
-    """Evaluate C clients on the same B samples; return scores (C, B) and mean losses (C,).
+    """Evaluate the models of C clients on the same B test samples.
+
+    Return each sample's score, such as whether it is classified correctly, with shape (C, B), and
+    each client's mean loss.
 
     Args:
         learner: provides `logits`, `task` and `device`.
-        losses: maps logits (C, B, K) and labels (C, B) to each client's summed loss (C,).
+        losses: maps logits (C, B, classes) and labels (C, B) to each client's summed loss.
         payload: the clients' parameters and buffers.
         inputs, labels: the samples.
         chunk: samples per forward pass.
         ahead: how many passes may run ahead in parallel; 0 runs them serially.
-        keep: an optional output tensor (C, B, K) for the logits.
+        keep: an optional output tensor (C, B, classes) for the logits.
         sharing: clients per forward pass.
     """
     payload, clients = Payload(payload), len(next(iter(payload.values())))
 
-    def score_piece(piece: tuple[slice, slice]) -> tuple[slice, slice, Tensor, Tensor]:
-        rows, group = piece
+    def score_batch(batch: tuple[slice, slice]) -> tuple[slice, slice, Tensor, Tensor]:
+        rows, group = batch
         y = labels[rows].to(learner.device)
         logits = learner.logits(payload.at(group), inputs[rows].to(learner.device))
         if keep is not None:
@@ -140,8 +143,8 @@ def score(
         y = y.expand(len(logits), *y.shape)
         return rows, group, learner.task.scores(logits, y), losses(logits, y)
 
-    pieces = plan_evaluation_passes(len(labels), chunk, clients, sharing)
-    scored = parallel_map(score_piece, pieces, learner.device, ahead)
+    batches = plan_evaluation_passes(len(labels), chunk, clients, sharing)
+    scored = parallel_map(score_batch, batches, learner.device, ahead)
     return collect_scores(scored, clients, len(labels), learner.device)
 
 
@@ -151,12 +154,14 @@ def collect_scores(
     samples: int,
     device: torch.device,
 ) -> tuple[Tensor, Tensor]:
-    """Combine evaluation passes into scores (C, B) and mean losses (C,) on the CPU.
+    """Assemble the results of evaluation batches into per-sample scores and per-client losses.
+
+    The scores have shape (clients, samples), and the losses are means over the samples.
 
     Args:
         scored: (sample slice, client slice, scores, summed losses) of each pass. The results keep
             the dtypes of these tensors.
-        clients, samples: C and B. The losses are NaN if B is 0.
+        clients, samples: the total numbers. The losses are NaN if there are no samples.
         device: the device on which the passes ran.
     """
     # Preallocate: keeping many small results would fragment the heap and grow the process.
@@ -172,7 +177,10 @@ def collect_scores(
 def plan_evaluation_passes(
     samples: int, chunk: int, clients: int, sharing: int = CLIENTS_PER_PASS
 ) -> Iterator[tuple[slice, slice]]:
-    """Yield the (sample slice, client slice) of each evaluation pass."""
+    """Split an evaluation into forward passes; yield the (sample slice, client slice) of each.
+
+    A pass covers at most `chunk` samples and `sharing` clients.
+    """
     for start in range(0, samples, max(1, chunk)):
         for first in range(0, clients, sharing):
             rows = slice(start, min(start + max(1, chunk), samples))
@@ -217,14 +225,14 @@ def plan_training_passes(
     group: list[BatchSlice] = []
     width = 0
     for size in sorted(by_size, reverse=True):
-        for piece in by_size[size]:
+        for batch in by_size[size]:
             fits = size == width if whole else 2 * size > width
             if group and (not fits or (len(group) + 1) * width > chunk):
                 yield group
                 group = []
             if not group:
                 width = size
-            group.append(piece)
+            group.append(batch)
     if group:
         yield group
 
@@ -232,13 +240,13 @@ def plan_training_passes(
 def gather_padded(
     inputs: Tensor, labels: Tensor, group: Sequence[BatchSlice]
 ) -> tuple[Tensor, Tensor]:
-    """Return the padded samples (C, B, …) and labels (C, B, …) of a forward pass.
+    """Stack several clients' mini-batches into inputs and labels of shape (clients, batch, …).
 
     Short batches repeat their last sample with a label that the loss ignores. Zero padding would
     be unsafe: a model may turn an all-zero sample into NaN, and NaN · 0 is NaN.
     """
-    rows = np.array([piece.start for piece in group])[:, None] + np.arange(group[0].size)
-    last = np.array([piece.stop - 1 for piece in group])[:, None]
+    rows = np.array([batch.start for batch in group])[:, None] + np.arange(group[0].size)
+    last = np.array([batch.stop - 1 for batch in group])[:, None]
     index = np.minimum(rows, last).ravel()
     x, y = (
         values.index_select(0, to_device(index, values.device)).unflatten(0, rows.shape)

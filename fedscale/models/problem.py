@@ -51,10 +51,10 @@ class Problem:
     model_files: ModelFiles | None = None
 
     def sent(self, machines: int) -> Problem:
-        """Prepare the data for Ray's object store on a cluster of up to `machines` nodes.
+        """Return the dataset and weights in a form that Ray can send to the workers.
 
-        On one machine, workers memory-map large custom datasets. Other machines lack those files,
-        so the arrays are sent by value.
+        On a single machine, workers read large datasets and model files from disk. If the cluster
+        has several `machines`, the others lack those files, so the result includes their contents.
         """
         from fedscale.data.custom.mapped import by_value
 

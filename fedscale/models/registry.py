@@ -45,8 +45,8 @@ def _timm_spec(name: str) -> VisionModelSpec:
         config = None
     if config is None or not timm.is_model(model):
         close = difflib.get_close_matches(model, timm.list_models(include_tags="." in model), n=1)
-        hint = f"did you mean timm:{close[0]}?" if close else "see timm.list_models()"
-        raise UnknownModelError(f"backbone.name={name}: timm has no such model; {hint}")
+        suggestion = f"did you mean timm:{close[0]}?" if close else "see timm.list_models()"
+        raise UnknownModelError(f"backbone.name={name}: timm has no such model; {suggestion}")
     repo = config.hf_hub_id or ""
     file = _safetensors_name(config.hf_hub_filename or hub.WEIGHTS_FILE) if repo else ""
     inputs = config.input_size[-1], parse_channels(config.mean), parse_channels(config.std)
@@ -108,7 +108,9 @@ LIBRARIES: dict[str, Callable[[str], ModelSpec]] = {
 
 @lru_cache(maxsize=64)
 def find(name: str) -> ModelSpec:
-    """Return the description of the named model, downloading its configuration if necessary.
+    """Look up how to build the named model, such as `timm:resnet18`, and where its weights are.
+
+    The model's configuration file is downloaded if necessary, but its weights are not.
 
     Raises:
         UnknownModelError: the model does not exist or is not supported.

@@ -28,7 +28,7 @@ Snapshot = dict[str, Any]
 
 
 def snapshot_model(module: nn.Module) -> Snapshot:
-    """Snapshot a model's state other than its parameters and buffers, by variable name."""
+    """Copy a model's variables other than parameters and buffers, to detect later changes."""
     snapshot: Snapshot = {}
     kinds: dict[type, None] = {}
     for name, each in module.named_modules():
@@ -70,14 +70,17 @@ def _trainable_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
 
 
 def snapshot_component(part: Any) -> Snapshot:
-    """Snapshot a component's instance and class attributes and the globals its methods use."""
+    """Copy the variables of a user's component, such as an optimizer, to detect later changes.
+
+    This covers its instance and class attributes and the global variables that its methods use.
+    """
     attributes = {**vars(part), **(part.__pydantic_private__ or {})}
     snapshot = {f"self.{key}": _snapshot(value) for key, value in attributes.items()}
     return snapshot | _snapshot_classes(type(part).__mro__)
 
 
 def _snapshot_classes(kinds: Any) -> Snapshot:
-    """Snapshot the attributes of classes and the global variables that their methods use."""
+    """Copy class attributes and the globals that methods use, to detect later changes to them."""
     snapshot: Snapshot = {}
     for kind in kinds:
         if kind.__module__.partition(".")[0] in LIBRARIES:
@@ -102,7 +105,7 @@ def _names(code: CodeType) -> Iterator[str]:
 
 
 def _snapshot(value: Any, depth: int = 0) -> Any:
-    """Return a size-limited copy of a value, for a later comparison with `differs`."""
+    """Return a size-limited copy of a value, so that a later change to it can be detected."""
     if isinstance(value, bool | int | float | str | bytes | complex | None):
         return value
     if isinstance(value, CODE) or depth == MAX_DEPTH:
@@ -170,7 +173,7 @@ def find_hidden_state(module: nn.Module, call: Callable[[Tensor], Tensor], x: Te
     Args:
         module: the model.
         call: a forward pass that is deterministic unless the model keeps state.
-        x: a batch of samples (B, …).
+        x: a batch of samples.
     """
     first, before = call(x), snapshot_model(module)
     call(x)
@@ -191,7 +194,7 @@ class StateWatcher:
         self.times: Counter[tuple[type, str]] = Counter()
 
     def look(self, part: Any) -> None:
-        """Record which of a custom component's variables changed since its last snapshot."""
+        """Record which variables of the custom component `part` changed since the last call."""
         if part.origin is None:
             return
         kind, now = type(part), snapshot_component(part)

@@ -17,7 +17,9 @@ STANDARD_IMAGE_SIZE = 224
 
 @lru_cache(maxsize=16)
 def backbone_spec(network: VisionModelSpec, side: int = 0) -> BackboneSpec:
-    """Return a transformer's dimensions for input size `side` (0: the size used in pretraining).
+    """Return a vision transformer's image size, patch size, width and pixel normalization.
+
+    `side` is the input height and width in pixels; 0 selects the size used in pretraining.
 
     Raises:
         UnknownModelError: the model does not support prompts.
@@ -56,9 +58,10 @@ def check_image_size(network: VisionModelSpec, side: int) -> None:
     _, patch = _image_and_patch_size(network)
     if patch and side % patch:
         below = side // patch * patch
-        near = f"{below} or {below + patch}" if below else str(patch)
+        nearest_sizes = f"{below} or {below + patch}" if below else str(patch)
         raise ValueError(
-            f"backbone.image_size={side}: must be a multiple of the patch size {patch}; use {near}"
+            f"backbone.image_size={side}: the size must be a multiple of the patch size {patch}; "
+            f"use {nearest_sizes}"
         )
 
 
@@ -80,11 +83,11 @@ def default_image_size(network: VisionModelSpec, pictures: int) -> int:
 
 
 def resize_position_embeddings(vit: Any, side: int, antialias: bool | None) -> None:
-    """Resize a transformer's position embeddings in place; other models are left unchanged.
+    """Interpolate a vision transformer's position embeddings, in place, for `side`-pixel images.
 
-    A boolean `antialias` selects the interpolation of `transformers`, and None that of timm. Below
-    half the original size timm's is always used, because the former skips most positions (it costs
-    DINOv2-small 12 points of accuracy at 56 pixels).
+    Other models are left unchanged. With `antialias` True or False, the interpolation matches the
+    `transformers` library; with None, it matches timm. Below half the original size, timm's method
+    is always used, because the other one skips most positions and loses accuracy.
     """
     from fedscale.models.prompted.general import TRANSFORMERS
 

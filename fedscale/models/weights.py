@@ -69,9 +69,9 @@ def read_metadata(file: str | Path) -> dict[str, str]:
         with safe_open(path, framework="np") as opened:
             return dict(opened.metadata() or {})
     except SafetensorError as error:
-        text = " ".join(str(error).split())[:200]
+        reason = " ".join(str(error).split())[:200]
         raise WeightsUnavailableError(
-            f"backbone.weights={path}: not a safetensors file ({text}); save the weights with "
+            f"backbone.weights={path}: not a safetensors file ({reason}); save the weights with "
             "safetensors.torch.save_file"
         ) from None
 
@@ -114,8 +114,11 @@ def _build_from_arrays(network: VisionModelSpec, weights: Mapping[str, np.ndarra
     try:
         module.load_state_dict(state, strict=True, assign=True)
     except RuntimeError as error:
-        text = " ".join(str(error).split())[:200]
-        raise ValueError(f"the weights do not fit {network.name}: {text}") from None
+        reason = " ".join(str(error).split())[:200]
+        raise ValueError(
+            f"the weights do not fit {network.name}: {reason}; use weights saved from this "
+            "architecture"
+        ) from None
     for layer in module.modules():
         # Non-persistent buffers (ConViT's relative positions) are still on the meta device.
         restore: Any = getattr(layer, "init_non_persistent_buffers", None)
@@ -154,8 +157,9 @@ def _load_file(module: nn.Module, file: Path, name: str, spare: bool) -> None:
     try:
         checkpoint.load_into(module, file, spare)
     except checkpoint.WeightsMismatchError as error:
-        text = f"backbone.weights={file}: the weights do not fit {name}: {error}"
-        raise WeightsUnavailableError(text) from None
+        raise WeightsUnavailableError(
+            f"backbone.weights={file}: the weights do not fit {name}: {error}"
+        ) from None
 
 
 def _download(network: VisionModelSpec, sha256: str) -> Path:
@@ -168,7 +172,8 @@ def _download(network: VisionModelSpec, sha256: str) -> Path:
         file = hub.fetch(network.repo, network.file)
     except hub.HubError as error:
         raise WeightsUnavailableError(
-            f"cannot get {network.name}: {error}; or {_manual_download_hint(network)}"
+            f"cannot download the weights of {network.name}: {error}; alternatively, "
+            f"{_manual_download_hint(network)}"
         ) from None
     verify_checksum(network.name, file, sha256, network.repo)
     return file

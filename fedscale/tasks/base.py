@@ -59,11 +59,11 @@ class Task(Part):
         return score({"task.measures": self.measures})
 
     def check(self, run: RunSettings) -> None:
-        """Reject reserved metric names, invalid directions and labels of the wrong type."""
+        """Validate the task's metric names and directions, and check that the labels suit it."""
         if reserved := sorted(RESERVED_COLUMNS & {*self.measures.split()}):
             raise ValueError(
-                f"{self.as_setting}: measures: {reserved[0]!r} is a reserved column name; rename "
-                "it in the task's measures attribute, since the results already use that name"
+                f"{self.as_setting}: the metric name {reserved[0]!r} is a reserved column name in "
+                "the results; choose another name in the task's `measures` attribute"
             )
         primary, *secondary = self.measures.split()
         declared = self.greater_is_better
@@ -76,35 +76,39 @@ class Task(Part):
         kind = run.data.labels_are
         if kind is None or kind == self.takes:
             return
-        what, remedy = {
+        label_type, suitable_task = {
             "classes": ("classes", "task.name=classification"),
             "numbers": ("continuous values", "task.name=regression"),
             "several": ("multi-label", "a custom task with takes='several'"),
         }[kind]
         raise ValueError(
-            f"{self.as_setting}: the labels of data.name={run.data.name} are {what}; use {remedy}"
+            f"{self.as_setting}: the labels of data.name={run.data.name} are {label_type}, which "
+            f"this task does not support; use {suitable_task}"
         )
 
     def check_data(self, data: Any) -> None:
         """Raise a one-line ValueError if the task cannot be learned from this `Dataset`."""
 
     def outputs(self, data: Any) -> int:
-        """Return K, the number of model outputs per sample, for a `Dataset`."""
+        """Return the number of model outputs per sample; by default, the number of classes."""
         return data.num_classes
 
     def targets(self, split: Any, data: Any) -> np.ndarray:
-        """Return the (N, …) training targets for a `Split` of the dataset."""
+        """Return the target of each sample in a training or test split; by default, its label."""
         return split.labels if split.targets is None else split.targets
 
     def losses(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the per-sample losses, with shape (…). Training minimizes their mean."""
+        """Return one loss per sample, given the model's outputs. Training minimizes their mean."""
         raise NotImplementedError(
             f"{type(self).__name__} must implement losses(), which returns the training loss of "
             "each sample"
         )
 
     def padded(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return per-sample losses, with 0 for padding, whose label is `NO_LABEL` or NaN."""
+        """Return the per-sample losses of a padded batch, with a loss of 0 for the padding.
+
+        Padding samples are recognized by their label, which is `NO_LABEL` (−100) or NaN.
+        """
         padding = labels.isnan() if labels.is_floating_point() else labels == NO_LABEL
         empty = padding if padding.ndim == 1 else padding.flatten(1).all(1)
         return self.losses(outputs, labels.masked_fill(padding, 0)).masked_fill(empty, 0)
@@ -134,11 +138,11 @@ class Task(Part):
     def extra_measures(
         self, scores: np.ndarray, losses: np.ndarray, data: Any
     ) -> dict[str, np.ndarray]:
-        """Return the secondary metrics of C clients, by name.
+        """Return additional test metrics, such as RMSE, by name, with one value per client.
 
         Args:
-            scores: (C,) mean scores on the test samples.
-            losses: (C,) mean losses on the test samples.
+            scores: each client's primary metric on the test samples.
+            losses: each client's mean loss on the test samples.
             data: The `Dataset`.
         """
         return {}
@@ -151,7 +155,11 @@ class Task(Part):
         return None
 
     def in_unit(self, values: Any, unit: Any) -> Any:
-        """Convert outputs or targets, as an array or tensor, to the labels' original scale."""
+        """Convert predictions or targets back to the labels' original scale.
+
+        `unit` holds the scaling statistics, such as the mean and standard deviation in regression.
+        The default returns `values` unchanged.
+        """
         return values
 
 

@@ -38,8 +38,8 @@ class Tokens(Task):
             )
         if run.head.from_statistics or run.head.normalise:
             raise ValueError(
-                f"{run.head.as_setting}: supports classification only; for next-token prediction "
-                "use head.name=trained without head.normalise"
+                f"{run.head.as_setting}: this head supports classification only; for next-token "
+                "prediction use head.name=trained without head.normalise"
             )
         if run.metric is not None:
             raise ValueError(
@@ -48,11 +48,11 @@ class Tokens(Task):
             )
 
     def outputs(self, data: Any) -> int:
-        """Return the number of logits per sequence: (T − 1) positions × vocabulary size."""
+        """Return the number of logits per sequence: (sequence length − 1) × vocabulary size."""
         return (data.train.images[0].shape[1] - 1) * data.vocabulary
 
     def targets(self, split: Any, data: Any) -> np.ndarray:
-        """Return each sequence's next-token targets, with shape (N, T − 1)."""
+        """Return each sequence's next-token targets, with `NO_LABEL` for prompts and padding."""
         tokens = split.images[0] if split.rows is None else split.images[0][split.rows]
         targets = tokens[:, 1:]
         return np.where((targets < 0) | (targets >= TOKEN_FLAG), NO_LABEL, targets)

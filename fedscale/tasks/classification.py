@@ -28,9 +28,9 @@ class Classes(Task):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability tags that other components can require of this one through `needs`.
+        """The capabilities that other components may require of the task: here {"classes"}.
 
-        "classes" means that the labels are class indices.
+        Components that need class labels, such as closed-form classifiers, require this tag.
         """
         return {"classes"}
 

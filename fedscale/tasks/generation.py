@@ -37,8 +37,8 @@ class Generation(Tokens):
         super().check(run)
         if find_spec("rouge_score") is None:
             raise ValueError(
-                f"{self.as_setting}: needs rouge-score; install it with: "
-                f"{install_command('language')}"
+                f"{self.as_setting}: computing ROUGE-L needs the rouge-score package; install it "
+                f"with: {install_command('language')}"
             )
 
     def check_data(self, data: Any) -> None:
@@ -52,7 +52,10 @@ class Generation(Tokens):
     def score_answers(
         self, learner: Any, payload: Payload
     ) -> tuple[dict[str, np.ndarray], list[list[dict[str, str]]]]:
-        """Generate test answers with each model; return their metrics and a few example answers."""
+        """Answer the test prompts with each client's model, whose parameters are in `payload`.
+
+        Return each model's ROUGE-L and exact-match rate, and a few of its answers for the report.
+        """
         questions, scores, examples = learner.questions, [], []
         for model in range(len(next(iter(payload.values())))):
             answers = learner.answer(payload, model, self.max_new_tokens)
@@ -65,7 +68,7 @@ class Generation(Tokens):
 
 
 def compare_answers(answers: Sequence[str], references: Sequence[str]) -> tuple[float, float]:
-    """Return the mean ROUGE-L F1 and the fraction of matches, ignoring case and spacing."""
+    """Return the answers' mean ROUGE-L F1 and exact-match rate, ignoring case and spacing."""
     from rouge_score.rouge_scorer import RougeScorer
 
     # The library's default tokenizer is the same for ASCII, but discards all other letters.

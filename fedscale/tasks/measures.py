@@ -18,9 +18,9 @@ Direction = Literal["max", "min"]
 class Measure:
     """How an evaluation metric is named and displayed.
 
-    For a task's primary metric (its score), `rounds` has `NAME_mean`, `_min`, `_max` and `_std`
-    over clients, `_own_mean` on local test data, `_averaged` for the averaged model, and `_ci`.
-    `clients` has `NAME` and `NAME_own`. Any other metric has one column, `NAME`, in both tables.
+    A task's primary metric has several columns in the per-round results, such as `accuracy_mean`
+    and `accuracy_std` over clients, `accuracy_own_mean` on local test data, and `accuracy_averaged`
+    for the averaged model. Any other metric has a single column.
 
     Attributes:
         name: Prefix of the metric's result columns.
@@ -81,9 +81,9 @@ _NAME_RULES: tuple[tuple[str, Direction], ...] = (
 def direction(column: str, components: Iterable[Any] = ()) -> Direction | None:
     """Return whether a result column should be maximized or minimized, or None if unknown.
 
-    A task's score is always maximized. For other columns, the `greater_is_better` attribute of the
-    component that records the column decides. Without it, conventional names decide, which cover
-    `sklearn.metrics`.
+    A task's primary metric is always maximized. Other columns follow the `greater_is_better`
+    attribute of the component that records them. Without that attribute, the direction is guessed
+    from the name: for example, "log_loss" is minimized.
 
     Args:
         column: A column of `rounds`, such as "accuracy_mean", "rmse" or "log_loss".

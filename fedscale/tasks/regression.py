@@ -39,8 +39,9 @@ class Numbers(Task):
         train, test = data.train.targets, data.test.targets
         if min(train.std(), test.std()) == 0:
             raise ValueError(
-                f"the labels of {len(train):,} training or {len(test):,} test samples are all the "
-                "same; use more samples (data.train_size, data.test_size, data.validation)"
+                f"the labels of the {len(train):,} training samples or the {len(test):,} test "
+                "samples are all the same, so R² is undefined; check data.label, or raise "
+                "data.train_size, data.test_size or data.validation"
             )
 
     def targets(self, split: Any, data: Any) -> np.ndarray:
@@ -53,7 +54,7 @@ class Numbers(Task):
         return (outputs[..., 0] - labels).square()
 
     def scores(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the negative squared error, which `final_scores` converts to R²."""
+        """Return each sample's negative squared error, from which R² is later computed."""
         return -(outputs[..., 0] - labels).square()
 
     def final_scores(self, scores: np.ndarray, labels: np.ndarray) -> np.ndarray:

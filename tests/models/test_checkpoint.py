@@ -80,5 +80,5 @@ def test_a_saved_run_is_rejected_as_backbone_weights(tmp_path):
     keys = {"data.train_size": 40, "data.test_size": 10, "data.clients": 2, "rounds": 1}
     run = fs.run(fs.preset("fedavg", **keys), workers=0)
     fs.save_model(run, tmp_path / "mine.safetensors")
-    with pytest.raises(WeightsUnavailableError, match="was written by --save-model; open it"):
+    with pytest.raises(WeightsUnavailableError, match="was written by --save-model .*; open it"):
         weights.load(find("timm:test_resnet"), tmp_path / "mine.safetensors")

@@ -20,8 +20,8 @@ class Adapter(NamedTuple):
     """One client's LoRA adapter for one layer.
 
     Attributes:
-        a, b: the factors, (r, in, …) and (out, r).
-        residual: what `merge.name=products` has added to b·a, or None.
+        a, b: the low-rank factors, with shapes (rank, inputs, …) and (outputs, rank).
+        residual: a full-size weight update left by aggregation with `merge.name=products`, or None.
         scale: alpha / rank.
         dropout: the dropout probability for the input of `a`.
     """

@@ -11,7 +11,7 @@ def crops_and_flips(images: Tensor, pad: int = 4, *, flip: bool = True) -> Tenso
     """Randomly shift and horizontally flip each image of a batch, with reflection padding.
 
     Args:
-        images: (B, c, H, W).
+        images: a tensor of shape (batch, channels, height, width).
         pad: the maximum shift in pixels.
         flip: whether to flip each image with probability 0.5.
 
@@ -24,8 +24,8 @@ def crops_and_flips(images: Tensor, pad: int = 4, *, flip: bool = True) -> Tenso
     count, _, height, width = images.shape
     if not 0 <= pad < min(height, width):
         raise ValueError(
-            f"pad={pad}: must be 0 to {min(height, width) - 1}, because the random shift must be "
-            "smaller than the image's height and width"
+            f"pad={pad}: the value must be 0 to {min(height, width) - 1}, because the random shift "
+            "must be smaller than the image's height and width"
         )
     padded = F.pad(images, (pad,) * 4, "reflect")
     batch, row, column = (torch.arange(n, device=images.device) for n in (count, height, width))

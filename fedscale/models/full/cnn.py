@@ -1,4 +1,4 @@
-"""The CNN of SSD-FL, trained for many clients at once with grouped convolutions.
+"""The CNN of the SSD-FL paper, trained for many clients at once with grouped convolutions.
 
 It has 3×3 convolutions (32, 64, 128, 128 and 256 channels, padding 1) with ReLU, and a linear head.
 Each convolution is followed by 2×2 max pooling while that leaves at least 2×2 pixels:
@@ -36,18 +36,16 @@ The CPU value was tuned with benchmarks/cnn_cohort.py; the CUDA value limits a p
 
 @dataclass(frozen=True)
 class Cnn(Learner):
-    """Computes outputs and gradients of the built-in CNN for C clients at once.
+    """Computes outputs and gradients of the built-in CNN for many clients at once.
 
-    It stores no weights. Methods take a payload: the parameters by name, stacked over clients.
-
-    Payload: conv1.weight (C, w₁, c, 3, 3), conv1.bias (C, w₁), conv2.weight (C, w₂, w₁, 3, 3), …,
-    head.weight (C, K, f), head.bias (C, K), with f = last width · side², channels first. No part
-    of a client's results depends on another client's parameters or images.
+    It stores no weights. The `payload` argument of its methods maps parameter names, such as
+    `conv1.weight` and `head.bias`, to tensors with a leading client axis. A client's results never
+    depend on another client's parameters or images.
 
     Attributes:
-        num_classes: the number of outputs K.
-        image_size: the side length S to which images are resized.
-        channels: input channels c, 3 or 1; with 1, the RGB channels are averaged.
+        num_classes: the number of outputs.
+        image_size: the side length to which images are resized.
+        channels: input channels, 3 or 1; with 1, the RGB channels are averaged.
         widths: the output channels of each convolution.
         device: the device of payloads and gradients.
         dtype: the dtype of payloads and images, float32 or float64.
@@ -87,9 +85,9 @@ class Cnn(Learner):
 
     @torch.no_grad()
     def inputs(self, images: np.ndarray, *, batch: int = 4096) -> Tensor:
-        """Return uint8 images (N, H, W, 3) as (N, c, S, S), values 0…255 scaled to −1…1.
+        """Convert uint8 RGB images to a channels-first float tensor with values from −1 to 1.
 
-        Other sizes are resized bilinearly with antialiasing, `batch` images at a time.
+        Images are resized to the CNN's input size if necessary, `batch` images at a time.
         """
         size = (self.image_size, self.image_size)
         scaled = torch.empty(
@@ -140,13 +138,13 @@ class Cnn(Learner):
     def outputs(
         self, payload: Mapping[str, Tensor], images: Tensor, training: bool = False
     ) -> Outputs:
-        """Return every client's logits (C, B, K) and features (C, B, f).
+        """Run every client's CNN; return the logits and the features that enter the classifier.
 
-        They are differentiable in payload and images.
+        Both have shape (clients, batch, …) and are differentiable in the parameters and images.
 
         Args:
-            payload: C clients' parameters.
-            images: (C, B, c, S, S), one batch per client, or a shared batch (B, c, S, S).
+            payload: the clients' stacked parameters.
+            images: (clients, batch, channels, height, width), or one batch that all clients share.
             training: ignored; the model has no dropout or BatchNorm.
         """
         clients = len(payload["head.bias"])
@@ -180,16 +178,17 @@ class Cnn(Learner):
         pad: int | None = None,
         chunk: int | None = None,
     ) -> tuple[Payload, Tensor]:
-        """Return the gradients of each client's mean loss on its batch, and the losses (C,).
+        """Return each client's gradients and mean loss on its own mini-batch.
 
-        Adjacent clients with equal batch sizes share a pass, so `pad` is ignored. A batch is split
-        only if it exceeds `chunk`. See `Learner.gradients` for the arguments.
+        `payload` holds the clients' stacked parameters. `inputs` and `labels` concatenate their
+        batches, whose sizes are `counts`. A forward pass has at most `chunk` samples. Batches are
+        never padded, so `pad` is ignored.
         """
         grads = Payload({name: torch.zeros_like(value) for name, value in payload.items()})
         losses = torch.zeros(len(counts), dtype=self.dtype, device=inputs.device)
 
-        def backward(piece: tuple[slice, slice, int]) -> tuple[slice, Payload, Tensor]:
-            group, rows, size = piece
+        def backward(batch: tuple[slice, slice, int]) -> tuple[slice, Payload, Tensor]:
+            group, rows, size = batch
             params = Payload({k: v[group].detach().requires_grad_() for k, v in payload.items()})
             logits = self.logits(params, inputs[rows].unflatten(0, (-1, size)))
             sample_losses = self.task.losses(logits.flatten(0, 1), labels[rows])
@@ -197,8 +196,8 @@ class Cnn(Learner):
             part_grads = torch.autograd.grad(loss.sum(), list(params.values()))
             return group, Payload(zip(params, part_grads, strict=True)), loss.detach()
 
-        pieces = group_adjacent_batches(counts, chunk or self._samples_per_pass())
-        for group, part_grads, loss in parallel_map(backward, pieces, self.device):
+        batches = group_adjacent_batches(counts, chunk or self._samples_per_pass())
+        for group, part_grads, loss in parallel_map(backward, batches, self.device):
             for name, g in part_grads.items():
                 grads[name][group] += g
             losses[group] += loss

@@ -57,7 +57,7 @@ class Own(Backbone):
 
     @property
     def offers(self) -> Set[str]:
-        """The feature tags used to validate a configuration: {"lora"} with LoRA, else empty.
+        """The capabilities that other components may require: {"lora"} with LoRA, else none.
 
         Components that work only with LoRA adapters require this tag.
         """
@@ -71,21 +71,22 @@ class Own(Backbone):
         """Raise a ValueError if `backbone.rank` is changed without `backbone.train=lora`."""
         if self.train != "lora" and self.rank != type(self).model_fields["rank"].default:
             raise ValueError(
-                f"backbone.rank={self.rank}: applies only to LoRA; set backbone.train=lora"
+                f"backbone.rank={self.rank}: this setting applies only to LoRA; set "
+                "backbone.train=lora or remove it"
             )
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
         """Build the model, initializing new weights from PyTorch's global generator.
 
         Args:
-            shape: the shape of one input sample; (c, H, W) for images.
+            shape: the shape of one input sample; (channels, height, width) for images.
             classes: the number of outputs.
             weights: pretrained weights from `arrays`; empty if only the architecture is needed.
         """
         raise NotImplementedError
 
     def drawn(self, x: Tensor, classes: int, weights: Weights, rng: np.random.Generator) -> Any:
-        """Build the model for samples like x (B, …), seeding its initialization from `rng`.
+        """Build a newly initialized model for inputs like the batch `x`, with a seed from `rng`.
 
         Raises:
             UnsupportedModelError: the result is not a module, has no trainable parameters, or has
@@ -98,7 +99,8 @@ class Own(Backbone):
             module = self.build(tuple(x.shape[1:]), classes, weights)
             if not isinstance(module, torch.nn.Module):
                 raise UnsupportedModelError(
-                    f"the function returns {_describe(module)}; it must return a torch.nn.Module"
+                    f"the model factory returns {_describe(module)}; it must return a "
+                    "torch.nn.Module"
                 )
             module = initialize_lazy_layers(unwrap_module(module).float(), x.cpu())
         if not any(value.requires_grad for value in module.parameters()):
@@ -159,7 +161,9 @@ class Made(Called, Own):
             )
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
-        """Call the factory with its settings, plus `shape` and `num_classes` if it accepts them.
+        """Build the model by calling the user's function or class with the configured arguments.
+
+        The input `shape` and `num_classes` are also passed if it accepts them.
 
         Raises:
             UnsupportedModelError: the factory has another required argument.

@@ -24,10 +24,10 @@ class MLP(Made):
 
     @property
     def offers(self) -> Set[str]:
-        """The feature tags used to check that this model suits the run's other components.
+        """The capabilities that other components may require of this model.
 
-        A fully trained MLP without BatchNorm has "perceptron": its neural tangent kernel has a
-        closed form.
+        If all layers are trained and there is no BatchNorm, this is {"perceptron"}. Methods that
+        compute the neural tangent kernel in closed form require that tag.
         """
         return {"perceptron"} if self.train == "all" and not self.batch_norm else super().offers
 

@@ -48,20 +48,21 @@ _NO_CHECKPOINTING = (
 """Error for activation checkpointing, which would recompute without the client's weights."""
 
 
-def _check_logits(logits: Any, shape: tuple[int, int], when: str = "") -> None:
+def _check_logits(logits: Any, shape: tuple[int, int], in_mode: str = "") -> None:
     if not isinstance(logits, Tensor) or logits.shape != shape:
-        got = tuple(logits.shape) if isinstance(logits, Tensor) else type(logits).__name__
+        returned = tuple(logits.shape) if isinstance(logits, Tensor) else type(logits).__name__
         if shape[1] == 1:
-            if got == shape[:1]:
+            if returned == shape[:1]:
                 return
             raise UnsupportedModelError(
-                f"the model returns {got}{when}; it must return a number for each sample, so make "
-                f"forward() return a tensor of shape {shape}"
+                f"the model returns {returned}{in_mode}; it must return a number for each sample, "
+                f"so make forward() return a tensor of shape {shape}"
             )
-        binary = shape[1] == 2 and got in ((shape[0],), (shape[0], 1))
+        binary = shape[1] == 2 and returned in ((shape[0],), (shape[0], 1))
+        binary_hint = ", one for each of two classes" if binary else ""
         raise UnsupportedModelError(
-            f"the model returns {got}{when} for {shape[0]} samples of {shape[1]} classes; it must "
-            f"return logits {shape}{', one for each of two classes' * binary}"
+            f"the model returns {returned}{in_mode} for {shape[0]} samples of {shape[1]} classes; "
+            f"it must return logits of shape {shape}{binary_hint}"
         )
 
 
@@ -104,7 +105,7 @@ def use_math_attention() -> Iterator[None]:
 class Network:
     """Runs a shared torch.nn.Module with one client's parameters and buffers substituted.
 
-    Payload names are the keys under which a client stores those tensors.
+    A client stores those tensors in a dictionary, its payload, under names such as `head.weight`.
 
     Attributes:
         module: the model, which holds the frozen tensors.
@@ -130,7 +131,7 @@ class Network:
     def __init__(
         self, module: nn.Module, train: str, rank: int, x: Tensor, classes: int, task: Task
     ) -> None:
-        """Analyze the module by running it on a few samples x (B, …).
+        """Run the model on the batch `x` to find its output layer and each client's tensors.
 
         Raises:
             UnsupportedModelError: the module does not support this kind of training.
@@ -205,9 +206,10 @@ class Network:
             self.frozen_factors = {f"{low}.a": params[f"{low}.a"] for low in self.low.values()}
         if options.dropout and (merged := sorted(self.low.keys() - self.factored)):
             raise UnsupportedModelError(
-                f"lora.dropout needs plain linear or convolutional layers, but {merged[0]} is tied "
-                "or not used through such a layer; set lora.dropout=0 or list only other layers "
-                "in lora.target_modules"
+                f"lora.dropout={options.dropout}: dropout cannot be applied to the adapter of "
+                f"{merged[0]}, because that weight is shared or is not used by a standard linear "
+                "or convolutional layer; set lora.dropout=0, or leave the layer out of "
+                "lora.target_modules"
             )
 
     @torch.no_grad()
@@ -341,12 +343,12 @@ class Network:
         return {name: value for name, value in entries.items() if name not in self.frozen_factors}
 
     def call(self, own: Mapping[str, Tensor], buffers: Mapping[str, Tensor], x: Tensor) -> Outputs:
-        """Return one client's logits (B, K) and the input features of its head.
+        """Run the model with one client's weights; return logits and the output layer's inputs.
 
         Args:
-            own: the client's trainable parameters, by payload name.
+            own: the client's trainable parameters, by name.
             buffers: its buffers, which are updated in place, and its LoRA residuals.
-            x: (B, …) samples, or cached features if `deep` is set.
+            x: a batch of samples, or their features if the frozen layers' outputs are cached.
         """
         if self.deep:
             return self._call_head(own, x)
@@ -411,7 +413,7 @@ class Network:
         deterministic.
 
         Args:
-            x: (B, …) a few samples, used to check that caching preserves the output.
+            x: a few samples, used to check that caching preserves the output.
 
         Returns:
             The features of x, or None if features cannot be cached.
@@ -430,7 +432,7 @@ class Network:
         try:
             with torch.no_grad():
                 features, again, alone = map(self.read, (x, x, x[:1]))
-                whole, last = (
+                complete, last = (
                     self.call(params, {}, x).logits,
                     self._call_head(params, features).logits,
                 )
@@ -438,8 +440,8 @@ class Network:
             return None
         close = partial(torch.allclose, rtol=1e-3, atol=1e-4)
         if not (
-            last.shape == whole.shape
-            and close(last, whole)
+            last.shape == complete.shape
+            and close(last, complete)
             and torch.equal(features, again)
             and close(alone, features[:1])
             and features[0].numel() <= MAX_CACHED_FEATURES
@@ -484,7 +486,10 @@ class Network:
         return read[-1].float()
 
     def losses(self, logits: Tensor, labels: Tensor, sizes: Sequence[int] = ()) -> Tensor:
-        """Return each client's summed loss (C,); `sizes` gives the batch sizes without padding."""
+        """Return each client's loss summed over its batch, from logits (clients, batch, classes).
+
+        If the batches are padded, `sizes` gives their true sizes.
+        """
         if self.loss is None:
             loss = self.task.padded(logits.flatten(0, 1), labels.flatten(0, 1))
             return loss.view(len(labels), -1).sum(1)
@@ -493,8 +498,8 @@ class Network:
         for loss in losses:
             if not isinstance(loss, Tensor) or not loss.is_floating_point():
                 raise UnsupportedModelError(
-                    f"loss returns {type(loss).__name__}; return a float tensor from the model's "
-                    "loss(logits, labels) method"
+                    f"the model's custom loss returns {type(loss).__name__}; return a float tensor "
+                    "from its loss(logits, labels) method"
                 )
         return torch.stack([loss.mean() * n for loss, n in zip(losses, sizes, strict=True)])
 

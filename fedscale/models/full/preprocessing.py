@@ -22,10 +22,10 @@ FALLBACK_IMAGE_SIZE = (32, 32)
 
 @dataclass(frozen=True)
 class InputTransform:
-    """Converts images to normalized float tensors (N, c, H, W); other arrays keep their values.
+    """Resizes and normalizes images for a model; other inputs are only converted to tensors.
 
     Attributes:
-        shape: the shape of one sample; (c, H, W) for images, with c = 1 for grayscale data.
+        shape: the shape of one sample; (channels, height, width) for images.
         pictures: whether the samples are images.
         mixed: whether the images differ in size.
         size: (H, W) to resize images to before each forward pass; None keeps their size.
@@ -60,9 +60,10 @@ class InputTransform:
         return InputTransform(shapes[0], False)
 
     def inputs(self, array: np.ndarray, device: torch.device) -> Tensor:
-        """Convert samples to tensors for caching.
+        """Convert an array of samples to the tensor that a worker caches for training.
 
-        Images become (N, c, H, W) with values in [0, 255] and are resized to the dataset's size.
+        Images become channels-first and are resized to a common size. Their values stay in [0,
+        255], because normalization happens batch by batch.
         """
         if not self.pictures:
             kind = torch.float32 if array.dtype.kind == "f" else torch.int64
@@ -73,7 +74,7 @@ class InputTransform:
         return _resized(x.float(), size) if self.mixed or x.shape[-2:] != size else x
 
     def ready(self, x: Tensor) -> Tensor:
-        """Resize and normalize cached images (…, c, H, W); return other samples unchanged."""
+        """Resize and normalize a batch of images for the model; return other inputs unchanged."""
         if not self.pictures:
             return x
         x = x.float()

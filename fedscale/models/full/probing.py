@@ -38,7 +38,7 @@ class ModelProbe:
 
         Args:
             learner: the `Stacked` learner to configure.
-            cached: (B, …) a few samples, as returned by `learner.inputs`.
+            cached: a few samples before resizing and normalization.
             x: the same samples after preprocessing.
         """
         self.learner, self.cached, self.x = learner, cached, x
@@ -51,9 +51,11 @@ class ModelProbe:
             self.payload[name] = torch.stack([value, value * 0.99])
 
     def run(self) -> None:
-        """Run trial steps to decide whether vmap can batch clients and batches can be split.
+        """Run trial training steps to find out how the model can be trained efficiently.
 
-        The decisions and any warnings about the model are stored on the learner.
+        The steps show whether vmap can run several clients at once, and whether a mini-batch can be
+        split without changing the result. The findings and any warnings are stored on
+        `self.learner`, the object that will train the model.
 
         Raises:
             UnsupportedModelError: the model cannot be trained.

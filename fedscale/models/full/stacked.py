@@ -54,7 +54,7 @@ SMALL_COHORT = 64
 
 
 class ModelSource(Protocol):
-    """The interface through which `Stacked` builds a user's model and reads its settings."""
+    """The methods and settings that a backbone component provides to build a trainable model."""
 
     # ruff: noqa: D102
     @property
@@ -76,8 +76,8 @@ class ModelSource(Protocol):
 class Stacked(Learner):
     """Trains and evaluates many clients' copies of any torch.nn.Module at once.
 
-    Methods take a payload: parameters and buffers by name, stacked over clients. See `full.network`
-    for the names.
+    The `payload` argument of its methods is a dictionary of parameters and buffers, each stacked
+    along a leading client axis. The module `full.network` describes its keys.
 
     Attributes:
         task: defines the loss and the score.
@@ -102,7 +102,7 @@ class Stacked(Learner):
         device: str,
         half: bool = False,
     ) -> None:
-        """Build and probe the model; `half` enables bfloat16 autocast.
+        """Build the model and test it on a few samples; `half` enables bfloat16 autocast.
 
         Raises:
             ValueError: the model does not work on the data. Its own exception is chained.
@@ -202,10 +202,12 @@ class Stacked(Learner):
         return {name: value for name, value in state.items() if name not in held}
 
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
-        """Load the frozen tensors of a saved model, as returned by `fixed`.
+        """Restore the frozen weights, `fixed`, when a saved model is loaded.
+
+        `payload` holds one client's saved trainable parameters, whose shapes are checked.
 
         Raises:
-            ValueError: the tensors or the payload belong to a different architecture.
+            ValueError: the saved tensors belong to a different architecture.
         """
         expected = self.network.held(self.network.module, seeds.stream(0, "weights"))
         added = self.network.added
@@ -233,9 +235,11 @@ class Stacked(Learner):
         pad: int | None = None,
         chunk: int | None = None,
     ) -> tuple[Payload, Tensor]:
-        """Return the gradients of each client's mean loss on its batch, and the losses (C,).
+        """Return each client's gradients and mean loss on its own mini-batch.
 
-        Running statistics and dropout seeds are updated in `payload`. See `Learner.gradients`.
+        `payload` holds the clients' stacked parameters and buffers; its BatchNorm statistics and
+        dropout seeds are updated in place. `inputs` and `labels` concatenate the clients' batches,
+        whose sizes are `counts`.
         """
         groups = list(
             passes.plan_training_passes(
@@ -274,7 +278,7 @@ class Stacked(Learner):
 
         Return the clients' indices, the parameters to differentiate and the clients' losses.
         """
-        clients = [piece.client for piece in group]
+        clients = [batch.client for batch in group]
         index = to_device(clients, self.device)
         params = payload.trained
         # A model that vmap rejects may also write to its weights undetected, through `.data`.
@@ -287,9 +291,9 @@ class Stacked(Learner):
         keys: list[int] = []
         if self.random:
             keys = payload[DRAWS][clients].tolist() if DRAWS in payload else [0] * len(group)
-            keys = [key + piece.before for key, piece in zip(keys, group, strict=True)]
+            keys = [key + batch.before for key, batch in zip(keys, group, strict=True)]
         logits = self._outputs(params, buffers, self.ready(x), keys).logits
-        sums = self.network.losses(logits, y, [piece.size for piece in group])
+        sums = self.network.losses(logits, y, [batch.size for batch in group])
         for name, k in self.network.buffers.items():
             if name in payload:
                 payload[name][index] = buffers[k].to(payload[name].dtype)

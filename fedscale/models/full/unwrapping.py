@@ -29,10 +29,11 @@ def copy_module(module: nn.Module) -> nn.Module:
         return copy.deepcopy(module, memo)
     except Exception as error:  # User objects can raise anything.
         names = [f"self.{n}.{k}" for n, each in module.named_modules() for k in _uncopyable(each)]
-        what = f"{names[0].replace('..', '.')} in " if names else ""
+        culprit = f"{names[0].replace('..', '.')} in the model" if names else "the model"
         raise ConfigError(
-            f"backbone={type(module).__qualname__}: {what}the model cannot be copied ({error}); "
-            "pass the function or class that builds the model, or remove that attribute"
+            f"backbone={type(module).__qualname__}: {culprit} cannot be copied ({error}); pass the "
+            "function or class that builds the model, or remove the attribute that prevents "
+            "copying"
         ) from None
 
 
@@ -68,7 +69,9 @@ def unwrap_module(module: nn.Module) -> nn.Module:
 
 
 def initialize_lazy_layers(module: nn.Module, x: Tensor) -> nn.Module:
-    """Initialize lazy layers by running samples x (B, …), leaving running statistics unchanged.
+    """Initialize layers such as `nn.LazyLinear` by running the model on the batch `x`.
+
+    BatchNorm's running statistics are left unchanged.
 
     Raises:
         UnsupportedModelError: a lazy layer is never called, or the model uses TorchScript.

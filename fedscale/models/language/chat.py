@@ -27,7 +27,11 @@ PROGRESS_EVERY = 5000
 
 @dataclass(frozen=True)
 class ChatFormat:
-    """Converts conversations to token IDs. `template` is "chat", "plain" or "none"."""
+    """Converts conversations to token IDs for instruction tuning.
+
+    `template` is "chat" for the tokenizer's chat template, "plain" for `User:` and `Assistant:`
+    headings, or "none" to concatenate the messages.
+    """
 
     tokenizer: Any
     template: str
@@ -85,9 +89,10 @@ class ChatFormat:
         return [*self.tokenizer(self.render(messages, True), add_special_tokens=False).input_ids]
 
     def encode(self, messages: Sequence[Message]) -> np.ndarray:
-        """Tokenize a conversation, adding `TOKEN_FLAG` to the IDs that the loss ignores.
+        """Tokenize a conversation and mark the tokens that the loss ignores.
 
-        Only the assistant's responses contribute to the loss.
+        Only the assistant's responses contribute to the loss. All other token IDs are marked by
+        adding the large constant `TOKEN_FLAG`.
         """
         if not messages:
             return np.zeros(0, np.int64)

@@ -88,21 +88,22 @@ class Language(OfHub):
         super().check(run)
         task, facts = run.task.key, run.data.facts
         if self.model.causal != isinstance(run.task, Tokens):
-            kind, supported = "a text encoder", "classification"
+            model_type, suitable_task = "a text encoder", "classification"
             if self.model.causal:
-                kind, supported = "a causal language model", "causal_lm"
+                model_type, suitable_task = "a causal language model", "causal_lm"
             raise ValueError(
-                f"task.name={task}: {self.display_name} is {kind}; use task.name={supported}"
+                f"task.name={task}: {self.display_name} is {model_type}; "
+                f"use task.name={suitable_task}"
             )
         prompts = run.prompts.held if run.prompts else 0
-        including = f", including {prompts} prompts" if prompts else ""
+        reserved_tokens = f", including {prompts} prompts" if prompts else ""
         if generated := getattr(run.task, "max_new_tokens", 0):
             prompts += generated
-            including += f", with task.max_new_tokens={generated}"
+            reserved_tokens += f", with task.max_new_tokens={generated}"
         if 0 < self.model.longest < self.length + prompts:
             raise ValueError(
                 f"backbone.length={self.length}: {self.display_name} accepts at most "
-                f"{self.model.longest:,} tokens{including}; use a length from 2 to "
+                f"{self.model.longest:,} tokens{reserved_tokens}; use a length from 2 to "
                 f"{self.model.longest - prompts}"
             )
         if facts and not facts.labelled and not self.model.causal:
@@ -127,13 +128,16 @@ class Language(OfHub):
             )
         if self.gradient_checkpointing and self.train not in ("lora", "prompts"):
             raise ValueError(
-                "backbone.gradient_checkpointing=True: not available with "
-                f"backbone.train={self.train}; turn checkpointing off, or set backbone.train to "
-                "lora or prompts"
+                "backbone.gradient_checkpointing=True: checkpointing is not available with "
+                f"backbone.train={self.train}; turn it off, or set backbone.train to lora or "
+                "prompts"
             )
 
     def check_data(self, run: RunSettings, problem: Problem) -> None:
-        """Check the settings against the architecture, without loading any weights."""
+        """Check that the model has the LoRA target modules and supports gradient checkpointing.
+
+        Each check applies only if the run uses that feature. No weights are loaded.
+        """
         from fedscale.models.language import layers
 
         skeleton = library.build_skeleton(self.model)
@@ -141,8 +145,8 @@ class Language(OfHub):
             run.lora.select(layers.linear_layers(skeleton))
         if self.gradient_checkpointing and not layers.transformer_blocks(skeleton):
             raise ValueError(
-                f"backbone.gradient_checkpointing=True: {self.display_name} does not support it; "
-                "remove the setting"
+                f"backbone.gradient_checkpointing=True: {self.display_name} does not support "
+                "gradient checkpointing; remove the setting"
             )
 
     def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
@@ -231,17 +235,20 @@ class Language(OfHub):
         """Check that the model fits in memory, then download and verify its files."""
         needed, available = self.loaded_weight_bytes(run), machine.total_memory()
         if needed > available:
-            hint = ", or set precision=bfloat16" if run.precision == "float32" else ""
+            precision_hint = ", or set precision=bfloat16" if run.precision == "float32" else ""
             raise WeightsUnavailableError(
                 f"{self.as_setting}: the weights need {needed / 1e9:,.1f} GB of memory, but this "
-                f"machine has {available / 1e9:,.1f} GB; choose a smaller model{hint}"
+                f"machine has {available / 1e9:,.1f} GB; choose a smaller model{precision_hint}"
             )
         if self.shares_weights and self.weights == "pretrained":
             return library.fetch_files(self.model, self.sha256)
         return None
 
     def arrays(self) -> Weights:
-        """Verify and load the weights as NumPy arrays, unless workers load them from files."""
+        """Load the model's weights as NumPy arrays, to be sent to the workers.
+
+        Return an empty dictionary if each worker loads the pretrained files itself.
+        """
         if self.shares_weights and self.weights == "pretrained":
             return {}
         self.unchanged()
@@ -268,7 +275,7 @@ class Language(OfHub):
         return full.CausalLM(model) if self.model.causal else full.Encoder(model, classes)
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
-        """Create the learner for prompt tuning or fine-tuning, depending on `train`."""
+        """Create the `Learner`, which trains and evaluates this model for many clients at once."""
         from fedscale.models.language import layers, prompted
         from fedscale.models.language.learner import LanguageLearner
         from fedscale.models.prompted.learner import PromptLearner

@@ -17,7 +17,9 @@ from fedscale.payload import PROMPT_COUNTS, Payload
 
 
 def adapter_files(run: RunSettings, learner: Any, payload: Payload) -> dict[str, bytes]:
-    """Return the contents of a single client's adapter folder, by file name.
+    """Serialize one client's LoRA adapters or soft prompts (`payload`) in PEFT's format.
+
+    Return the bytes of each file, such as `adapter_config.json`, by file name.
 
     Raises:
         ConfigError: PEFT cannot represent the trained parameters.

@@ -30,7 +30,10 @@ def embed_with_prompts(model: Any, tokens: Tensor, prompts: Tensor) -> Tensor:
 
 
 def pooled_features(model: Any, tokens: Tensor, prompts: Tensor | None = None) -> Tensor:
-    """Return the mean of an encoder's final hidden states over each text, (B, d) float32."""
+    """Run a text encoder and average each text's final hidden states into (batch, width).
+
+    Padding and the optional soft `prompts` are excluded from the average.
+    """
     inputs, first = {"input_ids": token_ids(tokens)}, 0
     if prompts is not None:
         inputs = {"inputs_embeds": embed_with_prompts(model, tokens, prompts)}
@@ -53,7 +56,7 @@ class Encoder(nn.Module):
         self.head = nn.Linear(model.config.hidden_size, classes)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """Return class logits (B, K) for token IDs (B, T)."""
+        """Return class logits (batch, classes) for token IDs (batch, length)."""
         logits: Tensor = self.head(pooled_features(self.model, tokens))
         return logits
 
@@ -77,6 +80,6 @@ class CausalLM(nn.Module):
         self.model = model
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """Return the flattened next-token logits for token IDs (B, T)."""
+        """Return the next-token logits of all positions, flattened into one row per sequence."""
         logits: Tensor = self.model(input_ids=token_ids(tokens), use_cache=False).logits
         return logits[:, :-1].flatten(1)

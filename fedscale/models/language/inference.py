@@ -20,7 +20,7 @@ GENERATION_BATCH = 16
 
 
 def encode_texts(source: LanguageModelSpec, texts: Sequence[Any], length: int) -> np.ndarray:
-    """Tokenize N texts or pairs into a padded (N, T) array, truncating them to `length` tokens."""
+    """Tokenize texts or sentence pairs into a padded array with at most `length` columns."""
     tokenizer = library.load_tokenizer(source)
     if len(texts) and isinstance(texts[0], tuple | list):
         if source.causal:
@@ -49,7 +49,7 @@ def generate_text(
     Args:
         source: the model's description.
         model: the `transformers` model with a client's weights.
-        prompts: the client's prompts (n, d), or None.
+        prompts: the client's soft prompts (prompts, width), or None.
         text: the text to continue; may be empty.
         how: arguments for `model.generate`, such as `max_new_tokens` or `temperature`.
 

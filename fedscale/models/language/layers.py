@@ -24,11 +24,11 @@ from fedscale.models.prompted.fast import has_native_bfloat16
 
 @dataclass(frozen=True)
 class PassState:
-    """The LoRA adapters and LM head override that a shared model uses in one forward pass.
+    """The LoRA adapters that a language model shared by all clients uses in one forward pass.
 
     Attributes:
-        adapters: by module path. Their tensors have a leading axis with one row for each of several
-            equally large groups of consecutive samples.
+        adapters: the LoRA matrices by module path, stacked over clients. The batch is divided
+            equally, in order, among those clients.
         head_input: a function that replaces the hidden states entering the LM head.
     """
 
@@ -39,7 +39,7 @@ class PassState:
     def activate(self) -> Iterator[None]:
         """Return a context in which the shared language model uses this object's LoRA adapters.
 
-        `head_input`, if set, also takes effect. Other threads are not affected.
+        Only the current thread is affected.
         """
         token = _state.set(self)
         try:
@@ -71,9 +71,11 @@ def weight_matrix(layer: Any) -> Tensor:
 
 
 def install_hooks(model: Any, adapted: Mapping[str, str]) -> None:
-    """Hook the `adapted` layers and the LM head so that each forward pass can customize them.
+    """Modify a frozen model so that each forward pass can use different LoRA adapters.
 
-    The hooks read the LoRA adapters and the head's replacement input from the active `PassState`.
+    The keys of `adapted` are the module paths of the layers that get an adapter. A hook on the LM
+    head also lets the caller replace the head's input, to compute logits for selected tokens only.
+    Both are controlled by `PassState.activate`.
     """
     for path in adapted:
         layer = model.get_submodule(path)

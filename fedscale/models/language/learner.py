@@ -43,8 +43,9 @@ MAX_PADDING = 1 / 8
 class ForwardPass(NamedTuple):
     """A group of token sequences that the model processes in one forward pass.
 
-    `rows` holds the sequences' indices and `length` their padded length. The sequences form
-    `len(clients)` equally large consecutive groups, and `clients` gives the client of each group.
+    `rows` holds the sequences' indices in the batch and `length` their padded length. The sequences
+    are divided equally, in order, among `clients`: with four rows and clients [2, 5], the first two
+    belong to client 2.
     """
 
     rows: np.ndarray
@@ -109,7 +110,7 @@ class LanguageLearner(Learner):
         return self.shared_model.has_dropout or bool(self.lora and self.lora.options.dropout)
 
     def inputs(self, tokens: np.ndarray) -> Tensor:
-        """Convert token IDs (N, T) to a tensor on the model's device."""
+        """Convert an array of token IDs to a tensor on the model's device."""
         _ = self.shared_model  # Load it now, so that this does not count as training time.
         return torch.tensor(tokens, dtype=torch.int64, device=self.device)
 
@@ -251,9 +252,10 @@ class LanguageLearner(Learner):
             return [*self._call(entries, generate)]
 
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
-        """Check and prepare one client's saved parameters (`payload`) for use with this model.
+        """Prepare a saved model for inference, given one client's saved parameters (`payload`).
 
-        `fixed` has the frozen weights, which only the files of older releases contain.
+        LoRA matrices are checked against the architecture. `fixed` holds the frozen base weights,
+        which only files saved by older releases contain.
         """
         if self.lora:
             self.lora.upgrade(payload)
@@ -361,9 +363,10 @@ class LanguageLearner(Learner):
     def _score(
         self, entries: Payload, tokens: Tensor, labels: Tensor, shares: Tensor | None = None
     ) -> tuple[Tensor, Tensor]:
-        """Return each sample's loss and token accuracy.
+        """Run the model with the parameters `entries`; return each sequence's loss and accuracy.
 
-        In training, backpropagate the losses weighted by `shares` and skip the accuracy.
+        In training, `shares` gives each sequence's weight in its client's loss. The weighted losses
+        are then backpropagated, and the token accuracy is returned as zero.
         """
         labels = labels[:, : tokens.shape[1] - 1] if self.source.causal else labels
         if not self.chunks_logits:

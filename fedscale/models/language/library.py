@@ -124,9 +124,9 @@ def _from_pretrained(
         kind = type(build_skeleton(source))
         model, info = kind.from_pretrained(folder, config=_config(source), **options)
     except (OSError, SafetensorError, RuntimeError, ValueError, KeyError) as error:
-        text = str(error).partition("\n")[0][:160]
+        reason = str(error).partition("\n")[0][:160]
         raise WeightsUnavailableError(
-            f"{source.name}: cannot load the weights: {text}; download or save the model again"
+            f"{source.name}: cannot load the weights: {reason}; download or save the model again"
         ) from None
     if missing := sorted(name for name in info["missing_keys"] if "pooler" not in name):
         raise WeightsUnavailableError(
@@ -171,9 +171,10 @@ def fetch_files(source: LanguageModelSpec, sha256: str) -> ModelFiles:
 
 
 def localize(source: LanguageModelSpec, files: ModelFiles | None) -> LanguageModelSpec:
-    """Return the model spec with `repo` set to a local folder that holds the model's files.
+    """Return a copy of the model description `source` that points to files on this machine.
 
-    File contents received from another machine are first written to the local cache.
+    If `files` carries the model files' contents from another machine, they are first written to the
+    local cache.
     """
     from filelock import FileLock
 
@@ -214,8 +215,10 @@ def load_weights(source: LanguageModelSpec, weights: str, sha256: str) -> Weight
         try:
             model = _from_pretrained(source, None, "float32", state_dict=load_file(weights))
         except (OSError, SafetensorError, WeightsUnavailableError) as error:
-            text = str(error).partition("\n")[0]
-            raise WeightsUnavailableError(f"backbone.weights={weights}: {text}") from None
+            reason = str(error).partition("\n")[0]
+            raise WeightsUnavailableError(
+                f"backbone.weights={weights}: the file cannot be loaded into this model: {reason}"
+            ) from None
     distinct = dict(model.named_parameters()) | dict(model.named_buffers())
     return {name: value.numpy() for name, value in model.state_dict().items() if name in distinct}
 
@@ -248,8 +251,8 @@ def load_tokenizer(source: LanguageModelSpec) -> Any:
             f"{source.name}: cannot download the tokenizer: {error}"
         ) from None
     except (OSError, ValueError, KeyError, json.JSONDecodeError) as error:
-        text = str(error).partition("\n")[0][:160]
+        reason = str(error).partition("\n")[0][:160]
         raise WeightsUnavailableError(
-            f"{source.name}: cannot load the tokenizer: {text}; download or save the "
+            f"{source.name}: cannot load the tokenizer: {reason}; download or save the "
             "tokenizer files again"
         ) from None

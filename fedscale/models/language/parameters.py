@@ -20,12 +20,14 @@ from fedscale.payload import BUFFERS, Payload
 
 
 class LoRAParameters:
-    """The LoRA matrices of a language model, named `PREFIX.a` (r, in) and `PREFIX.b` (out, r).
+    """Names and initializes the LoRA matrices of a language model.
+
+    Each adapted layer has `PREFIX.a` with shape (rank, inputs) and `PREFIX.b` (outputs, rank).
 
     Attributes:
-        prefixes: the payload prefix of each adapted module: `lora.model.PATH.weight`, followed by
+        prefixes: the PREFIX of each adapted module: `lora.model.PATH.weight`, followed by
             `.T` if the layer stores its weight transposed.
-        initial: the initial entries of one client, (1, …), including an encoder's head.
+        initial: the initial trainable tensors of one client, including an encoder's head.
         frozen: the A matrices if they are not trained. Every worker derives them from the seed.
     """
 
@@ -54,7 +56,11 @@ class LoRAParameters:
             self.initial["head.bias"] = torch.zeros(1, classes, device=device)
 
     def adapters(self, entries: Mapping[str, Tensor], training: bool = False) -> dict[str, Adapter]:
-        """Group named LoRA tensors into one `Adapter` per module path, keeping the client axis."""
+        """Return the LoRA `Adapter` of each adapted layer, keyed by the layer's module path.
+
+        `entries` holds the clients' stacked A and B matrices by name. LoRA dropout is active only
+        if `training` is true.
+        """
         entries = {**self.frozen, **entries}
         return {
             path: Adapter(
@@ -89,7 +95,11 @@ class LoRAParameters:
 
 
 def full_model_entries(skeleton: Any) -> dict[str, str]:
-    """Map the keys of a client's weights (`head.*`, `body.*`) to the model's parameter names."""
+    """Return the key under which clients store each parameter in full fine-tuning.
+
+    The result maps keys to parameter names. The LM head's keys start with `head.` and all others
+    with `body.`. `skeleton` is the model built without weights.
+    """
     entries, head = {}, skeleton.get_output_embeddings()
     for name, _ in skeleton.named_parameters():
         path, _, attribute = name.rpartition(".")

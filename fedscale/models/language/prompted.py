@@ -34,13 +34,13 @@ def sample_prompts(
 
 
 class PromptedLanguageModel:
-    """A frozen text encoder with the backbone interface that `PromptLearner` expects.
+    """A frozen text encoder that computes features of texts with soft prompts prepended.
 
-    Inputs are cached as int64 token IDs (B, T, 1), padded with -1. Embeddings are cheap to
-    recompute and would take far more memory.
+    Inputs are cached as token IDs with shape (batch, length, 1), padded with -1. Embeddings are
+    cheap to recompute and would take far more memory.
 
     Attributes:
-        width: the dimension d of the features.
+        width: the dimension of the features.
         spec: always None; only vision models have one.
         notes: warnings to record with the run.
     """
@@ -54,7 +54,7 @@ class PromptedLanguageModel:
         self.notes: tuple[str, ...] = ()
 
     def tokens(self, tokens: np.ndarray) -> Tensor:
-        """Convert token IDs (B, T) to a (B, T, 1) tensor on the model's device."""
+        """Convert an array of token IDs to a (batch, length, 1) tensor on the model's device."""
         return torch.tensor(tokens, dtype=torch.int64, device=self.device)[..., None]
 
     def project(self, tokens: Tensor) -> Tensor:
@@ -68,13 +68,12 @@ class PromptedLanguageModel:
     def features(
         self, tokens: Tensor, prompts: Tensor | None = None, counts: Sequence[int] | None = None
     ) -> Tensor:
-        """Return the mean of each text's final hidden states, (B, d) float32.
+        """Encode texts with soft prompts; return their mean-pooled features (batch, width).
 
         Args:
-            tokens: (B, T, 1).
-            prompts: (C, n, d) float32; the first counts[0] texts get prompts[0], and so on. They do
-                not count in the mean.
-            counts: C numbers that sum to B; None: a set of prompts per text.
+            tokens: token IDs with shape (batch, length, 1).
+            prompts: (clients, prompts, width). They are excluded from the mean.
+            counts: how many consecutive texts belong to each client; by default, one each.
         """
         longest = max(1, int((tokens >= 0).sum(1).max()))
         if prompts is not None:
@@ -100,7 +99,10 @@ class Classifier(PromptLearner):
     """Trains prompts and a linear classification head on a frozen text encoder."""
 
     def initial(self, clients: Sequence[int], **how: Any) -> Payload:
-        """Return the clients' initial parameters: sampled token embeddings and zero heads."""
+        """Return the clients' initial soft prompts and all-zero classifier heads.
+
+        The prompts are the embeddings of randomly sampled vocabulary tokens.
+        """
         params = super().initial(clients, **how)
         prompts = self.model.drawn(clients, how["count"], how["init"], how["seed"])  # type: ignore[attr-defined]
         return params | {"prompts": prompts}

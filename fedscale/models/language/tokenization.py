@@ -122,7 +122,9 @@ def pair_dataset(data: Dataset, tokenizer: Any, length: int) -> tuple[Dataset, s
 def classification_dataset(
     data: Dataset, found: TokenizedTexts, tokenizer: Any, length: int
 ) -> tuple[Dataset, str]:
-    """Build a classification dataset of padded token IDs; return it with a note on truncation.
+    """Build a text classification dataset whose samples are padded token IDs.
+
+    Return the dataset and a message for the user about truncated texts.
 
     Args:
         data: the text dataset.
@@ -143,11 +145,11 @@ def classification_dataset(
 def pad_and_truncate(
     found: TokenizedTexts, length: int, end: int, marks: Collection[int] = ()
 ) -> np.ndarray:
-    """Truncate and pad N tokenized texts into an (N, T) array.
+    """Truncate and pad tokenized texts into an array with one row per text.
 
     Args:
         found: the tokenized texts.
-        length: the maximum of T.
+        length: the maximum number of tokens per text.
         end: the token that represents an empty text.
         marks: special tokens that are kept at the end of a truncated text.
     """
@@ -173,7 +175,7 @@ def next_token_dataset(
     pack: bool = True,
     bos: Sequence[int] = (),
 ) -> tuple[Dataset, str]:
-    """Build a next-token dataset from plain texts; return it with a note on its size.
+    """Build a dataset for next-token prediction; return it and a message that states its size.
 
     Each text is followed by an EOS token and split into sequences; the last may be shorter.
 
@@ -191,8 +193,9 @@ def next_token_dataset(
     """
     if columns := example_columns(data.preprocessing):
         raise ValueError(
-            f"the model reads single texts, not {' + '.join(columns)}; set data.text=NAME to the "
-            "one column that contains the text to train on"
+            "the model reads single texts, but each example has the columns "
+            f"{' + '.join(columns)}; set data.text=NAME to the one column that contains the text "
+            "to train on"
         )
     prefix, step, splits = np.array(bos, np.int64), length - len(bos), []
     for split in (data.train, data.test):

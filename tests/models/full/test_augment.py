@@ -34,5 +34,5 @@ def test_flipping_can_be_disabled():
 
 
 def test_padding_must_be_smaller_than_the_image():
-    with pytest.raises(ValueError, match="pad=5: must be 0 to 4"):
+    with pytest.raises(ValueError, match="pad=5: the value must be 0 to 4"):
         fs.crops_and_flips(torch.rand(1, 1, 5, 6), 5)

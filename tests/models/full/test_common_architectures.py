@@ -407,7 +407,7 @@ def test_weights_of_another_architecture_are_rejected(train, tmp_path):
     fs.save_model(result, tmp_path / "m.safetensors")
     loaded = fs.load_model(tmp_path / "m.safetensors", backbone=make)
     assert loaded.network[0][1].weight.shape == (6, 784)
-    with pytest.raises(fs.ConfigError, match=r"other: differs from .* of \d tensors do not match"):
+    with pytest.raises(fs.ConfigError, match=r"other: .*differs from .* \d tensors do not match"):
         fs.load_model(tmp_path / "m.safetensors", backbone=other)
 
 
