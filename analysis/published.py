@@ -47,6 +47,8 @@ class Cell(BaseModel, extra="forbid"):
     run_ids: list[str]
     scores: list[float] = []
     """Final accuracy in percent, in the order of `run_ids`."""
+    metrics: dict[str, list[float]] = {}
+    """The values of the summary's additional `metrics`, in the order of `run_ids`."""
     published: str = ""
     """Mean and standard deviation as text, if the per-seed scores were not kept."""
     difference: str = ""
@@ -62,6 +64,8 @@ class Summary(BaseModel, extra="forbid"):
     rows: list[str]
     """The setting keys whose values label the rows."""
     columns: list[str] = []
+    metrics: list[str] = []
+    """Result columns to show after the accuracy, or "MB sent" for a run's total upload."""
     baseline: str = ""
     """The label of the row that the other rows are compared with."""
     hardware: str = ""
@@ -148,6 +152,7 @@ def plan_cells(summary: Summary) -> list[Cell]:
 def record_scores(summary: Summary, results: Path, hardware: str) -> Summary:
     """Return the summary with the final accuracies of its runs, all of which must be complete."""
     scores: dict[Any, float] = {}
+    metrics: dict[Any, Any] = {}
     revisions: set[str] = set()
     tuned: list[Cell] = []
     for command in summary.commands:
@@ -158,11 +163,16 @@ def record_scores(summary: Summary, results: Path, hardware: str) -> Summary:
         if runs is None or plan.run_ids - set(runs.loc[runs["status"] == "completed", "run_id"]):
             raise ConfigError(f"{folder}: runs are missing or incomplete. First run: {command}")
         revisions |= set(runs.loc[runs["run_id"].isin(plan.run_ids), "revision"].dropna())
-        final = fedscale.load(folder).sort_values("round").drop_duplicates("run_id", keep="last")
+        rounds = fedscale.load(folder).sort_values("round")
+        rounds["MB sent"] = rounds.groupby("run_id")["bytes_sent"].transform("sum") / 1e6
+        final = rounds.drop_duplicates("run_id", keep="last")
+        metrics |= final.set_index("run_id")[summary.metrics].to_dict("index")
         scores.update(zip(final["run_id"], final[plan.metric], strict=True))
     cells = plan_cells(summary.model_copy(update={"cells": tuned}))
     for cell in cells:
         cell.scores = [round(100 * scores[run_id], 4) for run_id in cell.run_ids]
+        for name in summary.metrics:
+            cell.metrics[name] = [round(metrics[run_id][name], 4) for run_id in cell.run_ids]
     revision = ", ".join(sorted(revisions))
     return summary.model_copy(update={"cells": cells, "hardware": hardware, "revision": revision})
 
@@ -185,16 +195,24 @@ def format_cell(cell: Cell, baseline: Cell | None = None) -> str:
     return f"{text} with {', '.join(chosen)}" if cell.tuned else text
 
 
+def _format_metric(values: list[float]) -> str:
+    spread = statistics.stdev(values) if len(values) > 1 else 0
+    return f"{statistics.mean(values):.1f}" + f" ± {spread:.1f}" * bool(spread)
+
+
 def render_summary(summary: Summary) -> str:
     """Return the Markdown of a summary: commands, table and caption."""
     cells = {(cell.row, cell.column): cell for cell in summary.cells}
     columns = list(dict.fromkeys(column for _, column in cells))
     prefix = "" if summary.columns in (["case"], ["method"]) else f"{', '.join(summary.columns)}="
     titles = [prefix + column if column else "accuracy %" for column in columns]
+    extras = [(column, name) for column in columns for name in summary.metrics]
+    titles += [f"{column} {name}".strip() for column, name in extras]
     table = [[", ".join(summary.rows), *titles]]
     for row in dict.fromkeys(row for row, _ in cells):
         pairs = [(cells.get((row, name)), cells.get((summary.baseline, name))) for name in columns]
         table.append([row, *(format_cell(cell, base) if cell else "" for cell, base in pairs)])
+        table[-1] += [_format_metric(cells[row, column].metrics[name]) for column, name in extras]
     lines = [f"| {' | '.join(row)} |" for row in table]
     lines.insert(1, "|---" * len(table[0]) + "|")
     seeds = len(summary.cells[0].run_ids)

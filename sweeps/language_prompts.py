@@ -9,6 +9,7 @@ SWEEP = Sweep(
     name="language_prompts",
     about="Compare three ways to aggregate the prompts of a language model.",
     methods=("dfrost", "davg_adam_pt", "fedprompt"),
+    references={"base model": ("fedprompt", {"prompts.count": 0, "rounds": 1, "local.steps": 1})},
     offline={
         "task.name": "tokens",
         "backbone.name": "hf:distilbert/distilgpt2",
