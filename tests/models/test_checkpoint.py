@@ -50,7 +50,7 @@ def first(state):
 CORRUPTIONS = {
     r"^the file lacks (\d+) of the \1 tensors \(.*, has \d+ unexpected \(x0, x1, …\)": renamed,
     r"^the file lacks 1 of the \d+ tensors \(": lambda s: {k: s[k] for k in s if k != first(s)},
-    r"^the file has 1 unexpected \(extra\)$": lambda s: s | {"extra": torch.zeros(1)},
+    r"^the file has 1 unexpected \(extra\); use weights": lambda s: s | {"extra": torch.zeros(1)},
     r"^the file has 1 with the wrong shape \(\w.* is \(2, 2\) instead": lambda s: (
         s | {next(k for k in s if k.endswith("bias")): torch.zeros(2, 2)}
     ),
@@ -80,5 +80,5 @@ def test_a_saved_run_is_rejected_as_backbone_weights(tmp_path):
     keys = {"data.train_size": 40, "data.test_size": 10, "data.clients": 2, "rounds": 1}
     run = fs.run(fs.preset("fedavg", **keys), workers=0)
     fs.save_model(run, tmp_path / "mine.safetensors")
-    with pytest.raises(WeightsUnavailableError, match="was written by --save-model .*; open it"):
+    with pytest.raises(WeightsUnavailableError, match=r"was written by --save-model .*; open it"):
         weights.load(find("timm:test_resnet"), tmp_path / "mine.safetensors")

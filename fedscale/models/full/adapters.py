@@ -1,4 +1,4 @@
-"""Applies LoRA to linear and convolutional layers as layer(x) + B(A(x)), without forming B·A."""
+"""Applies LoRA to linear, convolutional and embedding layers without forming the product B·A."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
@@ -43,24 +44,47 @@ class Adapter(NamedTuple):
         x = args[0] if args else kwargs["input"]
         if self.residual is not None:
             output = output + self.scale * _apply(layer, x, self.residual)
-        hidden = _apply(layer, F.dropout(x, self.dropout) if self.dropout else x, self.a)
+        b = self.scale * self.b
+        if isinstance(layer, nn.Embedding):  # Token IDs get no dropout, as in PEFT.
+            return output + _apply(layer, x, b) @ self.a
+        x = F.dropout(x, self.dropout) if self.dropout else x
+        if self.a.ndim > 2 and layer.groups > 1:  # All groups share A and have their own rows of B.
+            hidden = _apply(layer, x, torch.cat([self.a] * layer.groups))
+            pointwise = b.view(*b.shape, *[1] * (self.a.ndim - 2))
+            convolve = _CONVOLUTIONS[type(layer).forward]
+            return torch.add(output, convolve(hidden, pointwise, groups=layer.groups))
         channels = 1 - self.a.ndim
-        update = F.linear(hidden.movedim(channels, -1), self.scale * self.b)
+        update = F.linear(_apply(layer, x, self.a).movedim(channels, -1), b)
         return output + update.movedim(-1, channels)
 
 
 def _apply(layer: Any, x: Tensor, weight: Tensor) -> Tensor:
+    if isinstance(layer, nn.Embedding):
+        return F.embedding(x, weight, layer.padding_idx)
     if convolve := _CONVOLUTIONS.get(type(layer).forward):
-        output: Tensor = convolve(x, weight, None, layer.stride, layer.padding, layer.dilation)
+        geometry = layer.stride, layer.padding, layer.dilation, layer.groups
+        output: Tensor = convolve(x, weight, None, *geometry)
         return output
     return F.linear(x, weight)
 
 
 def supports_factors(layer: Any) -> bool:
-    """Return whether a layer is a standard linear layer or an ungrouped convolution."""
+    """Return whether LoRA's A and B can be applied to a layer's input one after the other."""
     if type(layer).forward in _CONVOLUTIONS:
-        return bool(layer.groups == 1 and layer.padding_mode == "zeros")
+        return bool(layer.padding_mode == "zeros")
+    if type(layer).forward is nn.Embedding.forward:
+        return layer.max_norm is None and not layer.scale_grad_by_freq
     return type(layer).forward is nn.Linear.forward
+
+
+def has_narrow_groups(layer: Any, rank: int) -> bool:
+    """Return whether a grouped convolution has fewer output channels per group than `rank`.
+
+    Depthwise convolutions are the usual case. LoRA's intermediate result A(x) is then larger than
+    the layer's output, so adding B·A to the small weight needs less time and memory.
+    """
+    grouped = type(layer).forward in _CONVOLUTIONS and layer.groups > 1
+    return bool(grouped and layer.out_channels < rank * layer.groups)
 
 
 @contextmanager

@@ -31,7 +31,12 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from fedscale import seeds
-from fedscale.models.full.adapters import Adapter, attach_adapters, supports_factors
+from fedscale.models.full.adapters import (
+    Adapter,
+    attach_adapters,
+    has_narrow_groups,
+    supports_factors,
+)
 from fedscale.models.full.dropout import NoDropout, preserve_rng_state, rng_state
 from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.lora import LoRA
@@ -201,6 +206,10 @@ class Network:
         initial = self.held(self.module, seeds.stream(seed, "weights", 1, 0))
         params = {name: torch.as_tensor(value, device=x.device) for name, value in initial.items()}
         self._find_factored_layers(params, x)
+        if not options.dropout:
+            self.factored -= {
+                k for k in self.low if has_narrow_groups(self._layer_of(k), self.rank)
+            }
         self.lora = options
         if options.freeze_a:
             self.frozen_factors = {f"{low}.a": params[f"{low}.a"] for low in self.low.values()}
@@ -250,6 +259,10 @@ class Network:
         a = (self.frozen_factors or params)[f"{low}.a"]
         dropout = self.lora.dropout if self.mode and self.mode[0] else 0.0
         return Adapter(a, params[f"{low}.b"], residual, self.lora.scale(self.rank), dropout)
+
+    def count_activations(self, x: Tensor, classes: int) -> None:
+        """Run the batch `x` and store the number of activations per sample in `self.values`."""
+        self.values = self._trace_layers(x, classes)[1]
 
     def _trace_layers(self, x: Tensor, classes: int) -> tuple[str | None, int]:
         """Run the model on the samples `x` to find its output layer and estimate memory use.

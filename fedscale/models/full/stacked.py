@@ -27,6 +27,7 @@ from fedscale.models.full.network import Network, use_math_attention
 from fedscale.models.full.preprocessing import InputTransform
 from fedscale.models.full.probing import ModelProbe
 from fedscale.models.full.unwrapping import check_shapes_match
+from fedscale.models.language.full import Encoder
 from fedscale.models.learner import Learner
 from fedscale.models.lora import LoRA
 from fedscale.models.passes import (
@@ -48,6 +49,9 @@ CHUNK_VALUES = {"cpu": 2**22, "cuda": 2**28}
 
 PROBE_SAMPLES = 4
 """Number of samples used to probe a model."""
+
+PROBE_TOKENS = 8
+"""Length of the texts used to probe a `transformers` encoder, which accepts any length."""
 
 SMALL_COHORT = 64
 """Up to this many clients, evaluation passes have a fixed size, which keeps rounding stable."""
@@ -126,7 +130,12 @@ class Stacked(Learner):
             self.notes = self.view.remarks(part.display_name, x.shape[-1])
             dtype = str(x.dtype).removeprefix("torch.")
             failure = f"the model fails on a batch of {dtype} {tuple(x.shape)}"
+            full_length = x
+            if isinstance(module, Encoder):
+                cached = x = x[:, :PROBE_TOKENS]
             self.network = Network(module, part.train, part.rank, x, self.classes, self.task)
+            if x.shape != full_length.shape:
+                self.network.count_activations(full_length, self.classes)
             self.network.configure_lora(run.lora or LoRA(), self.seed, x)
             self.body = self._samples_per_pass()
             if (features := self.network.deepen(x)) is not None:

@@ -225,17 +225,23 @@ class Language(OfHub):
     def loaded_weight_bytes(self, run: RunSettings) -> int:
         """Estimate the bytes of memory that one worker needs for the pretrained weights.
 
-        LoRA and prompt tuning count 2 bytes per parameter unless `precision=float32`; all other
-        cases count 4.
+        A parameter takes 2 bytes if it is frozen in bfloat16, and otherwise 4. `precision=auto` is
+        resolved for this machine.
         """
-        half = run.precision != "float32" and self.train in ("lora", "prompts")
+        import torch
+
+        from fedscale.models.prompted.fast import has_native_bfloat16
+
+        native = run.precision == "auto" and (has_native_bfloat16() or torch.cuda.is_available())
+        half = (native or run.precision == "bfloat16") and self.train in ("lora", "prompts")
         return int(library.build_skeleton(self.model).num_parameters()) * (2 if half else 4)
 
     def fetch_model_files(self, run: RunSettings) -> ModelFiles | None:
         """Check that the model fits in memory, then download and verify its files."""
         needed, available = self.loaded_weight_bytes(run), machine.total_memory()
         if needed > available:
-            precision_hint = ", or set precision=bfloat16" if run.precision == "float32" else ""
+            halved = self.loaded_weight_bytes(run.model_copy(update={"precision": "bfloat16"}))
+            precision_hint = ", or set precision=bfloat16" if halved < needed else ""
             raise WeightsUnavailableError(
                 f"{self.as_setting}: the weights need {needed / 1e9:,.1f} GB of memory, but this "
                 f"machine has {available / 1e9:,.1f} GB; choose a smaller model{precision_hint}"

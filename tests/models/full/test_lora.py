@@ -55,6 +55,28 @@ def test_gradients_match_peft(freeze_a):
     torch.testing.assert_close(learner.one(payload.at(slice(1, 2)))(x), model(x))
 
 
+class GroupedNet(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embed, self.grouped = nn.Embedding(5, 6), nn.Conv1d(6, 8, 3, 2, groups=2)
+        self.depthwise, self.out = nn.Conv1d(8, 8, 3, groups=8), nn.Linear(8, 2)
+
+    def forward(self, x):
+        x = self.embed((3 * x).long() % 5).mT
+        return self.out(self.depthwise(self.grouped(x).tanh()).flatten(1))
+
+
+@pytest.mark.parametrize("dropout", [0, 1e-12])
+def test_factored_embeddings_and_grouped_convolutions_equal_merged_weights(dropout):
+    torch.manual_seed(0)
+    learner, payload, x, y = prepare(GroupedNet(), {"lora.alpha": 6, "lora.dropout": dropout})
+    merged = learner.network.low.keys() - learner.network.factored
+    assert merged == (set() if dropout else {"depthwise.weight"}) and not learner.one_by_one
+    actual = learner.gradients(payload, x, y, [3, 3])
+    learner.network.factored = set()
+    torch.testing.assert_close(actual, learner.gradients(payload, x, y, [3, 3]))
+
+
 def test_a_weight_that_is_used_outside_its_layer_is_adapted_there_too():
     learner, payload, x, _ = prepare(Net(reuses_weight=True), {"lora.target_modules": "fc"})
     assert "lora.conv.weight.b" not in payload

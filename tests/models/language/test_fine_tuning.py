@@ -5,6 +5,7 @@ import pickle
 import runpy
 import shutil
 from dataclasses import replace
+from operator import attrgetter
 from pathlib import Path
 
 import numpy as np
@@ -182,10 +183,31 @@ def test_invalid_settings_give_one_line(configure, options, message):
     assert "\n" not in str(error.value)
 
 
-def test_a_model_that_exceeds_the_memory_is_rejected(configure, monkeypatch):
-    monkeypatch.setattr(machine, "total_memory", lambda: 1000)
+def test_an_encoder_is_probed_at_full_length_only_once(configure, monkeypatch):
+    lengths, forward = [], transformers.BertModel.forward
+
+    def record(model, input_ids, **inputs):
+        lengths.append(input_ids.shape[1])
+        return forward(model, input_ids, **inputs)
+
+    monkeypatch.setattr(transformers.BertModel, "forward", record)
+    config = configure("bert", {"backbone.train": "all"})
+    short = config.backbone.learner(config, load_problem(config), "float32", "cpu")
+    assert sum(length > 8 for length in lengths) == 1
+    monkeypatch.setattr("fedscale.models.full.stacked.PROBE_TOKENS", 99)
+    full = config.backbone.learner(config, load_problem(config), "float32", "cpu")
+    findings = attrgetter("network.values", "one_by_one", "uncut_batches", "random")
+    assert findings(short) == findings(full)
+
+
+@pytest.mark.parametrize("precision", ["float32", "auto"])
+def test_a_model_that_exceeds_the_memory_is_rejected(configure, monkeypatch, precision):
+    half = configure("llama", {"precision": "bfloat16"})
+    monkeypatch.setattr("fedscale.models.prompted.fast.has_native_bfloat16", lambda: False)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(machine, "total_memory", lambda: half.backbone.loaded_weight_bytes(half))
     with pytest.raises(fs.ConfigError, match=r"the weights need .* or set precision=bfloat16"):
-        load_problem(configure())
+        load_problem(configure("llama", {"precision": precision}))
 
 
 def test_the_dolly_sweep_compares_five_configurations(configure):

@@ -1,5 +1,6 @@
 """Losses, gradients and exported adapters, compared with `transformers` and `peft`."""
 
+import numpy as np
 import peft
 import pytest
 import torch
@@ -83,6 +84,25 @@ def test_losses_and_gradients_match_peft(configure, examples, kind, options, tmp
             path = "prompt_encoder.default.embedding.weight" if name == "prompts" else path
             expected = model.get_parameter(path).grad
             torch.testing.assert_close(grads[name][client], expected, rtol=1e-3, atol=2e-5)
+
+
+@pytest.mark.parametrize(("kind", "options"), [("llama", {}), ("llama", PROMPTS), ("bert", {})])
+def test_equal_batches_share_a_pass_without_mixing_clients(configure, kind, options):
+    learner, payload, tokens, labels = prepare(configure(kind, options))
+    (item,) = learner._plan(payload, tokens[:4], np.array([0, 0, 1, 1]), None)
+    assert item.clients.tolist() == [0, 1]
+    shared, separate = (
+        learner.gradients(payload, tokens[:4], labels[:4], [2, 2], chunk=size) for size in (4, 1)
+    )
+    torch.testing.assert_close(shared, separate, rtol=1e-3, atol=2e-5)
+
+
+def test_short_sequences_are_not_padded_to_a_much_longer_one(configure):
+    learner, payload, _, _ = prepare(configure())
+    learner.pass_tokens = 160
+    tokens = torch.tensor([5, 40, 6, 38])[:, None] - torch.arange(1, 41)
+    plan = learner._plan(payload, tokens, np.array([0, 0, 1, 1]), None)
+    assert [(item.rows.tolist(), item.length) for item in plan] == [([1, 3], 40), ([0, 2], 6)]
 
 
 @pytest.mark.parametrize("kind", ["gpt2", "llama"], ids=["tied", "untied"])
