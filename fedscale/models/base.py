@@ -229,7 +229,8 @@ class Prompts(Part):
         if run.backbone.origin and not self.held:
             from fedscale.models.prompted.promptless import Promptless
 
-            model = Promptless(model)
+            identity = run.backbone.display_name, run.backbone.model_dump(), run.code("backbone")
+            model = Promptless(model, repr((*identity, precision, device)))
         return PromptLearner(model, *self.selects, run.head.normalise, run.task)
 
 
