@@ -59,7 +59,7 @@ class Task(Part):
         return score({"task.measures": self.measures})
 
     def check(self, run: RunSettings) -> None:
-        """Validate the task's metric names and directions, and check that the labels suit it."""
+        """Reject labels of the wrong type, reserved metric names and a bad `greater_is_better`."""
         if reserved := sorted(RESERVED_COLUMNS & {*self.measures.split()}):
             raise ValueError(
                 f"{self.as_setting}: the metric name {reserved[0]!r} is a reserved column name in "
@@ -74,7 +74,7 @@ class Task(Part):
             )
         check_direction(declared, [primary, *secondary])
         kind = run.data.labels_are
-        if kind is None or kind == self.takes:
+        if kind is None or self._accepts_labels(kind):
             return
         label_type, suitable_task = {
             "classes": ("classes", "task.name=classification"),
@@ -85,6 +85,9 @@ class Task(Part):
             f"{self.as_setting}: the labels of data.name={run.data.name} are {label_type}, which "
             f"this task does not support; use {suitable_task}"
         )
+
+    def _accepts_labels(self, kind: str) -> bool:
+        return kind == self.takes
 
     def check_data(self, data: Any) -> None:
         """Raise a one-line ValueError if the task cannot be learned from this `Dataset`."""

@@ -47,6 +47,9 @@ class Tokens(Task):
                 "metrics; remove metric.name"
             )
 
+    def _accepts_labels(self, kind: str) -> bool:
+        return kind in ("classes", "numbers")  # Labels only determine the partition.
+
     def outputs(self, data: Any) -> int:
         """Return the number of logits per sequence: (sequence length − 1) × vocabulary size."""
         return (data.train.images[0].shape[1] - 1) * data.vocabulary

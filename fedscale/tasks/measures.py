@@ -136,5 +136,5 @@ def task_metrics(settings: Mapping[str, Any]) -> tuple[Measure, ...]:
 
 
 def score(settings: Mapping[str, Any]) -> Measure:
-    """Return a run's primary metric, which reports, searches and pruning use by default."""
+    """Return a run's primary metric, such as accuracy, given the run's settings by dotted key."""
     return task_metrics(settings)[0]

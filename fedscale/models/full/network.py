@@ -97,7 +97,7 @@ def _parameter_slots(module: nn.Module, shared: Mapping[str, str]) -> dict[str, 
 
 @contextmanager
 def use_math_attention() -> Iterator[None]:
-    """Use the math attention kernel, because vmap cannot batch the fused kernels."""
+    """Return a context that disables fused attention kernels, which vmap cannot batch."""
     before = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)
     try:

@@ -101,7 +101,7 @@ class ChatFormat:
         starts, ends = np.array(encoding["offset_mapping"]).reshape(-1, 2).T
         has_loss = np.zeros(len(starts), bool)
         for turn, message in enumerate(messages):
-            if turn and message["role"] == "assistant":
+            if turn and _is_response(message):
                 first, last = self._locate_response(text, messages[: turn + 1])
                 has_loss |= (ends > first) & (starts < last)
         has_loss[:1] = False
@@ -147,6 +147,10 @@ class ChatFormat:
         return text + f" … ({len(tokens) - length:,} tokens truncated)" * (len(tokens) > length)
 
 
+def _is_response(message: Message) -> bool:
+    return message["role"] == "assistant" and bool(message["content"].strip())
+
+
 def _common_length(*texts: str) -> int:
     return len(os.path.commonprefix(texts))  # noqa: RUF071
 
@@ -169,7 +173,7 @@ def instruction_dataset(
         ValueError: no response of a split begins within `length` tokens.
     """
     splits, statistics = [], []
-    for name, split in (("training", data.train), ("test", data.test)):
+    for split_name, split in (("training", data.train), ("test", data.test)):
         sequences, sources = [], []
         for index in range(len(split)):
             if index and not index % PROGRESS_EVERY:
@@ -183,8 +187,8 @@ def instruction_dataset(
                 sources.append(index)
         if not sequences:
             raise ValueError(
-                f"no {name} example has a response within its first {length} tokens; raise "
-                "backbone.length, and check that the examples have responses"
+                f"no {split_name} example has a response within its first {length} tokens; "
+                "raise backbone.length, and check that the examples have responses"
             )
         splits.append(SequenceSplit.of(split, sequences, sources, max(map(len, sequences))))
     tokenization.check_known_tokens(splits[0].images[0], chat.tokenizer)
@@ -211,7 +215,7 @@ def _select_questions(split: Split, chat: ChatFormat, length: int, count: int) -
             break
         messages = read_conversation(split, index)
         for turn in range(len(messages) - 1, 0, -1):
-            is_response = messages[turn]["role"] == "assistant"
+            is_response = _is_response(messages[turn])
             if is_response and len(ids := chat.encode_prompt(messages[:turn])) <= length:
                 prompt, reference = (messages[at]["content"] for at in (turn - 1, turn))
                 questions.append(Question(ids, prompt, reference))

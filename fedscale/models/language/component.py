@@ -113,8 +113,8 @@ class Language(OfHub):
             )
         if run.prompts and run.prompts.key != "all":
             raise ValueError(
-                f"{run.prompts.as_setting}: these prompts need a vision model; use "
-                "prompts.name=all, which is standard prompt tuning, with a language model"
+                f"{run.prompts.as_setting}: this prompt type needs a vision model; with a language "
+                "model, use prompts.name=all, which is standard prompt tuning"
             )
         if run.prompts and run.prompts.start != "noise":
             raise ValueError(

@@ -62,8 +62,9 @@ def _lora(lora: LoRAParameters, payload: Payload) -> tuple[dict[str, Any], dict[
     for path, adapter in lora.adapters(payload).items():
         if adapter.residual is not None:
             raise ConfigError(
-                "merge.name=products: the run also changed the base weights, which an adapter "
-                "cannot hold; use fedscale.load_model(…).network.model.save_pretrained(FOLDER)"
+                "merge.name=products: this aggregation also changes the base weights, so the "
+                "result cannot be exported as an adapter; save the full model with "
+                "fedscale.load_model(…).network.model.save_pretrained(FOLDER)"
             )
         tensors[f"base_model.model.{path}.lora_A.weight"] = adapter.a[0]
         tensors[f"base_model.model.{path}.lora_B.weight"] = adapter.b[0]

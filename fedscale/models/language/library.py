@@ -141,7 +141,7 @@ def _download(source: LanguageModelSpec) -> list[Path]:
         return [hub.fetch(source.repo, name) for name in hub.weight_files(source.repo)]
     except hub.HubError as error:
         raise WeightsUnavailableError(
-            f"{source.name}: cannot fetch the pretrained weights: {error}"
+            f"{source.name}: cannot download the pretrained weights: {error}"
         ) from None
 
 
@@ -215,9 +215,10 @@ def load_weights(source: LanguageModelSpec, weights: str, sha256: str) -> Weight
         try:
             model = _from_pretrained(source, None, "float32", state_dict=load_file(weights))
         except (OSError, SafetensorError, WeightsUnavailableError) as error:
-            reason = str(error).partition("\n")[0]
+            reason = str(error).partition("\n")[0].partition("; ")[0]
             raise WeightsUnavailableError(
-                f"backbone.weights={weights}: the file cannot be loaded into this model: {reason}"
+                f"backbone.weights={weights}: the file cannot be loaded ({reason}); give a "
+                "safetensors file saved from this architecture"
             ) from None
     distinct = dict(model.named_parameters()) | dict(model.named_buffers())
     return {name: value.numpy() for name, value in model.state_dict().items() if name in distinct}

@@ -26,7 +26,10 @@ class LanguageNetwork(nn.Module):
     """
 
     def __init__(self, model: Any, causal: bool, adapted: Mapping[str, str]) -> None:
-        """Install the LoRA hooks, then run a few tokens to detect dropout and logit rescaling."""
+        """Add LoRA support to the `adapted` layers, and test the model on a few tokens.
+
+        The test shows whether the model uses dropout and whether it rescales its logits.
+        """
         super().__init__()
         self.model, self.causal = model, causal
         self.mixes_samples = any("expert" in path for path in adapted)

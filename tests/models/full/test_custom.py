@@ -516,7 +516,7 @@ def test_loaded_model_reproduces_the_recorded_accuracy(kind, tmp_path, monkeypat
         assert torch.equal(again(fractions), logits)
         with pytest.raises(ValueError, match=r"a single sample"):
             again(test.images[0][0])
-        with pytest.raises(ValueError, match=r"from -1 to 1; this model was trained on images"):
+        with pytest.raises(ValueError, match=r"from -1 to 1, but this model was trained on images"):
             again(2 * fractions - 1)
     if code:
         with pytest.raises(

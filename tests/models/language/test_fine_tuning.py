@@ -101,6 +101,22 @@ def test_truncation_is_reported(configure, examples):
     assert partition_data(config, data)[1]["samples"].sum() + len(data.test) == 32 - lost
 
 
+def test_empty_responses_are_skipped_and_a_continuous_column_partitions(
+    configure, examples, tmp_path
+):
+    rows = [example | {"label": 0.37 * n} for n, example in enumerate(examples)]
+    rows[0]["response"], rows[1]["response"] = "", None
+    (file := tmp_path / "scores.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    keys = {"data.name": str(file), "data.label": "label", "data.partition": "dirichlet"}
+    config = configure("llama", keys)
+    assert config.data.labels_are == "numbers"
+    assert (
+        "2 examples lack a prompt or a response"
+        in config.backbone.read(config, config.data.load())[1]
+    )
+    assert fs.run(config).clients["samples"].sum() == 22
+
+
 def test_bytes_count_only_what_is_trained(configure):
     def sent(options):
         config = configure("llama", {"lora.target_modules": "up_proj", **options})

@@ -165,7 +165,7 @@ REFUSED = {
     "prompts for images": (
         False,
         {"prompts.name": "pool"},
-        "prompts.name=pool: these prompts need",
+        "prompts.name=pool: this prompt type needs",
     ),
     "a head in closed form": (
         True,
@@ -217,5 +217,5 @@ def test_the_example_sweep_is_valid(models, tmp_path, monkeypatch):
     script = runpy.run_path(str(Path(__file__).parents[3] / "sweeps/language_prompts.py"))
     tiny = {"backbone.name": f"hf:{models[True][0]}"}
     plan = Plan.make(script["SWEEP"], Request(overrides=tiny, seeds=(0, 1), address="local"))
-    assert len(plan.run_ids) == 6
+    assert len(plan.run_ids) == 8
     assert {run.data.facts.clients for run, _ in plan.grid} == {10}
