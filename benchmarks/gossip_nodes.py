@@ -3,7 +3,7 @@
 Command: python benchmarks/gossip_nodes.py [--clients N]...
 
 D-PSGD trains an MLP of 0.7 MB for two rounds on a 4-regular graph and writes a checkpoint. All
-nodes run on this machine, which needs Linux and about 8 GB of memory. Peaks include the pages of
+nodes run on this machine, which needs Linux and about 12 GB of memory. Peaks include the pages of
 Ray's object store that a process has touched. The difference between two populations is the memory
 that client state takes.
 """
@@ -86,7 +86,7 @@ def measure(address: str, clients: int, workers: int) -> dict[str, float]:
 
 
 @click.command(help=__doc__)
-@click.option("--clients", multiple=True, default=(400, 1600), show_default=True)
+@click.option("--clients", multiple=True, default=(400, 4000), show_default=True)
 def main(clients: tuple[int, ...]) -> None:
     """Print one row per population and worker count."""
     with cluster() as address:

@@ -122,8 +122,9 @@ class StepExecutor:
         served = {}
         if self._serves(step):
             served = self.pool.call(0, "serve", *self._call_all("snapshot"))
-        population = self.run.data.clients
-        size = population if self.dense else min(self.chunk, scheduling.MAX_RECEIVERS)
+        size = population = self.run.data.clients
+        if not self.dense:
+            size = scheduling.receivers_at_once(step.mixing, range(population), self.chunk)
         for wave in zip_longest(*(scheduling.chunks(clients, size) for clients in self.layout)):
             calls = []
             for index, receivers in enumerate(wave):

@@ -22,6 +22,14 @@ CHUNK_COPIES = 4
 """Copies of a chunk's payload during training: parameters, gradients and optimizer state."""
 
 
+def statistics_bytes(learner: Any) -> int:
+    """Return the size of the statistics that one client sends for a closed-form classifier head.
+
+    For a model with d features, they consist of about d² / 2 float64 values.
+    """
+    return 4 * getattr(learner, "width", 0) ** 2
+
+
 @dataclass(frozen=True)
 class PayloadSizes:
     """The memory size of one client's parameters, buffers and algorithm state.
@@ -45,7 +53,7 @@ class PayloadSizes:
         The total includes the optimizer state and feature statistics that are created later.
         """
         sizes = {name: value.nbytes for name, value in initial.items()}
-        statistics = 4 * getattr(learner, "width", 0) ** 2 if run.head.from_statistics else 0
+        statistics = statistics_bytes(learner) if run.head.from_statistics else 0
         carried = run.trains and (run.optimizer.carry or run.regime.cycles)
         moments = 2 * sum(sizes[name] for name in blocks.trained(initial)) * carried
         server = sum(size for name, size in sizes.items() if name.startswith(SERVER_STATE))

@@ -7,6 +7,8 @@ from typing import TypeVar
 
 import numpy as np
 
+from fedscale.steps.mixing import Mixing
+
 CHUNK_BYTES = {"cpu": 2**25, "cuda": 2**29}
 """The payload size of the clients that train together."""
 LARGE_MODEL_BYTES = 192 * 2**20
@@ -33,6 +35,20 @@ def chunks(ids: Ids, size: int) -> list[Ids]:
     """Split client IDs into the fewest, equally large chunks of at most `size`."""
     count = -(-len(ids) // size)
     return [ids[i * len(ids) // count : (i + 1) * len(ids) // count] for i in range(count)]
+
+
+def receivers_at_once(mixing: Mixing, clients: range, chunk: int) -> int:
+    """Return how many gossip clients aggregate together, if `chunk` clients train together.
+
+    A group holds the models of all its neighbours. It is halved until those fit into two chunks,
+    unless the graph is so dense that a smaller group would need mostly the same models.
+    """
+    size = min(chunk, MAX_RECEIVERS, len(clients))
+    while size > 1 and (senders := len(mixing.neighbourhood(clients[:size]))) > 2 * chunk:
+        if len(mixing.neighbourhood(clients[: size // 2])) > 0.7 * senders:
+            break
+        size //= 2
+    return size
 
 
 def by_owner(ids: np.ndarray, layout: Sequence[range]) -> list[np.ndarray]:

@@ -24,7 +24,7 @@ from fedscale.engine.context import NO_STEP, RunContext
 from fedscale.engine.deployment import ModelReader
 from fedscale.engine.errors import error_context
 from fedscale.engine.evaluation import Evaluator, Summary
-from fedscale.engine.footprint import PayloadSizes, spills
+from fedscale.engine.footprint import PayloadSizes, spills, statistics_bytes
 from fedscale.engine.hooks import call_hook, seed_hook
 from fedscale.engine.initialization import InitialState
 from fedscale.engine.messages import sent_entries
@@ -98,9 +98,8 @@ class ClientWorker:
             The device, threads, precision, warnings, data description, and the host's capacity.
         """
         if clients.start == 0 and run.prompts and run.prompts.count > 0:
-            Thread(
-                target=metrics.preload_scipy
-            ).start()  # The first worker computes the prompt metrics.
+            # The first worker computes the prompt metrics.
+            Thread(target=metrics.preload_scipy).start()
         with error_context("before round 1", clients):
             precision = precision_of(run, self.device)
             vars(self).pop("context", None)  # Free the previous run's data first.
@@ -199,8 +198,8 @@ class ClientWorker:
         return results
 
     def _chunks(self, step: Step, ids: np.ndarray) -> list[np.ndarray]:
-        # Feature statistics are not in the payload yet, and have about d² / 2 float64 values.
-        statistics = 4 * getattr(self.learner, "width", 0) ** 2 if step.describe else 0
+        # Feature statistics are not in the payload yet.
+        statistics = statistics_bytes(self.learner) if step.describe else 0
         return self.context.chunks(ids, self.state.row_bytes + statistics)
 
     def train_cohort(

@@ -3,6 +3,7 @@
 import copy
 import tracemalloc
 
+import networkx as nx
 import numpy as np
 import pandas as pd
 import pytest
@@ -13,6 +14,7 @@ from fedscale import machine
 from fedscale.engine import memory, orchestrator, scheduling
 from fedscale.engine.problems import load_problem
 from fedscale.records import checkpoint, state
+from fedscale.steps.step import Step
 from tests.engine import test_methods
 from tests.support.tabular import assert_close, config, dataset, start
 from tests.support.tiny_run import finish, same, untimed
@@ -259,6 +261,16 @@ def test_saved_models_store_untrained_clients_once(monkeypatch, tmp_path):
         for source in (run, path):
             predicted = fs.load_model(source, row.client)(x).argmax(1).numpy()
             assert (predicted == y).mean() == pytest.approx(row.accuracy)
+
+
+def test_gossip_groups_shrink_only_where_that_saves_memory():
+    def size(graph):
+        links = nx.to_numpy_array(graph, range(600)) + np.eye(600)
+        mixing = Step(round=1, weights=links / links.sum(1, keepdims=True)).mixing
+        return scheduling.receivers_at_once(mixing, range(600), chunk=40)
+
+    assert size(nx.random_regular_graph(4, 600, seed=0)) == 10
+    assert size(nx.cycle_graph(600)) == size(nx.gnp_random_graph(600, 0.3, seed=0)) == 40
 
 
 def test_cohorts_are_balanced_by_sample_count():
