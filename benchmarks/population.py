@@ -33,8 +33,6 @@ SCRIPTS = {
 }
 LABELS = {"fedscale": "fedscale", "loop": "PyTorch loop", "pfl": "pfl-research", "flower": "Flower"}
 COMPONENTS = peers.ROOT / "tests/released/ff312ef/parts"
-FLOWER_CLIENTS = 100_000
-"""The largest population given to Flower, which registers one node per client."""
 
 
 def compared(case: Case, *baselines: str) -> list[Case]:
@@ -46,7 +44,6 @@ def compared(case: Case, *baselines: str) -> list[Case]:
     return [
         replace(each, blocks=3, block_rounds=1) if each.system == "flower" else each
         for each in cases
-        if each.system != "flower" or each.clients <= FLOWER_CLIENTS
     ]
 
 

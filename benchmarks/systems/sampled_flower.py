@@ -1,5 +1,10 @@
-"""Run a case of population.py in Flower's simulator, with one node per client and one actor."""
+"""Run a case of population.py in Flower's simulator, with one actor.
 
+Flower polls every registered node, so its rounds slow down as the population grows. To measure it
+at its fastest, there is one node per sampled client, which draws a new client in each round.
+"""
+
+import numpy as np
 import sampled
 import torch
 from flower import simulate
@@ -28,14 +33,15 @@ def run(case: Case, meter: Meter) -> dict[str, float]:
             self.number = int(context.node_config["partition-id"])
 
         def fit(self, parameters, config):
-            trained = sampled.load(case).train(to_state(parameters), self.number)
+            client = np.random.default_rng([config["round"], self.number]).integers(case.clients)
+            trained = sampled.load(case).train(to_state(parameters), int(client))
             return [value.numpy() for value in trained.values()], sampled.SAMPLES, {}
 
     strategy = FedAvg(
-        fraction_fit=case.cohort / case.clients,
         fraction_evaluate=0.0,
         min_fit_clients=case.cohort,
-        min_available_clients=case.clients,
+        min_available_clients=case.cohort,
+        on_fit_config_fn=lambda round: {"round": round},
         accept_failures=False,
         initial_parameters=ndarrays_to_parameters([value.numpy() for value in state.values()]),
         evaluate_fn=on_round,
@@ -43,7 +49,7 @@ def run(case: Case, meter: Meter) -> dict[str, float]:
     components = ServerAppComponents(strategy=strategy, config=ServerConfig(case.rounds))
     server = ServerApp(server_fn=lambda context: components)
     client = ClientApp(client_fn=lambda context: Client(context).to_client())
-    simulate(server, client, case.clients, cpus=1)
+    simulate(server, client, case.cohort, cpus=1)
     peak = peak_gb() + meter.children_gb  # Until here, only the actor has loaded the data.
     return sampled.load(case).report(state) | {"peak_gb": peak}
 
