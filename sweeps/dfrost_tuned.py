@@ -8,7 +8,7 @@ SWEEP = Sweep(
     about="Tune D-FROST, its baselines and the barycenter (not in the paper), then test them.",
     references={"barycenter": ("davg_adam_pt", {"merge.name": "barycenter"})},
     overrides={"data.partition": "extreme"},
-    tune=40,
+    tune=12,
     seeds=6,
 )
 
