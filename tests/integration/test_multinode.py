@@ -120,16 +120,16 @@ def test_gpu_fractions_that_fit(requested, machines, share):
     ("requested", "machines", "message"),
     [
         (layout(80, "0.18"), [Machine(99, 8)], "80 worker.* 8 GPUs.* 48 would fit.*worker=0.1"),
-        (layout(17, "0.6"), [Machine(99, 8)], "16 would fit, or set gpus_per_worker=0.3333"),
-        (layout(2, "0.5"), [HEAD, HEAD], "0 GPUs available; 0 would fit, or set gpus_per_worker=0"),
-        (layout(2, "2"), [Machine(9, 3), Machine(9, 1)], "1 would fit, or set gpus_per_worker=1"),
+        (layout(17, "0.6"), [Machine(99, 8)], "16 would fit.* gpus_per_worker=0.3333"),
+        (layout(2, "0.5"), [HEAD, HEAD], "0 GPUs available.* 0 would fit.* gpus_per_worker=0"),
+        (layout(2, "2"), [Machine(9, 3), Machine(9, 1)], "1 would fit.* gpus_per_worker=1"),
         (layout(1, "2"), [GPU, GPU], "0 would fit"),  # two GPUs, on two machines
         (
             layout(4, "0", 2),
             [Machine(1)] * 8,
             "on one machine.* 8 × 1 CPUs; use at most cpus_per_w",
         ),
-        (layout(4, "0.5", 3), [HEAD, GPU, GPU], "2 × 4 CPUs \\+ 1 GPUs.*; workers=2 would fit"),
+        (layout(4, "0.5", 3), [HEAD, GPU, GPU], "2 × 4 CPUs \\+ 1 GPUs.*at most workers=2"),
         (layout(1, "0.5", 9), [Machine(64), GPU], "at most cpus_per_worker=4"),
         (layout(1, "0"), [], "no CPUs"),
     ],
@@ -236,7 +236,7 @@ def test_two_node_run_matches_a_single_process(cluster):
     [
         (layout(5, "0.5"), "4 would fit"),
         (layout(2, "0", 5), "at most cpus_per_worker=4"),
-        (layout(3, "0", 4), "workers=2 would fit"),
+        (layout(3, "0", 4), "at most workers=2"),
         (layout(1, "2"), "0 would fit"),
     ],
 )
@@ -272,7 +272,7 @@ def test_admission_waits_for_the_autoscaler(cluster, limits):
     with pytest.raises(ConfigError, match="could not be placed within 1 s on"):
         capacity.admit(three, cluster.address, reported.append, growth_s=1)
     assert len(reported) == 1 and "waiting for the cluster to grow" in reported[0]
-    with pytest.raises(ConfigError, match="more than the 3 GPUs available; 3 would fit"):
+    with pytest.raises(ConfigError, match=r"more than the 3 GPUs available.* 3 would fit"):
         capacity.admit(layout(4, "1"), cluster.address)
     with pytest.raises(ConfigError, match="2 GPUs"):  # a local session cannot scale up
         capacity.admit(three, "local")
