@@ -58,8 +58,9 @@ class RunContext:
 
     def chunks(self, ids: np.ndarray, row_bytes: int) -> list[np.ndarray]:
         """Split clients into groups that fit in memory, given `row_bytes` of state per client."""
-        size = len(self.clients) if self.dense else scheduling.chunk_size(row_bytes, self.device)
-        return scheduling.chunks(ids, size)
+        min_clients = getattr(self.learner, "min_clients", None)
+        size = scheduling.chunk_size(row_bytes, self.device, min_clients)
+        return scheduling.chunks(ids, len(self.clients) if self.dense else size)
 
     @cached_property
     def _targets(self) -> np.ndarray:

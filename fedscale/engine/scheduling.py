@@ -21,14 +21,15 @@ MAX_RECEIVERS = 256
 Ids = TypeVar("Ids", range, np.ndarray)
 
 
-def chunk_size(row_bytes: int, device: str = "cpu") -> int:
+def chunk_size(row_bytes: int, device: str = "cpu", min_clients: int | None = None) -> int:
     """Return how many clients to process at once, given `row_bytes` of state per client.
 
     It does not depend on free memory or on the thread count, so results do not either.
     """
     row_bytes = max(1, row_bytes)
     fitting = CHUNK_BYTES["cpu" if device == "cpu" else "cuda"] // row_bytes
-    return min(MAX_CLIENTS, max(1, fitting, min(MIN_CLIENTS, LARGE_MODEL_BYTES // row_bytes)))
+    minimum = min(min_clients or MIN_CLIENTS, LARGE_MODEL_BYTES // row_bytes)
+    return min(MAX_CLIENTS, max(1, fitting, minimum))
 
 
 def chunks(ids: Ids, size: int) -> list[Ids]:
