@@ -30,8 +30,8 @@ class Upload:
     """The data that one worker uploads to the server for the clients that it trained.
 
     Attributes:
-        sums: the weighted sum of the clients' tensors, if the rule is the mean.
-        rows: the individual tensors, if the rule needs all of them, and the training losses.
+        sums: the weighted sum of the clients' tensors, if they only need averaging.
+        rows: each client's training loss, and its tensors if the aggregation rule needs them.
     """
 
     sums: Block = field(default_factory=dict)
@@ -58,14 +58,14 @@ class Upload:
 def _check_averageable(name: str, values: torch.Tensor) -> None:
     if name.startswith(SENT) and not values.is_floating_point():
         raise TypeError(
-            f"{name} is {values.dtype} and is averaged; initialize it with 1.0, not 1, because "
-            "averaging needs a floating-point tensor"
+            f"the client state {name} is {values.dtype} and is averaged; initialize it with 1.0, "
+            "not 1, because averaging needs a floating-point tensor"
         )
 
 
 @dataclass(frozen=True)
 class Exchange:
-    """The inputs of one aggregation.
+    """The models that a server or a group of gossip clients aggregates in one round.
 
     Attributes:
         receivers: the C clients that aggregate. A server is represented by client 0.
@@ -101,8 +101,8 @@ class Exchange:
 def aggregate(context: RunContext, step: Step, exchange: Exchange, report: StageReport) -> Block:
     """Aggregate the received models into a new model for each receiving client or the server.
 
-    The aggregation rule runs first, then the local update's `receive` hook, then the server
-    optimizer.
+    The aggregation rule runs first. The local training algorithm can then adjust the result in its
+    `receive` method, and the server optimizer, if any, is applied last.
 
     Returns:
         The receivers' new parameters and state, by name. Logged values are added to `report`.

@@ -1,4 +1,4 @@
-"""A worker's model, data and settings for one run, and the client objects that hooks receive."""
+"""A worker's model, data and settings for one run, and access to them for groups of clients."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ NO_STEP = Step(round=0, weights=np.eye(1))
 
 @dataclass
 class RunContext:
-    """Everything on a worker that stays constant during a run.
+    """The configuration, model and data that a worker uses throughout one run.
 
     Attributes:
         clients: the clients whose private state this worker stores.
         partition: the training samples of all M clients.
-        dense: whether hooks get all of the worker's clients at once instead of chunks.
+        dense: whether all of the worker's clients are processed at once instead of in small groups.
     """
 
     run: RunConfig
@@ -61,6 +61,10 @@ class RunContext:
         min_clients = getattr(self.learner, "min_clients", None)
         size = scheduling.chunk_size(row_bytes, self.device, min_clients)
         return scheduling.chunks(ids, len(self.clients) if self.dense else size)
+
+    @cached_property
+    def _max_samples(self) -> int:
+        return int(self.partition.sizes.max(initial=0))
 
     @cached_property
     def _targets(self) -> np.ndarray:
@@ -135,11 +139,10 @@ class RunContext:
     def view(
         self, ids: np.ndarray, payload: Payload, step: Step = NO_STEP, uses_data: bool = False
     ) -> Clients:
-        """Bundle the state and data of clients `ids` into the `me` object that hooks receive.
+        """Bundle the models and data of clients `ids` into the `me` argument of component methods.
 
-        The IDs must be sorted.
-
-        Unless `uses_data` is set, samples that are not cached are preprocessed only on access.
+        The IDs must be sorted, and `payload` holds the clients' parameters and state. Unless
+        `uses_data` is set, samples that are not cached are preprocessed only on access.
         """
         rows, first, last = self.partition[ids], int(ids[0]), int(ids[-1])
         cached = self.cached_data if uses_data or "cached_data" in vars(self) else None
@@ -160,6 +163,8 @@ class RunContext:
             data=data,
             dataset=self.problem.dataset,
             rows=rows,
+            partition=self.partition,
+            max_samples=self._max_samples,
             noticed=self.side_effects,
             chunked=not self.dense and (span != self.clients or len(span) != len(ids)),
         )

@@ -25,7 +25,7 @@ class PendingStep:
 
     Attributes:
         reports: the losses, bytes and durations of each call, in the order of submission.
-        diagnostics, survey: the inputs of the protocol's observer, if the run has one.
+        diagnostics, survey: the measurements for convergence diagnostics, if those are enabled.
     """
 
     step: Step
@@ -40,8 +40,8 @@ class StepExecutor:
 
     Attributes:
         samples: (M,), the number of training samples of every client.
-        chunk: the number of clients per chunk.
-        dense: whether custom hooks need all clients at once.
+        chunk: the number of clients that a worker processes at a time.
+        dense: whether custom components need all clients at once.
         observer: computes the protocol's diagnostics, or None.
     """
 
@@ -158,16 +158,17 @@ class StepExecutor:
         return row
 
     def survey(self, submitted: list[Any] | None = None) -> dict[str, np.ndarray]:
-        """Collect from all workers the client measurements that the protocol requests.
+        """Collect the per-client measurements, such as losses, that are needed to plan a round.
 
-        The protocol's `survey` hook defines the measurements, such as each client's current loss.
+        The communication protocol's `survey` method defines the measurements. Pass `submitted` to
+        wait for worker calls that were already started.
         """
         answers = submitted or self._call_all("survey")
         chunks = [chunk for answer in answers for chunk in self.pool.get(answer)]
         return {key: np.concatenate([chunk[key] for chunk in chunks]) for key in chunks[0]}
 
     def evaluate(self, round: int, ids: np.ndarray) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-        """Evaluate the given clients; return each worker's report and the population's metrics."""
+        """Evaluate clients `ids`; return each worker's per-client metrics and the overall ones."""
         results = [
             self.pool.call(index, "evaluate", round, owned, returns=2)
             for index, owned in enumerate(scheduling.by_owner(ids, self.layout))

@@ -38,7 +38,7 @@ class PayloadSizes:
         shapes: the shape of every initial tensor, without the client axis.
         total: the bytes of all tensors.
         sent: the bytes that the client sends.
-        private: the bytes that a server's client keeps for itself between rounds.
+        private: the bytes that stay on the client between rounds in server-based training.
     """
 
     shapes: dict[str, tuple[int, ...]]
@@ -71,7 +71,7 @@ class MemoryEstimate:
         worker_bytes: the main memory of one worker.
         total_bytes: the main memory of all workers and the data.
         disk_bytes: the private client state that is kept in temporary files.
-        advice: the settings that reduce the largest contribution.
+        advice: a suggestion of which settings to change to save the most memory.
     """
 
     worker_bytes: int

@@ -20,7 +20,7 @@ def estimate(run: RunConfig, problem: Problem) -> MemoryEstimate:
     """Estimate a run's peak memory, building its model once per architecture to measure it.
 
     Raises:
-        ConfigError: a `not_sent` name matches no entry of the model.
+        ConfigError: a component's `not_sent` method names a layer that does not exist.
     """
     # Real-valued hyperparameters, which sweeps vary most, do not change the payload's size.
     structure = [

@@ -136,7 +136,10 @@ class RayPool:
             )
 
     def call(self, index: int, method: str, *args: Any, returns: int = 1) -> Any:
-        """Call a method of worker `index`; return a reference (a list if `returns` > 1)."""
+        """Start a method on worker `index`, and return a Ray reference to its future result.
+
+        If `returns` > 1, return a list with one reference per return value.
+        """
         call = self.workers[index].call.options(num_returns=returns, name=f"ClientWorker.{method}")
         return call.remote(method, *args)
 

@@ -63,7 +63,7 @@ def by_owner(ids: np.ndarray, layout: Sequence[range]) -> list[np.ndarray]:
 def balance(
     cohort: np.ndarray, samples: np.ndarray, layout: Sequence[range], max_moves: int
 ) -> list[np.ndarray]:
-    """Assign a cohort to the workers so that they train on similar numbers of samples.
+    """Assign a round's sampled clients to workers so that each gets a similar number of samples.
 
     Clients start at the worker that stores their state. They move from the busiest worker to the
     least busy one as long as that narrows the gap between the two.

@@ -1,4 +1,4 @@
-"""The worker, which stores the state of a range of clients and executes the stages of a round."""
+"""The worker, which stores a range of clients and runs their training, aggregation and testing."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ from fedscale.updates.compression import ESTIMATE
 
 
 class ClientWorker:
-    """Simulates clients on one device. `RayPool` runs it as an actor.
+    """Simulates a range of clients on one CPU or GPU, in this process or inside a Ray actor.
 
-    Every worker has a copy of the shared state, and the private state of its own clients. Calls
-    must arrive in the order in which `StepExecutor` makes them.
+    Every worker has a copy of the state that all clients share, such as the global model, and the
+    individual state of its own clients. `StepExecutor` calls its methods in the required order.
 
     Attributes:
         state: the current parameters and algorithm state of the worker's clients.
@@ -128,7 +128,7 @@ class ClientWorker:
     def probe(self, dense: bool) -> PayloadSizes:
         """Prepare the initial model and return the size in bytes of one client's state.
 
-        With `dense`, hooks get all of the worker's clients at once instead of in chunks.
+        With `dense`, the worker will process all its clients at once instead of in small groups.
         """
         context = self.context
         with error_context("before round 1", context.clients):
@@ -183,9 +183,10 @@ class ClientWorker:
         return inventory
 
     def survey(self) -> list[Block]:
-        """Measure what the protocol needs to know about this worker's clients, such as losses.
+        """Measure what is needed to sample or cluster this worker's clients, such as their losses.
 
-        Return the results of the protocol's `survey` hook, one dict per group of clients.
+        Return the results of the communication protocol's `survey` method, one dict per group of
+        clients.
         """
         context, results = self.context, []
         for ids in context.chunks(context.ids, self.state.row_bytes):
@@ -208,12 +209,12 @@ class ClientWorker:
         """Train the sampled clients that were assigned to this worker in a round with a server.
 
         Args:
-            step: a step whose weights are a broadcast.
+            step: the plan for this round, including the server's aggregation weights.
             cohort: the sorted IDs of the clients to train, which may belong to other workers.
             borrowed: the per-client state of the clients that belong to other workers.
 
         Returns:
-            The upload to the server, the borrowed clients' new state, and the `StageReport`.
+            The upload to the server, the borrowed clients' new state, and training metrics.
         """
         context, state, weights = self.context, self.state, step.mixing.row
         assert weights is not None
@@ -240,7 +241,7 @@ class ClientWorker:
         return upload, returned, trainer.report
 
     def aggregate(self, step: Step, *uploads: Upload) -> tuple[Block, StageReport]:
-        """Aggregate the workers' uploads; return the new global tensors and a `StageReport`."""
+        """Aggregate the client models on the server; return the new global model and metrics."""
         senders, report = step.cohort.ids, StageReport()
         with error_context(f"round {step.round}, aggregation", senders), report.merging():
             before = self.state.read(np.arange(1))
@@ -315,7 +316,7 @@ class ClientWorker:
             self.state.remove(f"{MOMENTS}.")
 
     def snapshot(self) -> Rows:
-        """Return the parameters and state of this worker's clients, after this step's training."""
+        """Return the latest parameters and state of this worker's clients, with their IDs."""
         store = self.outbox if self.outbox.shared and self.step.order == "adapt" else self.state
         return as_rows(store.read(self.context.ids), self.context.ids)
 

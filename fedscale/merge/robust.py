@@ -45,17 +45,17 @@ class RobustMerge(Merge):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability tags that other components can require of this one through `needs`.
+        """Declare the capability "robust aggregation", which other components can check for.
 
-        "robust aggregation" means that the rule discards non-finite updates and ignores sample
-        counts.
+        It means that the rule discards non-finite updates and ignores sample counts.
         """
         return {"robust aggregation"}
 
     def aggregate(self, updates: torch.Tensor, senders: int) -> torch.Tensor:
-        """Combine n flattened updates (n, P) into one (P,).
+        """Combine flattened client updates, (updates, parameters), into a single update vector.
 
-        `senders` is the number of clients, which exceeds n if updates were averaged in buckets.
+        `senders` is the number of clients. It exceeds the number of updates if bucketing has
+        already averaged groups of them.
         """
         raise NotImplementedError
 
@@ -72,7 +72,7 @@ class RobustMerge(Merge):
             ),
             f"{run.head.as_setting} needs the sum of all clients' statistics; use "
             "head.name=trained or merge.name=mean": run.head.from_statistics,
-            "weights all neighbours equally, which regime.lazy=True does not allow; use "
+            "this rule weights all neighbours equally, which regime.lazy=True does not allow; use "
             "merge.name=mean": getattr(run.regime, "lazy", False),
         }
         refuse(self, conflicts)
@@ -120,7 +120,7 @@ def _merge_untrained(entries: Payload, weights: torch.Tensor) -> Payload:
 
 
 def bucket_means(updates: torch.Tensor, size: int, rng: np.random.Generator) -> torch.Tensor:
-    """Shuffle (n, P) updates and average groups of `size`; the last group may be smaller."""
+    """Shuffle the client updates (one per row) and average groups of up to `size` of them."""
     if size == 1:
         return updates
     buckets = torch.from_numpy(rng.permutation(len(updates)).argsort() // size)

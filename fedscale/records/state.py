@@ -31,7 +31,7 @@ def assemble(
     sources: Sequence[Rows],
     names: Iterable[str] | None = None,
 ) -> Block:
-    """Return the parameter and state arrays of the clients `ids`, with one row per client.
+    """Combine shared and client-specific state into named arrays with one row per client in `ids`.
 
     An array that all clients share keeps its leading axis of 1. Smaller rows are zero-padded.
 
@@ -194,7 +194,10 @@ class ClientStore:
         return assemble(self.shared, ids, [self.rows(ids, names)], names)
 
     def stateful_clients(self, names: Iterable[str] | None = None) -> np.ndarray:
-        """Return the IDs of the clients that have their own value of any of the named tensors."""
+        """Return the IDs of the clients with individually stored state, such as a personal model.
+
+        If `names` is given, only those tensors are considered.
+        """
         present = np.zeros(len(self.clients), bool)
         for name in self.private.keys() & (self.private if names is None else names):
             present |= self.private[name].present
@@ -218,7 +221,10 @@ class ClientStore:
 
 
 def split_into_shards(ids: np.ndarray, row_bytes: int) -> list[np.ndarray]:
-    """Split client IDs into groups whose state, at `row_bytes` each, fits into `SHARD_BYTES`."""
+    """Split client IDs into groups with at most about 16 MiB of state, for saving or transfer.
+
+    `row_bytes` is the size of one client's state.
+    """
     size = max(1, SHARD_BYTES // max(1, row_bytes))
     return [ids[start : start + size] for start in range(0, len(ids), size)]
 

@@ -71,5 +71,5 @@ class MemoryBudget:
         self.largest.require(self.largest.total_bytes, machine.total_memory())
 
     def local_limit(self) -> int:
-        """Return how many runs fit into this machine's free memory at once; at least 1."""
+        """Return how many runs fit into this machine's free memory at once, but at least 1."""
         return max(1, machine.free_memory() // self.run_bytes)
