@@ -51,6 +51,6 @@ def cache(monkeypatch, tmp_path):
     """Return an empty cache folder for custom datasets, and run the test in `tmp_path`."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
-    for name, empty in (("held", {}), ("_looked", {}), ("_said", set())):
+    for name, empty in (("held", {}), ("_checked", {}), ("_logged", set())):
         monkeypatch.setattr(loading, name, empty)
     return tmp_path / "cache"

@@ -60,9 +60,9 @@ _regression_loaders: dict[str, Callable[[], str]] = {}
 """For each in-memory dataset, a function that registers it for regression and returns its hash."""
 _classification_errors: dict[str, str] = {}
 """For in-memory datasets that suit only regression, the error to raise for classification."""
-_looked: dict[tuple[str, ReadOptions], tuple[float, float, DatasetMetadata]] = {}
+_checked: dict[tuple[str, ReadOptions], tuple[float, float, DatasetMetadata]] = {}
 """For each inspected path: the time, the duration of a check for changes, and the metadata."""
-_said: set[tuple[str, str]] = set()
+_logged: set[tuple[str, str]] = set()
 """The (dataset hash, note) pairs that have already been logged."""
 
 
@@ -144,8 +144,8 @@ def inspect_dataset(name: str, options: ReadOptions = DEFAULT_OPTIONS) -> Datase
         return facts
     path = name if name.startswith(HUB_PREFIX) or name in plays.NAMES else resolve_path(name)
     started = time.monotonic()
-    if (path, options) in _looked:
-        when, duration, facts = _looked[path, options]
+    if (path, options) in _checked:
+        when, duration, facts = _checked[path, options]
         if started - when < 20 * duration and cached_metadata(facts.sha256, options):
             return facts
     open_source = (
@@ -157,7 +157,7 @@ def inspect_dataset(name: str, options: ReadOptions = DEFAULT_OPTIONS) -> Datase
     )
     duration, sha, read = open_source(path, options)
     facts = cached.ensure_cached(sha, name, options, read)
-    _looked[path, options] = time.monotonic(), duration, facts
+    _checked[path, options] = time.monotonic(), duration, facts
     report_once(name, facts, *facts.notes)
     return facts
 
@@ -168,8 +168,8 @@ def report_once(name: str, facts: DatasetMetadata, *notes: str) -> None:
     `facts` is the dataset's metadata; its content hash identifies the dataset.
     """
     for note in notes:
-        if (facts.sha256, note) not in _said:
-            _said.add((facts.sha256, note))
+        if (facts.sha256, note) not in _logged:
+            _logged.add((facts.sha256, note))
             log.warning("data.name=%s: %s", name, note)
 
 
@@ -179,7 +179,7 @@ def omit_reported(warnings: str) -> str:
     Dataset warnings are logged before training and also saved in the results' `warnings` column.
     Pass that column's value through this function before printing it, to avoid repeating them.
     """
-    for note in sorted({note for _, note in _said}, key=len, reverse=True):
+    for note in sorted({note for _, note in _logged}, key=len, reverse=True):
         warnings = re.sub(rf"data\.name=[^;]*?: {re.escape(note)}(; |$)", "", warnings)
     return warnings.removesuffix("; ")
 

@@ -101,7 +101,7 @@ def test_changing_an_image_changes_the_run_id(tmp_path, monkeypatch):
     write_images(tmp_path / "photos")
     run = small_config(**{"data.name": "photos"})
     Image.new("L", (8, 8), 200).save("photos/ash/000.png")
-    monkeypatch.setattr(loading, "_looked", {})
+    monkeypatch.setattr(loading, "_checked", {})
     other = small_config(**{"data.name": "photos"})
     assert other.run_id != run.run_id
     assert run.replace({"data.alpha": 1}).data.sha256 == run.data.sha256
