@@ -1,8 +1,8 @@
-"""The local training loop, which trains a cohort of clients together.
+"""The local training loop, which trains a group of clients at once in batched operations.
 
-Every trainable tensor has a leading client dimension, so the result equals training each client
-separately. Clients are sorted by their number of steps, so those still training always form a
-prefix. A `Learner` computes the gradients.
+Every trainable tensor has a leading client dimension, and the result equals training each client
+separately. Clients are sorted by decreasing number of mini-batches, so those that are still
+training always occupy the first rows.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from fedscale.payload import BUFFERS, DRAWS, Payload
 
 @dataclass(frozen=True)
 class CohortData:
-    """The training samples of a cohort, each stored once.
+    """The training samples of a group of clients, and which client holds which samples.
 
     Attributes:
         inputs: (N, …) samples, preprocessed by the learner.
@@ -159,9 +159,8 @@ def train(
     round = me.step.seed_round if me and me.step.wave else round  # Each wave has new batches.
     streams = client_streams(seed, "batches", round, clients)
     schedule, load = _plan_batches(data, active, local, streams, me)
-    width = min(local.batch_size, schedule.largest)
-    if me is not None and width < local.batch_size:  # Padding must not depend on the cohort.
-        width = min(local.batch_size, int(me.facts["samples"].max(initial=width)))
+    # Padding affects rounding, so it must not depend on which clients train together.
+    width = min(local.batch_size, max(schedule.largest, me.max_samples if me else 0))
     grad_fn: GradientFunction = partial(learner.gradients, pad=width, chunk=chunk)
     if loss is not None:
         payload |= loss.beside()
@@ -180,7 +179,7 @@ def train(
 def _learning_rates(
     local: Local, names: Sequence[str], round: int, me: Clients | None
 ) -> dict[str, float]:
-    """Return each parameter's scheduled learning rate in the current round or cycle."""
+    """Return each parameter's current learning rate, after warm-up, decay and scheduling."""
     round = (me and me.step.cycle) or round
     scheduled = local.warmup_rounds or local.lr_schedule != "constant"
     factor = schedule_factor(local, round, training_rounds(me.run)) if me and scheduled else 1
@@ -211,12 +210,12 @@ def _plan_batches(
 
 
 def _pool_data(me: Clients, active: np.ndarray) -> tuple[CohortData, list[np.ndarray]]:
-    """Pool all clients' samples on the active client, for the centralized baseline.
+    """Give all clients' samples to the one client that trains in the centralized baseline.
 
-    Return the pooled data and each client's indices into the training split.
+    Return the pooled data and each client's indices into the training set.
     """
     split = me.dataset.train
-    pooled = np.sort(me.run.data.partition_of(split, me.run.seed).indices)
+    pooled = np.sort(me.partition.indices)
     samples = [pooled if trains else pooled[:0] for trains in active]
     labels = torch.as_tensor(me.run.task.targets(split, me.dataset)[pooled])
     positions = [np.arange(len(rows)) for rows in samples]
@@ -247,18 +246,18 @@ def _write_back(*pairs: tuple[Payload, Payload]) -> None:
     """Copy back tensors that a custom optimizer reassigned instead of updating in place.
 
     Args:
-        pairs: views of the training state, and the payload that was passed to the optimizer.
+        pairs: the original tensors by name, and the copy of that dict given to the optimizer.
 
     Raises:
-        ValueError: the optimizer added a new entry.
+        ValueError: the optimizer added a tensor that its `init` did not create.
     """
     assigned = []
     for entries, updated in pairs:
         for name, value in updated.items():
             if name not in entries:
                 raise ValueError(
-                    f"update() added the optimizer state {name}; create it in init()"
-                    ", where a custom optimizer must define all of its state tensors"
+                    f"the custom optimizer's update() added the optimizer state {name}; create it "
+                    "in init(), which must define all state tensors"
                 )
             if value is not entries[name]:
                 assigned.append((entries[name], value.clone()))  # it may be a view of another entry
@@ -278,9 +277,8 @@ def _batch_gradients(
     For an optimizer such as SAM, the gradients are recomputed at the perturbed parameters.
     """
     snapshot = {}
-    if overrides_hook(
-        optimizer, "perturb"
-    ):  # The second pass reuses the dropout masks and buffers.
+    if overrides_hook(optimizer, "perturb"):
+        # The second pass reuses the dropout masks and buffers.
         snapshot = {k: v.clone() for k, v in state.items() if k == DRAWS or k.startswith(BUFFERS)}
     grads, loss = grad_fn(state, *batch)
     grads = Payload({name: grads[name] for name in params})

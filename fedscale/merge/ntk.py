@@ -64,16 +64,15 @@ class NTK(Merge):
         return ("local", "optimizer")
 
     def check(self, run: RunSettings) -> None:
-        """Reject personalized classifier heads."""
+        """Reject personalized classifier heads, because NTK-DFL averages whole models."""
         if self.head == "local":
             raise ValueError(
-                "merge.head=local: must be mixed when merge.name=ntk, because NTK-DFL averages "
-                "whole models, including their classifier heads"
-                "; set merge.head=mixed"
+                "merge.head=local: NTK-DFL (merge.name=ntk) averages whole models, so clients "
+                "cannot keep personal classifier heads; set merge.head=mixed"
             )
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Return the search range for the integration time, which acts as the learning rate."""
+        """Return the tuning range of the gradient flow's duration, NTK-DFL's learning rate."""
         return {"time": "0.3..300:log"}
 
     def initial(self, me: Clients) -> Payload:
@@ -88,9 +87,10 @@ class NTK(Merge):
         return Payload({SENT: 4 * (weights + counts * (classes * weights + classes + 1))})
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
-        """Return the bytes that each client would send for its Jacobian message in NTK-DFL.
+        """Return the bytes that each client would send for its Jacobian in NTK-DFL.
 
-        Return None unless `name` is the state entry that stores these sizes.
+        The simulation never builds the Jacobians; the tensor named "sent.jacobian" holds their
+        sizes instead. For any other `name`, return None so that the tensor's real size is counted.
         """
         return values.numpy().astype(np.float64) if name == SENT else None
 
@@ -104,10 +104,9 @@ class NTK(Merge):
 
         device, mean = near.model.device, near.mean()
         train = near.dataset.train
-        partition = near.run.data.partition_of(train, near.run.seed)
         for place in np.flatnonzero(near.active).tolist():
             neighbours = near.senders[near.heard(place)].tolist()
-            rows = np.concatenate([partition[client] for client in neighbours])
+            rows = np.concatenate([near.partition[client] for client in neighbours])
             if not len(rows):
                 continue
             x = near.model.view.ready(preprocess_rows(train, rows, near.model.inputs)).flatten(1)
@@ -156,12 +155,12 @@ def evolve(
         residual = total / len(x)
         back = (residual @ head) * slopes
         change = (back.T @ x, back.sum(0), residual.T @ hidden, residual.sum(0))
-        moved = [value - step for value, step in zip(start, change, strict=True)]
-        now = F.linear(F.linear(x, *moved[:2]).relu(), *moved[2:])
-        cross_entropy = CLASSES.total(now, y) / len(y)
-        error = cross_entropy if loss == "cross_entropy" else F.mse_loss(now, targets)
+        candidate = [value - step for value, step in zip(start, change, strict=True)]
+        logits = F.linear(F.linear(x, *candidate[:2]).relu(), *candidate[2:])
+        cross_entropy = CLASSES.total(logits, y) / len(y)
+        error = cross_entropy if loss == "cross_entropy" else F.mse_loss(logits, targets)
         if float(error) < lowest:
-            best, lowest = moved, float(error)
+            best, lowest = candidate, float(error)
     return best
 
 
@@ -172,11 +171,14 @@ def _residuals(
     times: Sequence[float],
     loss: str,
 ) -> Iterator[torch.Tensor]:
-    """Yield the integrated residual ∫₀ᵗ r(f(s)) ds, (N, K), for every t in `times`.
+    """Integrate the prediction error of a linearized model as it trains by gradient flow.
 
-    Each step assumes r is linear in f with slope c. Then its integral over a length h is
-    r (1 − exp(−c λ h)) / (c λ) along an eigenvector of H. For the squared error c is 1, and every
-    step is exact. For softmax c is ½, its largest slope, so no step overshoots.
+    For each t in `times`, yield the integral of (prediction − target) from 0 to t, with shape
+    (samples, classes). The weight change at time t follows from this integral.
+
+    Each integration step treats the error as linear in the logits, which has a closed-form solution
+    along each eigenvector of `kernel`. For the squared loss, the slope is 1 and the step is exact.
+    For cross-entropy, softmax's largest slope of ½ is used, so that no step overshoots.
     """
     slope, steps = (0.5, STEPS) if loss == "cross_entropy" else (1.0, 1)
     values, vectors = torch.linalg.eigh(kernel)
@@ -185,8 +187,8 @@ def _residuals(
     for t in times:
         lengths = -torch.expm1(-slope * values * (t - before) / steps) / (slope * values)
         for _ in range(steps):
-            now = outputs - vectors @ (values * total)
-            residual = (now.softmax(1) if loss == "cross_entropy" else now) - targets
+            logits = outputs - vectors @ (values * total)
+            residual = (logits.softmax(1) if loss == "cross_entropy" else logits) - targets
             total = total + lengths * (vectors.T @ residual)
         yield vectors @ total
         before = t

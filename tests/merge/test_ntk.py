@@ -120,6 +120,15 @@ def test_bytes_are_those_of_the_protocol():
     assert row["bytes_sent"] == 4 * numbers
 
 
+@pytest.mark.parametrize(("method", "keys"), [("ntkdfl", SMALL), ("centralized", {})])
+def test_rounds_do_not_repartition_the_data(method, keys, monkeypatch):
+    session = run(config(method, **keys))
+    before = session.payload()["head.weight"].copy()
+    monkeypatch.setattr(type(session.config.data), "partition_of", None)
+    session.advance()
+    assert (session.payload()["head.weight"] != before).any()
+
+
 def test_idle_clients_do_not_learn():
     session = run(config("ntkdfl", **SMALL, **{"regime.participation": 0.5}))
     before, step = session.payload(), next(session.steps)
@@ -144,7 +153,7 @@ def test_the_same_network_can_be_trained_by_gradients():
         ({"backbone.train": "head"}, "needs backbone.train=all"),
         ({"regime.name": "server"}, "needs .* or regime.name=gossip"),
         ({"regime.train_rounds": 1}, "needs regime.train_rounds=0"),
-        ({"merge.head": "local"}, "merge.head=local: must be mixed"),
+        ({"merge.head": "local"}, "merge.head=local: .* set merge.head=mixed"),
         ({"local.lr": 0.1}, "has no use for local"),
     ],
 )
