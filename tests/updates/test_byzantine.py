@@ -118,6 +118,14 @@ def test_robust_runs_survive_non_finite_updates_and_score_honest_clients(rule, m
     assert {row["client"] for row in run.tables["clients"]} == {*range(9)}
 
 
+@pytest.mark.parametrize("compression", ["topk", "quantize"])
+@pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
+def test_non_finite_updates_are_also_discarded_after_compression(method, compression):
+    keys = {"compression__name": compression, "merge__name": "median", "rounds": 2, **LAST_THREE}
+    moved = change(method, attack=Broken(), **keys)[:9]
+    assert np.isfinite(moved).all() and moved.any(axis=1).all()
+
+
 def test_the_mean_diverges_on_a_non_finite_update():
     with pytest.raises(DivergedError, match="round 1, client 9"):
         train(attack=Broken(), **LAST_THREE)

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import fedscale as fs
+from tests.engine import test_methods
 from tests.support import tabular, tiny_run
 from tests.updates.support import models, train
 
@@ -105,12 +106,36 @@ def test_a_pair_has_an_effect_or_is_refused(method, component):
         ("dense", ("privacy", "alie"), "distil"),
         ("fedpft", ("privacy", "robust"), "statistics"),
         ("fedcgs", ("privacy", "robust"), "statistics"),
+        ("fedpft", ON_UPDATES, "trains none"),
+        ("fedcgs", ON_UPDATES, "trains none"),
+        ("centralized", COMPONENTS, "centralized"),
     ],
 )
 def test_other_kinds_of_messages_are_refused(method, components, reason):
     for component in components:
         with pytest.raises(fs.ConfigError, match=reason):
             fs.preset(method, "offline", COMPONENTS[component])
+
+
+@pytest.mark.usefixtures("small_transformers")
+@pytest.mark.parametrize(
+    ("method", "keys", "components"),
+    [
+        ("dense", {}, ("compression", "sign_flip", "label_flip")),
+        ("pfpt", {"rounds": 1, "merge.loops": 1, "regime.participation": 1}, ("label_flip",)),
+        ("fedcgs", {}, ("label_flip",)),
+        ("fedpft", {"data.train_size": 120}, ("label_flip",)),
+    ],
+)
+def test_the_remaining_pairs_have_an_effect(method, keys, components):
+    def final_state(settings):
+        config = test_methods.config(method, **keys | settings)
+        return tiny_run.finish(test_methods.run(config)).payload()
+
+    plain = final_state({})
+    for component in components:
+        changed = final_state(COMPONENTS[component])
+        assert not tiny_run.same(plain, {name: changed[name] for name in plain})
 
 
 ALL = COMPONENTS["privacy"] | {"compression.name": "quantize", "attack.name": "gaussian"}

@@ -6,6 +6,7 @@ import torch
 
 import fedscale as fs
 from fedscale.updates.compression import Quantize, RandK, TopK
+from tests.engine import test_methods
 from tests.support.tiny_run import finish
 from tests.updates.support import change, column, models, start, train
 
@@ -14,6 +15,8 @@ RING = {"graph__name": "ring", "graph__resample": False}
 
 class Pull(fs.Local):
     """A deterministic update that differs between clients."""
+
+    cohort_aware = True
 
     def train(self, me):
         return me.trained * (0.5 + 0.04 * np.array(me.ids))
@@ -57,6 +60,16 @@ def test_choco_reaches_consensus_on_a_ring(compression):
     assert np.abs(change("dpsgd", clients=6, compression=compression, **keys) - mean).max() < 1e-5
 
 
+@pytest.mark.parametrize(("factor", "converges"), [(1, True), (3, False)])
+def test_the_default_gamma_of_topk_is_near_the_stability_limit(factor, converges):
+    compression, rng = TopK(ratio=0.05), np.random.default_rng(0)
+    x, estimate = rng.standard_normal((16, 400)), np.zeros((16, 400))
+    for _ in range(200):  # CHOCO on a complete graph.
+        estimate += top(x - estimate, 20)
+        x += factor * compression.default_gamma * (estimate.mean(0) - estimate)
+    assert x.std(0).mean() < 1e-3 if converges else x.std(0).mean() > 1
+
+
 @pytest.mark.parametrize("kind", [RandK(ratio=0.5), Quantize(bits=1), Quantize(bits=3)], ids=repr)
 def test_random_compressors_are_contractive_with_feedback_and_unbiased_without(kind):
     rng, x = np.random.default_rng(0), torch.linspace(-1, 0.7, 600) ** 3
@@ -88,6 +101,19 @@ def test_bytes_per_client(method, keys, sent, downloaded):
     run = train(method, **keys)
     assert column(run, "bytes_sent") == [12 * sent] * 4
     assert column(run, "bytes_downloaded") == [12 * downloaded] * 4
+
+
+def test_downloads_include_the_weight_corrections_of_fedex_lora():
+    keys = {"backbone__name": "mlp", "backbone__width": 8, "backbone__train": "lora", "rounds": 1}
+    row = train(merge__name="products", **keys).last()
+    assert row["bytes_downloaded"] - row["bytes_sent"] == 12 * 4 * (8 * 6)
+
+
+@pytest.mark.usefixtures("small_transformers")
+def test_clients_download_a_closed_form_head_instead_of_the_statistics():
+    run = finish(test_methods.run(test_methods.config("afl")))
+    head = sum(run.payload()[name].nbytes for name in ("head.weight", "head.bias"))
+    assert run.last()["bytes_downloaded"] == head
 
 
 def test_only_clients_that_trained_have_a_residual():

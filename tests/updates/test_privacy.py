@@ -6,8 +6,10 @@ import torch
 from opacus.accountants import RDPAccountant
 
 import fedscale as fs
+from fedscale.records import packs
 from fedscale.updates.privacy import count_releases
 from tests.support import tabular, tiny_run
+from tests.sweep.test_extend_rounds import ready
 from tests.updates.support import change, column, local_updates, start, train
 
 
@@ -17,6 +19,7 @@ class Still(fs.Local):
 
 
 class Without(fs.Local):
+    cohort_aware = True
     client: int = -1
 
     def train(self, me):
@@ -52,6 +55,14 @@ def test_only_central_noise_is_amplified_by_sampling(method, mode, rate):
 
 def test_a_target_budget_is_spent_but_not_exceeded():
     assert 1.998 <= train(privacy__epsilon=2).last()["privacy_epsilon"] <= 2
+
+
+@pytest.mark.parametrize(("key", "extended"), [("privacy.noise", 1), ("privacy.epsilon", 0)])
+def test_a_longer_run_does_not_reuse_rounds_with_less_noise(key, extended, tmp_path):
+    config = tabular.config(**{key: 2, "regime.participation": 1})
+    tiny_run.finish(tabular.start(config, tmp_path))
+    packs.pack(tmp_path, "tiny")
+    assert ready(tmp_path, [config.replace({"rounds": 8})]) == extended
 
 
 @pytest.mark.parametrize(
