@@ -1,7 +1,7 @@
-"""Ridge regression in closed form: FedOPAL's head.
+"""Solve for a linear classifier in closed form by ridge regression, in float64.
 
-FedOPAL: arXiv 2607.08368. AFL: He et al. 2025, "AFL: a single-round analytic approach for
-federated learning with pre-trained models". Everything is float64.
+This is the classifier head of FedOPAL (arXiv:2607.08368) and of AFL (He et al. 2025, "AFL: a
+single-round analytic approach for federated learning with pre-trained models").
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class SingularSystemError(ValueError):
 
 
 def ridge_solve(R: Tensor, C: Tensor, lam: float) -> Tensor:
-    """Return the (d, K) float64 ridge solution W = (R + λI)⁻¹ C, equation (9) of FedOPAL.
+    """Return the ridge regression weights (R + λI)⁻¹ C for d features and K classes, as (d, K).
 
     The regression has one-hot targets and no intercept. A class without samples gets a zero column.
     If λ is too small to make R + λI invertible in float64, a warning is logged and the result is
@@ -40,7 +40,7 @@ def ridge_solve(R: Tensor, C: Tensor, lam: float) -> Tensor:
     """
     R, C = R.double(), C.double()
     system = R + lam * torch.eye(len(R), dtype=torch.float64, device=R.device)
-    return solve(system, C, system.diagonal(), lam=lam, name="R + λI")
+    return solve(system, C, system.diagonal(), lam=lam, name="the Gram matrix R + λI")
 
 
 def solve(
@@ -52,18 +52,18 @@ def solve(
     name: str,
     samples: float = 0,
 ) -> Tensor:
-    """Solve a symmetric positive semi-definite (d, d) system for (d, K) right-hand sides.
+    """Solve `system @ X = right` for X, where `system` is symmetric positive semi-definite.
 
     Rows and columns are first divided by √size, so that feature scales and cancellation errors do
     not affect the numerical rank. Cholesky factorization is used if LAPACK's condition estimate
     allows it, and a truncated eigendecomposition otherwise.
 
     Args:
-        system: The matrix, including λI.
+        system: The (d, d) matrix, with the regularization already added to its diagonal.
         right: The right-hand sides.
         size: The (d,) diagonal before any cancellation. Entry (i, j) of the matrix is accurate to
             about eps·√(size_i size_j).
-        lam: λ. If positive, directions below the numerical resolution are dropped.
+        lam: The regularization weight λ. If positive, numerically singular directions are dropped.
         name: The matrix's name in messages.
         samples: The number of summed terms if cancellation occurred, which scales the tolerance.
 
@@ -72,29 +72,44 @@ def solve(
         ValueError: A value is not finite or the matrix is not positive semi-definite.
     """
     scale, scaled = _equilibrate(system, right, size, name)
-    d = len(system)
-    resolution = (10 * d + samples) * EPS
+    resolution = (10 * len(system) + samples) * EPS
     factor, failed = torch.linalg.cholesky_ex(scaled)
     if not int(failed) and _is_well_conditioned(scaled, factor, resolution):
         return _check_finite(
             scale[:, None] * torch.cholesky_solve(scale[:, None] * right, factor), name
         )
+    return _solve_truncated(scaled, scale, right, resolution, lam, name)
 
+
+def _solve_truncated(
+    scaled: Tensor, scale: Tensor, right: Tensor, resolution: float, lam: float, matrix_name: str
+) -> Tensor:
+    """Return the minimum-norm solution of a nearly singular linear system by eigendecomposition.
+
+    `scaled` is the system's matrix with its rows and columns multiplied by `scale`. Eigenvalues
+    below the relative tolerance `resolution` are treated as zero.
+    """
+    d = len(scaled)
     values, vectors = torch.linalg.eigh(scaled)
     largest = max(float(values[-1]), 1.0)
     if float(values[0]) < -1e-5 * largest:
-        raise ValueError(f"{name} must be positive semi-definite but has a negative eigenvalue")
+        raise ValueError(
+            f"the classifier head cannot be computed, because {matrix_name} must be positive "
+            "semi-definite but has a negative eigenvalue; check any custom code that computes or "
+            "aggregates the feature statistics"
+        )
     kept = values > resolution * largest
     rank = int(kept.sum())
     if rank < d and lam == 0:
         raise SingularSystemError(
-            f"head.lam=0: {name} has rank {rank} of {d} (fewer samples than features, or linearly "
-            "dependent features); use head.lam > 0, for example 1e-3"
+            f"head.lam=0: the classifier head needs regularization, because {matrix_name} has rank "
+            f"{rank} of {d} (fewer samples than features, or linearly dependent features); use "
+            "head.lam > 0, for example 1e-3"
         )
     log.warning(
         "head.lam=%g: %s is ill-conditioned (condition number %.3g) and was solved in %d of %d "
         "directions; increase head.lam to use all of them",
-        lam, name, largest / max(abs(float(values[0])), 1e-300), rank, d,
+        lam, matrix_name, largest / max(abs(float(values[0])), 1e-300), rank, d,
     )  # fmt: skip
     inner = (vectors[:, kept].T @ (scale[:, None] * right)) / values[kept, None]
     solution = scale[:, None] * (vectors[:, kept] @ inner)
@@ -102,38 +117,51 @@ def solve(
     # eigenvectors is zeroed first, because feature scales would amplify it.
     dropped = vectors[:, ~kept]
     null_space, _ = torch.linalg.qr(scale[:, None] * dropped.where(dropped.abs() > resolution, 0))
-    return _check_finite(solution - null_space @ (null_space.T @ solution), name)
+    return _check_finite(solution - null_space @ (null_space.T @ solution), matrix_name)
 
 
-def _equilibrate(system: Tensor, right: Tensor, size: Tensor, name: str) -> tuple[Tensor, Tensor]:
+def _equilibrate(
+    system: Tensor, right: Tensor, size: Tensor, matrix_name: str
+) -> tuple[Tensor, Tensor]:
     """Rescale a linear system's matrix to improve its conditioning.
 
     Row and column i are divided by √size[i]. Return the (d,) scale factors and the scaled matrix.
     """
     if not (system.isfinite().all() and right.isfinite().all()):
-        raise ValueError(f"{name} has NaN or infinite values; check the data and the learning rate")
+        raise ValueError(
+            f"the classifier head cannot be computed, because {matrix_name} has NaN or infinite "
+            "values; check the data for missing values, or lower the learning rate"
+        )
     if (size < 0).any():
         raise ValueError(
-            f"{name} must be positive semi-definite but has a negative diagonal entry; check how "
-            "the feature statistics were computed and aggregated"
+            f"the classifier head cannot be computed, because {matrix_name} must be positive "
+            "semi-definite but has a negative diagonal entry; check any custom code that computes "
+            "or aggregates the feature statistics"
         )
     scale = size.where(size > 0, 1).rsqrt()
     scaled = scale[:, None] * system * scale
     if not torch.allclose(scaled, scaled.T, rtol=0, atol=1e-8):
-        raise ValueError(f"{name} must be a symmetric matrix")
+        raise ValueError(
+            f"the classifier head cannot be computed, because {matrix_name} must be a symmetric "
+            "matrix but is not; check any custom code that computes the feature statistics"
+        )
     return scale, scaled
 
 
 def _is_well_conditioned(matrix: Tensor, factor: Tensor, resolution: float) -> bool:
-    """Return whether 1/‖A⁻¹‖₁, estimated from the Cholesky factor, exceeds the rounding error."""
+    """Return whether `matrix` is far enough from singular to solve with its Cholesky `factor`.
+
+    `resolution` is the relative rounding error of the matrix's elements.
+    """
     norm = float(torch.linalg.matrix_norm(matrix, 1))
     condition, _ = dpocon(factor.cpu().numpy().T, norm, uplo="U")
     return float(condition) * norm > resolution * max(norm, 1.0)
 
 
-def _check_finite(solution: Tensor, name: str) -> Tensor:
+def _check_finite(solution: Tensor, matrix_name: str) -> Tensor:
     if not solution.isfinite().all():
         raise ValueError(
-            f"{name}: its solution overflows float64; rescale the features or increase head.lam"
+            f"computing the classifier head from {matrix_name} overflows float64; rescale the "
+            "features or increase the regularization head.lam"
         )
     return solution

@@ -32,9 +32,10 @@ class Head(Part):
         return type(self).describe is not Head.describe
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Return ("local", "optimizer") to mark these settings as unused if nothing is trained.
+        """Return the groups of settings that have no effect with this classifier head.
 
-        That is the case for a closed-form head on a frozen backbone without prompts.
+        A closed-form head on a frozen backbone without prompts needs no training, so the "local"
+        and "optimizer" settings are unused.
         """
         backbone, prompts = run["backbone"], run["prompts"]
         prompted = prompts.count and "prompts" not in backbone.unused_slots(run)
@@ -44,14 +45,16 @@ class Head(Part):
     def check(self, run: RunSettings) -> None:
         """Reject backbones that do not provide frozen features when the head needs them."""
         if self.from_statistics and not run.backbone.frozen:
-            alternative = ", or backbone.train=head" if hasattr(run.backbone, "train") else ""
+            compatible_settings = ["head.name=trained"]
+            if hasattr(run.backbone, "train"):
+                compatible_settings.append("backbone.train=head")
             raise ValueError(
-                f"{self.as_setting}: needs a frozen backbone, not {run.backbone.display_name}; "
-                f"use head.name=trained{alternative}"
+                f"{self.as_setting}: this closed-form classifier needs a frozen backbone, not "
+                f"{run.backbone.display_name}; use {' or '.join(compatible_settings)}"
             )
         if self.normalise and run.prompts is None:
             raise ValueError(
-                f"head.normalise=True: needs a frozen transformer, not "
+                "head.normalise=True: feature normalization needs a frozen transformer, not "
                 f"{run.backbone.display_name}; use head.normalise=False"
             )
 

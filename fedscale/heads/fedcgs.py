@@ -1,4 +1,4 @@
-"""FedCGS: a Gaussian classifier from class sums and one shared covariance, in one round.
+"""FedCGS: a one-shot Gaussian classifier from per-class feature means and a shared covariance.
 
 Guan et al. 2025, "Capture global feature statistics for one-shot federated learning".
 """
@@ -17,24 +17,23 @@ ABSENT_CLASS_OFFSET = -math.log(1e300)
 
 
 def fit_head(sums: Tensor, counts: Tensor, gram: Tensor, gamma: float) -> tuple[Tensor, Tensor]:
-    """Return the float64 weights W (d, K) and bias b (K,) of the classifier argmax(Wᵀf + b).
+    """Return the weights (d, K) and bias (K,) of FedCGS's classifier for d features and K classes.
 
-    With A = Σ f, B = Σ f fᵀ, N samples, N_c of class c and their mean μ_c:
-    μ = A/N, S = (B − μAᵀ − Aμᵀ + Nμμᵀ)/(N − 1) + γI, W_c = S⁻¹μ_c,
-    b_c = −½ μ_cᵀS⁻¹μ_c + log(N_c/N).
+    Let S be the sample covariance of all features plus `gamma` on the diagonal. A class with mean
+    feature vector μ and relative frequency p gets the weights S⁻¹μ and the bias log p − ½ μᵀS⁻¹μ.
 
     As in the paper, S is the total covariance, not the within-class covariance of linear
     discriminant analysis (LDA). The two classifiers agree if these covariances are equal or if
     there are two classes of equal size.
 
-    A class without samples copies the weights of the largest class with a bias 690 lower, so it is
+    A class without samples copies the weights of the largest class with a much lower bias, so it is
     never predicted and losses stay finite.
 
     Args:
-        sums: (d, K) per-class feature sums. A is the sum of the columns.
-        counts: (K,) class sizes N_c, which may be fractional after gossip.
-        gram: The (d, d) Gram matrix B.
-        gamma: γ ≥ 0. A value below the float64 resolution of S acts as the limit γ → 0.
+        sums: (d, K) per-class feature sums.
+        counts: (K,) class sizes, which may be fractional after gossip.
+        gram: The (d, d) Gram matrix of the features.
+        gamma: The regularization γ ≥ 0. A value too small for float64 acts as the limit γ → 0.
 
     Raises:
         SingularSystemError: γ = 0 and S is numerically singular.
@@ -45,15 +44,15 @@ def fit_head(sums: Tensor, counts: Tensor, gram: Tensor, gamma: float) -> tuple[
     total = counts.sum()
     if not float(total) > 1:
         raise ValueError(
-            f"FedCGS needs more than 1 training sample, got {float(total):g}"
-            "; add training data so that the feature covariance can be estimated"
+            "FedCGS needs more than 1 training sample to estimate the feature covariance, but got "
+            f"{float(total):g}; add training data"
         )
     A = sums.sum(dim=1)
     mean = A / total
     cross = torch.outer(mean, A)
     S = (gram - cross - cross.T + total * torch.outer(mean, mean)) / (total - 1)
     S = S + gamma * torch.eye(d, dtype=torch.float64, device=S.device)
-    # If |μ| far exceeds the standard deviation, B − Nμμᵀ suffers from cancellation.
+    # If the mean far exceeds the standard deviation, computing S suffers from cancellation.
     size = gram.diagonal() / (total - 1) + gamma
     present = counts > 0
     means = sums[:, present] / counts[present]

@@ -1,4 +1,4 @@
-"""FedPFT: a server trains the classifier on samples of the clients' Gaussian mixtures."""
+"""FedPFT: the server trains a classifier on features drawn from the clients' Gaussian mixtures."""
 
 from __future__ import annotations
 
@@ -22,20 +22,21 @@ class FedPFT(Head):
     needs: ClassVar[Set[str]] = {"server", "classes"}
 
     def check_labels(self, run: RunSettings, labels: np.ndarray) -> None:
-        """Reject a partition in which no client has enough samples of any class."""
+        """Reject a partition in which no client has enough samples to fit a Gaussian mixture."""
         from fedscale.heads.mixtures import CLASS_SIZE_CUTOFF
 
         if labels.max() <= CLASS_SIZE_CUTOFF:
             raise ValueError(
-                f"head.name=fedpft: needs more than {CLASS_SIZE_CUTOFF} samples of one class on "
-                f"some client, "
-                f"but the maximum is {labels.max()}; raise data.train_size or lower data.clients"
+                f"head.name=fedpft: fitting a Gaussian mixture needs more than {CLASS_SIZE_CUTOFF} "
+                f"samples of one class on some client, but the maximum is {labels.max()}; raise "
+                "data.train_size or lower data.clients"
             )
 
     def describe(self, me: Clients) -> Payload:
-        """Fit each client's Gaussian mixtures and return them as (C, K, J, 2d + 1) float64.
+        """Fit a Gaussian mixture to each client's features of each class, to send to the server.
 
-        The axes are clients, classes, mixture components, and a mass with d means and d variances.
+        The returned tensor has shape (clients, classes, components, values). A component's values
+        are its weight times the class size, followed by its mean and variance of each feature.
         """
         from fedscale.heads import mixtures
 
@@ -50,7 +51,10 @@ class FedPFT(Head):
         return Payload({MIXTURES: torch.stack(sent)})
 
     def message_bytes(self, name: str, values: torch.Tensor) -> np.ndarray | None:
-        """Return each client's upload size, counting only classes that have a mixture."""
+        """Return the bytes that each client needs to upload its per-class Gaussian mixtures.
+
+        Classes without a mixture are not counted. Return None if `name` is any other tensor.
+        """
         from fedscale.heads import mixtures
 
         if name != MIXTURES:
@@ -58,7 +62,7 @@ class FedPFT(Head):
         return np.array([float(mixtures.message_bytes(each)) for each in values.numpy()])
 
     def serve(self, everyone: Clients) -> Payload:
-        """Train the classifier on features sampled from all clients' mixtures."""
+        """Train the server's classifier on features drawn from all clients' Gaussian mixtures."""
         from fedscale.heads import mixtures
 
         sent = everyone.payload[MIXTURES].cpu().numpy()

@@ -1,4 +1,4 @@
-"""The `metric` component: evaluation metrics recorded in addition to the task's score."""
+"""Additional evaluation metrics, such as F1, a scikit-learn metric or a user's function."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ class Metric(Part):
     direction from the column name."""
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Return `("metric",)` to mark this component as unused if no metric was chosen."""
+        """Return `("metric",)` if no extra metric was chosen, so that its settings are left out."""
         return ("metric",) if type(self) is Metric else ()
 
     def check(self, run: RunSettings) -> None:
-        """Check `greater_is_better`, which declares whether a search maximizes this metric."""
+        """Validate `greater_is_better`, which tells hyperparameter search whether to maximize."""
         check_direction(self.greater_is_better, self.columns)
 
     def measure(self, labels: np.ndarray, logits: np.ndarray) -> Mapping[str, float]:
@@ -58,7 +58,10 @@ class Metric(Part):
             labels: Test labels: (B,) int64 for classification, otherwise the task's targets.
             logits: (B, K) float32 model outputs.
         """
-        raise NotImplementedError(f"{type(self).__name__} must implement measure()")
+        raise NotImplementedError(
+            f"the metric {type(self).__name__} must implement measure(labels, logits), which "
+            "returns a dict of metric values"
+        )
 
     def numbers(self, labels: np.ndarray, logits: np.ndarray) -> dict[str, float]:
         """Compute the metric with `measure` and return a validated {column name: float} dict.
@@ -68,25 +71,26 @@ class Metric(Part):
         """
         values = self.measure(labels, logits)
         if not isinstance(values, Mapping) or {*values} != {*self.columns}:
-            got = (
+            keys_or_type = (
                 ", ".join(map(str, values))
                 if isinstance(values, Mapping)
                 else type(values).__name__
             )
             raise ValueError(
-                f"measure returned {got}; return a dict with the keys {', '.join(self.columns)}"
-                " from the custom metric's measure() method"
+                f"the custom metric's measure() returned {keys_or_type}; return a dict with the "
+                f"keys {', '.join(self.columns)}"
             )
         for name, value in values.items():
             if not isinstance(value, int | float | np.number) and getattr(value, "ndim", 1):
                 raise ValueError(
-                    f"{name} is {type(value).__name__}, not a number; a metric must return a scalar"
+                    f"the metric {name} is {type(value).__name__}, not a number; return a single "
+                    "scalar, for example the mean over samples or classes"
                 )
         return {name: float(values[name]) for name in self.columns}
 
     @classmethod
     def class_for(cls, found: Any) -> type[Part] | None:
-        """Wrap a metric function in a component class. Return None for any other object."""
+        """Return a `Metric` subclass that wraps `found` if it is a function; otherwise None."""
         return _wrap_function(found) if isinstance(_unwrap(found), FunctionType) else None
 
 
@@ -121,8 +125,8 @@ def _labels_come_second(names: list[str]) -> bool:
 def _wrap_function(function: Any) -> type[Metric]:
     """Wrap a metric function in a `Metric` subclass that records it under the function's name.
 
-    The name of the wrapper's base class is hashed into the run ID, so results computed from one
-    kind of input are never reused for another.
+    The base class determines whether the function gets predicted classes or continuous scores. Its
+    name is part of the run ID, so results computed from one are never reused for the other.
     """
     inner, names = _unwrap(function), [*parameters(function)]
     base: type[_Function] = _Function
@@ -142,15 +146,15 @@ def _wrap_function(function: Any) -> type[Metric]:
 
 
 class _Function(Called, Metric):
-    """A metric function that takes labels and predictions."""
+    """Adapter that turns a function of (labels, predictions) into a `Metric`."""
 
     def check(self, run: RunSettings) -> None:
         super().check(run)
         (function,) = self.source
         if _is_sklearn(function) and not {*LABEL_NAMES, "y1"} & {*[*parameters(function)][:1]}:
             raise ValueError(
-                f"{self.columns[0]} does not compare labels with predictions; choose a metric "
-                "that does, such as sklearn.metrics:roc_auc_score"
+                f"the function {self.columns[0]} does not compare labels with predictions; choose "
+                "a metric that does, such as sklearn.metrics:roc_auc_score"
             )
 
     def _arguments(self, labels: np.ndarray, logits: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -183,7 +187,7 @@ class _NamedInputFunction(_Function):
 
 
 class _SklearnScoreFunction(_Function):
-    """A scikit-learn metric that takes probabilities or decision values."""
+    """Adapter for a scikit-learn metric that takes probabilities or scores, such as ROC AUC."""
 
     def measure(self, labels: np.ndarray, logits: np.ndarray) -> Mapping[str, float]:
         (function,), (name,) = self.source, self.columns

@@ -1,6 +1,7 @@
 """Convert model outputs to what a metric function expects: predictions, probabilities or logits.
 
-Throughout, `labels` has shape (B,), or (B, K) for multi-label data, and `logits` has shape (B, K).
+For B samples and K classes, `logits` has shape (B, K). `labels` has shape (B,), or (B, K) for
+multi-label data.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def predictions(labels: np.ndarray, logits: np.ndarray) -> np.ndarray:
 
 
 def probabilities(labels: np.ndarray, logits: np.ndarray) -> np.ndarray:
-    """Return (B, K) probabilities: a softmax over classes, or a sigmoid for each binary label."""
+    """Convert logits to probabilities: a softmax over classes, or a sigmoid per binary label."""
     from scipy.special import expit, softmax
 
     if labels.ndim == 1 and logits.shape[1] > 1:
@@ -60,9 +61,10 @@ def probabilities(labels: np.ndarray, logits: np.ndarray) -> np.ndarray:
 
 
 def class_scores(labels: np.ndarray, logits: np.ndarray) -> np.ndarray:
-    """Return scikit-learn's `y_score`: (B,) probabilities of class 1 if binary, otherwise (B, K).
+    """Convert logits to the `y_score` argument of scikit-learn's metrics.
 
-    For regression, return the predicted values.
+    This is the probability of class 1 for binary classification, all class probabilities for more
+    classes, and the predicted value for regression.
     """
     if labels.ndim == 1 and logits.shape[1] == 1 and not _is_binary(labels):
         return logits[:, 0]
@@ -88,7 +90,9 @@ def call_sklearn(
     logits: np.ndarray,
     options: dict[str, Any],
 ) -> float:
-    """Call one of `SKLEARN_SCORE_METRICS` with scores in the form that it documents.
+    """Evaluate a scikit-learn metric that needs continuous scores, such as ROC AUC or log loss.
+
+    The logits are converted to the probabilities or margins that the metric expects.
 
     Args:
         function: The metric, possibly wrapped in `functools.partial`.
@@ -105,7 +109,10 @@ def call_sklearn(
         if name in _THRESHOLD_CURVES:
             return _one_vs_rest(function, labels == 1, logits, options)
         if name == "top_k_accuracy_score":
-            raise ValueError("top-k accuracy needs one class per sample; choose another metric")
+            raise ValueError(
+                "top-k accuracy needs one class per sample, but the data is multi-label; choose "
+                "another metric, such as sklearn.metrics:roc_auc_score"
+            )
         pairs = zip(labels.T, logits.T[:, :, None], strict=True)
         return float(np.mean([call_sklearn(function, name, *pair, options) for pair in pairs]))
     if len(classes) == 2:

@@ -1,4 +1,4 @@
-"""FedPFT: clients send Gaussian mixtures of their features, the server trains a head on samples.
+"""Fit Gaussian mixtures to client features and train a classifier on their samples (FedPFT).
 
 Beitollahi et al. 2024, "Parametric feature transfer: one-shot federated learning with foundation
 models", arXiv:2402.01862.
@@ -37,14 +37,14 @@ def fit(
     seed: int,
     client: int,
 ) -> Mixtures:
-    """Fit a 10-component diagonal Gaussian mixture to each class of one client.
+    """Fit a 10-component diagonal Gaussian mixture to one client's features of each class.
 
     The result depends on the seed, the client and the samples, but not on the thread count.
 
     Args:
         h: (N, d) features within the float32 range.
         y: (N,) integer labels in 0 … K−1.
-        num_classes: K.
+        num_classes: The number of classes K.
         seed: The run's seed.
         client: The client's ID.
 
@@ -62,7 +62,10 @@ def fit(
     h, y = torch.as_tensor(h), torch.as_tensor(y)
     # A comparison with NaN is false.
     if not bool((h.double().abs() <= torch.finfo(torch.float32).max).all()):
-        raise ValueError("features must be finite and within float32's range; check the input data")
+        raise ValueError(
+            f"FedPFT cannot fit a Gaussian mixture for client {client}, because features must be "
+            "finite and within float32's range; check the data for missing or extreme values"
+        )
     features, labels = h.detach().cpu().double().numpy(), y.cpu().long().numpy()
     d = features.shape[1]
     mixtures = np.zeros((num_classes, COMPONENTS, 2 * d + 1))
@@ -77,8 +80,9 @@ def fit(
                 model.fit(class_features)
             except ValueError as error:
                 raise ValueError(
-                    f"features: the mixture of client {client}, class {label} cannot be fitted at "
-                    f"magnitude {np.abs(class_features).max():.3g}; use head.normalise=True"
+                    f"the Gaussian mixture of client {client}, class {label} cannot be fitted to "
+                    f"features as large as {np.abs(class_features).max():.3g}; use "
+                    "head.normalise=True to scale them to unit norm"
                 ) from error
         mass = len(class_features) * model.weights_
         mixtures[label] = np.column_stack((mass, model.means_, model.covariances_))
@@ -90,10 +94,8 @@ def sample(sent: NDArray[np.floating], *, seed: int) -> tuple[Tensor, Tensor]:
 
     Each mixture yields as many feature vectors as it was fitted on.
 
-    Each client has an independent random stream.
-
     Args:
-        sent: (M, K, J, 2d + 1) mixtures of all clients, in order.
+        sent: The result of `fit` for every client, stacked along the first axis.
         seed: The run's seed.
 
     Returns:
@@ -119,18 +121,21 @@ def sample(sent: NDArray[np.floating], *, seed: int) -> tuple[Tensor, Tensor]:
     sampled = np.concatenate(features)
     if np.abs(sampled).max() > np.finfo(np.float32).max:
         raise ValueError(
-            "features sampled from the mixtures overflow float32; use head.normalise=True"
+            "features sampled from the clients' Gaussian mixtures overflow float32; use "
+            "head.normalise=True to scale the features to unit norm"
         )
     return torch.from_numpy(sampled.astype(np.float32)), torch.tensor(labels)
 
 
 def train_head(h: Tensor, y: Tensor, num_classes: int, *, seed: int) -> tuple[Tensor, Tensor]:
-    """Train a linear head (K, d), (K,) float32 on cross-entropy: SGD from zeros, 50 epochs.
+    """Train a linear classifier on features `h` and labels `y`; return its weight and bias.
+
+    Training starts from zeros and minimizes the cross-entropy with 50 epochs of SGD.
 
     Args:
-        h: (N, d) float32.
+        h: (N, d) float32 features.
         y: (N,) integer labels in 0 … K−1.
-        num_classes: K.
+        num_classes: The number of classes K.
         seed: the run's seed, used for shuffling.
 
     Raises:
@@ -149,19 +154,22 @@ def train_head(h: Tensor, y: Tensor, num_classes: int, *, seed: int) -> tuple[Te
             optimizer.update(params, grads, moments, rates, 1)
     if not all(value.isfinite().all() for value in params.values()):
         raise ValueError(
-            f"features: the head overflows at magnitude {float(h.abs().max()):.3g}; use "
-            "head.normalise=True to train the classifier on unit-norm features"
+            "the classifier head overflows when it is trained on features as large as "
+            f"{float(h.abs().max()):.3g}; use head.normalise=True to scale them to unit norm"
         )
     return params["weight"], params["bias"]
 
 
 def learn(sent: NDArray[np.floating], *, seed: int) -> tuple[Tensor, Tensor]:
-    """Train the server's head on samples of the mixtures. Return weight (K, d) and bias (K,)."""
+    """Train a linear classifier on features drawn from the clients' Gaussian mixtures `sent`.
+
+    Return its weight (classes, features) and bias (classes,).
+    """
     h, y = sample(sent, seed=seed)
     return train_head(h, y, sent.shape[1], seed=seed)
 
 
 def message_bytes(message: NDArray[np.floating]) -> int:
-    """Return a client's upload in bytes: the mixture parameters and label of each fitted class."""
+    """Return the bytes needed to upload one client's Gaussian mixtures and their class labels."""
     classes = int((message[..., 0].sum(axis=1) > 0).sum())
     return classes * (message[0].size + 1) * message.itemsize

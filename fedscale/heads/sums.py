@@ -27,7 +27,11 @@ class Sums(Head):
     """Whether clients also send their number of samples per class."""
 
     def describe(self, me: Clients) -> Payload:
-        """Return each client's packed Gram matrix, per-class feature sums and class counts."""
+        """Compute the feature statistics that each client sends for a closed-form classifier.
+
+        These are the upper triangle of the Gram matrix, the per-class feature sums and, if the
+        classifier needs them, the class counts.
+        """
         from fedscale.local import statistics
 
         by_name: dict[str, list[torch.Tensor]] = {}
@@ -61,7 +65,10 @@ class Sums(Head):
 
         `sums` holds the Gram matrix and per-class feature sums, added over all clients.
         """
-        raise NotImplementedError(f"{type(self).__name__} must implement solve()")
+        raise NotImplementedError(
+            f"the classifier head {type(self).__name__} must implement solve(), which computes the "
+            "weight and bias from the summed feature statistics"
+        )
 
     def measure(self, deployed: Payload, average: Payload) -> dict[str, float]:
         """Return `head_error`, the mean relative error of the clients' classifier weights.
@@ -104,7 +111,7 @@ class Ridge(Sums):
         return {"lam": "1e-6..1e5:log"}
 
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:
-        """Solve the ridge regression."""
+        """Return ridge regression weights and a zero bias from the summed feature statistics."""
         from fedscale.heads.analytic import ridge_solve
         from fedscale.local.statistics import unpack_symmetric
 
@@ -126,7 +133,7 @@ class FedCGS(Sums):
         return {"lam": "1e-6..100:log"}
 
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the weights and bias of the Gaussian classifier."""
+        """Return the Gaussian classifier's weights and bias from the summed feature statistics."""
         from fedscale.heads import fedcgs
         from fedscale.local.statistics import unpack_symmetric
 

@@ -31,7 +31,7 @@ def _reflect(positions: np.ndarray, size: int) -> np.ndarray:
 
 
 class Augmenter:
-    """Loads augmented mini-batches. Each client has its own random stream in every round."""
+    """Loads mini-batches of randomly cropped and flipped images, seeded per client and round."""
 
     def __init__(
         self,

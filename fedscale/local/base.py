@@ -1,4 +1,4 @@
-"""The base class of local updates, which train the clients between two aggregations."""
+"""The base class of local training algorithms, and their learning rate schedules."""
 
 from __future__ import annotations
 
@@ -57,9 +57,10 @@ class Local(Part):
     """Flip each training image horizontally with probability 0.5."""
 
     def rate(self, name: str, round: int) -> float:
-        """Return the learning rate of parameter `name`, before applying `schedule_factor`.
+        """Return the learning rate of parameter `name` after its exponential decay up to `round`.
 
-        `round` counts from 1. In protocols that group rounds into cycles, it is the cycle number.
+        Warm-up and cosine or step schedules are applied separately. `round` counts from 1; in
+        protocols that group rounds into cycles, such as SSD-FL, it is the cycle number.
         """
         prompts = name in ("prompts", "own.prompts")  # Shared and personal prompts.
         start = self.prompt_lr or self.lr if prompts else self.lr
@@ -108,7 +109,7 @@ class Train(Local):
 
 
 def training_rounds(run: RunSettings) -> int:
-    """Return the number of rounds or cycles in which clients train."""
+    """Return the number of rounds with local training, which the learning rate schedule spans."""
     return min(run.rounds, getattr(run.regime, "train_rounds", 0) or run.rounds)
 
 

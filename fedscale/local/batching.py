@@ -18,7 +18,7 @@ _MIX_LEFT, _MIX_RIGHT = np.uint32(0xCA01F9DD), np.uint32(0x4973F715)
 
 
 class BatchSchedule:
-    """The shuffled mini-batches of C clients for one round of local training.
+    """The shuffled mini-batches of a group of C clients for one round of local training.
 
     The result equals calling `cohort.batches` for each client separately.
 
@@ -104,7 +104,7 @@ def _hash(words: np.ndarray, initial: int, multiplier: int, skip: int) -> np.nda
 
 
 class _PrecomputedSeed(ISeedSequence):
-    """A seed sequence that returns the four precomputed 64-bit words that PCG64 requests."""
+    """A replacement for NumPy's SeedSequence that gives a generator an already computed seed."""
 
     def __init__(self, state: np.ndarray) -> None:
         self.state = state

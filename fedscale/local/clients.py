@@ -38,7 +38,7 @@ class Clients(protocols.Clients):
         fits: the results of this step's `fit` calls, in order.
         busy: the ID of the client being processed, for error messages; -1 means all.
         trains: whether `fit` may be called.
-        noticed: detects state that custom components keep outside the payload.
+        noticed: detects state that custom components keep in attributes, which is not checkpointed.
         chunked: whether these are a subset of the worker's clients instead of all of them.
         buffers: the model buffers that this step's training updated.
         partition: the training sample indices of every client in the run.
@@ -86,16 +86,16 @@ class Clients(protocols.Clients):
 
     @property
     def active(self) -> np.ndarray:
-        """A (C,) mask of the clients that participate in this step."""
+        """A boolean mask over this group's clients that is True for those sampled in this round."""
         return self.step.cohort.at(self.ids)
 
     @property
     def share(self) -> Tensor:
-        """Each client's factor for contributing to a mean over all clients, as in SCAFFOLD.
+        """Per-client factors that turn an aggregated change into a mean over the whole population.
 
-        The factor is the reciprocal of the client's column sum in the mixing matrix.
-
-        With a server and equal weights, this is the fraction of the clients that were sampled.
+        For example, if a server averages 10 of 100 clients equally, their factor is 0.1. SCAFFOLD
+        scales the change of its global control variate by it. In general, the factor is the
+        reciprocal of the client's column sum in the mixing matrix.
         """
         sums = self.step.mixing.column_sums.at(self.ids)
         return torch.from_numpy(np.divide(1, sums, out=np.zeros(len(sums)), where=sums > 0))
@@ -109,11 +109,15 @@ class Clients(protocols.Clients):
         models: Mapping[str, Payload] | None = None,
         **aligned: Payload | Tensor,
     ) -> cohort.Fit:
-        """Run local training; `part.Clients.fit` documents the arguments."""
+        """Train each client on its own data and return the new parameters and training losses.
+
+        The public interface, `fedscale.part.Clients.fit`, documents the arguments.
+        """
         if not self.trains:
             raise ValueError(
-                "fit() can only be called in train(); to use a trained model in another hook, "
-                "return its tensors from train() under kept.* names"
+                "me.fit() can only be called in train(); to use a trained model in another "
+                "method, store it as client state by returning its tensors from train() with the "
+                "name prefix 'kept.'"
             )
         fixed = fixed or {}
         if start is None:
@@ -121,8 +125,9 @@ class Clients(protocols.Clients):
         start = Payload(start)
         if not start:
             raise ValueError(
-                f"fit() has nothing to train; select some of {', '.join(self.trained)} "
-                "and pass these parameters as start="
+                "me.fit() has nothing to train, because start= is empty or every parameter is in "
+                "fixed=; pass at least one of these parameters in start=: "
+                f"{', '.join(self.trained)}"
             )
         untrained = {k: value for k, value in self.payload.items() if k.startswith((ROWS, BUFFERS))}
         if self.personalizes and personal.is_personal(start, self.payload):
@@ -149,11 +154,14 @@ class Clients(protocols.Clients):
 
     @property
     def personalizes(self) -> bool:
-        """Whether clients are evaluated with personal models, as in Ditto, via a `deploy` hook."""
+        """Whether each client is evaluated with a separate personal model, as in Ditto."""
         return overrides_hook(self.run.local, "deploy")
 
     def _carried_moments(self, start: Payload) -> Payload | None:
-        """Return the stored optimizer state, initializing it for clients that never trained."""
+        """Return the optimizer state saved in the previous round, or None if none is kept.
+
+        Clients that have never trained get a newly initialized state.
+        """
         prefix = f"{MOMENTS}.{len(self.fits)}"
         if f"{prefix}.steps" not in self.payload:
             return None
@@ -171,7 +179,7 @@ class Clients(protocols.Clients):
             if models:
                 names = ", ".join(models)
                 raise ValueError(
-                    f"fit() got models ({names}) without a loss; also pass loss=, a custom loss "
+                    f"me.fit() got models ({names}) without a loss; also pass loss=, a custom loss "
                     "function that uses these models' outputs"
                 )
             return None
@@ -179,8 +187,8 @@ class Clients(protocols.Clients):
             for name in params.keys() & self.trained.keys():
                 if params[name].shape != self.trained[name].shape:
                     raise ValueError(
-                        f"fit(): {name} of the model {model} has the wrong shape; each tensor in "
-                        "models= must have the same shape as that parameter in me.trained"
+                        f"me.fit(): the parameter {name} of the model {model} has the wrong shape; "
+                        "give each tensor in models= the shape that it has in me.trained"
                     )
         return CustomLoss(
             loss, {name: self.trained | untrained | params for name, params in models.items()}
@@ -200,27 +208,27 @@ class Clients(protocols.Clients):
 
     @torch.no_grad()
     def losses(self, payload: Payload | None = None) -> Tensor:
-        """Return each client's mean loss on its training data, (C,), or 0 if it has no data.
+        """Return each client's mean loss on its training data, or 0 for a client without data.
 
         Args:
-            payload: (C, …) entries to use instead of the clients' current ones.
+            payload: parameters to evaluate instead of the current ones, with one row per client.
 
         Raises:
-            ValueError: an entry is unknown or has the wrong shape.
+            ValueError: a tensor has an unknown name or the wrong shape.
         """
         inputs, labels = self.data.inputs, self.data.labels
         entries = payload or Payload()
         for name, value in entries.items():
             if name not in self.payload:
                 raise ValueError(
-                    f"losses() got the entry {name}, which is not in me.payload; pass only tensors "
-                    "with the exact names of the clients' parameters or state"
+                    f"me.losses() got a tensor named {name}, but the clients have no such "
+                    "parameter or state; use only names that are keys of me.payload"
                 )
             if value.shape != self.payload[name].shape:
                 expected, got = tuple(self.payload[name].shape), tuple(value.shape)
                 raise ValueError(
-                    f"losses(): {name} has the shape {got}, but must have {expected}; pass one row "
-                    "per client, as in me.payload"
+                    f"me.losses(): the tensor {name} has the shape {got}, but must have "
+                    f"{expected}; pass one row per client"
                 )
         state = {name: entries.get(name, value).to(value) for name, value in self.payload.items()}
         models = Payload({name: value.to(labels.device) for name, value in state.items()})
@@ -235,14 +243,17 @@ class Clients(protocols.Clients):
 
     @property
     def moments(self) -> Payload:
-        """The optimizer state after this step's training, as tensors named `kept.moments.*`."""
+        """The clients' optimizer state, such as momentum, after this round's local training.
+
+        The tensors are named `kept.moments.*`, which marks them as state that is never sent.
+        """
         moments = Payload()
         for number, fit in enumerate(self.fits):
             moments |= fit.moments.under(f"{MOMENTS}.{number}")
         return moments
 
     def rng(self, client: int) -> np.random.Generator:
-        """Return a new generator seeded by the run's seed, the component, round and client."""
+        """Return a random generator seeded by the run's seed, component, round and client ID."""
         return seeds.component_stream(
             self.run.seed, type(self.part).__name__, self.step.seed_round, client
         )
@@ -254,14 +265,15 @@ class Clients(protocols.Clients):
         """
         if column not in self.part.columns:
             raise ValueError(
-                f"note(): {column!r} is not among the columns {self.part.columns}; add the name to "
-                "the `columns` attribute of your component class"
+                f"me.note() cannot log the metric {column!r}, which is not among the columns "
+                f"{self.part.columns} that your class declares; add the name to the class's "
+                "`columns` attribute"
             )
         numbers = np.asarray(torch.as_tensor(values).detach().cpu(), dtype=np.float64)
         if numbers.shape != (len(self.ids),):
             raise ValueError(
-                f"note(): {column} has the shape {numbers.shape}; pass one number per client"
-                " in me.ids to log this custom metric"
+                f"me.note(): the metric {column} has the shape {numbers.shape}; pass one number "
+                "per client in me.ids"
             )
         self.notes[column] = np.where(self.active, numbers, np.nan) if self.trains else numbers
 
@@ -295,15 +307,14 @@ class Near(Clients, protocols.Near):
         if self.reported is None:
             raise ValueError(
                 "near.loss: this round's models were sent without prior training, so there are no "
-                "losses; read near.loss only if near.step.train is True and near.step.order is "
-                "'adapt'"
-                " in a custom hook"
+                "training losses; in your aggregation code, read near.loss only if "
+                "near.step.train is True and near.step.order is 'adapt' (train, then send)"
             )
         self.asked.add("loss")
         return self.reported.double().nan_to_num(nan=0.0)
 
     def one(self, place: int) -> Near:
-        """Return a copy of this client group that contains only the receiver `ids[place]`."""
+        """Return a copy of these aggregation inputs for only one receiving client, `ids[place]`."""
         selected = slice(place, place + 1)
         client = super().one(place)
         assert isinstance(client, Near)
@@ -338,8 +349,8 @@ class Near(Clients, protocols.Near):
             place, other = wrong.nonzero()[0].tolist()
             self.busy, sender = self.ids[place], int(self.senders[other])
             raise ValueError(
-                f"mean(): the weight of client {sender} is {weights[place, other]:g}; the factors "
-                "in by= must be finite and non-negative"
+                f"near.mean(): the weight of client {sender} is "
+                f"{weights[place, other]:g}; pass only finite, non-negative factors in by="
             )
         sums = weights.sum(1, keepdim=True)
         return torch.where(sums > 0, weights / sums, self.weights)
@@ -357,10 +368,10 @@ class Near(Clients, protocols.Near):
             for name, values in trained.items():
                 value = values[heard[0]] if alone else merge(values[heard])
                 if not isinstance(value, Tensor):
-                    called = getattr(merge, "__name__", "merge")
+                    function_name = getattr(merge, "__name__", "merge")
                     raise TypeError(
-                        f"{called} returned {type(value).__name__}, not a tensor; the function "
-                        "passed to near.each() must return the aggregated tensor"
+                        f"{function_name} returned {type(value).__name__}, not a tensor; the "
+                        "function passed to near.each() must return the aggregated tensor"
                     )
                 merged[name].append(value)
         return Payload({name: torch.stack(rows) for name, rows in merged.items()})

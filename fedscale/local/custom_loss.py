@@ -22,7 +22,7 @@ MODELS = f"{KEPT}models"
 
 @dataclass(frozen=True)
 class CustomLoss:
-    """A custom loss function and the named reference models whose outputs it receives."""
+    """A user-defined training loss, and any extra models (e.g. a teacher) whose outputs it uses."""
 
     function: Loss
     models: Mapping[str, Payload]
@@ -46,7 +46,7 @@ def gradients(
     labels: Tensor,
     counts: Sequence[int],
 ) -> tuple[Payload, Tensor]:
-    """Return the gradients of each client's mean custom loss, and the losses (C,).
+    """Return each client's gradients and mean loss for one mini-batch with a user-defined loss.
 
     Args:
         learner: runs the models.
@@ -78,12 +78,13 @@ def gradients(
                 }
             sample_losses = loss.function(_flatten_clients(outputs), y, **references)
             if not isinstance(sample_losses, Tensor) or sample_losses.shape != y.shape:
-                got = type(sample_losses).__name__
+                shape_or_type = type(sample_losses).__name__
                 if isinstance(sample_losses, Tensor):
-                    got = str(tuple(sample_losses.shape))
+                    shape_or_type = str(tuple(sample_losses.shape))
                 raise ValueError(
-                    f"loss returns {got} for {len(y)} samples; return one value per sample, a "
-                    f"tensor of shape {tuple(y.shape)}"
+                    f"the custom loss returns {shape_or_type} for {len(y)} samples; return one "
+                    f"value per sample, a tensor of shape {tuple(y.shape)}, for example with "
+                    "reduction='none'"
                 )
             yield group, params, sample_losses.view(-1, size).mean(1)
 

@@ -1,4 +1,4 @@
-"""FedDyn (Acar et al. 2021, arXiv:2111.04263)."""
+"""FedDyn: federated learning with dynamic regularization (Acar et al. 2021, arXiv:2111.04263)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class FedDyn(Local):
     """Strength α of the dynamic regularizer."""
 
     def initial(self, me: Clients) -> Payload:
-        """Initialize FedDyn's client gradient estimates g_u and server correction h to zero."""
+        """Initialize FedDyn's per-client gradient estimates and server correction to zero."""
         zero = 0 * me.trained
         return zero.under("kept.slope") | zero.under("kept.h")
 
@@ -36,7 +36,7 @@ class FedDyn(Local):
         return {**super().search_space(run), "alpha": "0.001..1:log"}
 
     def train(self, me: Clients) -> Payload:
-        """Train on FedDyn's regularized loss, then update each client's gradient estimate g_u."""
+        """Train on FedDyn's regularized loss, then update each client's gradient estimate."""
         w, slope = me.trained, me.payload.inside("kept.slope")
         new = me.fit(
             w, lambda g, p, w, slope: g - slope + self.alpha * (p - w), w=w, slope=slope
@@ -44,7 +44,11 @@ class FedDyn(Local):
         return new | (slope - self.alpha * (new - w)).under("kept.slope")
 
     def receive(self, near: Near, merged: Payload) -> Payload:
-        """Update FedDyn's server correction h and subtract h/α from the averaged model."""
+        """Apply FedDyn's server step to the averaged model `merged`.
+
+        The server accumulates the clients' drift in a correction h and subtracts h / `alpha` from
+        the average. Return the new global model and the new h.
+        """
         if not near.step.train:
             return Payload()
         share = len(near.step.cohort.ids) / near.run.data.clients

@@ -1,4 +1,4 @@
-"""FedProx (Li et al. 2020, arXiv:1812.06127), and FedOPAL's proximal prompts."""
+"""FedProx (Li et al. 2020, arXiv:1812.06127): local training with a proximal term."""
 
 from __future__ import annotations
 
@@ -27,12 +27,14 @@ class FedProx(Local):
         """
         if run.regime.cycles:
             raise ValueError(
-                "local.name=fedprox: the proximal term would reset in every step of regime.name="
-                f"{run.regime.display_name}; use optimizer.name=mixed, which keeps it across steps"
+                "local.name=fedprox: the proximal term would reset at every training step of "
+                f"regime.name={run.regime.display_name}; use local.name=train with "
+                "optimizer.name=mixed, whose proximal term lasts across steps"
             )
         if self.on == "prompts" and run.prompts is None:
             raise ValueError(
-                f"local.on=prompts: {run.backbone.display_name} has no prompts; use local.on=all"
+                f"local.on=prompts: the model {run.backbone.display_name} has no prompts for "
+                "FedProx's proximal term to act on; use local.on=all"
             )
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
@@ -40,7 +42,7 @@ class FedProx(Local):
         return {**super().search_space(run), "mu": "0.001..1:log"}
 
     def train(self, me: Clients) -> Payload:
-        """Train with the proximal term added to the gradients."""
+        """Train locally with a proximal term that pulls towards the round's initial parameters."""
         start = me.trained if self.on == "all" else me.trained.only("prompts")
 
         def pull(g: Payload, p: Payload, w: Payload) -> Payload:

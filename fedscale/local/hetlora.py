@@ -15,7 +15,7 @@ from fedscale.payload import Payload
 
 
 class HetLoRA(Local):
-    """Each client trains and sends only the first components of the LoRA adapters.
+    """Each client trains and sends LoRA adapters truncated to its own rank.
 
     This is the zero-padding scheme of Cho et al. 2024 (arXiv:2401.06432), without rank pruning and
     sparsity weighting.
@@ -38,15 +38,17 @@ class HetLoRA(Local):
         `backbone.rank`.
         """
         super().check(run)
-        if other := run.privacy or run.compression:  # They would treat truncation as an update.
+        # Both would treat the truncation as part of the update.
+        if privacy_or_compression := run.privacy or run.compression:
             raise ValueError(
-                f"{self.as_setting}: cannot be combined with {other.as_setting}, which does not "
-                "support per-client LoRA ranks; remove either setting"
+                f"{self.as_setting}: per-client LoRA ranks cannot be combined with "
+                f"{privacy_or_compression.as_setting}; remove one of the two settings"
             )
         if max(self._ranks) != run.backbone.rank:
             raise ValueError(
-                f"local.ranks={self.ranks}: the largest rank must equal backbone.rank="
-                f"{run.backbone.rank}; set backbone.rank={max(self._ranks)}"
+                f"local.ranks={self.ranks}: the largest rank of the clients must equal the model's "
+                f"LoRA rank, backbone.rank={run.backbone.rank}; set "
+                f"backbone.rank={max(self._ranks)}"
             )
 
     def train(self, me: Clients) -> Payload:

@@ -29,7 +29,7 @@ ON_DEMAND_BATCH = 128
 
 @dataclass(frozen=True)
 class OnDemand:
-    """Lazily preprocessed inputs (n, …) of a dataset split; indexing returns a tensor.
+    """A tensor-like view of dataset samples that preprocesses them only when they are indexed.
 
     Attributes:
         split: the raw samples.
@@ -56,7 +56,7 @@ class OnDemand:
 
 @dataclass(frozen=True)
 class HostCache(OnDemand):
-    """Inputs cached in host memory and copied to the GPU per batch; `rows` indexes the cache."""
+    """Preprocessed model inputs that are cached in CPU memory and copied to the GPU per batch."""
 
     cache: Tensor
     gpu: torch.device
@@ -70,7 +70,10 @@ class HostCache(OnDemand):
 def preprocess_rows(
     split: Split, rows: np.ndarray, prepare: Callable[[np.ndarray], Tensor]
 ) -> Tensor:
-    """Preprocess the given rows of a split; `rows` must not be empty."""
+    """Convert the samples at the indices `rows` of a dataset split to model inputs.
+
+    `prepare` is the model's preprocessing function. `rows` must not be empty.
+    """
     inputs: Tensor | None = None
     for positions, images in split.groups(rows):
         part = prepare(images)
@@ -127,7 +130,7 @@ def _fill_cache(inputs: OnDemand, like: Tensor) -> Tensor:
 
 
 def select_inputs(inputs: Tensor | OnDemand, index: Tensor) -> Tensor | OnDemand:
-    """Select rows of the inputs; on-demand inputs stay lazy."""
+    """Return the model inputs at `index`, without preprocessing those that are loaded lazily."""
     if isinstance(inputs, Tensor):
         return inputs[index.to(inputs.device)]
     return replace(inputs, rows=inputs.rows[index.numpy()])
@@ -150,7 +153,10 @@ def evaluate(
     labels: Tensor,
     keep: Tensor | None = None,
 ) -> tuple[Tensor, Tensor]:
-    """Call `Learner.evaluate`, batch by batch if the inputs are computed on demand."""
+    """Evaluate the clients' models on `inputs`; return per-sample scores and mean losses.
+
+    Inputs that are too large to cache are preprocessed and evaluated one batch at a time.
+    """
     if isinstance(inputs, Tensor):
         return learner.evaluate(payload, inputs, labels, **_keep_argument(keep))
     clients = len(next(iter(payload.values())))

@@ -88,7 +88,10 @@ class Optimizer(Part):
             rates: the learning rate of each parameter.
             step: the number of this step since `init`, from 1; an int or one value per client.
         """
-        raise NotImplementedError(f"{type(self).__name__} has no update method; implement update()")
+        raise NotImplementedError(
+            f"the optimizer {type(self).__name__} has no update method; implement update(), which "
+            "takes one optimizer step in place"
+        )
 
     def perturb(self, params: Payload, grads: Payload) -> Payload | None:
         """Return perturbed parameters at which to recompute the gradient, as in SAM, or None."""
@@ -103,7 +106,7 @@ class Optimizer(Part):
 
 
 class Adam(Optimizer):
-    """Adam with bias correction (Kingma and Ba 2015); ε 1e-8."""
+    """Adam with bias correction and ε = 1e-8 (Kingma and Ba 2015)."""
 
     key: ClassVar[str] = "adam"
 
@@ -152,7 +155,7 @@ class AdamW(Adam):
 
 
 class SGD(Optimizer):
-    """SGD with heavy-ball momentum and no dampening: b = momentum·b + g, p = p − lr·b."""
+    """SGD with optional momentum, as in `torch.optim.SGD` without dampening."""
 
     key: ClassVar[str] = "sgd"
 
@@ -161,7 +164,7 @@ class SGD(Optimizer):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability tags that other components can require of this one through `needs`.
+        """Tags that describe this optimizer, so that algorithms can check their compatibility.
 
         "plain steps" means no momentum. "mean gradients" means that a round's mean gradient can be
         recovered from the parameter change, as SCAFFOLD requires.
@@ -173,8 +176,8 @@ class SGD(Optimizer):
     def reach(self, steps: torch.Tensor) -> torch.Tensor:
         """Return each client's effective number of steps after `steps` steps with momentum.
 
-        With momentum m, each gradient also acts in later steps, so its total weight is 1 + m + m² +
-        …. The result is the sum of these weights.
+        With momentum m, each gradient also acts in later steps, so its total weight is
+        1 + m + m² + …. The result is the sum of these weights over all gradients.
         """
         m = self.momentum
         return (steps - m * (1 - m**steps) / (1 - m)) / (1 - m) if m else steps
@@ -210,9 +213,9 @@ class SAM(SGD):
 
     @property
     def offers(self) -> Set[str]:
-        """The capability tags that other components can require of this one through `needs`.
+        """An empty set of compatibility tags, so that algorithms that need plain SGD reject SAM.
 
-        SAM has none, because it computes gradients at perturbed weights.
+        SCAFFOLD, for example, cannot use gradients that were computed at perturbed weights.
         """
         return frozenset()
 
@@ -232,18 +235,18 @@ class SAM(SGD):
 class Mixed(Optimizer):
     """Each client is randomly assigned SGD, proximal SGD or momentum SGD (SSD-FL, equation 10).
 
-    b = ρ_u·b + g + μ_u·(p − p₀) and p = p − lr·b, where p₀ holds the parameters at the last reset
-    of the optimizer. Within one SSD-FL phase, b = g_q + Σ_{p<q} ρ^{q−p} g_p (equation 9).
+    This simulates devices with different optimizers. The proximal term pulls towards the parameters
+    at the last reset of the optimizer state.
     """
 
     key: ClassVar[str] = "mixed"
 
     def check(self, run: RunSettings) -> None:
-        """Reject `optimizer.carry=True`, as SSD-FL resets the optimizer state in every phase."""
+        """Reject `optimizer.carry=True`, as SSD-FL resets this optimizer in each training cycle."""
         if self.carry:
             raise ValueError(
-                "optimizer.carry=True: optimizer.name=mixed resets its state in every phase; set "
-                "optimizer.carry=False"
+                "optimizer.carry=True: optimizer.name=mixed must reset its state before each "
+                "period of local training; set optimizer.carry=False"
             )
 
     def init(self, params: Tensors, me: Clients | None = None) -> Payload:
@@ -262,7 +265,7 @@ class Mixed(Optimizer):
     def update(
         self, params: Tensors, grads: Tensors, moments: Payload, rates: Rates, step: Steps
     ) -> None:
-        """Take one step with each client's own momentum and proximal term."""
+        """Take one SGD step with each client's own momentum and proximal coefficients."""
         for name, p in params.items():
             d = grads[name] + per_client(moments["mu"], p) * (p - moments[f"start.{name}"])
             b = moments[f"b.{name}"].mul_(per_client(moments["rho"], p)).add_(d)

@@ -1,7 +1,7 @@
-"""Give a personal model its own buffers, such as BatchNorm running statistics.
+"""Give each client's personal model its own buffers, such as BatchNorm running statistics.
 
-A local update such as Ditto trains a second model, stores it under `kept.*` and evaluates it via
-`deploy`. The shared model's running statistics do not describe that model's activations.
+Methods such as Ditto train and evaluate a personal model in addition to the shared one. The shared
+model's running statistics would not match the personal model's activations.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ TRAINED = f"{PERSONAL}.trained"
 
 
 def is_personal(params: Mapping[str, Tensor], entries: Mapping[str, Tensor]) -> bool:
-    """Return whether `params` is a personal model, which the client never sends.
+    """Return whether `params` belong to a personal model (as in Ditto), not the shared model.
 
-    That holds if its tensors, apart from the head, appear in `entries` only under `kept.*`.
+    `entries` holds the clients' tensors by name. A model is personal if its tensors, apart from the
+    classifier head, appear there only with the prefix `kept.`, which marks state that is not sent.
     """
     body = {id(value) for name, value in params.items() if not name.startswith("head.")}
     names = [name for name, value in entries.items() if id(value) in body]
@@ -49,7 +50,10 @@ def current_buffers(payload: Payload) -> Payload:
 def personal_buffers(
     payload: Payload, fits: Sequence[Fit], returned: Mapping[str, Tensor], personalizes: bool
 ) -> Payload:
-    """Return the shared and personal models' buffers, each from that model's last `fit` call.
+    """Collect the updated buffers, such as BatchNorm statistics, after local training.
+
+    If clients train both a shared and a personal model, each model gets the buffers from its own
+    last training pass.
 
     Args:
         payload: the clients' parameters and state before training.

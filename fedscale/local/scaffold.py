@@ -1,4 +1,7 @@
-"""SCAFFOLD (Karimireddy et al. 2020, arXiv:1910.06378); in gossip it is gradient tracking."""
+"""SCAFFOLD (Karimireddy et al. 2020, arXiv:1910.06378): control variates against client drift.
+
+Without a server, the same update rule is known as gradient tracking.
+"""
 
 from __future__ import annotations
 

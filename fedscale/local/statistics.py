@@ -1,8 +1,8 @@
-"""Sufficient statistics of features, which clients send instead of gradients (FedOPAL, AFL).
+"""Feature statistics from which a linear classifier is computed in closed form (FedOPAL, AFL).
 
-R_k = Σ h hᵀ and C_k = Σ h yᵀ are equations (3) and (7) of FedOPAL, arXiv:2607.08368. For any
-partition, the clients' sums add up to the sums over the pooled data. That total is M times the
-clients' mean, so gossip averaging recovers it without a server.
+Each client sends the Gram matrix of its features and their per-class sums (equations 3 and 7 of
+FedOPAL, arXiv:2607.08368). Added over the clients, these equal the statistics of the pooled data
+for any partition. Gossip averaging recovers this total, divided by the number of clients.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def sufficient_statistics(h: Tensor, y: Tensor, num_classes: int) -> tuple[Tenso
     Args:
         h: (N, d) features of any floating type; N may be 0.
         y: (N,) integer labels in 0 … K−1; classes may be absent.
-        num_classes: K.
+        num_classes: the number of classes K.
 
     Raises:
         ValueError: features that are not finite or whose squares overflow.
@@ -50,12 +50,16 @@ def sufficient_statistics(h: Tensor, y: Tensor, num_classes: int) -> tuple[Tenso
     if not gram.diagonal().isfinite().all():
         bad = (~features.isfinite().all(dim=1)).nonzero()
         if len(bad):
+            sample = int(bad[0])
             raise ValueError(
-                f"features[{int(bad[0])}]: contains NaN or infinity; check the data"
-                " for missing values, or lower the learning rate if training diverged"
+                f"features[{sample}]: this sample's feature vector contains NaN or infinity; check "
+                "the data for missing values, or lower the learning rate if training diverged"
             )
         largest = float(features.abs().max())
-        raise ValueError(f"features={largest:.3g}: too large to square; scale them below 1e150")
+        raise ValueError(
+            f"feature values up to {largest:.3g} are too large to square for the Gram matrix; "
+            "scale the features below 1e150"
+        )
     return gram, features.T @ F.one_hot(y.long(), num_classes).double()
 
 
@@ -65,9 +69,9 @@ def client_statistics(
     """Accumulate one client's Gram matrix, class sums and class counts over feature batches.
 
     Args:
-        chunks: (n, d) features and (n,) labels.
-        width: d.
-        num_classes: K.
+        chunks: batches of (n, d) features and (n,) labels.
+        width: the feature dimension d.
+        num_classes: the number of classes.
 
     Returns:
         Statistics on the CPU.
@@ -89,7 +93,7 @@ def client_statistics(
 
 
 def packed_size(width: int) -> int:
-    """Return the length of a packed symmetric (d, d) matrix, d(d+1)/2."""
+    """Return the number of values in the upper triangle of a `width` × `width` matrix."""
     return width * (width + 1) // 2
 
 
@@ -100,7 +104,7 @@ def pack_symmetric(matrix: Tensor) -> Tensor:
 
 
 def unpack_symmetric(packed: Tensor) -> Tensor:
-    """Undo `pack_symmetric`: (…, d(d+1)/2) → (…, d, d), exactly symmetric."""
+    """Rebuild symmetric matrices from flattened upper triangles: (…, d(d+1)/2) → (…, d, d)."""
     d = (math.isqrt(8 * packed.shape[-1] + 1) - 1) // 2
     matrix = packed.new_empty(*packed.shape[:-1], d, d)
     rows, columns = _triangle(matrix)

@@ -1,4 +1,4 @@
-"""Aggregation of prompts by a balanced Wasserstein barycenter, computed with POT."""
+"""Aggregate prompts by their Wasserstein barycenter, using the POT optimal transport library."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ class Barycenter(Merge):
     """Maximum number of iterations, each of which updates the transport plans and the prompts."""
 
     def check(self, run: RunSettings) -> None:
-        """Reject runs without prompts."""
+        """Raise a ValueError unless the run trains prompts, with a server or by gossip."""
         require_prompts(self, run, server=True)
 
     def merge(self, near: Near) -> Payload:
-        """Return the Wasserstein barycenter of the prompt sets that each receiver gets.
+        """Aggregate the prompt sets that a client or server receives by Wasserstein barycenter.
 
-        The iteration starts from the client's own prompts or, on a server, the first sender's.
+        The solver starts from the client's own prompts or, on a server, from the first sender's.
         """
         if near.run.regime.server and not near.step.train:
             return Payload(prompts=near.before["prompts"])  # They are already aggregated.
@@ -50,11 +50,13 @@ class Barycenter(Merge):
 
 
 def barycenter(sets: np.ndarray, weights: np.ndarray, epsilon: float, steps: int) -> np.ndarray:
-    """Return a free-support barycenter (n, d) of uniform point sets, starting from the first.
+    """Return the Wasserstein barycenter of several equally large sets of prompts.
+
+    The result is another set of n prompts of dimension d. The solver starts from the first set.
 
     Args:
-        sets: (S, n, d). A single set is returned unchanged.
-        weights: (S,), summing to 1.
+        sets: (sets, n, d) prompts. A single set is returned unchanged.
+        weights: one weight per set, summing to 1.
         epsilon: the strength of the entropic regularization.
         steps: the number of barycenter iterations.
     """

@@ -61,18 +61,19 @@ def require_prompts(part: Merge, run: RunSettings, server: bool = False) -> None
     """
     if run.prompts is None:
         raise ValueError(
-            f"{part.as_setting}: aggregates prompts, but {run.backbone.display_name} has none; "
-            "use merge.name=mean"
+            f"{part.as_setting}: this rule aggregates prompts, but {run.backbone.display_name} has "
+            "none; use merge.name=mean"
         )
     if not run.prompts.count:
         raise ValueError(
-            f"prompts.count=0: {part.as_setting} aggregates prompts; use at least one, or "
-            "merge.name=mean"
+            f"prompts.count=0: {part.as_setting} aggregates prompts, but the model has none; set "
+            "prompts.count to at least 1, or use merge.name=mean"
         )
     if (run.regime.server and not server) or run.regime.cycles:
+        supported_protocols = "gossip or server" if server else "gossip"
         raise ValueError(
-            f"{part.as_setting}: needs regime.name=gossip{' or server' * server}; "
-            f"with {run.regime.display_name}, use merge.name=mean"
+            f"{part.as_setting}: this aggregation rule needs regime.name={supported_protocols}; "
+            f"with regime.name={run.regime.display_name}, use merge.name=mean"
         )
 
 
@@ -85,11 +86,11 @@ def require_stateless_training(part: Merge, run: RunSettings) -> None:
     Raises:
         ValueError: the optimizer or the local update keeps state between rounds.
     """
-    kept = "optimizer.carry=True" if run.optimizer.carry else ""
+    stateful_setting = "optimizer.carry=True" if run.optimizer.carry else ""
     if run.local is not None and type(run.local).initial is not Part.initial:
-        kept = run.local.as_setting
-    if kept:
+        stateful_setting = run.local.as_setting
+    if stateful_setting:
         raise ValueError(
-            f"{kept}: keeps state for each prompt, but {part.as_setting} changes how many prompts "
-            "there are; remove one of the two settings"
+            f"{stateful_setting}: this setting keeps state for each prompt between rounds, but "
+            f"{part.as_setting} changes the number of prompts; remove one of the two settings"
         )

@@ -28,9 +28,10 @@ WEIGHT_RATE, DECAY = 0.01, 0.99
 def perturb_images(
     cnn: Cnn, payload: Params, images: Tensor, weights: Tensor, directions: Tensor
 ) -> Tensor:
-    """Make synthetic images more diverse with one signed-gradient (FGSM) step.
+    """Make synthetic images more diverse with one signed-gradient (FGSM) step of size 8/255.
 
-    The result is x + (8/255)·sign(∇_x Σ u·softmax(ensemble(x)/4)), with u = `directions`.
+    The step moves the client ensemble's softened class probabilities along `directions`, which
+    holds one random vector per image.
     """
     x = images.detach().requires_grad_()
     soft = (dense.ensemble(cnn, payload, x, weights) / TEMPERATURE).softmax(1)
@@ -39,15 +40,15 @@ def perturb_images(
 
 
 def update_ensemble_weights(logits: Tensor, labels: Tensor, weights: Tensor, epoch: int) -> Tensor:
-    """Take one signed gradient step on the ensemble weights and clip them to 0 … 1.
+    """Update each client model's weight in the ensemble to lower the ensemble's cross-entropy.
 
-    The step is 0.01·0.99^epoch·sign(∇_w CE(Σ_c w_c f_c(x), y)).
+    This takes one signed-gradient step and clips the weights to the range 0 to 1.
 
     Args:
-        logits: (C, B, K) the clients' logits f_c(x).
-        labels: (B,) the labels y.
-        weights: (C,) the ensemble weights w.
-        epoch: the server epoch, from 0.
+        logits: (clients, images, classes) the client models' outputs.
+        labels: the images' labels.
+        weights: the current weight of each client model.
+        epoch: the server epoch, from 0. The step size is 0.01 · 0.99^epoch.
     """
     w = weights.detach().requires_grad_()
     loss = CLASSES.total(torch.einsum("c,cbk->bk", w, logits), labels) / len(labels)
@@ -65,10 +66,10 @@ def boost_ensemble(
     seed: int,
     epoch: int,
 ) -> tuple[Tensor, Iterator[tuple[Tensor, Tensor]]]:
-    """Update the ensemble weights on each batch; return them and the distillation batches.
+    """Learn each client model's weight in Co-Boosting's teacher ensemble on synthetic images.
 
-    The weights initially sum to 1 but are not renormalized, so they also scale the teacher's
-    logits.
+    Return the new weights and the (images, teacher logits) batches for distillation. The weights
+    initially sum to 1 but are not renormalized, so they also scale the teacher's logits.
     """
     for rows in batches:
         with torch.no_grad():
@@ -81,7 +82,7 @@ def boost_ensemble(
 def _distillation_batches(
     cnn: Cnn, payload: Params, weights: Tensor, batches: list[Tensor], seed: int, epoch: int
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield perturbed images and the ensemble's logits on them."""
+    """Yield batches of perturbed synthetic images with the teacher ensemble's logits for them."""
     rng = seeds.stream(seed, "generator", epoch, dense.DIRECTIONS)
     for images in batches:
         u = torch.tensor(rng.uniform(-1, 1, (len(images), cnn.num_classes))).to(images)

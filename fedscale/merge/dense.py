@@ -36,14 +36,15 @@ GENERATOR_LR, GENERATOR_BETAS = 1e-3, (0.5, 0.999)
 MOMENTUM = 0.9
 
 WEIGHTS, SAMPLES, ORDER, DIRECTIONS = range(4)
-"""Keys of the streams (seed, "generator", epoch, key)."""
+"""IDs of the independent random streams that each server epoch uses."""
 
 
 def draw_generator(cnn: Cnn, width: int, rng: np.random.Generator) -> Params:
-    """Initialize a generator: weights N(0, 0.02²), BatchNorm scales N(1, 0.02²), biases 0.
+    """Return random initial parameters for the image generator of data-free distillation.
 
     A linear layer produces 2·width feature maps at a quarter of the image size. Three 3×3
-    convolutions map them to 2·width, width and finally the image's channels.
+    convolutions map them to 2·width, width and finally the image's channels. Weights are drawn from
+    N(0, 0.02²) and BatchNorm scales from N(1, 0.02²); biases are zero.
     """
     start = -(-cnn.image_size // 4)
     shapes: dict[str, tuple[int, ...]] = {
@@ -57,17 +58,18 @@ def draw_generator(cnn: Cnn, width: int, rng: np.random.Generator) -> Params:
     }
     generator: Params = {}
     for name, shape in shapes.items():
-        drawn = rng.normal(1.0 if name.startswith("norm") else 0.0, 0.02, shape)
-        generator[name] = torch.tensor(drawn, dtype=cnn.dtype, device=cnn.device)
+        values = rng.normal(1.0 if name.startswith("norm") else 0.0, 0.02, shape)
+        generator[name] = torch.tensor(values, dtype=cnn.dtype, device=cnn.device)
         bias = torch.zeros(shape[0], dtype=cnn.dtype, device=cnn.device)
         generator[name.replace("weight", "bias")] = bias
     return generator
 
 
 def generate(generator: Params, z: Tensor, cnn: Cnn) -> Tensor:
-    """Map noise (B, 256) to images (B, c, S, S) with values in −1 … 1.
+    """Generate one synthetic image, with values from −1 to 1, for each noise vector in `z`.
 
-    The generator upsamples twice and normalizes with batch statistics, so B·⌈S/4⌉² must exceed 1.
+    The images have the input shape of `cnn`. The generator uses batch normalization, so `z` should
+    have at least two rows.
     """
     start, half = -(-cnn.image_size // 4), -(-cnn.image_size // 2)
     x = F.linear(z, generator["input.weight"], generator["input.bias"])
@@ -90,19 +92,25 @@ def _norm(x: Tensor, generator: Params, name: str) -> Tensor:
 
 
 def select_teachers(payload: Params, samples: Sequence[int]) -> tuple[Params, Tensor]:
-    """Return the parameters of the clients that have data, and uniform ensemble weights."""
+    """Choose the teachers for distillation: the models of all clients that have training data.
+
+    Return their parameters and their ensemble weights, which are all equal.
+    """
     clients = [client for client, count in enumerate(samples) if count > 0]
     chosen = {name: value[clients] for name, value in payload.items()}
     return chosen, torch.full_like(chosen["head.bias"][:, 0], 1 / len(clients))
 
 
 def ensemble(cnn: Cnn, payload: Params, images: Tensor, weights: Tensor) -> Tensor:
-    """Return the weighted sum (B, K) of the clients' logits."""
+    """Return the weighted sum of the client models' logits for `images`, as (images, classes)."""
     return torch.einsum("c,cbk->bk", weights, cnn.logits(payload, images))
 
 
 def generator_loss(teacher: Tensor, student: Tensor, labels: Tensor, hard: bool = False) -> Tensor:
-    """Return the generator's loss, CE(t, y) − mean(1[argmax s ≠ argmax t] · KL(t ‖ s)).
+    """Return the loss that trains the image generator in data-free distillation (DENSE).
+
+    It is the teacher's cross-entropy on the target labels, minus the KL divergence between teacher
+    and student on the images for which they predict different classes.
 
     The paper's BatchNorm term is omitted because the client models have no BatchNorm layers.
 
@@ -110,8 +118,8 @@ def generator_loss(teacher: Tensor, student: Tensor, labels: Tensor, hard: bool 
         teacher: logits of the ensemble.
         student: logits of the student.
         labels: (B,) the target classes of the generated images.
-        hard: weigh the cross-entropy of every image by its difficulty 1 − p_y (Co-Boosting), p_y
-            the ensemble's probability of the label, taken as a constant.
+        hard: whether to weight each image's cross-entropy by its difficulty, as in Co-Boosting.
+            The difficulty is 1 minus the teacher's probability of the label.
     """
     errors = CLASSES.losses(teacher, labels)
     if hard:
@@ -124,7 +132,10 @@ def generator_loss(teacher: Tensor, student: Tensor, labels: Tensor, hard: bool 
 
 
 def distillation_loss(student: Tensor, teacher: Tensor, temperature: float) -> Tensor:
-    """Return the distillation loss T² · mean KL(softmax(teacher / T) ‖ softmax(student / T))."""
+    """Return the KL divergence between the teacher's and the student's softened predictions.
+
+    Both sets of logits are divided by `temperature`, and the loss is multiplied by its square.
+    """
     s, t = ((logits / temperature).log_softmax(1) for logits in (student, teacher))
     return temperature**2 * F.kl_div(s, t, reduction="batchmean", log_target=True)
 
@@ -142,9 +153,10 @@ def synthesise(
     epoch: int,
     hard: bool = False,
 ) -> tuple[Tensor, Tensor]:
-    """Train a new generator and its noise by Adam; return images (B, c, S, S) and labels (B,).
+    """Train a new generator and return one batch of synthetic (images, labels) for distillation.
 
-    The images are those of the step with the lowest `generator_loss`; labels are drawn uniformly.
+    The labels are drawn uniformly. Adam optimizes both the generator and its input noise, and the
+    images of the step with the lowest `generator_loss` are returned.
     """
     generator = draw_generator(cnn, width, seeds.stream(seed, "generator", epoch, WEIGHTS))
     rng = seeds.stream(seed, "generator", epoch, SAMPLES)
@@ -180,7 +192,7 @@ def train_student(
     lr: float,
     temperature: float,
 ) -> None:
-    """Update the student in place, with one momentum SGD step per distillation batch."""
+    """Train the student model in place, with one SGD step per (images, teacher logits) batch."""
     optimizer, rates = SGD(momentum=MOMENTUM), dict.fromkeys(student, lr)
     for images, teacher in lessons:
         params = {name: value.detach().requires_grad_() for name, value in student.items()}
@@ -190,7 +202,10 @@ def train_student(
 
 
 def shuffle_batches(total: int, batch: int, limit: int, *, seed: int, epoch: int) -> list[Tensor]:
-    """Return shuffled batches of the indices 0 … total − 1; `limit` caps their number unless 0."""
+    """Shuffle `total` sample indices and split them into mini-batches of size `batch`.
+
+    At most `limit` batches are returned; 0 means no limit.
+    """
     order = torch.from_numpy(seeds.stream(seed, "generator", epoch, ORDER).permutation(total))
     batches = list(order.split(batch))
     return batches[:limit] if limit else batches
@@ -246,8 +261,8 @@ def distil(
             targets.append(labels if boost else ensemble(cnn, payload, images, weights))
         x, y = torch.cat(pool), torch.cat(targets)
         batches = shuffle_batches(len(x), batch, student_steps, seed=seed, epoch=epoch)
-        lessons: DistillationBatches = ((x[rows], y[rows]) for rows in batches)
+        teacher_batches: DistillationBatches = ((x[rows], y[rows]) for rows in batches)
         if boost:
-            weights, lessons = boost(cnn, payload, weights, x, y, batches, seed, epoch)
-        train_student(cnn, student, moments, lessons, lr=lr, temperature=temperature)
+            weights, teacher_batches = boost(cnn, payload, weights, x, y, batches, seed, epoch)
+        train_student(cnn, student, moments, teacher_batches, lr=lr, temperature=temperature)
     return student

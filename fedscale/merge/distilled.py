@@ -13,7 +13,7 @@ from fedscale.payload import Payload
 
 
 class Distilled(Merge):
-    """Settings shared by DENSE and Co-Boosting."""
+    """Base class of data-free distillation (DENSE, Co-Boosting)."""
 
     # Unsampled clients would add untrained models to the ensemble.
     needs: ClassVar[Set[str]] = {"cnn", "server", "all clients", "classes"}
@@ -30,22 +30,20 @@ class Distilled(Merge):
     """Maximum student steps per server epoch; 0 makes one pass over all generated images."""
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Return the search range for the student's learning rate."""
+        """Return the tuning range of the learning rate of the distilled (student) model."""
         return {"lr": f"{self.lr / 30:.3g}..{self.lr * 30:.3g}:log"}
 
     def check(self, run: RunSettings) -> None:
-        """Reject personalized classifier heads and a batch size of 1."""
+        """Reject what distillation cannot support: personalized heads and a batch size of 1."""
         if self.head == "local":
             raise ValueError(
-                f"merge.head=local: must be mixed when {self.as_setting}, because the server "
-                "distills whole models, including their classifier heads"
-                "; set merge.head=mixed"
+                f"merge.head=local: {self.as_setting} distills whole models, so clients cannot "
+                "keep personal classifier heads; set merge.head=mixed"
             )
         if run.local.batch_size < 2:
             raise ValueError(
-                f"local.batch_size={run.local.batch_size}: must be at least 2 when "
-                f"{self.as_setting} (the generator uses batch normalization)"
-                "; raise local.batch_size"
+                f"local.batch_size={run.local.batch_size}: the image generator of "
+                f"{self.as_setting} uses batch normalization; set local.batch_size to at least 2"
             )
 
     def _distil(self, module: Any, everyone: Clients) -> Payload:

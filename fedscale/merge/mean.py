@@ -1,4 +1,4 @@
-"""Aggregation by the weighted mean, of the parameters or of LoRA's products."""
+"""Weighted averaging of client models, and its exact variant for LoRA adapters (FedEx-LoRA)."""
 
 from __future__ import annotations
 
@@ -31,11 +31,12 @@ class Products(Merge):
     key: ClassVar[str] = "products"
 
     def check(self, run: RunSettings) -> None:
-        """Reject runs without LoRA."""
+        """Raise a ValueError if the model has no LoRA adapters to aggregate."""
         if "lora" not in run.backbone.offers:
             raise ValueError(
-                f"{self.as_setting}: aggregates LoRA factors, so it needs backbone.train=lora "
-                "with a custom, timm or Hugging Face model"
+                f"{self.as_setting}: this rule aggregates LoRA factors, so it needs "
+                "backbone.train=lora with a custom, timm or Hugging Face model; set that, or use "
+                "merge.name=mean"
             )
 
     def initial(self, me: Clients) -> Payload:
@@ -79,7 +80,7 @@ class Products(Merge):
 
 
 def _weights(payload: Payload) -> list[str]:
-    """Return the names of the frozen weights that LoRA changes."""
+    """Return the names of the frozen weight matrices that have a LoRA adapter."""
     return [name[len(LORA) : -2] for name in payload if name.startswith(LORA) and name[-2:] == ".b"]
 
 

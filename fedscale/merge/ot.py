@@ -1,4 +1,4 @@
-"""D-FROST's aggregation, which reduces a neighbourhood's prompts to n representatives (eq. 6–9)."""
+"""D-FROST's aggregation: merge neighbouring clients' prompts into one set by optimal transport."""
 
 from __future__ import annotations
 
@@ -24,10 +24,9 @@ CHUNK_ELEMENTS = 2**23
 class OT(Merge):
     """Aggregate prompts by entropic optimal transport, and heads by the weighted mean.
 
-    Equation numbers refer to the D-FROST paper; φ are the aggregated prompts.
-
-    C_ai = ‖z_a − φ_i‖² / (2σ²) (6), P_ai = softmax_i(−C_ai/ε)/N (8),
-    φ_i = Σ_a P_ai z_a / (Σ_a P_ai + λ) (9). The steps alternate over the neighbourhood's prompts z.
+    This is D-FROST's rule (equations 6–9). It alternates between softly assigning the received
+    prompts to the output prompts, and moving each output prompt to the regularized mean of its
+    share.
     """
 
     key: ClassVar[str] = "ot"
@@ -58,20 +57,21 @@ class OT(Merge):
         assert run.prompts is not None
         if run.regime.server and self.start == "previous" and run.prompts.init == "per_client":
             raise ValueError(
-                "merge.start=previous: clients with prompts.init=per_client share no prompts "
-                "before round 1; with a server, use merge.start=updated or sample"
+                "merge.start=previous: the server has no previous prompts to start its first "
+                "aggregation from, because prompts.init=per_client gives each client its own; use "
+                "merge.start=updated or sample"
             )
         if self.schedule == "anneal" and self.epsilon_init < self.epsilon:
             raise ValueError(
-                f"merge.epsilon_init={self.epsilon_init:g}: must be at least "
-                f"merge.epsilon={self.epsilon:g} when merge.schedule=anneal"
-                ", because annealing lowers the regularization; raise merge.epsilon_init"
+                f"merge.epsilon_init={self.epsilon_init:g}: with merge.schedule=anneal, the "
+                "initial regularization must be at least the final one, "
+                f"merge.epsilon={self.epsilon:g}; raise merge.epsilon_init"
             )
         if self.schedule == "anneal" and self.tolerance:
             raise ValueError(
-                f"merge.tolerance={self.tolerance:g}: must be 0 when merge.schedule=anneal "
-                "(an early stop would end the schedule before its last ε)"
-                "; set merge.tolerance=0"
+                f"merge.tolerance={self.tolerance:g}: the early-stopping tolerance must be 0 with "
+                "merge.schedule=anneal, because the solver has to finish annealing; set "
+                "merge.tolerance=0"
             )
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
@@ -80,7 +80,7 @@ class OT(Merge):
         return {"epsilon": f"{high / 1000:g}..{high}:log", "lam": "1e-5..0.1:log"}
 
     def merge(self, near: Near) -> Payload:
-        """Aggregate the prompts that each receiver gets by optimal transport.
+        """Aggregate the prompts that each client or the server receives, by optimal transport.
 
         With `diagnostics=True`, also log the solver's convergence bound (Theorem 1 of the D-FROST
         paper).
@@ -133,19 +133,21 @@ def merge_neighbourhoods(
     watch: Callable[[torch.Tensor, OTMerge], None] | None = None,
     **options: Any,
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Aggregate the prompts of each client and its neighbours, in padded batches.
+    """Aggregate the prompts of each client and its neighbours by optimal transport.
+
+    There are C aggregating clients and M senders, each with n prompts of dimension d.
 
     Args:
         support: (C, M) bool, the senders of each client, including itself.
         updated: (M, n, d) every client's prompts after training.
-        start: (C, n, d) Φ(0): the clients' previous prompts, `updated[own]` or `sample_starts`.
+        start: (C, n, d) the prompts from which each client's solver starts.
         own: (C,) ints, each client's own row of `updated`.
-        watch: a callback for each batch's rows and result, which then includes the objective J.
+        watch: called with each batch's client indices and solver result, for diagnostics.
         options: passed to `ot_merge`.
 
     Returns:
-        phi (C, n, d) and mass (C, n). A client with no neighbour keeps updated[own] bit for bit,
-        with mass 1/n each.
+        The aggregated prompts (C, n, d) and the mass transported to each of them (C, n). A client
+        without neighbours keeps its trained prompts unchanged, with mass 1/n each.
 
     Raises:
         ValueError: a client's prompts are not finite, or `ot_merge` rejects its input.
@@ -156,9 +158,10 @@ def merge_neighbourhoods(
     merging = sizes > 1
     broken = support[merging].any(0) & ~updated.isfinite().flatten(1).all(1)
     if broken.any():
+        client = int(broken.nonzero()[0])
         raise ValueError(
-            f"updated: the prompts of client {int(broken.nonzero()[0])} are not finite; training "
-            "may have diverged, so lower local.prompt_lr"
+            f"the prompts of client {client} are not finite; training may have diverged, so lower "
+            "local.prompt_lr"
         )
 
     n = updated.shape[1]
@@ -189,27 +192,31 @@ def theorem_1(
     schedule: str = "fixed",
     tolerance: float = 0.0,
 ) -> torch.Tensor:
-    """Compute both sides of D-FROST's convergence bound for results with `objective=True`.
+    """Compare the optimal transport solver's progress with the bound of D-FROST's Theorem 1.
 
-    min_s Δ(s) ≤ sqrt(4 (J(0) − J*) / (μS)), μ = min(ε, λ/σ²). The final J replaces J*: the proof
-    sums the decreases of J, so this tighter bound holds too.
+    The theorem bounds the smallest change between two solver iterations by sqrt(4 · decrease of the
+    objective / (μ · iterations)), where μ = min(epsilon, lam / sigma2). The observed decrease
+    replaces the unknown optimal one, which gives a tighter bound that still holds. `merged` must
+    come from `ot_merge(objective=True)`.
 
     Returns:
-        (…, 3) per merge: the last J, the least Δ, the bound (infinite for λ = 0, NaN for an
-        annealed ε, under which J may rise).
+        The final objective, the smallest change and the bound, stacked along the last axis. The
+        bound is infinite if `lam` is 0, and NaN with annealing, which may raise the objective.
     """
     assert merged.objective is not None, "call ot_merge with objective=True"
     J, delta = merged.objective, merged.delta
     mu = min(epsilon, lam / sigma2)
-    fall = (J[..., 0] - J[..., -1]).clamp(min=0)
-    ran, least = torch.full_like(fall, delta.shape[-1]), delta.min(dim=-1).values
+    decrease = (J[..., 0] - J[..., -1]).clamp(min=0)
+    iterations, smallest = torch.full_like(decrease, delta.shape[-1]), delta.min(dim=-1).values
     if tolerance:  # After an early stop, the remaining steps have Δ = 0.
-        ran = (delta > 0).sum(dim=-1).clamp(min=1)
-        least = torch.where(delta > 0, delta, torch.inf).min(dim=-1).values
-    bound = (4 * fall / (mu * ran)).sqrt() if mu else torch.full_like(fall, torch.inf)
+        iterations = (delta > 0).sum(dim=-1).clamp(min=1)
+        smallest = torch.where(delta > 0, delta, torch.inf).min(dim=-1).values
+    bound = (
+        (4 * decrease / (mu * iterations)).sqrt() if mu else torch.full_like(decrease, torch.inf)
+    )
     if schedule != "fixed":
-        bound = torch.full_like(fall, torch.nan)
-    return torch.stack([J[..., -1], torch.where(least.isinf(), 0.0, least), bound], -1)
+        bound = torch.full_like(decrease, torch.nan)
+    return torch.stack([J[..., -1], torch.where(smallest.isinf(), 0.0, smallest), bound], -1)
 
 
 def sample_starts(
@@ -221,7 +228,9 @@ def sample_starts(
     round: int,
     senders: np.ndarray | None = None,
 ) -> torch.Tensor:
-    """Sample each client's n initial prompts from its neighbourhood, without replacement.
+    """Choose random starting prompts for each client's optimal transport aggregation.
+
+    Each client draws n prompts of dimension d, without replacement, from those that it received.
 
     Args:
         support: (C, M) mask of which of the M senders each of the C clients receives from.
@@ -231,7 +240,7 @@ def sample_starts(
         senders: the client ID of each row of `updated`, if the rows are not all M clients.
 
     Returns:
-        (C, n, d).
+        The starting prompts, (C, n, d).
     """
     reach = torch.as_tensor(support, dtype=torch.bool).cpu().numpy()
     n = updated.shape[1]

@@ -51,25 +51,30 @@ class PFPT(Merge):
 
     @property
     def correction(self) -> str:
-        """A bug-fix tag that changes the run ID, so that results from before it are not reused.
+        """A bug-fix tag in the run ID that prevents the reuse of PFPT results from before the fix.
 
-        Those results took one joint Adam step instead of one per client.
+        The bug was that aggregation took one Adam step for all clients instead of one per client.
         """
         return "a step for each client"
 
     def check(self, run: RunSettings) -> None:
-        """Reject unsupported prompt types, per-prompt state and a limit below the initial count."""
+        """Raise a ValueError if the run's settings do not allow PFPT to vary the prompt count.
+
+        PFPT needs plain prompts, no optimizer state between rounds, and a `limit` of at least the
+        initial number of prompts.
+        """
         require_prompts(self, run, server=True)
         if run.prompts.key != "all":
             raise ValueError(
-                f"{run.prompts.as_setting}: must be all when merge.name=pfpt, which supports no "
-                "other prompt type; set prompts.name=all"
+                f"{run.prompts.as_setting}: PFPT aggregation (merge.name=pfpt) does not support "
+                "this type of prompt; set prompts.name=all"
             )
         require_stateless_training(self, run)
         if self.limit < run.prompts.count:
             raise ValueError(
-                f"merge.limit={self.limit}: must be at least prompts.count={run.prompts.count}, "
-                "the number of prompts that each client starts with; raise merge.limit"
+                f"merge.limit={self.limit}: the maximum number of prompts must be at least "
+                f"prompts.count={run.prompts.count}, which each client starts with; raise "
+                "merge.limit"
             )
 
     def initial(self, me: Clients) -> Payload:
@@ -77,7 +82,7 @@ class PFPT(Merge):
         return Payload({PROMPT_COUNTS: torch.full((len(me.ids),), me.run.prompts.count)})
 
     def merge(self, near: Near) -> Payload:
-        """Return the aggregated prompts and their new counts."""
+        """Aggregate the received prompts by PFPT; return each client's new prompts and how many."""
         server, support = near.run.regime.server, near.weights != 0
         clients = torch.searchsorted(near.senders, torch.tensor(near.ids)).tolist()
         if server and not near.step.train:  # The prompts are already aggregated.
@@ -116,13 +121,15 @@ def merge_neighbourhoods(
     clients: Sequence[int],
     senders: Sequence[int] | None = None,
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Aggregate the prompts of each client and its neighbours, independently of other clients.
+    """Aggregate the prompts of each client and its neighbours by PFPT's probabilistic matching.
+
+    There are C aggregating clients and M senders, with at most n_max prompts of dimension d.
 
     Args:
         support: (C, M) bool, the senders of each client, including itself.
         prompts: (M, n_max, d) every client's prompts. Padding and clients outside `support` are
             ignored.
-        counts: (M,) ints, the prompts that each client holds, 1 … n_max.
+        counts: (M,) the number of prompts that each sender holds.
         loops: the number of iterations; 0 keeps the first assignment.
         limit: the largest number of prompts that a client may hold after the merge.
         seed: the run's seed, at least 0.
@@ -131,15 +138,12 @@ def merge_neighbourhoods(
         senders: the client ID of each row of `prompts`, if the rows are not all M clients.
 
     Returns:
-        Prompts (C, n', d) in the dtype and on the device of `prompts`, padded with zeros to n' =
-        the largest count of the result, and counts (C,) int64. Survivors keep the order of their
-        candidates: by client, then by position. A client without neighbours keeps its prompts bit
-        for bit.
+        Each client's aggregated prompts, zero-padded to the same length, and their number (C,).
+        A client without neighbours keeps its prompts unchanged.
 
     Raises:
         TooManyPromptsError: a client holds more than `limit`.
-        ValueError: shapes that do not fit, a count out of range, a client outside its own
-            support, or neighbours' prompts that are not finite (named by client) or too large.
+        ValueError: the arguments are inconsistent, or prompts are not finite or too large.
     """
     _check(support, prompts, counts, clients, loops, limit)
     sizes = counts.tolist()
@@ -157,7 +161,8 @@ def merge_neighbourhoods(
         if len(merged) > limit:
             raise TooManyPromptsError(
                 f"merge.limit={limit}: client {client} has {len(merged)} prompts after the "
-                f"aggregation of round {round}; raise the limit or lower local.prompt_lr"
+                f"aggregation of round {round}, which is too many; raise merge.limit or lower "
+                "local.prompt_lr"
             )
         aggregated.append(merged)
     return _pad(aggregated, prompts)
@@ -166,7 +171,7 @@ def merge_neighbourhoods(
 def _pad(
     aggregated: list[torch.Tensor], prompts: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Stack prompt sets of different sizes with zero padding, and return their counts."""
+    """Stack prompt sets of different sizes with zero padding; also return each set's size."""
     result = torch.tensor(
         [len(part) for part in aggregated], dtype=torch.int64, device=prompts.device
     )
@@ -185,17 +190,16 @@ def merge(
     Every input prompt starts as a candidate. The candidates are optimized, and those matched to at
     least one input prompt are returned.
 
-    Computed in float64 on the CPU: Adam would turn float32's rounding of a gradient near 0 into a
-    whole step.
+    The computation uses float64, because Adam would amplify rounding errors in tiny gradients.
 
     Args:
-        sets: one (n_v, d) per client of the neighbourhood, finite, n_v at least 1.
+        sets: one non-empty (prompts, width) tensor per client.
         loops: the number of matching iterations.
         seed, round: the run's seed and the communication round.
         client: the aggregating client, which seeds the networks together with `seed` and `round`.
 
     Returns:
-        (n', d) with max n_v ≤ n' ≤ Σ n_v, in the dtype and on the device of `sets`.
+        The merged prompts, which are at least as many as in the largest input set.
 
     Raises:
         ValueError: prompts so large that scores overflow.
@@ -216,16 +220,18 @@ def merge(
                 optimizer.step()
                 columns[place] = assign(fit.detach())
     except FloatingPointError as error:
-        size = max(float(part.abs().max()) for part in parts)
+        magnitude = max(float(part.abs().max()) for part in parts)
         raise ValueError(
-            f"prompts: values up to {size:g} around client {client} in round {round} overflow the "
-            "matching scores; lower local.prompt_lr"
+            f"client {client} received prompts with values up to {magnitude:g} in round {round}, "
+            "which overflow PFPT's matching scores; lower local.prompt_lr"
         ) from error
     return candidates.detach()[torch.cat(columns).unique()].to(sets[0])
 
 
 def assign(scores: torch.Tensor) -> torch.Tensor:
-    """Return each prompt's candidate in the one-to-one matching that maximizes `scores` (n, I).
+    """Match a client's prompts one-to-one to candidate prompts, maximizing the total score.
+
+    `scores` has shape (prompts, candidates). Return the index of each prompt's candidate.
 
     Raises:
         FloatingPointError: a score is not finite.
@@ -246,15 +252,15 @@ def scores(
 ) -> torch.Tensor:
     """Score how well each of a client's n prompts matches each of I candidate global prompts.
 
-    The (n, I) scores are PFPT's log-likelihoods, log N(w_l; φ_i, diag s(φ_i)²) + log Bern(c_i;
-    b(φ_i)).
+    Each of the (n, I) scores is a log-likelihood with two terms: a Gaussian density of the prompt
+    around the candidate, and a Bernoulli term for whether the client currently uses the candidate.
 
     Args:
-        prompts: w (n, d) of one client.
-        candidates: φ (I, d).
-        columns: (n,) the client's assignment so far, which sets c; None means c = 0.
-        scale: the network that predicts a candidate's standard deviations s.
-        use: the network that predicts the probability b that a client uses a candidate.
+        prompts: (n, d) the client's prompts.
+        candidates: (I, d) the candidate prompts.
+        columns: (n,) the candidate currently matched to each prompt, or None before any matching.
+        scale: the network that predicts a candidate's standard deviations.
+        use: the network that predicts the probability that a client uses a candidate.
     """
     log_s, logit = F.logsigmoid(_apply(candidates, scale)), _apply(candidates, use)[:, 0]
     taken = torch.zeros(len(candidates), dtype=torch.bool)
@@ -267,9 +273,9 @@ def scores(
 def log_densities(
     prompts: torch.Tensor, candidates: torch.Tensor, log_s: torch.Tensor
 ) -> torch.Tensor:
-    """Return the Gaussian log-density of each of n prompts under each of I candidates, (n, I).
+    """Return each prompt's log-density under a diagonal Gaussian around each candidate prompt.
 
-    `candidates` (I, d) holds the means and `log_s` (I, d) the log standard deviations.
+    `log_s` holds the log standard deviations. The result has shape (prompts, candidates).
     """
     # Centring reduces cancellation in the expanded square.
     centre = candidates.detach().mean(0)
@@ -314,8 +320,8 @@ def _check_finite(sets: dict[int, torch.Tensor], round: int) -> None:
     for client, prompts in sets.items():
         if not prompts.isfinite().all():
             raise ValueError(
-                f"the prompts of client {client} in round {round} are not finite; lower "
-                "local.prompt_lr"
+                f"the prompts of client {client} in round {round} are not finite; training may "
+                "have diverged, so lower local.prompt_lr"
             )
 
 
@@ -336,25 +342,31 @@ def _check(
     floats = prompts.is_floating_point() and not counts.is_floating_point()
     if not fits or support.dtype != torch.bool or not floats:
         raise ValueError(
-            f"support {tuple(support.shape)} {support.dtype}, prompts {tuple(prompts.shape)} "
-            f"{prompts.dtype}, counts {tuple(counts.shape)} {counts.dtype}, {len(clients)} "
-            "clients: expected (C, M) bool, (M, n, d) floating point, (M,) ints, C clients, for C "
-            "receivers and M senders"
+            f"PFPT aggregation for {len(clients)} receivers got inconsistent tensors: support is "
+            f"{tuple(support.shape)} {support.dtype}, prompts is {tuple(prompts.shape)} "
+            f"{prompts.dtype} and counts is {tuple(counts.shape)} {counts.dtype}; pass a boolean "
+            "(receivers, senders) mask, floating-point (senders, prompts, width) prompts and one "
+            "integer count per sender"
         )
     if loops < 0:
         raise ValueError(
-            f"loops={loops}: must be at least 0, because it counts PFPT's matching iterations"
+            f"loops={loops}: the number of PFPT matching iterations cannot be negative; pass 0 or "
+            "more"
         )
     if limit < 1:
-        raise ValueError(f"merge.limit={limit}: must be at least 1")
+        raise ValueError(
+            f"merge.limit={limit}: every client needs a prompt; set this maximum number of prompts "
+            "to at least 1"
+        )
     for row, client in zip(support, clients, strict=True):
         if not 0 <= client < len(prompts) or not row[client]:
             raise ValueError(
-                f"support: client {client} is not in its own neighbourhood; set the client's own "
-                "column to True in its row of the support mask"
+                f"client {client} is not in its own neighbourhood, but PFPT must aggregate a "
+                "client's own prompts too; give every client a non-zero mixing weight on itself"
             )
-    for v in support.any(0).nonzero()[:, 0].tolist():
-        if not 1 <= int(counts[v]) <= prompts.shape[1]:
+    for sender in support.any(0).nonzero()[:, 0].tolist():
+        if not 1 <= int(counts[sender]) <= prompts.shape[1]:
             raise ValueError(
-                f"counts: client {v} has {int(counts[v])} prompts; expected 1 to {prompts.shape[1]}"
+                f"counts: client {sender} has {int(counts[sender])} prompts, which is out of range "
+                f"for the prompts tensor; pass a count from 1 to {prompts.shape[1]}"
             )

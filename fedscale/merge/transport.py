@@ -1,6 +1,6 @@
-"""The optimal transport solver of D-FROST (eq. 6–9), which reduces prompts to n representatives.
+"""D-FROST's optimal transport solver, which summarizes many prompts by a smaller set.
 
-It always computes in float64: it takes about 1 % of a round, and in float32 the softmax of costs
+The solver takes about 1 % of a round and always uses float64, because in float32 a softmax of costs
 divided by a small epsilon loses all precision.
 """
 
@@ -15,17 +15,16 @@ from fedscale.lazy import F, no_grad, torch
 
 @dataclass(frozen=True, eq=False)
 class OTMerge:
-    """Result of `ot_merge`; the first three are in the dtype of its input, the others float64.
+    """The result of reducing N prompts to n by S iterations of optimal transport (`ot_merge`).
 
     Attributes:
-        phi: (…, n, d) representatives.
-        plan: (…, N, n) transport plan; rows sum to 1/N, to 0 where masked.
-        mass: (…, n) column sums of the plan; a representative without mass lies at 0.
-        delta: (…, S) ‖P(s) − P(s−1)‖_F + ‖Φ(s) − Φ(s−1)‖_F per step, from the uniform plan
-            P(0) = 1/(nN); 0 after an element has stopped.
-        objective: (…, 2S + 1) J at (P(0), Φ(0)) and after each transport and each barycenter
-            half-step, always at the final epsilon; constant after an element has stopped. None
-            unless asked for.
+        phi: (…, n, d) the output prompts.
+        plan: (…, N, n) the transport plan; each row sums to 1/N, or to 0 for padding.
+        mass: (…, n) the mass transported to each output prompt; a prompt without mass is zero.
+        delta: (…, S) the change in each iteration, as the sum of the Frobenius norms of the changes
+            in the plan and in the prompts. The plan starts uniform. It is 0 after an early stop.
+        objective: (…, 2S + 1) the objective at the start and after each update of the plan or the
+            prompts, evaluated at the final epsilon; None unless it was requested.
     """
 
     phi: torch.Tensor
@@ -52,13 +51,14 @@ def ot_merge(
 ) -> OTMerge:
     """Reduce the prompts `omega` to n representatives by optimal transport, starting at `phi0`.
 
-    Transport and barycenter steps alternate; equation numbers refer to the D-FROST paper.
+    Each iteration updates the cost C, the transport plan P and the representatives φ, given the N
+    input prompts z. Equation numbers refer to the D-FROST paper.
 
         C_ai = ‖z_a − φ_i‖² / (2 sigma2)                        (6)
         P_ai = (1/N) softmax_i(−C_ai / epsilon)                 (8)
         φ_i  = Σ_a P_ai z_a / (Σ_a P_ai + lam)                  (9)
 
-    which never increases J = <P, C> + epsilon Σ P (log P − 1) + lam/(2 sigma2) Σ ‖φ_i‖² (7).
+    This never increases J = <P, C> + epsilon Σ P (log P − 1) + lam/(2 sigma2) Σ ‖φ_i‖² (7).
 
     Args:
         omega: (…, N, d) prompts of the neighbourhood, equal mass each.
@@ -70,10 +70,10 @@ def ot_merge(
             at the last.
         tolerance: each batch element stops independently once its delta falls below this; 0 runs
             all steps. Use 0 with "anneal", which reaches epsilon only at the last step.
-        objective: also return J.
+        objective: whether to return the objective J.
 
     Raises:
-        ValueError: a point that is not finite, or too large.
+        ValueError: a prompt is not finite or is too large.
     """
     if mask is None:
         mask = torch.ones(omega.shape[:-1], dtype=torch.bool, device=omega.device)
@@ -142,11 +142,11 @@ def _alternate(
 def _coordinates(
     phi0: torch.Tensor, z: torch.Tensor, mask: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Express the prompts `phi0` and `z`, and the origin, in an orthonormal basis of their span.
+    """Express prompts in fewer dimensions without changing their distances, to save computation.
 
-    Every iterate is a combination of these points, so all distances can be taken here, in at most
-    N + n + 1 dimensions instead of d. Householder QR rounds each point by its own length; taking
-    the shortest point as the centre first makes that small also when all points lie far from 0.
+    Return the coordinates of the initial output prompts `phi0`, the zero vector and the input
+    prompts `z` in an orthonormal basis of their span, which the solver never leaves. The points are
+    first centred on the shortest prompt, which keeps the rounding error of QR factorization small.
     """
     points = torch.cat([phi0, torch.zeros_like(phi0[..., :1, :]), z], -2)
     candidate = torch.ones_like(points[..., 0], dtype=torch.bool)
@@ -184,9 +184,9 @@ def _check_values(z: torch.Tensor, phi0: torch.Tensor, sigma2: float, epsilon: f
     digits = 2 * math.log10(largest) + math.log10(4 * z.shape[-1] / sigma2)
     if digits - min(0.0, math.log10(epsilon)) > 300:
         raise ValueError(
-            f"omega, phi0: values up to {largest:g} are too large for float64; costs must stay "
-            f"below 1e300 and below 1e300 x epsilon ({epsilon:g}); scale the prompts down or raise "
-            "epsilon"
+            f"prompt values up to {largest:g} are too large for float64, because the optimal "
+            f"transport costs would overflow at epsilon={epsilon:g}; lower local.prompt_lr or "
+            "raise merge.epsilon"
         )
 
 
@@ -194,11 +194,10 @@ def _largest(name: str, values: torch.Tensor) -> float:
     low, high = values.aminmax()
     largest = max(float(high), -float(low))
     if not math.isfinite(float(high) - float(low)) and not values.isfinite().all():
-        where = tuple((~values.isfinite()).nonzero()[0].tolist())
+        index = tuple((~values.isfinite()).nonzero()[0].tolist())
         raise ValueError(
-            f"{name}: {float(values[where])} at {where}; all values must be finite"
-            " to aggregate prompts by optimal transport; if training diverged, lower "
-            "local.prompt_lr"
+            f"{name}: the prompts contain {float(values[index])} at {index}, but optimal transport "
+            "needs finite values; if training diverged, lower local.prompt_lr"
         )
     return largest
 

@@ -15,8 +15,8 @@ SERVER_STATE = "kept.server"
 class ServerOptimizer(Part):
     """Update the global model from the aggregated client update (FedOpt, Reddi et al. 2021).
 
-    Subclasses implement `update`, and `init` if they have state. Like all payloads, the arguments
-    have a leading client axis. BatchNorm statistics and other `sent.*` entries are only averaged.
+    Subclasses implement `update`, and `init` if they have state. Every tensor has a leading client
+    axis. Untrained tensors, such as BatchNorm statistics, are only averaged.
 
     Examples:
         >>> import fedscale as fs
@@ -84,9 +84,9 @@ class ServerOptimizer(Part):
             f"{initializer.slot}.init=per_client": getattr(initializer, "init", "") == "per_client",
             run.merge.as_setting: run.merge.key == "pfpt" or overrides_hook(run.merge, "serve"),
         }
-        for cause, applies in conflicts.items():
+        for conflicting_setting, applies in conflicts.items():
             if applies:
                 raise ValueError(
-                    f"{self.as_setting}: there is no global model to optimize when {cause}; "
-                    "remove the server settings"
+                    f"{self.as_setting}: the server optimizer has no global model to optimize when "
+                    f"{conflicting_setting}; remove the server.* settings"
                 )

@@ -1,7 +1,7 @@
-"""FedAvgM (Hsu et al. 2019) and the adaptive server optimizers of Reddi et al. 2021.
+"""The server optimizers FedAvgM (Hsu et al. 2019), FedAdagrad, FedAdam and FedYogi.
 
-The adaptive optimizers follow Algorithm 2 of arXiv:2003.00295: v starts at τ², and there is no bias
-correction.
+The last three follow Algorithm 2 of Reddi et al. 2021 (arXiv:2003.00295): the second moment starts
+at the square of the setting `tau`, and there is no bias correction.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class ServerSGD(ServerOptimizer):
     def update(
         self, params: Payload, delta: Payload, state: Payload, round: int
     ) -> tuple[Payload, Payload]:
-        """Take one momentum step along the aggregated update."""
+        """Move the global model along the aggregated client update `delta`, with momentum."""
         if not self.momentum:
             return super().update(params, delta, state, round)
         m = self.momentum * state.inside("m") + delta
@@ -41,9 +41,10 @@ class ServerSGD(ServerOptimizer):
 
 
 class AdaptiveServer(ServerOptimizer):
-    """The shared rule of the adaptive optimizers: m ← β₁ m + (1 − β₁) Δ, x ← x + η m / (√v + τ).
+    """Base class of the adaptive server optimizers FedAdagrad, FedAdam and FedYogi.
 
-    Δ is the aggregated client update, m and v are its moments, and x is the global model.
+    The global model moves by lr · m / (√v + tau), where m and v are the first and second moment
+    estimates of the aggregated client update. Subclasses define how v is updated.
     """
 
     lr: Positive = 0.01
@@ -54,15 +55,15 @@ class AdaptiveServer(ServerOptimizer):
     """Adaptivity τ, added to the denominator; smaller values adapt more."""
 
     def init(self, params: Payload) -> Payload:
-        """Initialize the first moment to zero and the second to τ², the squared adaptivity."""
+        """Initialize the first moment estimate to zero and the second to `tau` squared."""
         zero = 0 * params
         return zero.under("m") | (zero + self.tau**2).under("v")
 
     def second_moment(self, v: torch.Tensor, squared: torch.Tensor) -> torch.Tensor:
         """Return the new second moment from the old one and the squared update."""
         raise NotImplementedError(
-            f"{type(self).__name__} must implement second_moment()"
-            ", which returns the server optimizer's new second moment estimate"
+            f"{type(self).__name__} must implement second_moment(), which returns the server "
+            "optimizer's new second moment estimate"
         )
 
     def update(
@@ -110,5 +111,9 @@ class ServerYogi(ServerAdam):
     key: ClassVar[str] = "yogi"
 
     def second_moment(self, v: torch.Tensor, squared: torch.Tensor) -> torch.Tensor:
-        """Return Yogi's new second moment v − (1 − β₂) Δ² sign(v − Δ²), where Δ² is `squared`."""
+        """Return Yogi's new second moment, which moves `v` towards the `squared` update.
+
+        Unlike in Adam, the size of the move is (1 − `beta2`) · `squared`, whatever the value of
+        `v`.
+        """
         return v - (1 - self.beta2) * squared * (v - squared).sign()

@@ -1,4 +1,4 @@
-"""Rényi accounting of the Poisson-subsampled Gaussian mechanism, computed by Opacus."""
+"""Compute the differential privacy budget ε of a run with Opacus's Rényi DP accountant."""
 
 from __future__ import annotations
 
@@ -50,7 +50,10 @@ def spent_epsilon(noise: float, rate: float, releases: int, delta: float) -> flo
 @lru_cache
 @_quiet_opacus()
 def calibrate_noise(epsilon: float, rate: float, releases: int, delta: float) -> float:
-    """Return a noise multiplier that spends between 99.9 % and 100 % of `epsilon`."""
+    """Return a noise multiplier that spends 99.9 % to 100 % of the privacy budget `epsilon`.
+
+    The Gaussian mechanism is used `releases` times, with clients sampled at probability `rate`.
+    """
     from opacus.accountants.utils import get_noise_multiplier
 
     noise = get_noise_multiplier(

@@ -42,7 +42,10 @@ class Attack(Part):
     """Which trained parameters the faulty clients falsify."""
 
     def relabel(self, labels: torch.Tensor, classes: int) -> torch.Tensor:
-        """Return the labels that faulty clients train on. The mapping must be deterministic."""
+        """Return the falsified labels that faulty clients train on; by default, the true labels.
+
+        An override must be deterministic.
+        """
         return labels
 
     def corrupt(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
@@ -52,23 +55,25 @@ class Attack(Part):
     def craft(
         self, honest: torch.Tensor, senders: list[int], state: Payload, rng: np.random.Generator
     ) -> torch.Tensor:
-        """Return the (P,) update that all faulty clients send to one receiver.
+        """Return the flattened update that all faulty clients send to one client or the server.
+
+        Override this for an omniscient attack, which sees the honest clients' updates.
 
         Args:
-            honest: (H, P), the honest models that the receiver gets, minus its previous model.
-            senders: the sorted IDs of those H clients.
-            state: the receiver's `kept.attack.*` entries from `initial`. Changes are stored.
+            honest: one row per honest sender: its model minus the receiver's previous model.
+            senders: the sorted IDs of the honest senders.
+            state: the attack's `kept.attack.*` tensors from `initial`, which persist across rounds.
             rng: a generator for this receiver and round.
         """
         raise NotImplementedError
 
     @property
     def omniscient(self) -> bool:
-        """Whether the faulty clients see the honest updates."""
+        """Whether the attackers see the honest clients' updates before choosing their own."""
         return overrides_hook(self, "craft")
 
     def faulty(self, run: RunSettings) -> np.ndarray:
-        """Return the read-only (M,) mask of the faulty clients."""
+        """Return a read-only boolean mask over all clients that is True for the Byzantine ones."""
         return _faulty_mask(run.seed, run.data.clients, self._count(run), self.placement)
 
     def attacked(self, names: list[str]) -> list[str]:
@@ -100,11 +105,11 @@ class Attack(Part):
             require_updates(self, run)
         require_communication(self, run)
         conflicts = {
-            "the class does nothing; implement relabel(), corrupt() or craft()": not (
+            "this attack does nothing; implement relabel(), corrupt() or craft()": not (
                 changes_updates or overrides_hook(self, "relabel")
             ),
-            f"targets an aggregation, but {run.merge.as_setting} distils the models; use "
-            "attack.name=sign_flip or label_flip": self.omniscient
+            f"this attack targets model averaging, but {run.merge.as_setting} distills the models "
+            "instead; use attack.name=sign_flip or label_flip": self.omniscient
             and overrides_hook(run.merge, "serve"),
         }
         refuse(self, conflicts)
@@ -120,7 +125,7 @@ def _faulty_mask(seed: int, clients: int, count: int, placement: str) -> np.ndar
 
 
 def is_faulty(run: RunSettings, ids: np.ndarray) -> np.ndarray:
-    """Return which of the given clients are faulty; none are in a run without an attack."""
+    """Return a boolean mask of the Byzantine clients among `ids`; all False without an attack."""
     return np.zeros(len(ids), bool) if run.attack is None else run.attack.faulty(run)[ids]
 
 
@@ -145,7 +150,7 @@ class SignFlip(Attack):
 
 
 class LabelFlip(Attack):
-    """Each faulty client trains with label K − 1 − y in place of y."""
+    """Faulty clients train with label y flipped to classes − 1 − y."""
 
     key: ClassVar[str] = "label_flip"
     needs: ClassVar[Set[str]] = {"classes"}
@@ -214,13 +219,20 @@ class Mimic(Attack):
     most extreme client along a direction of high variance and keeps it while it keeps sending."""
 
     def initial(self, me: Clients) -> Payload:
-        """Return state for the ID of the honest client that attackers copy; −1 until chosen."""
+        """Create the state that remembers which honest client the attackers copy.
+
+        The state holds that client's ID, or −1 until a client has been chosen.
+        """
         return Payload(target=torch.full((len(me.ids),), -1)).under(ATTACK_STATE)
 
     def craft(
         self, honest: torch.Tensor, senders: list[int], state: Payload, rng: np.random.Generator
     ) -> torch.Tensor:
-        """Return the update of the honest client to copy, choosing one first if necessary."""
+        """Return one honest client's update, which all attackers then send.
+
+        Unless `target` selects that client, the attack picks an outlier among the honest senders
+        and copies it for as long as it keeps sending.
+        """
         if self.target >= 0:
             return honest[self.target % len(honest)]
         chosen = state[f"{ATTACK_STATE}.target"]

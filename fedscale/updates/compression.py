@@ -50,7 +50,7 @@ class Compression(Part):
         raise NotImplementedError
 
     def size(self, count: int) -> int:
-        """Return the bytes of a message for `count` values, including indices and scales."""
+        """Return the bytes of a compressed update of `count` values, with indices and scales."""
         raise NotImplementedError
 
     @property
@@ -79,7 +79,10 @@ class Compression(Part):
         return {"gamma": "the run has a server"} if run.regime.server else {}
 
     def check(self, run: RunSettings) -> None:
-        """Reject incomplete subclasses and settings that compression cannot support."""
+        """Raise a ValueError if the compressor is incomplete or conflicts with the run.
+
+        For example, compression needs clients that send model updates of a fixed size.
+        """
         require_updates(self, run)
         complete, peers = (
             overrides_hook(self, "compress") and overrides_hook(self, "size"),
@@ -87,7 +90,7 @@ class Compression(Part):
         )
         conflicts = {
             "the class is incomplete; implement compress() and size()": not complete,
-            "error feedback is part of compressed gossip; remove compression.error_feedback": (
+            "compressed gossip always uses error feedback; remove compression.error_feedback": (
                 peers and not self.error_feedback
             ),
             "merge.name=products needs the neighbours' exact LoRA factors; use merge.name=mean": (
@@ -98,7 +101,7 @@ class Compression(Part):
 
 
 class Sparsifier(Compression):
-    """Base class of compressors that send a fixed share of the values."""
+    """Base class of compressors that send a fixed fraction of a model update's coordinates."""
 
     ratio: Fraction = 0.1
     """Share of the values that are sent."""
@@ -129,11 +132,17 @@ class TopK(Sparsifier):
 
     @property
     def default_gamma(self) -> float:
-        """CHOCO-SGD's default consensus step size: about twice `ratio`, and 1 at `ratio=1`."""
+        """The default consensus step size of compressed gossip (CHOCO-SGD) with top-k.
+
+        It is about twice the fraction of values sent. Doubling it can prevent consensus.
+        """
         return 2 * self.ratio / (1 + self.ratio)
 
     def compress(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
-        """Zero all but the k values of largest magnitude; ties go to the lower index."""
+        """Keep the fraction `ratio` of the update's values with largest magnitude; zero the rest.
+
+        Ties go to the lower index.
+        """
         k, sizes = self.kept(len(update)), update.abs().numpy()
         threshold = np.partition(sizes, -k)[-k]
         larger = np.flatnonzero(sizes > threshold)
@@ -147,11 +156,17 @@ class RandK(Sparsifier):
 
     @property
     def default_gamma(self) -> float:
-        """CHOCO-SGD's default consensus step size: about half of `ratio`, and 1 at `ratio=1`."""
+        """The default consensus step size of compressed gossip (CHOCO-SGD) with random-k.
+
+        It is about half the fraction of values sent, and rises to 1 if all values are sent.
+        """
         return self.ratio / (2 - self.ratio)
 
     def compress(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
-        """Zero all but k random values; without error feedback, rescale them to be unbiased."""
+        """Keep a random fraction `ratio` of the update's values and zero the rest.
+
+        Without error feedback, the kept values are scaled up so that the result is unbiased.
+        """
         count, k = len(update), self.kept(len(update))
         sparse = _keep(update, rng.choice(count, k, replace=False, shuffle=False))
         return sparse if self.error_feedback else sparse * (count / k)
@@ -167,7 +182,10 @@ class Quantize(Compression):
 
     @property
     def default_gamma(self) -> float:
-        """CHOCO-SGD's default consensus step size: 1 from four bits upwards, smaller below."""
+        """The default consensus step size of compressed gossip (CHOCO-SGD) with quantization.
+
+        It is 1 with four or more bits per value, and smaller with fewer bits.
+        """
         return {1: 0.05, 2: 0.25, 3: 0.5}.get(self.bits, 1.0)
 
     def compress(self, update: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:

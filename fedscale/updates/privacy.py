@@ -57,21 +57,24 @@ class Privacy(Part):
         return torch.from_numpy(rng.standard_normal(len(like), np.float32))
 
     def spent(self, run: RunSettings, round: int) -> float:
-        """Return the ε spent up to and including a round, or NaN if there is no guarantee."""
+        """Return the privacy budget ε spent by the end of `round`, or NaN if no noise is added."""
         if not (noise := self.multiplier(run)):
             return math.nan
         rate, releases = self.sampling_rate(run), count_releases(run, round)
         return accounting.spent_epsilon(noise, rate, releases, self.delta)
 
     def multiplier(self, run: RunSettings) -> float:
-        """Return the noise multiplier, calibrating it if `epsilon` is set."""
+        """Return the noise multiplier: the noise's standard deviation divided by the clip norm.
+
+        If a target privacy budget `epsilon` is set, the multiplier is calibrated to meet it.
+        """
         if not self.epsilon:
             return self.noise
         rate, releases = self.sampling_rate(run), count_releases(run, run.regime.total(run))
         return accounting.calibrate_noise(self.epsilon, rate, releases, self.delta)
 
     def is_central(self, run: RunSettings) -> bool:
-        """Return whether a trusted server adds the noise."""
+        """Return whether a trusted server adds the noise (central DP) instead of each client."""
         return bool(run.regime.server) and self.mode == "auto"
 
     def sampling_rate(self, run: RunSettings) -> float:
@@ -84,7 +87,10 @@ class Privacy(Part):
         return float(run.regime.clients_per_round / run.data.clients or run.regime.participation)
 
     def sample_cohort(self, run: RunSettings, round: int) -> SparseVector:
-        """Return the mask of a round's Poisson-sampled clients, which may be empty."""
+        """Sample each client independently for a round and return a mask of those selected.
+
+        Privacy accounting assumes this Poisson sampling. It may select no client at all.
+        """
         rng, clients = run.stream("participation", round), run.data.clients
         count = rng.binomial(clients, self.sampling_rate(run))
         ids = np.sort(rng.choice(clients, count, replace=False))
@@ -104,13 +110,13 @@ class Privacy(Part):
         """Reject settings that would invalidate the reported differential privacy guarantee."""
         if self.noise and self.epsilon:
             raise ValueError(
-                f"privacy.epsilon={self.epsilon:g}: privacy.noise={self.noise:g} already "
-                "determines the budget; set only one of the two"
+                f"privacy.epsilon={self.epsilon:g}: the privacy budget is already determined by "
+                f"privacy.noise={self.noise:g}; set only one of the two"
             )
         if 0 < self.epsilon < accounting.MIN_EPSILON:
             raise ValueError(
-                f"privacy.epsilon={self.epsilon:g}: the accountant cannot certify such a small "
-                f"budget; use at least {accounting.MIN_EPSILON}"
+                f"privacy.epsilon={self.epsilon:g}: the privacy accountant cannot certify such a "
+                f"small budget; set privacy.epsilon to at least {accounting.MIN_EPSILON}"
             )
         require_updates(self, run, trained=False)
         refuse(self, self._leaks(run))
@@ -126,17 +132,19 @@ class Privacy(Part):
             "custom noise needs its own accounting; implement spent() and set privacy.noise": (
                 has_custom_hook(self, "sample_noise") and not accounted
             ),
-            f"{run.regime.as_setting} collects unprotected gradients or samples in its survey; "
-            "use regime.name=sdfl or pdfl without diagnostics": run.regime.needs_survey(run),
-            f"the statistics of {run.head.as_setting} are not covered; use head.name=ridge": (
+            f"{run.regime.as_setting} collects unprotected gradients or samples in its survey of "
+            "the clients; use regime.name=sdfl or pdfl without diagnostics": (
+                run.regime.needs_survey(run)
+            ),
+            f"the feature statistics of {run.head.as_setting} would be sent without privacy "
+            "protection; use head.name=ridge": (
                 run.head.from_statistics and not isinstance(run.head, Ridge)
             ),
-            f"the distillation of {run.merge.as_setting} is not covered; use merge.name=mean": (
-                overrides_hook(run.merge, "serve")
-            ),
+            f"the privacy guarantee does not cover the distillation of {run.merge.as_setting}; "
+            "use merge.name=mean": (overrides_hook(run.merge, "serve")),
         }
         if run.devices is not None:
-            cause = "who finishes in time depends on private sample counts"
+            cause = "which clients finish in time would reveal their private sample counts"
             leaks[f"{cause}; remove devices.deadline and devices.over_selection"] = (
                 run.devices.drops_clients
             )
@@ -163,11 +171,11 @@ def _central_conflicts(run: RunSettings) -> dict[str, object]:
     Each key describes a conflict, and its value is true if the run has that conflict.
     """
     conflicts: dict[str, object] = {
-        f"{run.regime.as_setting} does not use Poisson sampling": (
+        f"{run.regime.as_setting} does not use the Poisson sampling that central privacy needs": (
             run.regime.key != "server" or has_custom_hook(run.regime, "steps")
         ),
-        f"the server's noise covers a sum, not {run.merge.as_setting}": overrides_hook(
-            run.merge, "merge"
+        f"the server's noise covers a sum, not the result of {run.merge.as_setting}": (
+            overrides_hook(run.merge, "merge")
         ),
     }
     if run.attack is not None:
@@ -177,10 +185,11 @@ def _central_conflicts(run: RunSettings) -> dict[str, object]:
 
 
 def count_releases(run: RunSettings, round: int) -> int:
-    """Return how often a client's data may have been used up to and including a round.
+    """Return the number of noisy releases of a client's data by the end of `round`.
 
-    Training and computing feature statistics each count once. Mixing is post-processing. An unknown
-    protocol is assumed to use the data in every step.
+    The privacy accountant composes this many Gaussian mechanisms. Each local training and each
+    computation of feature statistics is one release; averaging noisy models costs no privacy. A
+    custom communication protocol is assumed to use the data in every round.
     """
     regime, training, statistics = run.regime, round, round
     if not has_custom_hook(regime, "steps"):

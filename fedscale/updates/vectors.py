@@ -9,7 +9,7 @@ from fedscale.payload import Payload
 
 
 def flatten(payload: Mapping[str, torch.Tensor], names: Iterable[str]) -> torch.Tensor:
-    """Concatenate the named tensors into a (clients, values) matrix of at least float32."""
+    """Flatten the named tensors into one row per client, in float32 or higher precision."""
     matrix = torch.cat([payload[name].reshape(len(payload[name]), -1) for name in names], dim=1)
     return matrix.to(torch.promote_types(matrix.dtype, torch.float32))
 
@@ -36,12 +36,12 @@ def checked_vector(result: object, like: torch.Tensor) -> torch.Tensor:
     """
     if not isinstance(result, torch.Tensor):
         raise TypeError(
-            f"returned {type(result).__name__}; return a tensor with the shape of one flattened "
-            "model update"
+            f"the custom method returned {type(result).__name__}; return a tensor with the shape "
+            "of one flattened model update"
         )
     if result.shape != like.shape:
         raise TypeError(
-            f"returned the shape {tuple(result.shape)}; return {tuple(like.shape)}, the shape of "
-            "one flattened model update"
+            f"the custom method returned a tensor of shape {tuple(result.shape)}; return the shape "
+            f"of one flattened model update, {tuple(like.shape)}"
         )
     return result.to(like)

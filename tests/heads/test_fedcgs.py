@@ -189,8 +189,8 @@ C, N, B = statistics(*problem(), 3)
 @pytest.mark.parametrize(
     ("sums", "counts", "gram", "gamma", "message"),
     [
-        (C, N / 200, B, 0.0, "more than 1 training sample, got 1"),
-        (C, N * 0, B, 0.0, "more than 1 training sample, got 0"),
+        (C, N / 200, B, 0.0, "more than 1 training sample.* got 1"),
+        (C, N * 0, B, 0.0, "more than 1 training sample.* got 0"),
         (C * math.nan, N, B, 0.0, "NaN or infinite"),
         (C, N, B * math.inf, 0.0, "NaN or infinite"),
         (C * 100, N, B, 0.0, "negative eigenvalue"),

@@ -169,9 +169,9 @@ H, Y = torch.ones(3, 2), torch.tensor([0, 1, 5])
 @pytest.mark.parametrize(
     ("h", "y", "k", "message"),
     [
-        (torch.tensor([[1.0], [math.inf]]), Y[:2], 6, r"features\[1\]: contains NaN"),
-        (torch.tensor([[math.nan], [1.0]]), Y[:2], 6, r"features\[0\]: contains NaN"),
-        (H.double() * 1e200, Y, 6, "features=1e.200: too large to square"),
+        (torch.tensor([[1.0], [math.inf]]), Y[:2], 6, r"features\[1\]: .* contains NaN"),
+        (torch.tensor([[math.nan], [1.0]]), Y[:2], 6, r"features\[0\]: .* contains NaN"),
+        (H.double() * 1e200, Y, 6, "up to 1e.200 are too large to square"),
     ],
 )
 def test_invalid_features_give_a_one_line_error(h, y, k, message):

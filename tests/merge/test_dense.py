@@ -217,7 +217,7 @@ def test_the_student_takes_the_steps_of_torchs_sgd():
         torch.testing.assert_close(student[name][0], value.detach())
 
 
-def test_a_pass_is_a_permutation_cut_into_batches():
+def test_each_epoch_batches_a_permutation():
     batches = dense.shuffle_batches(23, 5, 0, seed=1, epoch=4)
     assert [len(b) for b in batches] == [5, 5, 5, 5, 3]
     assert sorted(torch.cat(batches).tolist()) == list(range(23))
@@ -272,7 +272,7 @@ def test_client_weights_take_a_sign_step_inside_the_unit_interval(weights, epoch
         assert float(actual[c]) == pytest.approx(np.clip(weights[c] + step, 0, 1), abs=1e-12)
 
 
-def test_client_weights_stay_in_the_unit_interval_all_along(monkeypatch):
+def test_client_weights_stay_in_the_unit_interval_during_distillation(monkeypatch):
     seen, step = [], coboosting.update_ensemble_weights
 
     def spy(client_logits, labels, weights, epoch):
@@ -328,7 +328,7 @@ def test_coboosting_stages_run_in_order(monkeypatch):
 
 
 @METHODS
-def test_distillation_is_seeded_and_leaves_the_clients_alone(method):
+def test_distillation_is_seeded_and_does_not_modify_client_models(method):
     payload = clients()
     before = {name: value.clone() for name, value in payload.items()}
     first = method.distil(CNN, payload, [1, 5, 2], **TINY)

@@ -56,7 +56,7 @@ def test_blockwise_aggregation_matches_the_full_result():
 
 def test_invalid_weights_and_values_are_rejected():
     received = torch.zeros(3, 2)
-    with pytest.raises(ValueError, match=r"weights \(2, 2\) and received \(3, 2\)"):
+    with pytest.raises(ValueError, match=r"shape \(2, 2\) do not match .* \(3, 2\)"):
         mean_merge(np.eye(2), received)
     with pytest.raises(ValueError, match=r"row 1 sums to 1\.5, not to 1"):
         mean_merge(np.diag([1.0, 1.5, 1.0]), received)

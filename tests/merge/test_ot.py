@@ -403,12 +403,12 @@ NAN = torch.tensor([[0.0, 0.0, 0.0], [0.0, math.nan, 0.0]])
 @pytest.mark.parametrize(
     ("arguments", "options", "message"),
     [
-        ((NAN, F), {}, r"omega: nan at \(1, 1\)"),
-        ((Z, NAN), {}, r"phi0: nan at \(1, 1\)"),
-        ((Z / 0 + math.inf, F), {}, r"omega: nan at"),
-        ((torch.full((4, 3), -math.inf), F), {}, r"omega: -inf at \(0, 0\)"),
+        ((NAN, F), {}, r"omega: .* nan at \(1, 1\)"),
+        ((Z, NAN), {}, r"phi0: .* nan at \(1, 1\)"),
+        ((Z / 0 + math.inf, F), {}, r"omega: .* nan at"),
+        ((torch.full((4, 3), -math.inf), F), {}, r"omega: .* -inf at \(0, 0\)"),
         ((Z.double() + 1e160, F.double()), {}, "values up to 1e\\+160 are too large"),
-        ((Z + 1, F), {"epsilon": 1e-305}, "1e300 x epsilon"),
+        ((Z + 1, F), {"epsilon": 1e-305}, "overflow at epsilon=1e-305"),
     ],
 )
 def test_invalid_input_raises_one_line_errors(arguments, options, message):
@@ -475,9 +475,9 @@ def test_diverged_client_is_reported_unless_isolated():
     phi, _ = merge_neighbourhoods(support, updated, previous, np.arange(7))
     assert phi[[0, 1, 3, 4, 5, 6]].isfinite().all()
     assert phi[2].isnan().all()
-    met = int(np.flatnonzero(support.sum(axis=1) > 1)[0])
-    updated[met] = math.inf
-    with pytest.raises(ValueError, match=f"updated: the prompts of client {met} are not finite"):
+    client = int(np.flatnonzero(support.sum(axis=1) > 1)[0])
+    updated[client] = math.inf
+    with pytest.raises(ValueError, match=f"the prompts of client {client} are not finite"):
         merge_neighbourhoods(support, updated, previous, np.arange(7))
 
 

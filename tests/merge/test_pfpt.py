@@ -78,7 +78,7 @@ def dense_merge(sets, loops):
 
 
 @pytest.mark.parametrize("offset", [0.0, 1e4])
-def test_the_density_is_the_normal_one(offset):
+def test_log_densities_are_gaussian(offset):
     w, phi = (part.double() + offset for part in random_prompts([5, 7]))
     s = torch.rand(7, 6, generator=torch.manual_seed(0)).double() + 0.01
     oracle = Independent(Normal(phi, s), 1).log_prob(w[:, None])
@@ -87,7 +87,7 @@ def test_the_density_is_the_normal_one(offset):
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("scale", [0.05, 1.0])
-def test_the_assignment_is_the_best_of_all(seed, scale):
+def test_assignment_is_optimal(seed, scale):
     """With and without counts; near prompts compete for candidates, far ones keep their own."""
     parts = [part.double() for part in random_prompts([2, 3, 1], seed=seed, scale=scale)]
     candidates = torch.cat(parts)
@@ -103,7 +103,7 @@ def test_the_assignment_is_the_best_of_all(seed, scale):
             assert pfpt.assign(actual).tolist() == list(dense_assign(reference.numpy()))
 
 
-def test_counts_decide_between_candidates_that_fit_alike():
+def test_counts_decide_between_equally_likely_candidates():
     """Log b where c = 1, log(1 − b) where c = 0: at b > 1/2 a client stays, at b < 1/2 it moves."""
     part = torch.zeros(1, 3, dtype=torch.float64)
     candidates = torch.zeros(2, 3, dtype=torch.float64)
@@ -214,7 +214,7 @@ def test_prompt_limit_is_inclusive():
 
 
 @pytest.mark.parametrize("fill", [7.0, torch.nan, torch.inf])
-def test_padding_never_counts(fill):
+def test_padding_is_ignored(fill):
     sets = random_prompts([3, 2, 4])
     support = torch.tensor([[True, True, False], [True, True, True], [False, True, True]])
     keys = {"clients": range(3), **KEYS}
@@ -226,7 +226,7 @@ def test_padding_never_counts(fill):
         assert not row[size:].any() and row[:size].abs().amax(1).min() > 0
 
 
-def test_a_result_depends_on_its_key_and_its_neighbourhood_alone():
+def test_result_depends_only_on_the_seed_and_neighbourhood():
     prompts, counts = padded(random_prompts([3, 2, 4, 5], scale=0.05))
     support = torch.tensor([[1, 1, 0, 1], [1, 1, 1, 0], [0, 1, 1, 1], [1, 0, 1, 1]]).bool()
     keys = {"clients": range(4), **KEYS}
@@ -290,23 +290,23 @@ def test_large_prompts_merge_or_are_refused_in_one_line():
             )
             assert merged.isfinite().all() and sizes.min() >= 4
         except ValueError as error:
-            assert size > 100 and "\n" not in str(error) and "client 0 in round 1" in str(error)
+            assert size > 100 and "\n" not in str(error) and "client 0 received" in str(error)
 
 
 BAD = {
-    "support: client 0 is not in its own": {"support": ~torch.eye(2, dtype=torch.bool)},
-    "support: client 2 is not": {"clients": [0, 2]},
-    "support: client -1 is not": {"clients": [0, -1]},
-    "expected .C, M. bool": {"clients": [0]},
-    "int64, prompts .*: expected .C, M. bool": {"support": torch.ones(2, 2, dtype=torch.int64)},
-    r"prompts \(2, 4\)": {"prompts": torch.zeros(2, 4)},
-    r"prompts \(2, 4, 0\)": {"prompts": torch.zeros(2, 4, 0)},
-    r"counts \(3,\)": {"counts": torch.ones(3, dtype=torch.int64)},
-    r"counts \(2,\) torch.float32": {"counts": torch.ones(2)},
-    "counts: client 1 has 0 prompts; expected 1 to 4": {"counts": torch.tensor([3, 0])},
-    "counts: client 0 has 5 prompts; expected 1 to 4": {"counts": torch.tensor([5, 4])},
+    "client 0 is not in its own": {"support": ~torch.eye(2, dtype=torch.bool)},
+    "client 2 is not": {"clients": [0, 2]},
+    "client -1 is not": {"clients": [0, -1]},
+    "1 receivers got inconsistent": {"clients": [0]},
+    "int64, prompts .*; pass a boolean": {"support": torch.ones(2, 2, dtype=torch.int64)},
+    r"prompts is \(2, 4\)": {"prompts": torch.zeros(2, 4)},
+    r"prompts is \(2, 4, 0\)": {"prompts": torch.zeros(2, 4, 0)},
+    r"counts is \(3,\)": {"counts": torch.ones(3, dtype=torch.int64)},
+    r"counts is \(2,\) torch.float32": {"counts": torch.ones(2)},
+    "counts: client 1 has 0 prompts.* from 1 to 4": {"counts": torch.tensor([3, 0])},
+    "counts: client 0 has 5 prompts.* from 1 to 4": {"counts": torch.tensor([5, 4])},
     "loops=-1": {"loops": -1},
-    "merge.limit=0: must be at least 1": {"limit": 0},
+    "merge.limit=0: .* at least 1": {"limit": 0},
     "seed, round and client": {"seed": -1},
 }
 
