@@ -91,6 +91,11 @@ def sweep_curve(
             "`fedscale watch`"
         )
     others = [name for name in varying_keys(rounds if runs is None else runs) if name != key]
+    if key.endswith(".name"):  # Settings that follow from the component must not split a line.
+        by_component = table.groupby(key, dropna=False)
+        settings = [name for name in others if name.startswith(key.removesuffix("name"))]
+        implied = [name for name in settings if by_component[name].nunique(dropna=False).max() == 1]
+        others = [name for name in others if name not in implied]
     if len(table[["name", *others]].drop_duplicates()) > MAX_LINES:
         return configuration_scatter(table, [key, *others], describe(finals))
     curve = _Curve(table, finals, key, others)

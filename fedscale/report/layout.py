@@ -148,7 +148,7 @@ def new_table(title: str, caption: str, headings: Sequence[str]) -> Table:
     for heading in headings:
         is_name = heading in ("method", "claim")
         shown.add_column(Text(heading), justify="left" if is_name else "right", no_wrap=is_name)
-        if heading == "chosen values":  # Wrap long values instead of cutting off their digits.
+        if not is_name:  # Wrap long headings and values instead of cutting them off.
             shown.columns[-1].overflow = "fold"
     return shown
 

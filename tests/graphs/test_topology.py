@@ -127,7 +127,7 @@ def test_bridge_connects_every_round_and_only_adds_edges():
         ("watts_strogatz", 9, {"rewiring": 1.5}, "graph.rewiring=1.5"),
         ("random_geometric", 9, {"radius": float("inf")}, "graph.radius=inf"),
         ("barabasi_albert", 9, {"attachments": 9}, "graph.attachments=9: a Barabási–Albert graph"),
-        ("star", 10, {}, "graph.name=star: unknown; "),
+        ("star", 10, {}, "graph.name=star: unknown name; "),
     ],
 )
 def test_impossible_graphs_are_refused_in_one_line(name, clients, settings, message):
