@@ -86,15 +86,8 @@ def lead_curve(
     for name, color in zip(names, COLORS, strict=False):
         part = table[(table["name"] == name) & (table["runs"] > 0)].sort_values(key)
         spread = score.factor * part[f"{score.name}_std"].fillna(0.0)
-        right.errorbar(
-            part[key],
-            score.factor * part[score.name],
-            yerr=spread,
-            marker="o",
-            capsize=3,
-            color=color,
-            label=format_value(name),
-        )
+        mean, label = score.factor * part[score.name], format_value(name)
+        right.errorbar(part[key], mean, spread, marker="o", capsize=3, color=color, label=label)
     right.set_ylabel(split_label(score, rounds))
     for axes in (left, right):
         axes.set_xlabel(axis_label(key))
