@@ -3,9 +3,10 @@
 Command: python benchmarks/lora.py [KEY=VALUE]...
 
 Both sides do the same amount of work: rank 8 on all linear layers, Adam, full-length sequences with
-a loss on every token. Each has its own process and one thread. Times are CPU seconds without
-imports; set-up ends where local training starts. `--model random-1b` first writes a sharded Llama
-with 1.1 billion random parameters to a temporary folder.
+a loss on every token. Each has its own process and one thread. They run at the same time on one
+core, because the speed of a shared machine changes from minute to minute. Times are CPU seconds
+without imports; set-up ends where local training starts. `--model random-1b` first writes a sharded
+Llama with 1.1 billion random parameters to a temporary folder.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -126,13 +129,17 @@ def run_stage(job: SimpleNamespace, stage: str) -> str:
 
 
 def compare(job: SimpleNamespace) -> None:
-    """Run the two implementations alternately, and print every measurement and the medians."""
+    """Run the two implementations concurrently, and print every measurement and the medians."""
     line = "{}: set-up {:.1f} s, training {:.1f} s, peak {:.2f} GiB"
     sides = [job.only] if job.only else ["peft", "fedscale"]
     results: dict[str, list[list[float]]] = {side: [] for side in sides}
-    for side in sides * job.repeats:
-        results[side].append(json.loads(run_stage(job, side)))
-        print(line.format(side, *results[side][-1]), flush=True)
+    if hasattr(os, "sched_setaffinity"):
+        os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+    with ThreadPoolExecutor(len(sides)) as pool:
+        for _ in range(job.repeats):
+            for side, output in zip(sides, pool.map(partial(run_stage, job), sides), strict=True):
+                results[side].append(json.loads(output))
+                print(line.format(side, *results[side][-1]), flush=True)
     if job.repeats > 1:
         for side, rows in results.items():
             print(
@@ -148,7 +155,7 @@ def compare(job: SimpleNamespace) -> None:
 @click.option("--steps", default=2, show_default=True)
 @click.option("--batch", default=2, show_default=True)
 @click.option("--only", type=click.Choice(["fedscale", "peft"]))
-@click.option("--repeats", type=click.IntRange(1), default=1, help="Alternating repetitions.")
+@click.option("--repeats", type=click.IntRange(1), default=1, help="Repetitions.")
 @click.option("--stage", hidden=True)
 def main(**options: Any) -> None:
     """Measure each side in a child process and print the results."""

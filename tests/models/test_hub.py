@@ -149,7 +149,7 @@ def test_missing_weights_error_explains_how_to_download(cache, tmp_path):
 
 REFUSED = {
     "hf:tiny": "use hf:OWNER/NAME",
-    "hf:tiny/text": "backbone.name=this model needs text, but data.name=scenes has none",
+    "hf:tiny/text": "hf:tiny/text: this model needs text, but data.name=scenes has none",
     "hf:tiny/sound": "model_type=wav2vec2 is not supported",
     "hf:tiny/odd": "has no architecture resnet0",
     "hf:tiny/absent": "cannot reach.*hf download tiny/absent",
