@@ -45,7 +45,7 @@ def reduce_by_value(value: Any, ticket: str, identities: Sequence[Identity]) -> 
 def restore_by_value(ticket: str, process: str, folders: Sequence[str], content: bytes) -> Any:
     """Unpickle a configuration that was serialized together with its custom components' code.
 
-    If this process already has the object with the unique ID `ticket`, that object is returned.
+    If this process already has the configuration with the unique ID `ticket`, it is reused.
     """
     if ticket in _instances:
         return _instances[ticket]

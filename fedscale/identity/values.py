@@ -85,8 +85,8 @@ def encode_scalar(value: Any, folder: str) -> bytes | None:
     if kind is str:
         if " at 0x" in value and _ADDRESS.search(value):
             raise UnhashableValueError(
-                "a string that contains a memory address cannot be hashed because it differs "
-                "between processes"
+                "a string in the custom code cannot be part of the run ID because it contains a "
+                "memory address, which differs between processes; replace it with a fixed name"
             )
         return b"s" + _relative_to(value, folder).encode("utf-8", "surrogatepass")
     if kind in (int, float, bool, complex, type(None), type(Ellipsis), type(NotImplemented)):

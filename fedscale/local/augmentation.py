@@ -43,10 +43,10 @@ class Augmenter:
         """Set up the clients' image augmentation for one round of training.
 
         Args:
-            me: the clients that train.
-            positions: each client's indices into the cohort's inputs.
-            samples: the corresponding indices into the training split.
-            order: the order of the clients within a batch.
+            me: the data and settings of a group of clients that train together.
+            positions: for each client, the indices of its images in the tensor `me.data.inputs`.
+            samples: for each client, the indices of the same images in the whole training set.
+            order: the order in which the clients' mini-batches are concatenated in each step.
         """
         self.me = me
         flat = np.concatenate([*positions])

@@ -57,7 +57,10 @@ class RowTable(ABC):
 
     @abstractmethod
     def read(self, positions: np.ndarray) -> np.ndarray:
-        """Return a copy of the clients' tensors at `positions`, which must have been written."""
+        """Return a copy of the table's rows `positions`. Each row is one client's state tensor.
+
+        Only rows that were stored with `write` may be requested.
+        """
 
     @abstractmethod
     def release(self) -> None:
@@ -76,7 +79,10 @@ class MemoryTable(RowTable):
         return np.empty((len(self.present), *self.shape), self.dtype)
 
     def read(self, positions: np.ndarray) -> np.ndarray:
-        """Return a copy of the clients' tensors at `positions`, which must have been written."""
+        """Return a copy of the table's rows `positions`. Each row is one client's state tensor.
+
+        Only rows that were stored with `write` may be requested.
+        """
         return self._values[positions]
 
     def release(self) -> None:

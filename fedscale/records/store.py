@@ -78,7 +78,9 @@ def write_rows(
 ) -> str:
     """Save new result rows, such as per-round metrics, of a run; return the file's path.
 
-    No round is stored twice. A file with the same range of rounds is overwritten, files within the
+    Each file holds a range of rounds, and no round is stored twice.
+
+    A file with the same range of rounds is overwritten, files within the
     new range are deleted afterwards, and nothing is written if a larger file covers the range.
 
     Args:
@@ -133,7 +135,7 @@ def write_rows(
 def set_status(root: Place, sweep: str, run_id: str, status: str, reason: str) -> None:
     """Save a run's new status, such as "failed", and the reason for it.
 
-    The run's results must not yet have been moved into multi-run files.
+    Call this before `packs.pack` merges the run's result files with those of other runs.
     """
     system, folder = _run_folder(root, sweep, run_id)
     (file,) = list_live_files(system, folder, "runs")

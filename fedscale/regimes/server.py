@@ -112,7 +112,7 @@ class Server(SamplingRegime):
     def _cohort_step(
         self, run: RunSettings, facts: Facts, round: int, active: SparseVector
     ) -> Step:
-        """Return the plan of a round in which the server averages the `active` clients' models."""
+        """Return a round's participants and aggregation weights, given the sampled clients."""
         clients = run.data.clients
         restat = round > run.rounds
         evaluated = round >= run.rounds or round % run.eval_every == 0

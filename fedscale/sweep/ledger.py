@@ -133,8 +133,8 @@ class Ledger:
 def _is_extendable(run: RunConfig) -> bool:
     """Return whether a run can continue from the checkpoint of a run with fewer rounds.
 
-    This requires that early rounds do not depend on the total number of rounds. They do with a
-    cosine schedule or a target privacy budget, for example, and they may with custom components.
+    It cannot if the total number of rounds affects the early rounds, as with a cosine schedule or a
+    target privacy budget. Custom components may have the same effect.
     """
     if getattr(getattr(run, "devices", None), "budget", 0):  # The run may have ended early.
         return False

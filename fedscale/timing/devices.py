@@ -43,7 +43,7 @@ class Device(NamedTuple):
         for name, value in zip(self._fields, self[:3], strict=False):
             if not 0 < value < math.inf:
                 raise ValueError(
-                    f"the device's {name} is {value:g} but must be positive and finite"
+                    f"the simulated device's {name} is {value:g} but must be positive and finite"
                 )
         if not 0 <= self.latency < math.inf:
             raise ValueError(
