@@ -212,7 +212,10 @@ class Dataset:
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        """The name of every class; without names, classes are numbered per source dataset."""
+        """The class names. Unnamed classes are called "0", "1" and so on.
+
+        If several datasets are combined, each number follows its dataset's name, as in "mnist 3".
+        """
         if self.named:
             return self.named
         if len(self.domains) == 1:

@@ -20,9 +20,9 @@ class Clock:
     The engine takes each round from `steps`, executes it, and calls `finish` to advance the time.
 
     Attributes:
-        now: the simulated seconds at the end of the last step.
-        workload: the cost of a local update, with the mean sizes of the last step's messages.
-        columns: the current step's other values for the `rounds` table.
+        now: the simulated seconds at the end of the last round.
+        workload: how much a client computes and transfers, from which its time is derived.
+        columns: further metrics of the current round, by their column name in the results.
     """
 
     saved_attributes: ClassVar[tuple[str, ...]] = ("now",)

@@ -120,7 +120,7 @@ BAD = {
     "negative seed": (["dfrost", "seed=-1"], "seed=-1", "0"),
     "huge seed": (["dfrost", f"seed={2**63}"], f"seed={2**63}", str(2**62)),
     "no rounds": (["dfrost", "rounds=0"], "rounds=0", "1"),
-    "no prompts": (["dfrost", "prompts.count=0"], "prompts.count=0", "at least one"),
+    "no prompts": (["dfrost", "prompts.count=0"], "prompts.count=0", "at least 1"),
     "unknown backbone": (["dfrost", "backbone.name=resnet"], "backbone.name=resnet", ", nano,"),
     "weights not there": (
         ["dfrost", "backbone.weights=/nowhere/w.safetensors"],

@@ -639,7 +639,7 @@ def bad_rows():
     yield {**good, "mine": "1"}, r"rounds.mine='1': expected double"
     yield {**good, "active_clients": 1.5}, r"rounds.active_clients=1.5: expected int32"
     yield {**good, "active_clients": True}, r"rounds.active_clients=True: expected int32"
-    yield {**good, "active_clients": 2**40}, "rounds: .*1099511627776"
+    yield {**good, "active_clients": 2**40}, "rounds result table .*1099511627776"
     yield {**good, "loss": "1"}, r"rounds.loss='1': expected double"
     yield {**good, "phase": None}, r"rounds.phase=None: expected string"
 

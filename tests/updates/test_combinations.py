@@ -179,8 +179,11 @@ def test_the_dense_layout_gives_the_same_result(method):
 
 
 def test_an_attack_can_be_limited_to_the_prompts():
-    config = configure("dfrost", "sign_flip").replace({"attack.on": "prompts"})
-    plain, attacked = result("dfrost"), tiny_run.finish(tiny_run.orchestrator(config)).payload()
+    on_prompts = configure("dfrost", "sign_flip").replace({"attack.on": "prompts"})
+    plain, attacked = (
+        tiny_run.finish(tiny_run.orchestrator(config)).payload()
+        for config in (configure("dfrost", ""), on_prompts)
+    )
     assert [name for name in plain if (plain[name] != attacked[name]).any()] == ["prompts"]
 
 
