@@ -15,7 +15,7 @@ from tests.support import records
 
 NAMES = sorted(path.stem for path in published.SUMMARIES.glob("*.json"))
 PAGES = {path.name: path.read_text() for path in sorted(published.PAGES.glob("*.md"))}
-CUSTOM_CODE = {"flamby_heart", "niid_bench", "ring_cifar"}
+CUSTOM_CODE = {"flamby_heart", "flamby_tuned", "niid_bench", "ring_cifar", "ssdfl_tuned"}
 """Their run IDs hash the bytecode of a custom model, and were recorded with Python 3.11."""
 
 
@@ -43,7 +43,7 @@ def run_ids(cells):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_commands_resolve_to_the_recorded_run_ids(name, request):
-    if name == "flamby_heart":
+    if name.startswith("flamby"):
         request.getfixturevalue("hospitals")
     summary = published.load_summary(name)
     assert summary.hardware and any(cell.scores or cell.published for cell in summary.cells)
