@@ -157,9 +157,11 @@ def _size_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> list[st
     warnings = []
     for key, split in (("train_size", dataset.train), ("test_size", dataset.test)):
         requested = getattr(data, key)
-        if not requested or data.validation:
+        packed = dataset.vocabulary and isinstance(data, Natural) and split.rows is None
+        if not requested or data.validation or packed:  # Packed sequences mix several texts.
             continue
-        sizes = np.bincount(split.domains, minlength=len(dataset.domains)).tolist()
+        examples = getattr(split, "examples", split)  # Count texts, not their token sequences.
+        sizes = np.bincount(examples.domains, minlength=len(dataset.domains)).tolist()
         if set(sizes) != {requested}:
             used = ", ".join(map(str, sizes))
             warnings.append(

@@ -18,6 +18,7 @@ from click.testing import CliRunner
 import fedscale as fs
 from fedscale import machine
 from fedscale.cli import cli
+from fedscale.data.show import partition_warnings
 from fedscale.engine.problems import load_problem, partition_data
 from fedscale.models.language.chat import ChatFormat
 from fedscale.report import html_report
@@ -115,6 +116,15 @@ def test_empty_responses_are_skipped_and_a_continuous_column_partitions(
         in config.backbone.read(config, config.data.load())[1]
     )
     assert fs.run(config).clients["samples"].sum() == 22
+
+
+@pytest.mark.parametrize("partition", ["iid", "natural"])
+def test_the_subset_size_is_not_compared_with_the_number_of_sequences(configure, partition):
+    keys = {"data.text": "response", "backbone.length": 4, "data.test_size": 4}
+    config = configure("llama", keys | {"data.partition": partition})
+    data = load_problem(config).labels
+    assert len(data.test) != 4
+    assert "test_size" not in str(partition_warnings(config.data, data, np.ones(2)))
 
 
 def test_bytes_count_only_what_is_trained(configure):
