@@ -354,7 +354,9 @@ def test_error_names_the_uncopyable_attribute():
 
 
 def test_binary_classification_needs_two_logits():
-    with pytest.raises(fs.ConfigError, match=r"logits \(4, 2\), one for each of two classes"):
+    with pytest.raises(
+        fs.ConfigError, match=r"logits of shape \(4, 2\), one for each of two classes"
+    ):
         run(single_logit, "numbers")
 
 
