@@ -74,6 +74,7 @@ nav:
       - SSD-FL: results/ssdfl.md
       - FedOPAL: results/fedopal.md
       - Baselines and models: results/baselines.md
+      - Language models: results/language.md
       - Simulated time: results/time.md
       - Privacy, compression, robustness: results/robustness.md
       - Performance: benchmarks.md
