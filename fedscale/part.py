@@ -131,6 +131,7 @@ class Clients(Protocol):
         model: the object that computes gradients, features and scores of many clients at once.
         data: the preprocessed training samples: `inputs`, `labels` and each client's `rows`.
         dataset, rows: the raw dataset, and each client's indices into its training split.
+        partition, max_samples: those indices for all M clients, and the size of the largest client.
     """
 
     run: RunSettings
@@ -142,6 +143,8 @@ class Clients(Protocol):
     data: Any
     dataset: Any
     rows: Sequence[np.ndarray]
+    partition: Any
+    max_samples: int
 
     @property
     def trained(self) -> Payload:

@@ -81,7 +81,12 @@ class StopHandler:
         self.requested = True
         if signal.getsignal(signal.SIGUSR1) is signal.SIG_IGN:  # Tune has not started yet
             raise KeyboardInterrupt
-        self.console.print("stopping gracefully (press Ctrl-C again to stop immediately) ...")
+        # Rich would repeat an interrupted line, so a second Ctrl-C waits until it is printed.
+        deferred: list[int] = []
+        with _signal_handlers({signal.SIGINT: lambda number, _: deferred.append(number)}):
+            self.console.print("stopping gracefully (press Ctrl-C again to stop immediately) ...")
+        if deferred:
+            raise KeyboardInterrupt
         signal.raise_signal(signal.SIGUSR1)
 
 

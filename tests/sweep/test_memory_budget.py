@@ -66,7 +66,8 @@ def test_runs_do_not_overlap_if_only_one_fits(monkeypatch, capsys):
     runs = sweep.runs.sort_values("start")
     assert runs["status"].tolist() == ["completed"] * 4
     gaps = pd.to_datetime(runs["start"]).diff().dropna().dt.total_seconds()
-    assert (gaps.to_numpy() >= runs["seconds"].to_numpy()[:-1] - 0.1).all()
+    durations = (runs["seconds"].to_numpy()[:-1] - 0.1) // 1  # Start times are whole seconds.
+    assert (gaps.to_numpy() >= durations.clip(min=1)).all()
 
 
 @pytest.mark.parametrize(("workers", "expected"), [(1, 12), (2, 8), (3, 6), (5, 3), (6, 0)])
