@@ -7,13 +7,12 @@ SWEEP = Sweep(
     name="fedopal_tuned",
     about="Tune and test one-shot methods. --scale pretrained uses DINOv2-small on CIFAR-10.",
     pretrained={
-        "data.clients": 4,
-        "data.train_size": 2600,
+        "data.train_size": 8000,
         "data.min_size": 500,
-        "data.test_size": 1000,
+        "data.test_size": 2000,
         "local.epochs": 1,
     },
-    tune=6,
+    tune=10,
 )
 
 if __name__ == "__main__":

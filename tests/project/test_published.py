@@ -17,7 +17,7 @@ from tests.support import records
 
 NAMES = sorted(path.stem for path in published.SUMMARIES.glob("*.json"))
 PAGES = {path.name: path.read_text() for path in sorted(published.PAGES.glob("*.md"))}
-CUSTOM_CODE = {"flamby_heart", "flamby_tuned", "niid_bench", "ring_cifar", "ssdfl_tuned"}
+CUSTOM_CODE = {"flamby_heart", "flamby_tuned", "niid_bench", "ring_cifar"}
 """Their run IDs hash the bytecode of a custom model, and were recorded with Python 3.11."""
 
 
