@@ -45,7 +45,10 @@ def test_spreadsheet_exports_give_the_same_devices(content, tmp_path):
         ("client,speed,bandwidth\n1,1,1\n,2,2", "line 3 .* has no client ID"),
         ("speed,bandwidth\n", "only a header"),
         ("speed,upload\n1,1\n1,1", "the column download is missing"),
-        ("speed,bandwidth\n1,1\n\n-2,1", "line 4: the simulated device's speed is -2 but must be positive"),
+        (
+            "speed,bandwidth\n1,1\n\n-2,1",
+            "line 4: the simulated device's speed is -2 but must be positive",
+        ),
         ("speed,bandwidth\n1,1\n1", "line 3: the device's upload is '' but must be a number"),
         ("speed,bandwidth\n1,5,1\n1,1", "more cells than columns"),
         ('speed,bandwidth\n"1,500",1\n1,1', "ambiguous"),
