@@ -15,7 +15,7 @@ SWEEP = Sweep(
         "backbone.channels": "8-16",
         "regime.tau_r": 1,
     },
-    tune=8,
+    tune=6,
     tune_overrides={"rounds": 4, "eval_every": 4},
 )
 
