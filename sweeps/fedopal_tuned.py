@@ -12,7 +12,7 @@ SWEEP = Sweep(
         "data.test_size": 2000,
         "local.epochs": 1,
     },
-    tune=10,
+    tune=12,
 )
 
 if __name__ == "__main__":
