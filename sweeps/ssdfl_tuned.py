@@ -16,7 +16,9 @@ SWEEP = Sweep(
         "regime.tau_r": 1,
     },
     tune=6,
-    tune_overrides={"rounds": 4, "eval_every": 4},
+    # Trials take as many steps as a test run, on an eighth of the images. Trials with fewer
+    # cycles would end near chance level, where they cannot rank learning rates.
+    tune_overrides={"local.batch_size": 8, "local.steps": 94, "eval_every": 1000},
 )
 
 if __name__ == "__main__":
