@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from fedscale.models.full.adapters import Adapter
-from fedscale.models.prompted.fast import has_native_bfloat16
+from fedscale.models.language.frozen_linear import product
 
 
 @dataclass(frozen=True)
@@ -62,12 +62,6 @@ def linear_layers(model: Any) -> dict[str, Any]:
         for path, layer in model.named_modules()
         if isinstance(layer, nn.Linear | Conv1D) and layer is not head and "pooler" not in path
     }
-
-
-def weight_matrix(layer: Any) -> Tensor:
-    """Return a view of a layer's weight as (out, in); GPT-2's layers store the transpose."""
-    weight: Tensor = layer.weight if isinstance(layer, nn.Linear) else layer.weight.T
-    return weight
 
 
 def install_hooks(model: Any, adapted: Mapping[str, str]) -> None:
@@ -117,7 +111,9 @@ class _FusedLoRA(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, a: Tensor, b: Tensor, layer: Any, scale: float) -> Tensor:
-        rows, output = x.reshape(len(b), -1, x.shape[-1]), F.linear(x, layer.weight, layer.bias)
+        rows, output = x.reshape(len(b), -1, x.shape[-1]), product(x, layer.weight)
+        if layer.bias is not None:
+            output += layer.bias
         hidden = torch.bmm(a, rows.mT).mul_(scale)
         output.view(len(b), -1, b.shape[1]).baddbmm_(hidden.mT, b.mT)
         ctx.save_for_backward(rows, hidden, a, b)
@@ -130,7 +126,8 @@ class _FusedLoRA(torch.autograd.Function):
         grad = grads[0].contiguous().view(len(b), -1, b.shape[1])
         grad_hidden, grad_x = torch.bmm(b.mT, grad.mT).mul_(ctx.scale), None
         if ctx.needs_input_grad[0]:
-            grad_x = (grad @ ctx.weight).baddbmm_(grad_hidden.mT, a).view(*grads[0].shape[:-1], -1)
+            grad_x = product(grad, ctx.weight.T).baddbmm_(grad_hidden.mT, a)
+            grad_x = grad_x.view(*grads[0].shape[:-1], -1)
         grad_a = torch.bmm(grad_hidden, rows) if ctx.needs_input_grad[1] else None
         return grad_x, grad_a, torch.bmm(hidden, grad).mT, None, None
 
@@ -164,36 +161,3 @@ def _checkpointed(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any
             return forward(*inputs, **kwargs)
 
     return checkpoint(run, *args, use_reentrant=False) if torch.is_grad_enabled() else run(*args)
-
-
-def emulate_bfloat16(model: Any) -> None:
-    """Multiply frozen bfloat16 weights in float32 on CPUs that lack bfloat16 instructions."""
-    if model.dtype == torch.bfloat16 and model.device.type == "cpu" and not has_native_bfloat16():
-        for layer in model.modules():
-            if type(layer) is nn.Linear or type(layer).__name__ == "Conv1D":
-                layer.forward = partial(_upcast_linear, weight_matrix(layer), layer.bias)
-
-
-def _upcast_linear(weight: Tensor, bias: Tensor | None, x: Tensor) -> Tensor:
-    output: Tensor = _UpcastProduct.apply(x, weight)
-    return output if bias is None else output + bias
-
-
-class _UpcastProduct(torch.autograd.Function):
-    """An autograd function that computes x·Wᵀ in float32 for a frozen bfloat16 weight W.
-
-    To save memory, W is converted a few rows at a time and no float32 copy is kept.
-    """
-
-    ROWS = 512
-
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
-        ctx.blocks, x = weight.split(_UpcastProduct.ROWS), x.float()
-        return torch.cat([F.linear(x, rows.float()).to(weight.dtype) for rows in ctx.blocks], -1)
-
-    @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
-        pairs = zip(grads[0].split(_UpcastProduct.ROWS, -1), ctx.blocks, strict=True)
-        total: Any = sum(part.float() @ rows.float() for part, rows in pairs)
-        return total.to(grads[0].dtype), None

@@ -18,7 +18,7 @@ from torch.func import functional_call
 
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.unwrapping import check_shapes_match
-from fedscale.models.language import full, inference, layers, library
+from fedscale.models.language import frozen_linear, full, inference, layers, library
 from fedscale.models.language.chat import ChatFormat
 from fedscale.models.language.network import LanguageNetwork
 from fedscale.models.language.parameters import LoRAParameters, full_model_entries
@@ -97,7 +97,7 @@ class LanguageLearner(Learner):
         """The worker's copy of the pretrained model."""
         model = self._load()
         if not self.entries:
-            layers.emulate_bfloat16(model)
+            frozen_linear.accelerate(model)
         if self.part.gradient_checkpointing:
             layers.enable_checkpointing(model)
         return LanguageNetwork(model, self.source.causal, self.lora.prefixes if self.lora else {})

@@ -14,7 +14,8 @@ from torch import Tensor, nn
 
 from fedscale import seeds
 from fedscale.models.full.adapters import Adapter
-from fedscale.models.language.layers import linear_layers, weight_matrix
+from fedscale.models.language.frozen_linear import weight_matrix
+from fedscale.models.language.layers import linear_layers
 from fedscale.models.lora import LoRA
 from fedscale.payload import BUFFERS, Payload
 

@@ -1,0 +1,101 @@
+"""Faster matrix products with the frozen weights of a language model on a CPU.
+
+In float32, PyTorch multiplies with MKL, which is slower than oneDNN on recent AMD processors. In
+bfloat16, it is very slow on processors that lack bfloat16 instructions.
+"""
+
+from __future__ import annotations
+
+from functools import cache, partial
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from fedscale.models.prompted.fast import has_native_bfloat16
+
+MIN_ONEDNN_TOKENS = 32
+"""oneDNN compiles a kernel for each shape, which does not pay off for fewer tokens."""
+UPCAST_ROWS = 512
+
+
+def weight_matrix(layer: Any) -> Tensor:
+    """Return a view of a layer's weight as (out, in); GPT-2's layers store the transpose."""
+    weight: Tensor = layer.weight if isinstance(layer, torch.nn.Linear) else layer.weight.T
+    return weight
+
+
+def accelerate(model: Any) -> None:
+    """Replace the forward pass of a frozen model's linear layers, where that is faster."""
+    if model.device.type != "cpu" or (model.dtype == torch.bfloat16 and has_native_bfloat16()):
+        return
+    function = _UpcastProduct if model.dtype == torch.bfloat16 else _Product
+    for layer in model.modules():
+        if type(layer) is torch.nn.Linear or type(layer).__name__ == "Conv1D":
+            layer.forward = partial(_forward, function, weight_matrix(layer), layer.bias)
+
+
+def _forward(function: Any, weight: Tensor, bias: Tensor | None, x: Tensor) -> Tensor:
+    output: Tensor = function.apply(x, weight)
+    return output if bias is None else output + bias
+
+
+def product(x: Tensor, weight: Tensor) -> Tensor:
+    """Return x·Wᵀ in float32, without recording it for autograd."""
+    is_large = x.numel() >= MIN_ONEDNN_TOKENS * x.shape[-1]
+    if is_large and x.device.type == "cpu" and torch.backends.mkldnn.enabled and has_onednn():
+        return _onednn_product(x, weight)
+    return F.linear(x, weight)
+
+
+def _onednn_product(x: Tensor, weight: Tensor) -> Tensor:
+    # torch.compile emits this operator. The public `to_mkldnn` loses the gain by copying x.
+    output: Tensor = torch.ops.mkldnn._linear_pointwise(x, weight, None, "none", [], "")
+    return output
+
+
+@cache
+def has_onednn() -> bool:
+    """Return whether PyTorch uses MKL and has a working oneDNN operator to replace it.
+
+    The operator is not part of PyTorch's public API, so its results are checked before use.
+    """
+    x, weight = torch.arange(12.0).float().view(2, 2, 3), torch.arange(9.0).float().view(3, 3)
+    try:
+        return torch.backends.mkl.is_available() and all(
+            torch.equal(_onednn_product(x, each), x @ each.T) for each in (weight, weight.T)
+        )
+    except (AttributeError, RuntimeError, TypeError):
+        return False
+
+
+class _Product(torch.autograd.Function):
+    """An autograd function that computes x·Wᵀ for a frozen float32 weight W."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
+        ctx.weight = weight
+        return product(x, weight).detach()  # Not a view, so the model may modify it in place.
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
+        return _Product.apply(grads[0], ctx.weight.T), None
+
+
+class _UpcastProduct(torch.autograd.Function):
+    """An autograd function that computes x·Wᵀ in float32 for a frozen bfloat16 weight W.
+
+    To save memory, W is converted a few rows at a time and no float32 copy is kept.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
+        ctx.blocks, x = weight.split(UPCAST_ROWS), x.float()
+        return torch.cat([F.linear(x, rows.float()).to(weight.dtype) for rows in ctx.blocks], -1)
+
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
+        pairs = zip(grads[0].split(UPCAST_ROWS, -1), ctx.blocks, strict=True)
+        total: Any = sum(part.float() @ rows.float() for part, rows in pairs)
+        return total.to(grads[0].dtype), None
