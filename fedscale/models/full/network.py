@@ -198,8 +198,10 @@ class Network:
         """
         if self.train != "lora":
             return
+        layers = {name.rpartition(".")[0]: self._layer_of(name) for name in self.low}
+        linear = [path for path, layer in layers.items() if isinstance(layer, nn.Linear)]
         try:
-            targets = options.select([name.rpartition(".")[0] for name in self.low])
+            targets = options.select(layers, linear)
         except ValueError as error:
             raise UnsupportedModelError(str(error)) from None
         self.low = {k: low for k, low in self.low.items() if k.rpartition(".")[0] in targets}

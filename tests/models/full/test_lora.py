@@ -83,6 +83,11 @@ def test_a_weight_that_is_used_outside_its_layer_is_adapted_there_too():
     torch.testing.assert_close(learner.logits(payload, x)[0], learner.one(payload.at(slice(1)))(x))
 
 
+def test_all_linear_leaves_convolutions_alone():
+    payload = prepare(Net(), {"lora.target_modules": "all-linear"})[1]
+    assert {name.split(".")[1] for name in payload if name.startswith("lora.")} == {"fc"}
+
+
 def test_dropout_is_seeded_per_client():
     learner, payload, x, y = prepare(Net(), {"lora.dropout": 0.5})
     first, second = (

@@ -10,6 +10,7 @@ from safetensors.torch import load_file
 
 import fedscale as fs
 from fedscale.engine.problems import load_problem
+from fedscale.models.language import frozen_linear
 from fedscale.models.language.export import adapter_files
 from fedscale.payload import DRAWS
 from fedscale.tasks.causal_lm import TOKEN_FLAG
@@ -59,7 +60,8 @@ def encoder_logits(model, folder, inputs):
         ("llama", {"backbone.gradient_checkpointing": True, **PROMPTS}),
     ],
 )
-def test_losses_and_gradients_match_peft(configure, examples, kind, options, tmp_path):
+def test_losses_and_gradients_match_peft(configure, examples, kind, options, tmp_path, monkeypatch):
+    monkeypatch.setattr(frozen_linear, "MIN_ONEDNN_TOKENS", 1)
     config = configure(kind, options)
     learner, payload, tokens, labels = prepare(config)
     grads, losses = learner.gradients(payload, tokens, labels, [2, 3], chunk=4)
@@ -84,6 +86,15 @@ def test_losses_and_gradients_match_peft(configure, examples, kind, options, tmp
             path = "prompt_encoder.default.embedding.weight" if name == "prompts" else path
             expected = model.get_parameter(path).grad
             torch.testing.assert_close(grads[name][client], expected, rtol=1e-3, atol=2e-5)
+
+
+@pytest.mark.parametrize(
+    "targets", ["all-linear", r".*\.1\..+(q|v)_proj", ".+up_proj", ["o_proj", "0.mlp.down_proj"]]
+)
+def test_target_modules_select_the_same_layers_as_peft(configure, targets):
+    config = configure("llama", {"lora.target_modules": targets})
+    model = peft.get_peft_model(base_model(config), peft.LoraConfig(target_modules=targets))
+    assert [*prepare(config)[0].lora.prefixes] == model.targeted_module_names
 
 
 @pytest.mark.parametrize(("kind", "options"), [("llama", {}), ("llama", PROMPTS), ("bert", {})])
@@ -158,7 +169,11 @@ def test_dropout_depends_only_on_the_client_even_with_checkpointing(configure):
     assert not torch.allclose(results[0], results[2], atol=1e-3)
 
 
-def test_bfloat16_keeps_rotary_frequencies_and_approximates_the_gradients(configure):
+@pytest.mark.parametrize("native", [False, True])
+def test_bfloat16_keeps_rotary_frequencies_and_approximates_the_gradients(
+    configure, native, monkeypatch
+):
+    monkeypatch.setattr(frozen_linear, "has_native_bfloat16", lambda: native)
     results = []
     for precision in ("float32", "bfloat16"):
         learner, *batch = prepare(configure(), precision)
