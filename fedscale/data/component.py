@@ -425,7 +425,7 @@ class Data(Part):
         facts = self.facts
         if self.sha256 and not facts:  # Already checked where the run was planned.
             return
-        domains = (facts.domain(self.name),) if facts else catalogue.CATALOGUE[self.name]
+        domains = source_domains(self)
         sizes = [round((1 - self.validation) * d.size(True, self.train_size)) for d in domains]
         for domain in domains:
             domain.size(False, self.test_size)
@@ -458,3 +458,8 @@ class Data(Part):
 
     def check_domain(self, domain: catalogue.Domain, clients: int) -> None:
         """Raise a ValueError if a source dataset cannot be partitioned among this many clients."""
+
+
+def source_domains(data: Data) -> tuple[catalogue.Domain, ...]:
+    """Return the class counts and sizes of the datasets that `data` combines, without loading."""
+    return (data.facts.domain(data.name),) if data.facts else catalogue.CATALOGUE[data.name]

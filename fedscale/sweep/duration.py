@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import signal
+import statistics
 import threading
 import time
 from collections import Counter
@@ -12,6 +13,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from fedscale.config import ConfigError, RunConfig, preset
+from fedscale.data.component import source_domains
+from fedscale.local.base import training_rounds
 from fedscale.part import overrides_hook
 from fedscale.placement import sessions
 from fedscale.records import reading
@@ -91,7 +94,7 @@ def _from_benchmark(
     seconds = {
         key: TRAIN_SECONDS * _gradient_count(run)
         if run.prompts.held
-        else FORWARD_SECONDS * run.data.train_size
+        else FORWARD_SECONDS * _training_size(run)
         for key, run in examples.items()
         if run.scale == "pretrained"
         and run.prompts
@@ -102,14 +105,23 @@ def _from_benchmark(
     return [_format_estimate(plan, pending, seconds, "as measured on an AMD EPYC", max_parallel)]
 
 
+def _training_size(run: RunConfig) -> float:
+    """Return the number of samples that the clients hold together."""
+    data = run.data
+    size = sum(domain.size(True, data.train_size) for domain in source_domains(data))
+    return size * (1 - data.validation)
+
+
 def _gradient_count(run: RunConfig) -> int:
     """Return the expected number of per-sample gradients that a run computes over all rounds."""
-    local = run.local
-    each = local.steps * local.batch_size * run.data.clients or local.epochs * run.data.train_size
-    sampled = cohort_size(run) / run.data.clients
-    return round(run.rounds * each * sampled) * (
-        2 if overrides_hook(run.optimizer, "perturb") else 1
-    )
+    if (local := run.local) is None:
+        return 0
+    each = local.epochs * _training_size(run)
+    if local.steps:
+        each = min(each, local.steps * local.batch_size * run.data.clients)
+    rounds = training_rounds(run) * (getattr(run.regime, "tau_a", 1) if run.regime.cycles else 1)
+    passes = 2 if overrides_hook(run.optimizer, "perturb") else 1
+    return round(rounds * each * cohort_size(run) / run.data.clients) * passes
 
 
 def _examples(plan: Plan, pending: Sequence[RunConfig]) -> dict[str, RunConfig]:
@@ -169,36 +181,44 @@ def _time_examples(examples: dict[str, RunConfig], seconds: dict[str, float]) ->
     """Estimate the duration of each run in `examples` by training it for two rounds.
 
     The estimates are added to the dict `seconds`. Timing stops when the time allowed for a dry run
-    is used up. Return the last error message, or "" if nothing failed.
+    is used up, and the remaining runs are scaled by their number of gradients. Return the last
+    error message, or "" if nothing failed.
     """
     if not BUDGET:
         return ""
     from fedscale.engine import api, pools
 
     pools.import_worker()
-    reason, start = "", time.monotonic()
+    reason, start, timed = "", time.monotonic(), []
     for key, config in examples.items():
         deadline = start + (BUDGET if seconds else FIRST_BUDGET)
         if key in seconds or time.monotonic() > deadline:
             continue
         try:
             with downloads.hub_offline(), time_limit(deadline - time.monotonic()):
-                seconds[key] = _time_run(api, config)
+                setup, training = _time_run(api, config)
+            seconds[key] = setup + training
+            if gradients := _gradient_count(config):
+                timed.append((setup, training / gradients))
         except Exception as error:  # the real sweep reports the error in full
             timed_out = time.monotonic() > deadline
             text = (
                 f"a round takes longer than {FIRST_BUDGET:g} seconds" if timed_out else str(error)
             )
             reason = f": {' '.join(text.split())}"
+    if timed:
+        setup, per_gradient = map(statistics.mean, zip(*timed, strict=True))
+        for key, config in examples.items():
+            seconds.setdefault(key, setup + per_gradient * _gradient_count(config))
     return reason
 
 
-def _time_run(api: Any, config: RunConfig) -> float:
-    """Run two rounds and extrapolate the full run's duration in seconds."""
-    times: list[tuple[float, float]] = []
+def _time_run(api: Any, config: RunConfig) -> tuple[float, float]:
+    """Run two rounds; return the seconds of set-up and the extrapolated seconds of all rounds."""
+    times: list[tuple[float, float, int]] = []
 
     def measured(row: dict[str, Any]) -> None:
-        times.append((time.monotonic(), row["measure_seconds"] or 0.0))
+        times.append((time.monotonic(), row["measure_seconds"] or 0.0, row["round"]))
 
     start = time.monotonic()
     short = {"eval_every": 1, "workers": 0, "cpus_per_worker": config.cpus}
@@ -213,13 +233,14 @@ def _time_run(api: Any, config: RunConfig) -> float:
             raise
     if len(times) < 2:
         if times and short_run.total_steps > 1:
-            return config.total_steps * (times[0][0] - start)
-        return time.monotonic() - start
-    (before, _), (after, evaluation) = times[-2:]
+            return 0.0, config.total_steps / max(1, times[0][2]) * (times[0][0] - start)
+        return 0.0, time.monotonic() - start
+    # Evaluations are several steps apart in protocols whose `rounds` counts cycles.
+    (before, _, first), (after, evaluation, last) = times[-2:]
     setup = max(0.0, times[0][0] - start - (after - before))
-    rounds = config.total_steps
-    evaluations = math.ceil(rounds / max(1, config.eval_every))
-    return setup + rounds * max(0.0, after - before - evaluation) + evaluations * evaluation
+    intervals = config.total_steps / max(1, last - first)
+    evaluations = math.ceil(intervals / max(1, config.eval_every))
+    return setup, intervals * max(0.0, after - before - evaluation) + evaluations * evaluation
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console
 
 from fedscale.config import ConfigError, RunConfig
-from fedscale.data import catalogue
+from fedscale.data.component import source_domains
 from fedscale.identity import fingerprint
 from fedscale.records import files
 from fedscale.records.tuning import Selection
@@ -234,6 +234,8 @@ class TuningPlan(Plan):
             f"validation runs in all (data.validation={self.base.data.validation:g}, seed {seeds}),"
             f" to {self.mode}imize {self.metric}"
         )
+        if changes := ", ".join(f"{k}={v}" for k, v in self.sweep.tune_overrides.items()):
+            yield f"unlike the test runs, the trials use {changes}"
         if any(search.base.privacy for search in self.searches):
             yield "the reported privacy budget covers one run, not the selection among trials"
         for search in self.searches:
@@ -291,7 +293,7 @@ def _hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
         raise ConfigError(
             "rounds=0: there is nothing to tune without training; use at least one round"
         )
-    domains = [data.facts.domain(data.name)] if data.facts else catalogue.CATALOGUE[data.name]
+    domains = source_domains(data)
     size = sum(domain.size(True, data.train_size) for domain in domains)
     held_out = min(round(data.validation * size), size - sum(each.classes for each in domains))
     if held_out < MIN_VALIDATION_SAMPLES:

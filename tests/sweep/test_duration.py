@@ -1,6 +1,7 @@
 """Duration estimates and progress lines."""
 
 import io
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
@@ -95,3 +96,21 @@ def test_work_scales_with_the_sampled_clients(steps, cohort):
     everyone = fs.preset("fedavg", overrides={**keys, "regime.participation": 1})
     sampled = fs.preset("fedavg", overrides={**keys, **cohort})
     assert duration._gradient_count(everyone) == 10 * duration._gradient_count(sampled) > 0
+
+
+def test_untimed_runs_are_scaled_by_their_work(monkeypatch):
+    """Only the first run fits the time limit. Its cycles take 5 s and their evaluations 1 s."""
+    now = [0.0]
+
+    def run(config, address, on_measure):
+        now[0] += 3
+        for step in (4, 8):
+            now[0] += 6
+            on_measure({"round": step, "measure_seconds": 1.0})
+
+    monkeypatch.setattr(duration, "BUDGET", 8.0)
+    monkeypatch.setattr(duration, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr("fedscale.engine.api.run", run)
+    short, seconds = fs.preset("sdfl", rounds=10, eval_every=5), {}
+    duration._time_examples({"short": short, "long": short.replace({"regime.tau_a": 6})}, seconds)
+    assert seconds == pytest.approx({"short": 3 + 52, "long": 3 + 2 * 52})
