@@ -132,7 +132,8 @@ def _replaced_component_notes(runs: Sequence[tuple[RunConfig, str]]) -> list[str
     kinds: dict[tuple[str, str], set[type]] = {}
     for run, label in runs:
         for slot in ("local", "merge") if not label else ():
-            kinds.setdefault((run.method, slot), set()).add(type(getattr(run, slot)))
+            if (part := getattr(run, slot)) is not None:  # AFL, for example, does not train.
+                kinds.setdefault((run.method, slot), set()).add(type(part))
     names = {method for method, _ in kinds}
     texts = []
     for (method, slot), actual in kinds.items():

@@ -325,3 +325,8 @@ def test_a_proximal_term_that_turns_fedavg_into_fedprox_is_reported():
     sweep = Sweep(["fedavg", "fedprox"], overrides={"local.mu": 0.1})
     (note,) = Plan.make(sweep, Request(address="local")).notes
     assert note.startswith("fedavg is no longer the published method")
+
+
+def test_methods_without_local_training_are_not_reported_as_changed():
+    notes = Plan.make(Sweep(["fedopal", "afl", "fedcgs"]), Request(address="local")).notes
+    assert not [note for note in notes if "published method" in note]
