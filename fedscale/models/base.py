@@ -215,8 +215,11 @@ class Prompts(Part):
         return 0, 0.0
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the prompt settings that must match for two runs to reuse a cached model."""
-        return *self.selects, run.code("prompts")
+        """Return the prompt settings that must match for two runs to reuse a cached model.
+
+        A model that was built for a run without prompts caches features, and would ignore prompts.
+        """
+        return *self.selects, bool(self.held), run.code("prompts")
 
     def learner(
         self, run: RunSettings, problem: Problem, module: Any, precision: str, device: str

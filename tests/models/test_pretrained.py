@@ -18,6 +18,7 @@ from fedscale.sweep.options import run_command
 from tests.data.test_download import Server
 from tests.models.test_hub import KNOWN, cache, drawn  # noqa: F401
 from tests.support import tiny_datasets as tiny
+from tests.support.tiny_run import assert_order_is_irrelevant
 
 SMALL = {"data.train_size": 60, "data.test_size": 10, "data.clients": 4, "graph.degree": 2}
 SWEEP = ["sweep", "afl", "--scale", "pretrained", "--dry-run"]
@@ -51,6 +52,14 @@ def test_runs_complete(downloaded, method):
     small = {k: v for k, v in SMALL.items() if method == "dfrost" or k != "graph.degree"}
     run = fs.run(fs.preset(method, "pretrained", rounds=1, **small), workers=0)
     assert run.summary["status"] == "completed" and not run.summary["warnings"]
+
+
+@pytest.mark.parametrize("start", ["patches", "noise"])
+def test_results_do_not_depend_on_the_workers_previous_run(downloaded, start):
+    small = {k: v for k, v in SMALL.items() if k != "graph.degree"}
+    afl = fs.preset("afl", "pretrained", **small)
+    fedopal = fs.preset("fedopal", "pretrained", **small, **{"prompts.start": start})
+    assert_order_is_irrelevant(afl, fedopal)
 
 
 def test_features_are_computed_once_without_prompts(downloaded, monkeypatch):

@@ -73,3 +73,12 @@ def test_resumed_and_extended_runs_are_reported_but_unrelated_ones_are_not():
 def test_an_empty_sweep_has_no_warning():
     stored = SCHEMAS["runs"].empty_table().to_pandas()
     assert not match_older_runs("unused", "s", [fs.preset("fedavg", backbone=model)], stored)
+
+
+@pytest.mark.parametrize(("other", "is_reported"), [("afl", True), ("dfrost", False)])
+def test_prompted_runs_beside_promptless_ones_are_reported(other, is_reported):
+    keys = {"backbone.name": "timm:vit_tiny_patch16_224", "backbone.weights": "random"}
+    runs = [fs.preset(method, **keys) for method in ("fedopal", other)]
+    rows = [{"run_id": r.run_id, "config": r.json_text(), "versions": OLD} | r.flat() for r in runs]
+    text = str(match_older_runs("unused", "s", runs, pd.DataFrame(rows)))
+    assert ("1 stored run(s)" in text and "without prompts" in text) == is_reported

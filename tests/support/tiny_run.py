@@ -75,3 +75,16 @@ def untimed(frame: pd.DataFrame) -> pd.DataFrame:
 
 def same(a: dict[str, np.ndarray], b: dict[str, np.ndarray]) -> bool:
     return a.keys() == b.keys() and all(np.array_equal(a[key], b[key]) for key in a)
+
+
+def assert_order_is_irrelevant(*configs: RunConfig) -> None:
+    """Check that each run gives the same model on a worker that has run the others before."""
+
+    def model(c, pool):
+        loaded = load_problem(c)
+        return finish(RoundOrchestrator(c, loaded, loaded.dataset, pool, Sink("", ""))).payload()
+
+    shared = InlinePool(1, "cpu")
+    expected = [model(c, InlinePool(1, "cpu")) for c in configs]
+    for index in (*range(len(configs)), 0):
+        assert same(model(configs[index], shared), expected[index]), configs[index].run_id

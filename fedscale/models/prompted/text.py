@@ -67,7 +67,7 @@ class Text(Prompts):
 
         It consists of the prompt settings and the seed, which initializes the text encoder.
         """
-        return self.key, *self.model_dump().values(), run.seed
+        return self.key, *self.model_dump().values(), run.code("prompts"), run.seed
 
     def learner(
         self, run: RunSettings, problem: Problem, module: Any, precision: str, device: str

@@ -26,6 +26,7 @@ from fedscale.sweep import Request
 from fedscale.sweep.plan import Plan
 from fedscale.tasks.generation import compare_answers
 from tests.support import languages
+from tests.support.tiny_run import assert_order_is_irrelevant
 
 
 def prompt_ids(example):
@@ -257,3 +258,10 @@ def test_a_run_from_before_the_correction_opens_but_is_not_reused(configure, tmp
     assert configure().run_id != run_id
     with pytest.warns(UserWarning, match="fedscale changed since the run"):
         assert fs.load_run(tmp_path / "runs", run_id).summary["status"] == "completed"
+
+
+@pytest.mark.parametrize("kind", ["bert", "llama"])
+def test_results_do_not_depend_on_the_workers_previous_run(configure, kind):
+    prompts = [{"backbone.train": "prompts", "prompts.count": count} for count in (0, 2)]
+    adapters = [{}, {"lora.alpha": 16}, {"lora.target_modules": ".*(v_proj|value)"}, {"seed": 1}]
+    assert_order_is_irrelevant(*(configure(kind, options) for options in (*prompts, *adapters)))
