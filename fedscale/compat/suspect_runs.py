@@ -59,9 +59,7 @@ def _wrong_if(run: RunConfig, has_promptless_runs: bool) -> list[str]:
     custom_regression = not is_builtin_class(type(run.task)) and run.task.takes != "classes"
     thresholded = custom_regression and isinstance(run.metric, Called)
     caches_features = run.backbone.origin and not getattr(run.backbone, "predicts_tokens", False)
-    may_lose_prompts = (
-        has_promptless_runs and caches_features and run.prompts and run.prompts.held
-    )
+    may_lose_prompts = has_promptless_runs and caches_features and run.prompts and run.prompts.held
     conditions = {
         "they followed a run without prompts on the same worker": may_lose_prompts,
         "the model applies dropout in eval mode": custom_model,

@@ -45,6 +45,11 @@ class TuningSpace(Space):
             for key, axis in _declared_axes(base)
             if key not in fixed and not _is_set_by_alias(base, overrides, key, axis)
         }
+        if "lora" in base.backbone.offers and any(key.startswith("lora.") for key in ranges):
+            # LoRA's options apply even if none is set. The default alpha, 0, stands for the rank.
+            base = base.replace(
+                {"lora.alpha": (base.lora and base.lora.alpha) or base.backbone.rank}
+            )
         axes |= {key: axis for key, axis in ranges.items() if has_setting(base, key)}
         space = TuningSpace({base.method: base}, axes)
         space.distributions()

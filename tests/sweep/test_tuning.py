@@ -22,7 +22,7 @@ from fedscale.sweep.plan import Plan
 from fedscale.sweep.tuning_plan import TuningPlan
 from fedscale.sweep.tuning_searcher import TuningSearcher
 from fedscale.sweep.tuning_stage import adopt_winners
-from tests.support import records, tabular
+from tests.support import languages, records, tabular
 
 SMALL = {"backbone.name": "linear", "data.clients": 4, "rounds": 2, "eval_every": 1}
 
@@ -178,6 +178,15 @@ def language(folder):
     return {**model, **data, "task.name": "tokens"}
 
 
+def lora(folder):
+    words = languages.WORDS
+    rows = [{"prompt": f"{a} {b}", "completion": words[0]} for a in words[:10] for b in words[:8]]
+    (folder / "pairs.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    model = {"backbone.name": languages.write_architecture(folder / "model", "llama")}
+    model |= {"backbone.train": "lora", "backbone.length": 48}
+    return {**model, "data.name": str(folder / "pairs.jsonl")}
+
+
 @pytest.mark.parametrize(
     ("settings", "ranges"),
     [
@@ -187,8 +196,9 @@ def language(folder):
         (natural_clients, {}),
         (regression, {}),
         (language, {}),
+        (lora, {"lora.alpha": (1, 32)}),
     ],
-    ids=["privacy", "compression", "attack", "natural", "regression", "language"],
+    ids=["privacy", "compression", "attack", "natural", "regression", "language", "lora"],
 )
 def test_other_kinds_of_experiments_are_tuned_and_reported(settings, ranges, tmp_path, cache):
     keys = settings(tmp_path) if callable(settings) else {"data": tabular.dataset(100), **settings}
@@ -210,6 +220,14 @@ def test_other_kinds_of_experiments_are_tuned_and_reported(settings, ranges, tmp
     assert {*table.attrs["tuned"]} == {*ranges}
     assert "test set" in str(render(table).caption)
     assert len(budget_curve([only.select()[1]]).axes[0].lines) == 1
+
+
+def test_a_range_for_lora_alpha_starts_at_the_rank(tmp_path, cache):
+    grid = {"lora.alpha": fs.Axis(low=1, high=32)}
+    (only,) = plan_of(tmp_path, grid=grid, **lora(tmp_path), **{"data.clients": 2}).searches
+    assert only.space.default_point()["lora.alpha"] == only.base.backbone.rank == 4
+    with pytest.raises(fs.ConfigError, match="no method in this sweep has this setting"):
+        plan_of(tmp_path, grid=grid)
 
 
 def test_an_invalid_combination_counts_as_a_failed_trial(tmp_path):
@@ -258,6 +276,7 @@ def test_an_unusable_test_set_is_reported_before_the_first_trial(tmp_path):
 def test_tune_overrides_must_apply_to_some_method(tmp_path):
     plan = plan_of(tmp_path, ["fedavg", "feddyn"], tune_overrides={"local.alpha": 0.5})
     assert plan.searches[1].space.base.local.alpha == 0.5
+    assert "unlike the test runs, the trials use local.alpha=0.5" in plan.describe()
     with pytest.raises(fs.ConfigError, match="remove it from tune_overrides"):
         plan_of(tmp_path, tune_overrides={"local.alpha": 0.5})
 
