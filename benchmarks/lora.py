@@ -129,7 +129,7 @@ def run_stage(job: SimpleNamespace, stage: str) -> str:
 
 
 def compare(job: SimpleNamespace) -> None:
-    """Run the two implementations concurrently, and print every measurement and the medians."""
+    """Run the two implementations concurrently, and print the measurements, medians and ratios."""
     line = "{}: set-up {:.1f} s, training {:.1f} s, peak {:.2f} GiB"
     sides = [job.only] if job.only else ["peft", "fedscale"]
     results: dict[str, list[list[float]]] = {side: [] for side in sides}
@@ -145,6 +145,11 @@ def compare(job: SimpleNamespace) -> None:
             print(
                 line.format(f"median of {side}", *map(statistics.median, zip(*rows, strict=True)))
             )
+    for peft, ours in zip(*results.values(), strict=True) if not job.only else ():
+        print(
+            f"fedscale against peft: set-up {ours[0] / peft[0]:.2f}× as long, training "
+            f"{peft[1] / ours[1]:.2f}× as fast, {ours[2] / peft[2]:.2f}× the memory"
+        )
 
 
 @click.command(help=__doc__)
