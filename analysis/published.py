@@ -189,7 +189,10 @@ def format_cell(cell: Cell, baseline: Cell | None = None) -> str:
     if seeds > 2 and baseline is not None and baseline is not cell:
         pairs = [a - b for a, b in zip(cell.scores, baseline.scores, strict=True)]
         margin = stats.t.ppf(0.975, seeds - 1) * statistics.stdev(pairs) / math.sqrt(seeds)
-        difference = f"{statistics.mean(pairs):+.1f} ± {margin:.1f}".replace("-", "−")
+        # Seeds do not affect some methods, and an interval of zero would overstate the evidence.
+        is_random = len({*cell.scores}) > 1 or len({*baseline.scores}) > 1
+        difference = f"{statistics.mean(pairs):+.1f}{f' ± {margin:.1f}' * is_random}"
+        difference = difference.replace("-", "−")
     text = f"{text} ({difference})" if difference else text
     chosen = (f"{k}={v:.3g}" if isinstance(v, float) else f"{k}={v}" for k, v in cell.tuned.items())
     return f"{text} with {', '.join(chosen)}" if cell.tuned else text

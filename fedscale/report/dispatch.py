@@ -78,6 +78,7 @@ REPORTS: dict[str, Callable[[str, str], list[str]]] = {
     "ssdfl_size": partial(cycles_report, key="data.clients"),
     "ssdfl_taua": partial(cycles_report, key="regime.tau_a"),
     "ssdfl_taur": partial(cycles_report, key="regime.tau_r"),
+    "ssdfl_tuned": partial(cycles_report, key="regime.tau_a"),
     "time_to_target": compare_report("case"),
 }
 """Shipped sweep → its report function, which takes (results, sweep) and returns written paths."""

@@ -109,6 +109,8 @@ def test_differences_are_paired_by_seed():
     cell = Cell(row="b", run_ids=[], scores=[9, 18, 27])
     assert published.format_cell(cell, baseline) == "18.0 ± 9.0 (−2.0 ± 2.5)"  # 4.303 / √3
     assert published.format_cell(baseline, baseline) == "20.0 ± 10.0"
+    constant = (Cell(row="c", run_ids=[], scores=[score] * 3) for score in (9, 10))
+    assert published.format_cell(*constant) == "9.0 ± 0.0 (−1.0)"
 
 
 def test_recording_requires_every_run_and_stores_final_scores(tmp_path, monkeypatch):
