@@ -28,6 +28,7 @@ import fedscale
 from fedscale.cli import cli
 from fedscale.config import ConfigError, RunConfig
 from fedscale.records import tuning
+from fedscale.report.scores import is_percent
 from fedscale.sweep import running
 from fedscale.sweep.options import run_command
 from fedscale.sweep.plan import Plan
@@ -172,7 +173,8 @@ def record_scores(summary: Summary, results: Path, hardware: str) -> Summary:
     for cell in cells:
         cell.scores = [round(100 * scores[run_id], 4) for run_id in cell.run_ids]
         for name in summary.metrics:
-            cell.metrics[name] = [round(metrics[run_id][name], 4) for run_id in cell.run_ids]
+            values = (metrics[run_id][name] for run_id in cell.run_ids)
+            cell.metrics[name] = [round(100 * v if is_percent(name) else v, 4) for v in values]
     revision = ", ".join(sorted(revisions))
     return summary.model_copy(update={"cells": cells, "hardware": hardware, "revision": revision})
 
@@ -210,7 +212,8 @@ def render_summary(summary: Summary) -> str:
     prefix = "" if summary.columns in (["case"], ["method"]) else f"{', '.join(summary.columns)}="
     titles = [prefix + column if column else "accuracy %" for column in columns]
     extras = [(column, name) for column in columns for name in summary.metrics]
-    titles += [f"{column} {name}".strip() for column, name in extras]
+    for column, name in extras:
+        titles.append(f"{name}{' %' * is_percent(name)}{f', {prefix}{column}' * bool(column)}")
     table = [[", ".join(summary.rows), *titles]]
     for row in dict.fromkeys(row for row, _ in cells):
         pairs = [(cells.get((row, name)), cells.get((summary.baseline, name))) for name in columns]

@@ -116,6 +116,7 @@ def test_differences_are_paired_by_seed():
 def test_recording_requires_every_run_and_stores_final_scores(tmp_path, monkeypatch):
     command = "fedscale sweep fedavg rounds=2 --seeds 0,1 --name trial"
     summary = Summary(commands=[command], rows=["method"], metrics=["MB sent", "round"])
+    summary.metrics.append("accuracy_mean")
     for config, _ in published.resolve_command(command).grid:
         with pytest.raises(fedscale.ConfigError, match="missing or incomplete"):
             published.record_scores(summary, tmp_path, "CPU")
@@ -123,7 +124,7 @@ def test_recording_requires_every_run_and_stores_final_scores(tmp_path, monkeypa
         monkeypatch.setattr(records, "run_id", lambda _, run_id=config.run_id: run_id)
         records.write(tmp_path, "trial", settings, accuracy=0.3 + 0.2 * config.seed)
     (cell,) = published.record_scores(summary, tmp_path, "CPU").cells
-    assert cell.scores == [30, 50]
+    assert cell.scores == cell.metrics["accuracy_mean"] == [30, 50]
     rounds = fedscale.load(tmp_path / "trial").query("seed == 0")
     assert cell.metrics["MB sent"][0] == pytest.approx(rounds["bytes_sent"].sum() / 1e6, abs=1e-4)
     assert cell.metrics["round"] == [rounds["round"].max()] * 2
