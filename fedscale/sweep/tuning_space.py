@@ -47,9 +47,8 @@ class TuningSpace(Space):
         }
         if "lora" in base.backbone.offers and any(key.startswith("lora.") for key in ranges):
             # LoRA's options apply even if none is set. The default alpha, 0, stands for the rank.
-            base = base.replace(
-                {"lora.alpha": (base.lora and base.lora.alpha) or base.backbone.rank}
-            )
+            alpha = setting_value(base, "lora.alpha") or setting_value(base, "backbone.rank")
+            base = base.replace({"lora.alpha": alpha})
         axes |= {key: axis for key, axis in ranges.items() if has_setting(base, key)}
         space = TuningSpace({base.method: base}, axes)
         space.distributions()

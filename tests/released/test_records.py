@@ -223,15 +223,18 @@ def test_complete_runs_are_reused(resumed):
     ("version", "name", "remaining"),
     [(FIRST, "stopped", "1 runs, 84 rounds"), (SECOND, "stopped 2", "1 runs, 26 rounds")],
 )
-def test_an_interrupted_run_resumes_to_identical_results(version, name, remaining, resumed):
+def test_an_interrupted_run_resumes_to_the_same_results(version, name, remaining, resumed):
     place, texts = resumed
     assert remaining in texts[name]
     folder = place / version / "results" / "stopped"
     (text,) = fedscale.load(folder, "runs")["config"]
     expected = fedscale.run(from_json(text)).rounds
     actual = fedscale.load(folder)
-    for column in ("accuracy_mean", "loss", "disagreement"):
-        assert actual[column].dropna().tolist() == expected[column].dropna().tolist()
+    assert actual["accuracy_mean"].dropna().tolist() == expected["accuracy_mean"].dropna().tolist()
+    # The stored rounds ran on another CPU, which may round differently.
+    for column in ("loss", "disagreement"):
+        values = expected[column].dropna().tolist()
+        assert actual[column].dropna().tolist() == pytest.approx(values, rel=1e-5)
 
 
 @pytest.mark.parametrize("name", ["searched", "searched 2"])
