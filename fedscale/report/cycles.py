@@ -174,7 +174,7 @@ def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure, split: str
             row = by_method.loc[method]
             content = "–" if not row["reached"] else f"{row['cycles']:.1f}"
             if row["reached"] < row["runs"]:
-                content += f" ({row['reached']} of {row['runs']})"
+                content += f" ({row['reached']:.0f} of {row['runs']:.0f})"
             cells.append(Text(content, "bold") if row["cycles"] == least else content)
         *setting, threshold = values
         limit = f"{score.factor * float(str(threshold)):.{0 if score.percent else 2}f}"
