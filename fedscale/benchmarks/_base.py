@@ -18,6 +18,7 @@ _EXPERIMENT_SETTINGS = {
     "": "rounds precision",
     "local": """epochs steps batch_size random_crop random_flip decay lr_schedule warmup_rounds
         lr_step_rounds lr_step_factor""",
+    "optimizer": "weight_decay",
     "regime": "name code participation clients_per_round mix_after train_rounds",
 }
 _REQUIRED = {"data": "data.name", "backbone": "backbone.name", "rounds": "rounds"}

@@ -15,10 +15,9 @@ BENCHMARK = Benchmark(
         "backbone.width": 32,
         "local.lr": 0.1,
         "local.epochs": 1,
-        "local.batch_size": 50,
-        "local.lr_schedule": "cosine",
-        "rounds": 15,
-        "eval_every": 3,
+        "local.batch_size": 64,  # The rate is constant, because fine-tuning uses the last round's.
+        "rounds": 12,
+        "eval_every": 4,
     },
     about="Fashion-MNIST, 20 clients with own test sets, Dirichlet 0.1, MLP",
     baselines=[

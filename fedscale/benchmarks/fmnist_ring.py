@@ -7,7 +7,7 @@ BENCHMARK = Benchmark(
     {
         "data.name": "fmnist",
         "data.partition": "dirichlet",
-        "data.alpha": 0.1,
+        "data.alpha": 0.3,
         "data.min_size": 100,
         "data.clients": 8,
         "regime.name": "gossip",
@@ -17,13 +17,14 @@ BENCHMARK = Benchmark(
         "backbone.name": "mlp",
         "backbone.width": 32,
         "local.lr": 0.1,
-        "local.batch_size": 50,
-        "local.steps": 150,  # A round draws as many samples as the dataset has.
+        "local.batch_size": 64,
+        "local.steps": 50,
         "local.lr_schedule": "cosine",
-        "rounds": 20,
-        "eval_every": 4,
+        "optimizer.weight_decay": 0.01,  # Without it, D-PSGD still improves after 3,000 steps.
+        "rounds": 16,
+        "eval_every": 2,
     },
-    about="Fashion-MNIST, ring of 8 that mixes after each step, Dirichlet 0.1, MLP",
+    about="Fashion-MNIST, ring of 8 that mixes after each step, Dirichlet 0.3, MLP",
     baselines=[
         *("dpsgd", "dfedavgm", "tracking", "d2"),
         *("qg_dsgdm", "decentlam", "relaysgd", "dfedsam"),
