@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cmath
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -175,15 +176,15 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
             f"shape {tuple(received.shape)}; pass the shapes (receivers, senders) and (senders, "
             "...)"
         )
-    error = (matrix.sum(dim=1) - 1).abs().nan_to_num(nan=torch.inf)
-    if error.numel() and float(error.max()) > 1e-6:
-        row = int(error.argmax())
+    sums = matrix.sum(dim=1)
+    if not all(abs(total - 1) <= 1e-6 for total in sums.tolist()):
+        row = int((sums - 1).abs().nan_to_num(nan=torch.inf).argmax())
         raise ValueError(
             f"weights: row {row} sums to {float(matrix[row].sum()):g}, not to 1; "
             "normalize each row of the aggregation weight matrix"
         )
     flat = received.reshape(received.shape[0], -1)
-    if not flat.sum().isfinite() and not (finite := flat.isfinite().all(dim=1)).all():
+    if not cmath.isfinite(flat.sum().item()) and not (finite := flat.isfinite().all(dim=1)).all():
         raise ValueError(
             f"the update of client {int((~finite).nonzero()[0])} is not finite (NaN or inf) "
             "and cannot be averaged; if training diverged, lower the learning rate"

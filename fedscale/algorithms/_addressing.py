@@ -47,6 +47,11 @@ class To(dict[int, Any]):
         return item
 
 
+def is_addressed(items: Mapping[Any, Any]) -> bool:
+    """Return whether a stored update has `To` items, and no others besides "model"."""
+    return RECEIVERS in items and items.keys() - {RECEIVERS, "model"} <= items[RECEIVERS].keys()
+
+
 def delivered(items: Mapping[Any, Any], receiver: int, is_sender: bool) -> dict[Any, Any] | None:
     """Return the part of a stored update that reaches `receiver`, or None if nothing does."""
     if RECEIVERS not in items:

@@ -86,13 +86,15 @@ def decode(row: np.ndarray, frozen: Mapping[str, Tensor], device: torch.device |
             make: Any = torch.sparse_coo_tensor if len(parts) == 2 else torch.sparse_csr_tensor
             tensor = make(*parts, options[0], device=parts[0].device, check_invariants=False)
             return tensor.coalesce() if len(parts) == 2 else tensor
-        array = np.require(arrays[content], requirements="W")
+        array = arrays[content]
+        array = array if array.flags.writeable else array.copy()
         if kind != "tensor":
             return array if kind == "array" else array[()]
         is_bfloat16, on_accelerator, requires_grad = options
         tensor = torch.from_numpy(array)
         tensor = tensor.view(torch.bfloat16) if is_bfloat16 else tensor
-        return (tensor.to(device) if on_accelerator else tensor).requires_grad_(requires_grad)
+        tensor = tensor.to(device) if on_accelerator else tensor
+        return tensor.requires_grad_() if requires_grad else tensor
 
     return build(json.loads(arrays["tree"].tobytes()))
 
@@ -166,7 +168,7 @@ class _Encoder:
                 f"{path} has the dtype {array.dtype}, which cannot be saved or sent; use numbers"
             )
         name = str(len(self.arrays))
-        self.arrays[name] = np.require(array, requirements="C")
+        self.arrays[name] = np.asarray(array, order="C")
         self.size += -(-array.size // 8) if array.dtype == bool else array.nbytes
         return name
 

@@ -59,6 +59,7 @@ class DFedSAM(fs.Algorithm):
             # Only the plain loss is reported; `perturbed` contributes its gradient.
             return plain.detach() + (perturbed - perturbed.detach())
 
-        if client.exchange == 1:
-            client.train(client.model, loss)
+        if client.exchange > 1:
+            return {"model": message["model"]}
+        client.train(client.model, loss)
         return {"model": client.model.state_dict()}

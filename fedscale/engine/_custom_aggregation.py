@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fedscale.algorithms import _advice, _declarations
-from fedscale.algorithms._addressing import delivered
+from fedscale.algorithms._addressing import delivered, is_addressed
 from fedscale.algorithms._entries import (
     CLIENT,
     MASK,
@@ -25,7 +25,8 @@ from fedscale.algorithms._parties import Server, Update
 from fedscale.algorithms._values import EMPTY, is_empty
 from fedscale.engine import blocks
 from fedscale.engine._algorithm import AlgorithmRunner
-from fedscale.engine.aggregation import Combine
+from fedscale.engine._exchange import only_averages
+from fedscale.engine.aggregation import Combine, weighted_mean
 from fedscale.engine.blocks import Entries
 from fedscale.engine.rows import StageReport
 from fedscale.local.clients import Near
@@ -64,6 +65,8 @@ class _CustomAggregation:
         before: the receivers' models before training, and their current state.
         new_models: the tensors of the receivers' `server.model` after the hook.
         senders: by row, each sender's encoded items and state dict, or None without an update.
+        addressed: by row, the decoded items of the updates that have nothing for two receivers.
+        is_plain_mean: whether the run's aggregation is a weighted mean and nothing else.
     """
 
     def __init__(
@@ -88,6 +91,9 @@ class _CustomAggregation:
         self.arrays = blocks.arrays(self.before)
         self.new_models: dict[str, Tensor] = {}
         self.senders: dict[int, tuple[np.ndarray | None, dict[str, Tensor]] | None] = {}
+        self.addressed: dict[int, dict[str, Any]] = {}
+        has_correction = self.run.server is not None or neighbourhood.step.order == "combine"
+        self.is_plain_mean = only_averages(runner.context) and not has_correction
 
     def result(self) -> Payload:
         """Return the new tensors and state of all receivers."""
@@ -223,7 +229,10 @@ class _CustomAggregation:
         sender = self.senders[row] if len(self.weights) > 1 else self.senders.pop(row)
         if sender is None:
             return None
-        items = {"model": {}} if sender[0] is None else self.hooks.decode(sender[0])
+        if (items := self.addressed.get(row)) is None:
+            items = {"model": {}} if sender[0] is None else self.hooks.decode(sender[0])
+            if len(self.weights) > 1 and is_addressed(items):  # One copy serves all receivers.
+                self.addressed[row] = items
         arrived = delivered(items, receiver, self.ids[row] == receiver)
         if arrived and "model" in arrived:
             state, frozen = (
@@ -248,27 +257,45 @@ class _CustomAggregation:
         """Apply the run's aggregation to `server.model`, and return all that it has changed."""
         if not all(isinstance(update, Update) for update in updates):
             raise TypeError("super().aggregate() needs the received updates; change them in place")
-        whole = self.neighbourhood
-        neighbourhood = whole if len(whole.ids) == 1 else whole.one(place)
-        current = self.before.at(slice(place, place + 1)) | earlier
-        current |= blocks.views(self.hooks.server_model("aggregate", server))
+        whole, own = self.neighbourhood, self.hooks.server_state_dict("aggregate", server)
         updates = sorted((u for u in updates if "model" in u), key=lambda each: each.client_id)
-        checked = (self.models.checked(u["model"], 'update["model"]', {}) for u in updates)
-        rows = [blocks.views(self.models.rows(state, current)) for state in checked]
-        if not (names := [name for name in whole.received if any(name in row for row in rows)]):
+        if not (received := self._stacked(updates, own)):
             return Payload()
         weights = torch.tensor([[float(update.weight) for update in updates]], dtype=torch.float64)
-        inputs = replace(
-            neighbourhood,
-            before=current,
-            payload=current if neighbourhood.on_server else neighbourhood.payload,
-            received=Payload({k: torch.cat([r.get(k, current[k]) for r in rows]) for k in names}),
-            weights=weights / weights.sum(),
-            senders=torch.tensor([update.client_id for update in updates]),
-        )
-        merged = self.combine(inputs, Payload())
+        weights /= weights.sum()
+        if self.is_plain_mean:
+            merged = Payload(
+                {k: weighted_mean(k, whole.step, weights, v) for k, v in received.items()}
+            )
+        else:
+            neighbourhood = whole if len(whole.ids) == 1 else whole.one(place)
+            current = self.before.at(slice(place, place + 1)) | earlier
+            current |= blocks.views(self.models.rows(own, self.models.initial))
+            inputs = replace(
+                neighbourhood,
+                before=current,
+                payload=current if neighbourhood.on_server else neighbourhood.payload,
+                received=received,
+                weights=weights,
+                senders=torch.tensor([update.client_id for update in updates]),
+            )
+            merged = self.combine(inputs, Payload())
         server.model.load_state_dict(self.models.state_dict(merged), strict=False)
         return merged
+
+    def _stacked(self, updates: list[Update], own: dict[str, Tensor]) -> Payload:
+        """Return the tensors that the updates' models have, with one row per update.
+
+        The receiver's `own` state dict replaces those that only some of them leave out.
+        """
+        to_entries = self.models.factory.to_entries
+        checked = (self.models.checked(u["model"], 'update["model"]', {}) for u in updates)
+        sent = [blocks.views(to_entries(state)) for state in checked]
+        names = [name for name in self.neighbourhood.received if any(name in each for each in sent)]
+        if any(name not in each for each in sent for name in names):
+            unchanged = blocks.views(to_entries(own))
+            sent = [unchanged | each for each in sent]
+        return Payload({k: torch.stack([each[k] for each in sent]).contiguous() for k in names})
 
 
 def _weights_of(updates: list[Update]) -> dict[int, float]:

@@ -1,8 +1,9 @@
-"""The models that pass from local training to aggregation."""
+"""The models that pass from local training to aggregation, and what aggregation needs of them."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -12,6 +13,12 @@ from fedscale.part import overrides_hook
 from fedscale.records.state import Block, as_rows, assemble, broadcast
 from fedscale.steps.step import Step
 from fedscale.updates._transform import transforms
+
+if TYPE_CHECKING:
+    from fedscale.engine.context import RunContext
+
+MAX_ROW_SENDERS = 8
+"""For neighbourhoods this small, adding the rows of a large tensor beats a matrix product."""
 
 
 @dataclass(frozen=True)
@@ -58,3 +65,29 @@ def aggregates_alone(run: RunConfig) -> bool:
 def needs_all_messages(run: RunConfig) -> bool:
     """Return whether the server needs every client's model instead of only their weighted sum."""
     return overrides_hook(run.merge, "merge") or aggregates_alone(run)
+
+
+def mixes_by_row(step: Step) -> bool:
+    """Return whether a step adds each client's few neighbours instead of multiplying by a matrix.
+
+    Rounds with one exchange keep the rounding of the matrix product.
+    """
+    if not step._position.is_split or step.mixing.row is not None:
+        return False
+    return bool(np.diff(step.mixing.matrix.indptr).max() <= MAX_ROW_SENDERS)
+
+
+def only_averages(context: RunContext) -> bool:
+    """Return whether no component but an algorithm acts on the models that clients receive.
+
+    Aggregation then changes none of its inputs, and an algorithm separates the receivers itself.
+    """
+    run = context.run
+    receives = run.local is not None and overrides_hook(run.local, "receive")
+    others = overrides_hook(run.merge, "merge") or receives or transforms(run)
+    return not (others or has_custom_hooks(context) or context.dense)
+
+
+def has_custom_hooks(context: RunContext) -> bool:
+    """Return whether a custom component takes part in aggregation, and may write in place."""
+    return any(part.slot in ("merge", "local") for part in context.run.own_parts)

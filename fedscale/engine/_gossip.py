@@ -13,7 +13,7 @@ import numpy as np
 
 from fedscale.algorithms._entries import UPLOADS
 from fedscale.engine import blocks, scheduling
-from fedscale.engine._exchange import Exchange
+from fedscale.engine._exchange import Exchange, mixes_by_row, only_averages
 from fedscale.engine._selection import selected_step
 from fedscale.engine._stages import Stages
 from fedscale.engine.errors import error_context
@@ -89,8 +89,6 @@ def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageRep
 
 def _avoids_copies(worker: ClientWorker, step: Step) -> bool:
     """Return whether the stages may use the stored models themselves, which none of them edits."""
-    from fedscale.engine.aggregation import only_averages  # The orchestrator needs no PyTorch.
-
     return step.order == "adapt" and only_averages(worker.context)
 
 
@@ -105,8 +103,6 @@ def mix(worker: ClientWorker, receivers: range, senders: np.ndarray, *others: Ro
 
     `others` holds the models of the senders that belong to other workers.
     """
-    from fedscale.engine.aggregation import mixes_by_row  # The orchestrator needs no PyTorch.
-
     step, ids, report = worker.step, np.asarray(receivers), StageReport()
     with error_context(f"round {step.round}, aggregation", ids), report.merging():
         copy, runner = not _avoids_copies(worker, step), worker.algorithm

@@ -8,7 +8,13 @@ import numpy as np
 import torch
 
 from fedscale.engine import blocks, hooks
-from fedscale.engine._exchange import Exchange, aggregates_alone
+from fedscale.engine._exchange import (
+    Exchange,
+    aggregates_alone,
+    has_custom_hooks,
+    mixes_by_row,
+    only_averages,
+)
 from fedscale.engine.context import RunContext
 from fedscale.engine.hooks import call_hook
 from fedscale.engine.rows import StageReport
@@ -20,8 +26,8 @@ from fedscale.records.state import Block, broadcast
 from fedscale.steps.step import Step
 from fedscale.updates._transform import transforms
 
-MIN_ROW_VALUES, MAX_ROW_SENDERS = 2**13, 8
-"""For tensors this large and neighbourhoods this small, adding rows beats a matrix product."""
+MIN_ROW_VALUES = 2**13
+"""For tensors this large, adding a few senders' rows beats a matrix product."""
 
 Combine = Callable[[Near, Payload], Payload]
 """Computes the receivers' new tensors from their messages and those that are already averaged."""
@@ -87,7 +93,7 @@ def _aggregate(
     ) | kept
     report.notes.append(neighbourhood.notes)
     report.extra_scalars = len(neighbourhood.asked)
-    if neighbourhood.on_server or not _has_custom_hooks(context):
+    if neighbourhood.on_server or not has_custom_hooks(context):
         return blocks.arrays(merged)
     # A custom hook may have updated the receivers' state in place instead of returning it.
     others = {name: value for name, value in state.items() if name not in merged}
@@ -108,7 +114,9 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
     for name, value in neighbourhood.received.items():
         if name not in merged:
             merged[name] = (
-                neighbourhood.before[name] if nobody else _mean(name, neighbourhood, value)
+                neighbourhood.before[name]
+                if nobody
+                else weighted_mean(name, step, neighbourhood.weights, value)
             )
     for transform in reversed(transforms(run)):
         merged |= transform._after_merge(neighbourhood, merged, hooks)
@@ -129,36 +137,14 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
     return merged
 
 
-def _mean(name: str, neighbourhood: Near, values: torch.Tensor) -> torch.Tensor:
+def weighted_mean(
+    name: str, step: Step, weights: torch.Tensor, values: torch.Tensor
+) -> torch.Tensor:
+    """Return the receivers' means of the senders' `values`; `weights` has a row per receiver."""
     is_large = values.dtype == torch.float32 and values.shape[1:].numel() >= MIN_ROW_VALUES
-    if is_large and not values.is_cuda and mixes_by_row(neighbourhood.step):
-        return Mean._mix_rows(neighbourhood.weights, values)
-    return Mean._mix(name, neighbourhood.weights, values)
-
-
-def mixes_by_row(step: Step) -> bool:
-    """Return whether a step adds each client's few neighbours instead of multiplying by a matrix.
-
-    Rounds with one exchange keep the rounding of the matrix product.
-    """
-    if not step._position.is_split or step.mixing.row is not None:
-        return False
-    return bool(np.diff(step.mixing.matrix.indptr).max() <= MAX_ROW_SENDERS)
-
-
-def only_averages(context: RunContext) -> bool:
-    """Return whether no component but an algorithm acts on the models that clients receive.
-
-    Aggregation then changes none of its inputs, and an algorithm separates the receivers itself.
-    """
-    run = context.run
-    receives = run.local is not None and overrides_hook(run.local, "receive")
-    others = overrides_hook(run.merge, "merge") or receives or transforms(run)
-    return not (others or _has_custom_hooks(context) or context.dense)
-
-
-def _has_custom_hooks(context: RunContext) -> bool:
-    return any(part.slot in ("merge", "local") for part in context.run.own_parts)
+    if is_large and not values.is_cuda and mixes_by_row(step):
+        return Mean._mix_rows(weights, values)
+    return Mean._mix(name, weights, values)
 
 
 def _device(context: RunContext, exchange: Exchange) -> str:
@@ -179,7 +165,7 @@ def _device(context: RunContext, exchange: Exchange) -> str:
 def _near(context: RunContext, step: Step, exchange: Exchange, device: str) -> Near:
     count, senders = len(exchange.receivers), exchange.senders
     # Custom hooks may write in place.
-    convert = blocks.tensors if _has_custom_hooks(context) else blocks.views
+    convert = blocks.tensors if has_custom_hooks(context) else blocks.views
     before = convert(exchange.before, device, count)
     after = {k: before[k] if v is exchange.before.get(k) else v for k, v in exchange.after.items()}
     clients = context.view(np.asarray(exchange.receivers), convert(after, device, count), step)

@@ -83,9 +83,8 @@ def views(block: Mapping[str, Any], device: str = "cpu", count: int = -1) -> Pay
             # Arrays from Ray's object store are read-only, which torch does not support.
             value = torch.as_tensor(np.require(value, requirements="W"))
         value = value.to(device)
-        payload[key] = (
-            value if count in (-1, value.shape[0]) else value.expand(count, *value.shape[1:])
-        )
+        has_all_rows = count < 0 or count == value.shape[0]
+        payload[key] = value if has_all_rows else value.expand(count, *value.shape[1:])
     return payload
 
 

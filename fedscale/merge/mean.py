@@ -73,10 +73,12 @@ class Mean(Merge):
         """
         size, matrix = received.shape[1:].numel(), weights.numpy()
         pieces = size // _piece_size(size)
-        counts = np.count_nonzero(matrix, axis=1)[:, None]
-        senders = np.argsort(matrix == 0, axis=1, kind="stable")[:, : counts.max()]
-        factors = np.take_along_axis(matrix, senders, 1).astype(np.float32)
-        senders = np.where(factors != 0, senders, senders[:, :1])
+        senders, factors = np.arange(len(received))[None], matrix.astype(np.float32)
+        if len(matrix) > 1 or not factors.all():
+            count = np.count_nonzero(matrix, axis=1).max()
+            senders = np.argsort(matrix == 0, axis=1, kind="stable")[:, :count]
+            factors = np.take_along_axis(factors, senders, 1)
+            senders = np.where(factors != 0, senders, senders[:, :1])
         indices = senders[:, None] * pieces + np.arange(pieces)[:, None]
         mixed = torch.nn.functional.embedding_bag(
             torch.from_numpy(indices).flatten(0, 1),

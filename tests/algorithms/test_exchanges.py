@@ -11,7 +11,7 @@ from torch import nn
 
 import fedscale as fs
 from fedscale import seeds
-from fedscale.engine import _gossip, aggregation, scheduling
+from fedscale.engine import _exchange, _gossip, scheduling
 from fedscale.engine.errors import ClientFailedError
 from tests.algorithms.examples import Delegating, Explicit, OwnLoop, Picky, Plain, network
 from tests.algorithms.test_results import assert_equivalent, column, model, run, tables
@@ -185,8 +185,28 @@ def test_large_models_are_mixed_in_place_with_the_same_result(algorithm, monkeyp
     monkeypatch.setattr(scheduling, "MAX_RECEIVERS", 2)
     assert same(model(run("dpsgd", **keys)), model(whole))
     monkeypatch.setattr(_gossip, "_avoids_copies", lambda worker, step: False)
-    monkeypatch.setattr(aggregation, "MAX_ROW_SENDERS", 0)
+    monkeypatch.setattr(_exchange, "MAX_ROW_SENDERS", 0)
     tabular.assert_close(model(run("dpsgd", **keys)), model(whole))
+
+
+@pytest.mark.parametrize("keys", [["own"], ["own", "all"]])
+def test_nothing_that_a_receiver_does_to_an_update_reaches_another_receiver(keys):
+    class Erasing(fs.Algorithm):
+        protocol = "gossip"
+
+        def client_update(self, client, message):
+            value = torch.ones(2)
+            items = {"own": fs.To.fromkeys([client.id, *client.neighbours], value), "all": value}
+            return super().client_update(client, message) | {key: items[key] for key in keys}
+
+        def aggregate(self, server, updates):
+            super().aggregate(server, updates)
+            assert len(updates) == 3
+            for value in (update[key] for update in updates for key in keys):
+                assert value.tolist() == [1, 1]
+                value.zero_()
+
+    assert not run("dpsgd", algorithm=Erasing(), rounds=1, **RING).warnings
 
 
 def test_nothing_that_a_hook_does_to_its_module_reaches_another_client():
