@@ -13,8 +13,7 @@ class FedAvgFT(fs.Algorithm):
 
     Fine-tuning does not affect training, so the global model is FedAvg's.
 
-    Deviations: fine-tuning uses the clients' optimizer and current learning rate, and
-    `local.steps` limits it too.
+    Deviations: fine-tuning uses the clients' optimizer, and `local.steps` limits it too.
     """
 
     key = "fedavg_ft"
@@ -26,6 +25,8 @@ class FedAvgFT(fs.Algorithm):
 
     finetune_epochs: int = Field(5, ge=0)
     """Epochs for which each client fine-tunes the whole model before it is evaluated."""
+    finetune_lr: float = Field(0.0, ge=0, allow_inf_nan=False)
+    """Learning rate of fine-tuning; 0 uses the current round's, after any decay."""
 
     def search_space(self, run: object) -> dict[str, object]:
         """Search the length of fine-tuning."""
@@ -33,5 +34,7 @@ class FedAvgFT(fs.Algorithm):
 
     def eval_model(self, client: fs.Client, message: dict[str, Any]) -> nn.Module:
         """Fine-tune the received model."""
-        client.train(client.model, epochs=self.finetune_epochs)
+        rate = {"lr": self.finetune_lr} if self.finetune_lr else {}
+        group = {"params": client.model.parameters(), **rate}
+        client.train(client.model, parameters=[group], epochs=self.finetune_epochs)
         return client.model

@@ -12,8 +12,7 @@ import fedscale as fs
 class FedBABU(fs.Algorithm):
     """FedAvg of the body under a fixed random head, with fine-tuning before evaluation.
 
-    Deviations: fine-tuning uses the clients' optimizer and current learning rate, and
-    `local.steps` limits it too.
+    Deviations: fine-tuning uses the clients' optimizer, and `local.steps` limits it too.
     """
 
     key = "fedbabu"
@@ -25,6 +24,8 @@ class FedBABU(fs.Algorithm):
 
     finetune_epochs: int = Field(5, ge=0)
     """Epochs for which each client fine-tunes the whole model before it is evaluated."""
+    finetune_lr: float = Field(0.0, ge=0, allow_inf_nan=False)
+    """Learning rate of fine-tuning; 0 uses the current round's, after any decay."""
 
     def search_space(self, run: object) -> dict[str, object]:
         """Search the length of fine-tuning."""
@@ -51,5 +52,7 @@ class FedBABU(fs.Algorithm):
 
     def eval_model(self, client: fs.Client, message: dict[str, Any]) -> nn.Module:
         """Fine-tune the body and the head."""
-        client.train(client.model, epochs=self.finetune_epochs)
+        rate = {"lr": self.finetune_lr} if self.finetune_lr else {}
+        group = {"params": client.model.parameters(), **rate}
+        client.train(client.model, parameters=[group], epochs=self.finetune_epochs)
         return client.model

@@ -15,14 +15,20 @@ BENCHMARK = Benchmark(
         "backbone.width": 32,
         "local.lr": 0.1,
         "local.epochs": 1,
-        "local.batch_size": 64,  # The rate is constant, because fine-tuning uses the last round's.
-        "rounds": 12,
-        "eval_every": 4,
+        "local.batch_size": 64,
+        "local.lr_schedule": "cosine",
+        "rounds": 16,
+        "eval_every": 8,
     },
     about="Fashion-MNIST, 20 clients with own test sets, Dirichlet 0.1, MLP",
     baselines=[
         *("local_only", "fedavg", "fedavg_ft", "ditto", "fedper", "lg_fedavg"),
-        *("fedrep", "fedbabu", "fedrod", "apfl"),
+        *("fedbabu", "fedrod"),
     ],
-    ranges={"local.lr": "0.01..1:log"},
+    hyperparameters={name: {"algorithm.finetune_lr": 0.03} for name in ("fedavg_ft", "fedbabu")},
+    ranges={
+        "local.lr": "0.02..1:log",
+        "algorithm.finetune_lr": "0.001..0.3:log",
+        "algorithm.finetune_epochs": [1, 5],
+    },
 )

@@ -37,6 +37,7 @@ declared them. Do not add to this table."""
 
 LATER: dict[str, Any] = {
     **ALWAYS_OMITTED,
+    "algorithm.finetune_lr": 0.0,
     "algorithm.pretrain_epochs": 0,
     "backbone.batch_norm": False,
     "backbone.gradient_checkpointing": False,
@@ -77,6 +78,7 @@ same name that a custom component declares is never omitted.
 """
 
 ONLY_FOR: dict[str, tuple[str, ...]] = {
+    "algorithm.finetune_lr": ("fedavg_ft", "fedbabu"),
     "algorithm.pretrain_epochs": ("fedmd",),
     "backbone.batch_norm": ("mlp",),
     "backbone.gradient_checkpointing": (),

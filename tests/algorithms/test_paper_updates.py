@@ -276,6 +276,15 @@ def test_fedavg_ft_fine_tunes_the_fedavg_model(setup):
     assert_equal(setup, "fedavg_ft", {"finetune_epochs": 3}, fedavg, fine_tuned)
 
 
+@pytest.mark.parametrize("name, mask", [("fedavg_ft", 1), ("fedbabu", BODY)])
+def test_fine_tuning_can_have_its_own_learning_rate(name, mask):
+    update, slower = (
+        lambda c, w: sgd(w, c.batches, mask=mask),
+        lambda c, w: sgd(w, c.batches[:1] * 3, mask=0.25),
+    )
+    assert_equal("server", name, {"finetune_epochs": 3, "finetune_lr": LR / 4}, update, slower)
+
+
 @both
 @pytest.mark.parametrize("second_order", [False, True])
 def test_per_fedavg_follows_the_meta_gradient(setup, second_order):
