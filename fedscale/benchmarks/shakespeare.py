@@ -8,7 +8,7 @@ BENCHMARK = Benchmark(
         "data.name": "leaf_shakespeare",
         "data.partition": "natural",
         "regime.clients_per_round": 10,
-        "backbone.name": "lstm",
+        "backbone.name": "leaf_lstm",
         "local.lr": 0.8,
         "local.epochs": 1,
         "local.batch_size": 10,
@@ -17,9 +17,8 @@ BENCHMARK = Benchmark(
     },
     about="Shakespeare, roles as clients, 10 per round, character LSTM",
     source="LEAF, Caldas et al. 2018, arXiv:1812.01097",
-    differences="""LEAF's experiment uses 5 % of the data and 80 symbols instead of 256 bytes. It
-        trains on a window at every position and scores only the next character. Here, windows do
-        not overlap and every character is scored, so an epoch has 80 times fewer steps and the
-        accuracies are not comparable.""",
+    differences="""LEAF's experiment uses 5 % of the data. It trains on a window at every position
+        and scores only the next character. Here, windows do not overlap and every character is
+        scored, so an epoch has 80 times fewer steps and the accuracies are not comparable.""",
     baselines=["fedavg", "fedprox"],
 )

@@ -41,6 +41,7 @@ STAND_INS = {
     "algorithm.name=fedgen": {"algorithm.steps": 1},
     "task.name=generation": {"task.max_new_tokens": 1},
     "backbone.name=lstm": {"backbone.width": 4},
+    "backbone.name=leaf_lstm": {"backbone.width": 4},
     **{
         f"backbone.name={name}": {"backbone.width": 4}
         for name in ("fedavg_cnn", "emnist_cnn", "resnet20", "resnet18")
@@ -138,6 +139,7 @@ COMPANIONS = {
     "data.synthetic_iid": SYNTHETIC,
     "data.synthetic_samples": SYNTHETIC,
     "backbone.name=lstm": {**INSTRUCTIONS, "data.text": "prompt"},
+    "backbone.name=leaf_lstm": {**INSTRUCTIONS, "data.text": "prompt"},
     "backbone.name=hf:./llama": INSTRUCTIONS,
     "backbone.rank": {"backbone.train": "lora"},
     "backbone.gradient_checkpointing": {"backbone.train": "lora"},

@@ -65,7 +65,8 @@ def test_paper_preset_matches_the_published_setup():
 
 
 def test_choices_are_the_implementations():
-    assert set(choices(BASES["backbone"])) == {*FROZEN_BACKBONES, *MODULES, "cnn", "lstm"}
+    others = {"cnn", "lstm", "leaf_lstm"}
+    assert set(choices(BASES["backbone"])) == {*FROZEN_BACKBONES, *MODULES, *others}
     assert set(METHODS) >= {"dfrost", "davg_adam_pt", "dfedavgm_pt", "dpsgd_pt"}
     assert preset("dfrost").data.name in catalogue.CATALOGUE
     for slot, base in BASES.items():
@@ -191,7 +192,7 @@ SETTINGS = [
     for name, kind in choices(base).items()
     for setting in kind.model_fields
     if setting not in (*kind.derived, "sha256", "label", "client", "scale")  # need custom data
-    and name not in ("natural", "lstm", "generation", "segmentation")  # tested with custom data
+    and name not in ("natural", "lstm", "leaf_lstm", "generation", "segmentation")  # custom data
     and not setting.startswith("synthetic_")  # tested below
     and not setting.startswith("mask_")  # tested with masks
     and (name, setting) not in ONE_VALUE

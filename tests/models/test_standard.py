@@ -5,7 +5,7 @@ import torch
 import torchvision
 
 import fedscale as fs
-from fedscale.models.full.lstm import LSTM
+from fedscale.models.full.lstm import LSTM, _LeafLSTM
 
 GREY, COLOUR = (1, 28, 28), (3, 32, 32)
 
@@ -42,6 +42,27 @@ def test_the_lstm_has_an_embedding_of_8_and_two_layers_of_256():
     gates = 4 * 256 * ((8 + 256 + 2) + (256 + 256 + 2))
     parameters = sum(each.numel() for each in model.parameters())
     assert parameters == 256 * 8 + gates + 257 * 256 == 866_560
+
+
+def test_leafs_lstm_has_its_parameter_count_and_computes_what_pytorch_computes():
+    def count(model):
+        return sum(each.numel() for each in model.parameters())
+
+    # LEAF's stacked_lstm.py: 80 characters, an embedding of 8 and two BasicLSTMCells of 256.
+    gates = 4 * 256 * ((8 + 256 + 1) + (256 + 256 + 1))
+    assert count(_LeafLSTM().build((81,), 80, {})) == 80 * 8 + gates + 257 * 80 == 817_872
+    ours = _LeafLSTM(width=5).build((81,), 80, {}).lstm
+    theirs, weights = torch.nn.LSTM(8, 5, 2, batch_first=True), {}
+    for i, layer in enumerate(ours.layers):
+        weights |= {f"weight_ih_l{i}": layer.weight_ih_l0[:, :-1], f"bias_hh_l{i}": torch.zeros(20)}
+        weights |= {
+            f"weight_hh_l{i}": layer.weight_hh_l0,
+            f"bias_ih_l{i}": layer.weight_ih_l0[:, -1],
+        }
+    theirs.load_state_dict(weights)
+    x = torch.randn(3, 7, 8)
+    torch.testing.assert_close(ours(x)[0], theirs(x)[0])
+    torch.testing.assert_close(ours(x[:, 4:], ours(x[:, :4])[1])[0], theirs(x)[0][:, 4:])
 
 
 def test_resnet18_computes_what_torchvision_computes():

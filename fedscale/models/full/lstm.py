@@ -1,7 +1,8 @@
-"""The character-level LSTM language model of the LEAF benchmark."""
+"""The character-level LSTM of the LEAF benchmark, for any bytes or for LEAF's own alphabet."""
 
 from __future__ import annotations
 
+import string
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
@@ -22,6 +23,10 @@ VOCABULARY_SIZE = 256
 """Vocabulary size: tokens are the bytes of UTF-8 text."""
 SEPARATOR_TOKEN = ord("\n")
 """The token that separates texts."""
+_LEAF_ALPHABET = bytes(
+    sorted(f"\n !\"&'(),-.:;>?[]}}{string.digits}{string.ascii_letters}".encode())
+)
+"""The 80 characters of LEAF's Shakespeare dataset."""
 
 
 class LSTM(FactoryBackbone):
@@ -31,6 +36,8 @@ class LSTM(FactoryBackbone):
     texts: ClassVar[bool] = True
     pure: ClassVar[bool] = True
     alone: ClassVar[bool] = True
+    _alphabet: ClassVar[bytes] = bytes(range(VOCABULARY_SIZE))
+    """The byte that each token stands for."""
 
     train: Literal["all"] = "all"
     """Which parameters to train; the LSTM is always trained in full."""
@@ -68,22 +75,23 @@ class LSTM(FactoryBackbone):
     def read(self, run: RunSettings, data: Dataset) -> tuple[Dataset, str]:
         """Split the dataset's texts into fixed-length byte sequences."""
         texts: Any = data.train.images[0]
-        tokens = tokenization.TokenizedTexts(texts.content, texts.ends)
         return tokenization.next_token_dataset(
             data,
-            tokens,
-            SEPARATOR_TOKEN,
-            VOCABULARY_SIZE,
+            self._tokenize(texts),
+            self._alphabet.index(SEPARATOR_TOKEN),
+            len(self._alphabet),
             self.length,
             run.data._keeps_natural_clients,
         )
 
     def encoded(self, texts: Sequence[str]) -> np.ndarray:
         """Encode each text as one row of byte tokens."""
-        tokens = Texts.of(texts)
         return tokenization.pad_and_truncate(
-            tokenization.TokenizedTexts(tokens.content, tokens.ends), self.length, SEPARATOR_TOKEN
+            self._tokenize(Texts.of(texts)), self.length, self._alphabet.index(SEPARATOR_TOKEN)
         )
+
+    def _tokenize(self, texts: Texts) -> tokenization.TokenizedTexts:
+        return tokenization.TokenizedTexts(texts.content, texts.ends)
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
         """Build the LSTM with PyTorch's default initialization and a forget-gate bias of 1."""
@@ -111,21 +119,39 @@ class LSTM(FactoryBackbone):
 
         The keyword options are `max_new_tokens`, `do_sample` and `temperature`.
         """
-        return (text.encode() + bytes(_generate(network, text or "\n", **how))).decode(
-            errors="replace"
-        )
+        start = self._tokenize(Texts.of([text or "\n"]))[0].tolist()
+        generated = bytes(self._alphabet[token] for token in _generate(network, start, **how))
+        return (text.encode() + generated).decode(errors="replace")
+
+
+class _LeafLSTM(LSTM):
+    """LEAF's LSTM with its 80 characters. Any other byte is read as a space."""
+
+    key: ClassVar[str] = "leaf_lstm"
+    _alphabet: ClassVar[bytes] = _LEAF_ALPHABET
+
+    def _tokenize(self, texts: Texts) -> tokenization.TokenizedTexts:
+        tokens = np.full(VOCABULARY_SIZE, self._alphabet.index(b" "), np.uint8)
+        tokens[[*self._alphabet]] = np.arange(len(self._alphabet))
+        return tokenization.TokenizedTexts(tokens[texts.content], texts.ends)
+
+    def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
+        """Build the LSTM with one bias per gate, as in TensorFlow."""
+        from fedscale.models.full._leaf_lstm import Characters
+
+        return Characters(len(self._alphabet), self.width)
 
 
 def _generate(
     network: Any,
-    text: str,
+    start: list[int],
     max_new_tokens: int = 50,
     do_sample: bool = False,
     temperature: float = 1.0,
 ) -> list[int]:
-    """Generate the bytes that follow a text, greedily or by sampling."""
+    """Generate the tokens that follow `start`, greedily or by sampling."""
     tokens: list[int] = []
-    x, state = torch.tensor([[*text.encode()]], device=network.head.weight.device), None
+    x, state = torch.tensor([start], device=network.head.weight.device), None
     with torch.no_grad():
         for _ in range(max_new_tokens):
             hidden, state = network.lstm(network.embedding(x), state)

@@ -113,6 +113,15 @@ def test_federated_methods_learn_to_generate_text(speakers, method, tmp_path):
             assert model(["abab", "cd"]).shape == (2, 3 * 256)
 
 
+def test_leafs_model_reads_and_writes_its_own_alphabet(speakers):
+    quick = {"optimizer.name": "adam", "local.lr": 0.03, "rounds": 1}
+    quick |= {"local.epochs": 15, "local.batch_size": 4}
+    run = config(speakers, "centralized", **{"backbone.name": "leaf_lstm"}, **quick)
+    assert run.backbone.encoded(["\n A}é"])[0].tolist() == [0, 1, 25, 79, 1, 1]
+    assert load_problem(run).dataset.vocabulary == 80
+    assert fs.load_model(fs.run(run)).generate("abab", max_new_tokens=4) == "abababab"
+
+
 def test_every_setting_changes_the_run_id(speakers):
     run = config(speakers)
     for change in ({"width": 13}, {"length": 22}):
