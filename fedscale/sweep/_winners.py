@@ -36,10 +36,13 @@ class Winners:
 
     folder: str
     winners: Sequence[Winner]
+    objective: str = ""
+    """The sweep's objective, such as "loss:min"; "" stands for the task's score."""
 
     @staticmethod
     def load(folder: str | os.PathLike[str]) -> Winners:
         """Read a sweep's winners. Raise ConfigError if it is not a finished, tuned sweep."""
+        from fedscale.report import _objective
         from fedscale.report.tuning import _by_run_id
 
         folder = os.fspath(folder)
@@ -59,7 +62,12 @@ class Winners:
                 "so it has no winners; give the folder of one, such as results/main"
             )
         settings = (dict(schemas._leaves(json.loads(configs[id(each)]))) for each in selections)
-        return Winners(folder, [*map(Winner, selections, settings)])
+        return Winners(folder, [*map(Winner, selections, settings)], _objective.read(folder))
+
+    @property
+    def name(self) -> str:
+        """The tuned sweep's name, without the query of a URI."""
+        return os.path.basename(os.path.abspath(self.folder.partition("?")[0]))
 
     @property
     def option(self) -> str:
@@ -110,11 +118,9 @@ class Winners:
         Raises:
             ConfigError: No winner or several match, or a custom component is missing.
         """
-        name, given = _custom_method(method) or (method, {})
-        algorithm: Any = given.get("algorithm.name") or (given and type(given["algorithm"]))
-        classes = {kind.__name__: kind for kind in algorithm.__mro__} if algorithm else {}
-        names = [*filter(None, [label]), *(classes or [name])]
-        winner = self._find(names, changes, swept)
+        _, given = _custom_method(method) or (method, {})
+        classes = _classes(method)
+        winner = self._find(self.candidates(method, label), changes, swept)
         try:  # The preset may be valid only with the overrides, or would download its dataset.
             is_replaced = "data.name" in winner.settings.get("overridden", "").split()
             defaults = {} if is_replaced else build().flat()
@@ -137,15 +143,18 @@ class Winners:
                     )
                 del inherited[key]  # The benchmark supplies this component.
         if tuned_class := classes.get(winner.settings["method"]):
+            algorithm = next(iter(classes.values()))
             for field, info in tuned_class.model_fields.items():
                 if algorithm.model_fields[field].default != info.default:
                     inherited.pop(f"algorithm.{field}", None)  # The subclass ablates this setting.
         return inherited
 
-    def _find(
-        self, names: Sequence[str], changes: Mapping[str, Any], swept: Collection[str]
-    ) -> Winner:
-        """Return the winner of the first of `names` that has one, at the point `changes`."""
+    def candidates(self, method: Any, label: str) -> list[Winner]:
+        """Return the winners of the reference `label`, else of `method` or its nearest parent.
+
+        There is one for each tuned condition. Raise ConfigError if there is none.
+        """
+        names = [*filter(None, [label]), *(_classes(method) or [method])]
         by_name: dict[str, list[Winner]] = {}
         for winner in self.winners:
             by_name.setdefault(winner.selection.name, []).append(winner)
@@ -154,6 +163,12 @@ class Winners:
                 f"{self.option}: {names[0]} was not tuned there; use {', '.join(by_name)}, or a "
                 "subclass of a custom method"
             )
+        return found
+
+    def _find(
+        self, found: Sequence[Winner], changes: Mapping[str, Any], swept: Collection[str]
+    ) -> Winner:
+        """Return the one of a method's winners that was tuned at the point `changes`."""
         tuned = {key for winner in found for key in winner.selection.chosen}
         keys = {key for winner in found for key in winner.settings} - tuned
         keys = {key for key in keys if len({each.settings.get(key) for each in found}) > 1}
@@ -173,9 +188,16 @@ class Winners:
             return matching[0]
         conditions = "; ".join(winner.selection.condition for winner in found[:8])
         raise ConfigError(
-            f"{self.option}: {names[0]} has a separate winner for each of {conditions}; choose "
-            "among these values, one or several, as settings of this sweep"
+            f"{self.option}: {found[0].selection.name} has a separate winner for each of "
+            f"{conditions}; choose among these values, one or several, as settings of this sweep"
         )
+
+
+def _classes(method: Any) -> dict[str, Any]:
+    """Return a custom method's class and then its parents, by name; {} for a built-in method."""
+    _, given = _custom_method(method) or (method, {})
+    algorithm: Any = given.get("algorithm.name") or (given and type(given["algorithm"]))
+    return {kind.__name__: kind for kind in algorithm.__mro__} if algorithm else {}
 
 
 def _differences(

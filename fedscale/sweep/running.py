@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
@@ -16,7 +17,8 @@ from fedscale.data.custom.loading import omit_reported
 from fedscale.placement import output, sessions
 from fedscale.placement._unattended import NO_TERMINAL
 from fedscale.placement.output import in_notebook
-from fedscale.records import _logs, files, reading
+from fedscale.records import _inherited, _logs, files, reading
+from fedscale.records.tuning import Selection
 from fedscale.sweep import _no_effect, _stored, downloads, dry_run, duration
 from fedscale.sweep._requeue import Attempt
 from fedscale.sweep.interrupt import STOPPED, StopHandler, build_resume_command, qualify_commands
@@ -79,6 +81,7 @@ def _run_stages(
         with stop.immediate(), plan.only_writer(), ExitStack() as session:
             _objective.save(plan.folder, plan.ranking)
             _stored.save(plan.folder, stored)
+            _inherited.write(plan.folder, [*_inherited_values(plan)])
             plan.attempt.begin()
             if notes := (*_subset_notes(plan), *plan.notes, *plan.split_notes, *plan.attempt.notes):
                 console.print("\n".join(notes))  # At once, so that a notebook shows one output.
@@ -110,6 +113,22 @@ def _run_stages(
 def _winner_notes(plan: Plan) -> tuple[str, ...]:
     winners = plan.request.winners
     return winners.describe({*plan.sweep.methods, *plan.sweep.references}) if winners else ()
+
+
+def _inherited_values(plan: Plan) -> Iterator[_inherited.Inherited]:
+    """Yield the results of earlier tuning from which the sweep's methods and references start."""
+    sweep, winners, benchmark = plan.sweep, plan.request.winners, plan.request.benchmark
+    stored = benchmark._stored() if benchmark and benchmark._starts_tuned else None
+    points = [(method, "") for method in sweep.methods]
+    points += [(method, label) for label, (method, _) in sweep.references.items()]
+    for method, label in points:
+        if winners:
+            source = f"the sweep {winners.name}"
+            for winner in winners.candidates(sweep._algorithms.get(method, method), label):
+                yield _inherited.Inherited(label or method, source, winner.selection)
+        elif stored and method in stored.selections:
+            selection = Selection(**stored.selections[method])
+            yield _inherited.Inherited(label or method, "the benchmark", selection)
 
 
 def _subset_notes(plan: Plan) -> list[str]:

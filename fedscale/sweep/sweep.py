@@ -170,6 +170,7 @@ class Sweep:
         if winners := Winners.load(folder) if folder else None:
             scale = winners.scale(chosen.name if chosen else scale)
             chosen = _choose_benchmark(scale, chosen)
+            objective = objective or ("" if self.metric else winners.objective)
         if chosen and not (objective or self.metric):
             objective = chosen.objective
         if (baselines := flags.get("baselines") or self.baselines) not in ("", "stored"):

@@ -9,7 +9,10 @@ import pytest
 import fedscale as fs
 from analysis.published import resolve_command
 from fedscale.cli import cli
-from fedscale.records import store, tuning
+from fedscale.records import _inherited, store, tuning
+from fedscale.report import _objective
+from fedscale.report._export.comparison import _appendix_files
+from fedscale.sweep import running
 from fedscale.sweep.options import run_command
 from fedscale.sweep.plan import Plan
 from tests.support import records
@@ -96,6 +99,28 @@ def test_a_subclass_or_another_component_keeps_the_other_values():
     assert (plain.local.key, plain.local.lr, proximal.local.mu) == ("train", 0.2, 0.5)
 
 
+def test_the_objective_is_inherited_unless_another_is_given():
+    store_winners((fs.preset("fedavg"), [], ""))
+    _objective.save("results/main", "loss:min")
+    command = "fedscale sweep fedavg rounds=2,3 --from results/main/"
+    assert resolve_command(command).ranking == "loss:min"
+    assert resolve_command(f"{command} --objective accuracy").ranking == "accuracy_mean:max"
+
+
+def test_a_run_is_credited_with_the_tuned_values_that_it_kept():
+    keys = ["algorithm.beta", "local.lr"]
+    points = [(0.1, 0.25, 0.2), (1, 0.25, 0.3)]
+    points = [dict(zip(["data.alpha", *keys], each, strict=True)) for each in points]
+    store_winners(*((fs.preset("mine.py:Mine", **each), keys, "") for each in points))
+    plan = resolve_command("fedscale sweep mine.py:NoClip data.alpha=0.1,1 --from results/main/")
+    inherited = [*running._inherited_values(plan)]
+    kept = _inherited.kept(inherited, "NoClip", points[1])
+    assert (kept.source, [*kept.selection.chosen.values()]) == ("the sweep main", [0.25, 0.3])
+    ablated = _inherited.kept(inherited, "NoClip", points[0] | {"algorithm.beta": 0})
+    assert ablated.selection.chosen == {"local.lr": 0.2}
+    assert _inherited.kept(inherited, "fedavg", points[0]) is None
+
+
 def test_a_benchmark_supplies_its_custom_model():
     Path("net.py").write_text(
         "from torch import nn\ndef make(): return nn.Sequential(nn.Flatten(), nn.Linear(784, 10))\n"
@@ -155,3 +180,7 @@ def test_an_ablation_reuses_the_winners_runs_and_both_are_exported(without_ray, 
     fs.compare("results", "main").save()
     row = Path("results/paper/main_appendix.md").read_text().splitlines()[2].split(" | ")
     assert row[3].endswith("(log)") and row[4] == "2" and row[5].endswith(" s")
+    table = _appendix_files(fs.compare("results", "abl", rows="case")._grid, "abl")
+    rows = [row.split(",")[:2] for row in table["abl_appendix.csv"].splitlines()[1:]]
+    assert rows == [["full", "local.lr"], ["full", "local.mu"], ["no proximal term", "local.lr"]]
+    assert "The tuned values come from the sweep main." in table["abl_appendix.md"]

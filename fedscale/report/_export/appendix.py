@@ -12,7 +12,7 @@ from fedscale.install import DISTRIBUTION
 from fedscale.records import loading, store
 from fedscale.report._export import citations, markup
 from fedscale.report._export.arrangement import STORED, Arrangement
-from fedscale.report._export.sweeps import VALIDATION, Run, Sweeps
+from fedscale.report._export.sweeps import VALIDATION, Run, Sweeps, inheritance_note
 from fedscale.report._export.typesetting import Cell, TextTable
 
 _PACKAGES = {DISTRIBUTION: "fedscale", "python": "Python", "torch": "PyTorch", "numpy": "NumPy"}
@@ -102,6 +102,7 @@ def _caption(grid: Arrangement) -> Iterator[str]:
             f"The chosen trial has the best {metrics} on held-out training data, with seeds that "
             "the test runs do not use. The tuning time is the sum over the trials."
         )
+    yield from inheritance_note(runs)
     if any(each.at_edge for each in selections):
         yield f"{_EDGE} At the edge of the range."
     if any(run.is_stored for run in runs):

@@ -16,7 +16,7 @@ from fedscale.report import _rising, _subsets, scores
 from fedscale.report._export import markup, values
 from fedscale.report._export.arrangement import STORED, Arrangement, Position, capitalize
 from fedscale.report._export.cells import RISING, Sample, Style, format_column
-from fedscale.report._export.sweeps import Run
+from fedscale.report._export.sweeps import Run, inheritance_note
 from fedscale.report._export.typesetting import Cell, TextTable
 from fedscale.report._export.values import Value
 
@@ -165,6 +165,7 @@ class Summary:
         if any(tuned := [run.selection is not None for run in runs]):
             subject = "Hyperparameters" if all(tuned) else "Some rows' hyperparameters"
             yield f"{subject} were tuned on validation data."
+            yield from inheritance_note(runs)
         if changed := _overridden(runs, [*grid.row_keys, *grid.column_keys]):
             yield markup.plain(f"Changed from the benchmark: {', '.join(changed)}.")
         if unequal := grid.unequal_conditions():

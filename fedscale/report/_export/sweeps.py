@@ -12,10 +12,11 @@ import pandas as pd
 
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
-from fedscale.records import _baselines, files, loading, schemas, store
+from fedscale.records import _baselines, _inherited, files, loading, schemas, store
 from fedscale.records.keys import OPTIONAL_SLOTS, fill_added_settings, selector_key
 from fedscale.records.tuning import Selection
 from fedscale.report import _objective, dispatch, legends, tables, tuning
+from fedscale.report._export import markup
 
 VALIDATION = "-validation"
 """The suffix of the folder that holds a tuned sweep's trials."""
@@ -31,6 +32,8 @@ class Run:
     settings: Mapping[str, Any]
     """Besides the configuration: `sweep`, `benchmark`, and a reference's label as `method`."""
     selection: Selection | None
+    inherited_from: str = ""
+    """Where the values in `selection` were tuned, unless that was in the run's own sweep."""
 
     @property
     def is_completed(self) -> bool:
@@ -79,7 +82,7 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
     runs = [
         run
         for name, folder, (_, table) in zip(names, folders, loaded, strict=True)
-        for run in _runs(name, table, tuning.all_selections(folder))
+        for run in _runs(name, table, folder)
     ]
     for key, wanted in where.items():
         _check_key(key, runs)
@@ -97,14 +100,27 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
     return Sweeps(results, names, runs, rounds, legend, [*map(_objective.read, folders)])
 
 
-def _runs(sweep: str, table: pd.DataFrame, selections: Sequence[Selection]) -> Iterator[Run]:
-    winners = tuning._by_run_id(selections, table)
+def _runs(sweep: str, table: pd.DataFrame, folder: files.Place) -> Iterator[Run]:
+    winners = tuning._by_run_id(tuning.all_selections(folder), table)
+    inherited = _inherited.read(folder)
     for row, name in zip(table.to_dict("records"), tables.run_names(table), strict=True):
         settings = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
         settings |= schemas._leaves(fill_added_settings(json.loads(row["config"])))
         method = name if row["label"] else row["method"]
         settings |= {"method": method, "sweep": sweep, "benchmark": settings.get("scale", "")}
-        yield Run(row, {"case": "", **settings, "seed": row["seed"]}, winners.get(row["run_id"]))
+        settings = {"case": "", **settings, "seed": row["seed"]}
+        kept = _inherited.kept(inherited, row["label"] or row["method"], settings)
+        if kept and row["run_id"] not in winners:
+            yield Run(row, settings, kept.selection, kept.source)
+        else:
+            yield Run(row, settings, winners.get(row["run_id"]))
+
+
+def inheritance_note(runs: Sequence[Run]) -> Iterator[str]:
+    """Yield a caption's sentence that names where inherited values were tuned, if any were."""
+    sources = dict.fromkeys(run.inherited_from for run in runs if run.selection)
+    if named := " and ".join(filter(None, sources)):
+        yield markup.plain(f"{'Some' if '' in sources else 'The'} tuned values come from {named}.")
 
 
 def _check_key(key: str, runs: Sequence[Run]) -> None:

@@ -1,0 +1,67 @@
+"""Save and load the tuned values that a sweep takes from another sweep or from a benchmark."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from fedscale.records import files
+from fedscale.records.tuning import Selection
+
+NAME = "_inherited.json"
+
+
+@dataclass(frozen=True)
+class Inherited:
+    """A result of tuning from which a method or reference of this sweep starts."""
+
+    name: str
+    """The method, or the label of a reference. An ablated subclass has its own name here."""
+    source: str
+    """Where the values were tuned, such as "the sweep main"."""
+    selection: Selection
+
+
+def write(folder: files.Place, inherited: Sequence[Inherited]) -> None:
+    """Replace a sweep's inherited values, or remove them if there are none."""
+    if inherited:
+        files.write_bytes(folder, NAME, json.dumps([*map(asdict, inherited)]).encode())
+    elif files.read_bytes(folder, NAME) is not None:
+        files.remove(folder, NAME)
+
+
+def read(folder: files.Place) -> list[Inherited]:
+    """Return a sweep's inherited values.
+
+    Raises:
+        StoreError: The file is damaged.
+    """
+    try:
+        return [
+            Inherited(each["name"], each["source"], Selection(**each["selection"]))
+            for each in json.loads(files.read_bytes(folder, NAME) or "[]")
+        ]
+    except (ValueError, TypeError, KeyError) as error:
+        raise files.StoreError(
+            f"{files.display_path(folder)}/{NAME}: the file of inherited hyperparameters is "
+            f"damaged ({files.one_line(error)}); repeat the sweep's command to rebuild it"
+        ) from None
+
+
+def kept(
+    inherited: Sequence[Inherited], name: str, settings: Mapping[str, Any]
+) -> Inherited | None:
+    """Return the tuned values that a run of `name` has left unchanged, or None if there are none.
+
+    If several conditions were tuned, this is the result with which the run shares the most values.
+    """
+    candidates = []
+    for each in (each for each in inherited if each.name == name):
+        chosen = {k: v for k, v in each.selection.chosen.items() if settings.get(k) == v}
+        at_edge = [key for key in each.selection.at_edge if key in chosen]
+        if chosen:
+            selection = replace(each.selection, chosen=chosen, at_edge=at_edge)
+            candidates.append(replace(each, selection=selection))
+    return max(candidates, key=lambda each: len(each.selection.chosen), default=None)
