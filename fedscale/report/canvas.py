@@ -25,6 +25,8 @@ from matplotlib.legend import Legend
 from fedscale.records import files
 
 COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7a6fd0", "#8a9099")
+_FAINT = 0.04
+"""The opacity of a stored baseline's band. A plot often has ten of them."""
 
 
 @dataclass(frozen=True)
@@ -115,7 +117,15 @@ def mean_line(axes: Axes, grouped: Any, color: str, label: str) -> None:
     axes.errorbar(mean.index, mean, yerr=std, capsize=3, marker="o", color=color, label=label)
 
 
-def mean_band(axes: Axes, grouped: Any, unit: float, **look: Any) -> None:
+def _emphasis(is_own: bool, width: float) -> dict[str, Any]:
+    """Return the look of a line in a plot that includes stored baselines, given the usual width.
+
+    The sweep's own methods are thicker and lie on top, so that the baselines do not hide them.
+    """
+    return {"linewidth": 2 * width, "zorder": 3} if is_own else {"linewidth": 0.8 * width}
+
+
+def mean_band(axes: Axes, grouped: Any, unit: float, *, _faint: bool = False, **look: Any) -> None:
     """Plot the mean of each pandas group as a line, with a band of one standard deviation.
 
     Values are multiplied by `unit`, such as 100 for percentages. `look` is passed to `axes.plot`.
@@ -123,7 +133,8 @@ def mean_band(axes: Axes, grouped: Any, unit: float, **look: Any) -> None:
     mean, std = unit * grouped.mean(), unit * grouped.std(ddof=1).fillna(0)
     axes.plot(mean.index, mean, **look)
     low, high = mean - std, mean + std
-    axes.fill_between(mean.index, low, high, color=look["color"], alpha=0.12, linewidth=0)
+    alpha = _FAINT if _faint else 0.12
+    axes.fill_between(mean.index, low, high, color=look["color"], alpha=alpha, linewidth=0)
 
 
 def _labelled_artists(axes: Axes) -> list[Any]:

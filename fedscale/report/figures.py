@@ -8,11 +8,12 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+from matplotlib import rcParams
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.transforms import ScaledTranslation
 
-from fedscale.records import schemas
+from fedscale.records import _baselines, schemas
 from fedscale.report import _objective, legends
 from fedscale.report.axes import (
     Panel,
@@ -24,7 +25,7 @@ from fedscale.report.axes import (
     set_x_scale,
     x_positions,
 )
-from fedscale.report.canvas import COLORS, canvas, finish, mean_band
+from fedscale.report.canvas import COLORS, _emphasis, canvas, finish, mean_band
 from fedscale.report.escaping import plot_text
 from fedscale.report.lines import GREYS, legend_text, line_styles, names_of, records_of
 from fedscale.report.tables import (
@@ -302,6 +303,7 @@ def _draw_rounds(
     named = not keys or table["name"].iloc[:swept].nunique() > 1
     styles = line_styles(table[["name", *keys]].iloc[:swept])
     styles += [(GREYS[position % len(GREYS)], "--") for position in range(len(table) - swept)]
+    has_stored = len(_baselines.own_rows(done)) < len(done)
     for row, (color, style) in zip(table.to_dict("records"), styles, strict=True):
         reference = bool(row["reference"])
         values = [row[name] for name in ("name", *keys)]
@@ -310,6 +312,7 @@ def _draw_rounds(
             continue
         shown = ["name", *keys] if named or reference else keys
         label = legend_text([row[name] for name in shown], shown, [row["runs"]])
+        is_own = len(_baselines.own_rows(part)) > 0
         mean_band(
             axes,
             part.groupby("round")[panel.recorded],
@@ -319,6 +322,8 @@ def _draw_rounds(
             marker="o",
             markersize=3,
             label=label,
+            _faint=not is_own,
+            **(_emphasis(is_own, rcParams["lines.linewidth"]) if has_stored else {}),
         )
 
 

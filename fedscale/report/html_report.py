@@ -14,7 +14,7 @@ import pandas as pd
 from rich.table import Table
 
 from fedscale.config.recorded import restore_component
-from fedscale.records import files, provenance, reading, schemas
+from fedscale.records import _baselines, files, provenance, reading, schemas
 from fedscale.records.loading import load
 from fedscale.report import _subsets, _worst_case, legends, scores, searches, tuning
 from fedscale.report.answers import answers_html
@@ -63,8 +63,7 @@ def write(results: files.Place, names: Sequence[str]) -> str:
 
 def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     """Return the JSON-serializable data that the report shows for one sweep."""
-    runs, rounds, clients = load(place, "runs"), load(place), load(place, "clients")
-    runs, rounds = tuning.current_winners(place, runs), tuning.current_winners(place, rounds)
+    runs, rounds, clients = (_load_shown(place, table) for table in ("runs", "rounds", "clients"))
     fixed = schemas.SCHEMAS["runs"].names
     settings = runs[[column for column in runs.columns if column not in fixed] + ["precision"]]
     constant = [
@@ -87,7 +86,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
         "worst_case": _worst_attacks(*grid),
         "times": _times(*grid),
         "sample": scores.client_sample_note(rounds),
-        "about": f"{describe(grid[1])}. Runs: {format_statuses(runs)}",
+        "about": f"{describe(grid[1])}. Runs: {_count_runs(runs)}",
         "keys": [*table.loc[:, "reference":"runs"].columns[1:-1]],
         "measures": sorted(titles, key=lambda name: not objective or name != objective.column),
         "titles": titles,
@@ -112,6 +111,17 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
             )
         ],
     }
+
+
+def _load_shown(place: files.Place, table: str) -> pd.DataFrame:
+    """Load a table without the runs of outdated tuning results, and add any stored baselines."""
+    return _baselines.append_stored(place, tuning.current_winners(place, load(place, table)))
+
+
+def _count_runs(runs: pd.DataFrame) -> str:
+    """Return the number of the sweep's own runs with each status, and that of the stored runs."""
+    own = _baselines.own_rows(runs)
+    return format_statuses(own) + f", {len(runs) - len(own)} stored" * (len(own) < len(runs))
 
 
 def _comparison(table: pd.DataFrame, name: str) -> dict[str, Any]:
@@ -191,11 +201,12 @@ def _client_scores(clients: pd.DataFrame, metric: str) -> dict[str, list[float]]
 
 def _cumulative_costs(rounds: pd.DataFrame) -> pd.DataFrame:
     """Return each run's cumulative bytes sent, compute time and simulated time at every round."""
+    is_timed = rounds.index.isin(_baselines.own_rows(rounds).index)  # Stored runs have no times.
     spent = pd.DataFrame(
         {
             "run_id": rounds["run_id"],
             "bytes": rounds["bytes_sent"].fillna(0),
-            "seconds": rounds[SECONDS].fillna(0).sum(axis=1),
+            "seconds": rounds[SECONDS].fillna(0).sum(axis=1).where(is_timed),
         }
     )
     return rounds.filter(["run_id", "round", "sim_seconds"]).join(

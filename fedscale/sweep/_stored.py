@@ -14,11 +14,14 @@ from fedscale.config.presets import _custom_method
 from fedscale.methods import METHODS
 from fedscale.records import _baselines, files
 from fedscale.records._baselines import Baselines
+from fedscale.records.keys import fill_added_settings
 
 if TYPE_CHECKING:
     from fedscale.sweep.plan import Plan
 
 _OPTION = "--baselines stored"
+_EVALUATION = ("eval_every", "data.eval_size")
+"""These settings leave the final score unchanged, but not the curves, `--last` or `--target`."""
 
 
 def load(benchmark: Benchmark | None) -> Baselines:
@@ -108,6 +111,7 @@ def _conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
     ranges = {**plan.sweep.axes, **request.ranges}
     for key in (key for key, axis in ranges.items() if axis.searched and is_condition(key)):
         yield f"{key} is the same for all baselines, so it cannot be tuned; remove its range"
+    example = fill_added_settings(stored.runs[0]["config"])
     for run in plan.every:
         own, flat = conditions(run), run.flat()
         differing = [
@@ -117,9 +121,15 @@ def _conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
         for key in typed or differing:
             yield (
                 f"{run.method} has {_describe(key, flat)}, but the baselines have "
-                f"{_describe(key, stored.runs[0]['config'])}; remove that setting, or name the "
+                f"{_describe(key, example)}; remove that setting, or name the "
                 "baselines among the sweep's methods to train them too"
             )
+        for key in _EVALUATION:
+            if (ours := _describe(key, flat)) != (theirs := _describe(key, example)):
+                yield (
+                    f"{run.method} has {ours}, so its learning curve is not comparable with those "
+                    f"of the baselines; use {theirs}"
+                )
 
 
 def _describe(key: str, settings: Mapping[str, Any]) -> str:

@@ -263,6 +263,7 @@ def test_stored_baselines_are_marked_and_paired_by_seed(tmp_path):
     assert "† Stored result" in comparison.to_markdown()
     comparison.save()
     assert "| FedAvg† | 0–2 | – |" in (tmp_path / "paper/s_appendix.md").read_text()
+    assert "mcmahan2017communication" in (tmp_path / "paper/references.bib").read_text()
 
 
 def test_only_marked_labels_contain_mathematics(results):

@@ -124,7 +124,8 @@ class Plot:
 
     def _look(self, line: Position) -> dict[str, Any]:
         """Return a line's colour and dashes. The user's colours are looked up by its values."""
-        color, style = COLORS_AND_STYLES[self.lines.index(line) % len(COLORS_AND_STYLES)]
+        index = sorted(self.lines, key=_is_stored).index(line)  # Own methods get solid lines.
+        color, style = COLORS_AND_STYLES[index % len(COLORS_AND_STYLES)]
         names = [str(value).removesuffix(STORED) for value in line]
         names += map(markup.to_text, map(self.grid.value_title, self.line_keys, line))
         chosen = self.grid.sweeps.legend.colors
@@ -150,8 +151,11 @@ class Plot:
                 look, x, y = self._look(row), mean["x"] / x_unit, mean["y"] / unit
                 marker = _MARKERS[self.lines.index(row) % len(_MARKERS)]
                 look |= {"marker": marker, "markersize": 3, "markevery": -(-len(x) // 8)}
-                (handles[row],) = axes.plot(x, y, linewidth=1.1, **look)
-                axes.fill_between(x, y - std, y + std, color=look["color"], alpha=0.13, linewidth=0)
+                if any(map(_is_stored, self.lines)):
+                    look |= canvas._emphasis(not _is_stored(row), 1.1)
+                (handles[row],) = axes.plot(x, y, **{"linewidth": 1.1, **look})
+                band = {"color": look["color"], "alpha": canvas._FAINT if _is_stored(row) else 0.13}
+                axes.fill_between(x, y - std, y + std, linewidth=0, **band)
         if cost is None:
             axes.xaxis.set_major_locator(MaxNLocator(5, integer=True, steps=[1, 2, 5, 10]))
         if not (value.is_score or value.is_cost) and scales.is_wide(points["y"]):
@@ -220,6 +224,10 @@ class Plot:
         if lost := sum(not run.is_completed for run in self.grid.runs):
             sentences.append(f"Runs that did not complete are left out ({lost}).")
         return " ".join(sentences)
+
+
+def _is_stored(line: Position) -> bool:
+    return any(isinstance(value, str) and value.endswith(STORED) for value in line)
 
 
 def _wrapped(title: str, width: int = 28) -> str:
