@@ -70,6 +70,7 @@ nav:
       - All methods: methods.md
   - Results:
       - What reproduces: results/index.md
+      - Leaderboards: results/leaderboards.md
       - D-FROST: results/dfrost.md
       - SSD-FL: results/ssdfl.md
       - FedOPAL: results/fedopal.md

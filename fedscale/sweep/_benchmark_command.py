@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean, stdev
 from typing import Any
 
@@ -175,19 +175,24 @@ def _results(benchmark: Benchmark, stored: Baselines | None) -> Table:
         columns[stored.metric + " %" * _measure(stored).percent] = {
             name: _mean(stored, scores) for name, scores in stored.scores.items()
         }
-        columns["tuned values"] = {
-            name: ", ".join(
-                f"{key}={value:.3g}" if isinstance(value, float) else f"{key}={value}"
-                for key, value in selection["chosen"].items()
-            )
-            for name, selection in stored.selections.items()
-        }
+        columns["tuned values"] = _tuned_values(stored)
     columns["published"] = {name: str(value) for name, value in benchmark.published.items()}
     columns = {heading: cells for heading, cells in columns.items() if cells}
     table = _table("method", *columns)
     for name in dict.fromkeys(name for cells in columns.values() for name in cells):
         table.add_row(name, *(cells.get(name, "") for cells in columns.values()))
     return table
+
+
+def _tuned_values(stored: Baselines) -> dict[str, str]:
+    """Return the values that tuning chose for each method, as text."""
+    return {
+        name: ", ".join(
+            f"{key}={value:.3g}" if isinstance(value, float) else f"{key}={value}"
+            for key, value in selection["chosen"].items()
+        )
+        for name, selection in stored.selections.items()
+    }
 
 
 def _measure(stored: Baselines) -> measures.Measure:
@@ -206,8 +211,11 @@ def _mean(stored: Baselines, scores: Sequence[float | None]) -> str:
     return " ".join(texts + [f"({diverged} diverged)"] * bool(diverged))
 
 
-def _checks(stored: Baselines) -> Iterator[str]:
-    """Yield the results of doubling the rounds, and the tuned values near the end of a range."""
+def _checks(stored: Baselines, title: Callable[[str], str] = str) -> Iterator[str]:
+    """Yield the results of doubling the rounds, and the tuned values near the end of a range.
+
+    `title` returns the name under which a method is shown.
+    """
     for name, longer in stored.doubled.items():
         pairs = zip(stored.scores[name], longer, strict=True)
         changes = [
@@ -215,9 +223,13 @@ def _checks(stored: Baselines) -> Iterator[str]:
         ]
         has_converged = len(changes) == len(longer) and abs(fmean(changes)) <= CONVERGED
         yield (
-            f"with twice the rounds, {name} scores {_mean(stored, longer)}: "
+            f"with twice the rounds, {title(name)} scores {_mean(stored, longer)}: "
             + ("converged" if has_converged else "not converged to within one point")
         )
-    edges = [f"{name} {key}" for name, each in stored.selections.items() for key in each["at_edge"]]
+    edges = [
+        f"{title(name)} {key}"
+        for name, each in stored.selections.items()
+        for key in each["at_edge"]
+    ]
     if stored.trials:
         yield f"tuned values at the edge of their range: {', '.join(edges) or 'none'}"

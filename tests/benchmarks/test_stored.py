@@ -10,11 +10,14 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from PIL import Image
 
 import fedscale as fs
+from analysis import leaderboards
 from fedscale.cli import cli
 from fedscale.config import _benchmarks
-from fedscale.report import build, dispatch, tuning
+from fedscale.records import _baselines
+from fedscale.report import build, dispatch, html_report, legends, tuning
 from fedscale.sweep import _stored
 from fedscale.sweep.options import run_command
 from tests.support.inline_tune import inline_tune
@@ -130,6 +133,13 @@ def test_only_the_own_method_is_trained_and_paired_with_the_stored_ones(lab, mon
     Path("ours.baselines.jsonl").unlink()
     _, reported = tuning.load_for_report("results", "Mine-ours-tuned")
     assert {*reported.loc[reported["stored"], "method"]} == {"local_only", "fedavg"}
+    with legends.use_legend("results/Mine-ours-tuned", reported):
+        page = html_report.sweep_data("results/Mine-ours-tuned", "Mine-ours-tuned")
+    assert page["about"].endswith("Runs: 2 completed, 4 stored")
+    shown = [run for run in page["runs"] if run["name"] == "fedavg (stored)"]
+    finals = [run["metrics"]["accuracy_mean"][-1] for run in shown]
+    assert finals == pytest.approx(scores["fedavg"], abs=1e-5) and len(shown[0]["clients"]) == 3
+    assert shown[0]["rounds"]["seconds"] == [None, None] and shown[0]["own"]["stored"] is True
 
 
 def test_stored_rows_equal_trained_rows_and_appear_in_figures(lab):
@@ -148,9 +158,12 @@ def test_stored_rows_equal_trained_rows_and_appear_in_figures(lab):
     assert figure.get_suptitle().startswith("benchmark ours ·")
     labels = figure.axes[0].get_legend_handles_labels()[1]
     assert labels == ["fedavg (stored) (2 runs)", "local_only (2 runs)"]
+    baseline, own = figure.axes[0].lines
+    assert own.get_zorder() > baseline.get_zorder()
     alone = fs.Sweep("local_only", benchmark=lab, seeds=[3, 5], name="mixed")
     alone.run()
     assert alone.table()["name"].tolist() == ["local_only"]
+    assert "tuned values come from the benchmark" in fs.compare("results", "mixed").to_markdown()
 
 
 @pytest.mark.parametrize(
@@ -163,6 +176,8 @@ def test_stored_rows_equal_trained_rows_and_appear_in_figures(lab):
         ("local.random_flip=true", "the baselines have local.random_flip=False"),
         ("regime.participation=0.5", "Mine has regime.participation=0.5"),
         ("attack.name=sign_flip", "the baselines have no attack.name"),
+        ("eval_every=1", "Mine has eval_every=1, so its learning curve is not comparable"),
+        ("data.eval_size=5", "use data.eval_size=0"),
         ("local.epochs=1..3 --tune 2", "it cannot be tuned"),
         ("--seeds 0,3", "use --seeds 3,5"),
         ("--until 1", "remove --until"),
@@ -210,36 +225,96 @@ class EnoughRoundsError(Exception):
     pass
 
 
+def replay(config, rounds):
+    """Return the result row of an early round, without changing the learning rate schedule."""
+    rows = []
+
+    def stop(row):
+        rows.append(row)
+        raise EnoughRoundsError
+
+    with pytest.raises(EnoughRoundsError):
+        fs.run(config.replace({"eval_every": rounds, "workers": 0}), on_measure=stop)
+    return rows[0]
+
+
+def is_within_rounding(config, rounds, loss, expected):
+    """Return whether the rounding of another processor can explain the difference of two losses.
+
+    At high learning rates, rounding errors grow to several percent within two rounds. A larger
+    difference than 1 % is therefore accepted only if a negligible change of the learning rate has
+    a similar effect.
+    """
+    nudged = (
+        replay(config.replace({"local.lr": config.local.lr * (1 + change)}), rounds)["loss"]
+        for change in (1e-4, -1e-4, 2e-4, -2e-4)
+    )
+    error = abs(loss - expected)
+    return error <= 0.01 * abs(expected) or any(error <= 5 * abs(each - loss) for each in nudged)
+
+
 def assert_follows_from_its_command(benchmark):
-    """Check every method's run ID and search, and repeat the first two rounds of one seed."""
+    """Check every run's ID and score and every search, and replay the start of one seed."""
     stored = benchmark._stored(with_runs=True)
-    assert not _stored.outdated(benchmark, stored), f"repeat: {stored.command}"
-    assert stored.ranges == benchmark.ranges
+    advice = f"repeat: {stored.command}"
+    assert stored.ranges == benchmark.ranges, advice
     for method, selection in stored.selections.items():
         start = fs.preset(method, benchmark=benchmark._without_stored()).flat()
         assert all(start.get(key) == value for key, value in selection["defaults"].items()), method
-    for run in {run["method"]: run for run in stored.runs if run["status"] == "completed"}.values():
-        losses = []
+    replayed = {}
+    for run in stored.runs:
+        method, rows = run["method"], _baselines._decode(run["rounds"])
+        config = fs.preset(method, benchmark=benchmark, seed=run["seed"])
+        assert config.run_id == run["run_id"], f"{method}: {advice}"
+        assert _benchmarks.conditions(config) == stored.conditions, f"{method}: {advice}"
+        assert config.eval_every == run["config"]["eval_every"], f"{method}: {advice}"
+        if run["status"] == "completed":
+            final = stored.scores[method][stored.seeds.index(run["seed"])]
+            assert final == pytest.approx(rows[stored.metric].iloc[-1]), method
+            replayed[method] = config, rows
+    for method, (config, rows) in replayed.items():
+        # The loss depends on aggregation from the second round on, unless clients mix every step.
+        rounds = 1 if config.flat().get("regime.mix_after") == "batch" else 2
+        row, expected = replay(config, rounds), rows.iloc[rounds - 1]
+        for count in rows.columns.intersection(["gradient_steps", "bytes_sent"]):
+            assert row[count] == pytest.approx(expected[count]), f"{method}: {advice}"
+        assert is_within_rounding(config, rounds, row["loss"], expected["loss"]), method
 
-        def record(row, losses=losses):
-            losses.append(row["loss"])
-            if len(losses) == 2:
-                raise EnoughRoundsError
 
-        config = fs.preset(run["method"], benchmark=benchmark, seed=run["seed"], eval_every=1)
-        with pytest.raises(EnoughRoundsError):
-            fs.run(config, on_measure=record)
-        assert losses == pytest.approx(run["rounds"]["loss"][:2], rel=0.01), run["method"]
-
-
-def test_a_changed_result_no_longer_follows_from_its_command(lab):
+@pytest.mark.parametrize("column", ["loss", "bytes_sent", "accuracy_mean"])
+def test_a_changed_result_no_longer_follows_from_its_command(lab, column):
     assert_follows_from_its_command(lab)
     *lines, last = lab.file.read_text().splitlines()
     run = json.loads(last)
-    run["rounds"]["loss"][1] *= 1.05
+    run["rounds"][column] = (1.03 * _baselines._decode(run["rounds"])[column]).tolist()
     lab.file.write_text("\n".join([*lines, json.dumps(run)]))
     with pytest.raises(AssertionError, match="fedavg"):
         assert_follows_from_its_command(lab)
+
+
+def test_the_leaderboard_shows_the_stored_results(lab):
+    stored, shown = lab._stored(), leaderboards.load([lab])
+    text = leaderboards.render_page("<!-- leaderboards -->\nold\n<!-- end -->\n", shown)
+    (row,) = (line for line in text.splitlines() if line.startswith("| FedAvg |"))
+    _, accuracy, steps, sent, tuned = row.replace("*", "").strip("| ").split(" | ")
+    scores = 100 * np.array(stored.scores["fedavg"])
+    assert accuracy == f"{scores.mean():.2f} ± {scores.std(ddof=1):.2f}"
+    runs = [fs.run(fs.preset("fedavg", benchmark=lab, seed=seed)).rounds for seed in stored.seeds]
+    assert int(steps) == round(np.mean([run["gradient_steps"].sum() for run in runs]))
+    assert float(sent) == pytest.approx(runs[0]["bytes_sent"].sum() / 1e6, rel=0.01)
+    assert tuned == f"local.lr={stored.selections['fedavg']['chosen']['local.lr']:.3g}"
+    assert "- With twice the rounds, Local only scores" in text and "old" not in text.split()
+    (axes,) = leaderboards.plot(shown).axes
+    assert axes.containers[1].lines[0].get_xdata() == pytest.approx([scores.mean()])
+
+
+def test_the_page_of_leaderboards_is_current():
+    shown, text = leaderboards.load(), leaderboards.PAGE.read_text()
+    advice = "Run: python -m analysis.leaderboards"
+    assert leaderboards.BLOCK.search(text) and leaderboards.render_page(text, shown) == text, advice
+    if shown:
+        with Image.open(leaderboards.PAGE.with_name(leaderboards.FIGURE)) as image:
+            assert image.info["Comment"] == leaderboards.digest(shown), advice
 
 
 @pytest.mark.slow

@@ -25,11 +25,13 @@ def test_wheel_contains_sweeps_claims_and_html_template(tmp_path):
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
+    baselines = "fedscale/benchmarks/example.baselines.jsonl"
+    (source / baselines).touch()
     code = f"import setuptools.build_meta as build; build.build_wheel({str(tmp_path)!r})"
     subprocess.run([sys.executable, "-c", code], cwd=source, check=True, capture_output=True)
     names = zipfile.ZipFile(next(tmp_path.glob("*.whl"))).namelist()
     scripts = {f"fedscale/scripts/{path.name}" for path in (ROOT / "sweeps").glob("*.py")}
-    scripts.add("fedscale/clusters/slurm.sh")
+    scripts |= {"fedscale/clusters/slurm.sh", baselines}
     assert scripts | {"analysis/claims.csv", "fedscale/report/page.html"} <= {*names}
     assert {name.partition("/")[0].partition("-")[0] for name in names} == {
         "analysis",

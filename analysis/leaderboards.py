@@ -1,0 +1,151 @@
+"""Render the stored baselines of the built-in benchmarks, in a clone of the repository.
+
+    python -m analysis.leaderboards   # update docs/results/leaderboards.md and its figure
+
+The tables stand between the lines `<!-- leaderboards -->` and `<!-- end -->` of the page.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from matplotlib.figure import Figure
+
+from fedscale.benchmarks._base import Benchmark
+from fedscale.config import _benchmarks
+from fedscale.records import _baselines
+from fedscale.records._baselines import Baselines
+from fedscale.report._export import citations, markup
+from fedscale.report._export.cells import Sample, Style, format_column
+from fedscale.report._export.typesetting import Cell, TextTable, markdown
+from fedscale.report.canvas import COLORS
+from fedscale.sweep._benchmark_command import _checks, _measure, _tuned_values
+
+PAGE = Path(__file__).parents[1] / "docs/results/leaderboards.md"
+FIGURE = "leaderboards.png"
+BLOCK = re.compile(r"(<!-- leaderboards -->\n).*?(<!-- end -->)", re.S)
+COSTS = {"gradient_steps": ("Gradient steps", 1.0), "bytes_sent": ("Sent (MB)", 1e6)}
+"""The heading and unit of each column of `rounds` that a table sums over the run."""
+
+Leaderboards = Mapping[Benchmark, Baselines]
+
+
+def load(benchmarks: Iterable[Benchmark] = ()) -> Leaderboards:
+    """Return the stored baselines of those benchmarks, by default the built-in, that have any."""
+    benchmarks = benchmarks or map(_benchmarks.find, _benchmarks.names())
+    return {each: stored for each in benchmarks if (stored := each._stored(with_runs=True))}
+
+
+def _title(method: str) -> str:
+    return citations.source("method", method).title
+
+
+def _score_title(stored: Baselines) -> str:
+    measure = _measure(stored)
+    return f"Test {measure.title}{' (%)' * measure.percent}"
+
+
+def _scores(stored: Baselines) -> dict[str, Sample]:
+    factor = _measure(stored).factor
+    return {
+        method: Sample(
+            {seed: factor * v for seed, v in zip(stored.seeds, row, strict=True) if v is not None},
+            "diverged" * (None in row),
+        )
+        for method, row in stored.scores.items()
+    }
+
+
+def _totals(stored: Baselines, column: str) -> dict[str, Sample]:
+    """Return each method's sum of a column over all rounds, averaged over its completed runs."""
+    totals: dict[str, dict[int, float]] = {method: {} for method in stored.scores}
+    for run in stored.runs:
+        if run["status"] == "completed" and column in run["rounds"]:
+            totals[run["method"]][run["seed"]] = _baselines._decode(run["rounds"])[column].sum()
+    return {
+        method: Sample({0: round(Sample(by_seed).mean)} if by_seed else {})
+        for method, by_seed in totals.items()
+    }
+
+
+def table(stored: Baselines) -> TextTable:
+    """Return each method's score, paired difference from the first one, costs and tuned values."""
+    first, count, seeds = next(iter(stored.scores)), len(stored.scores) - 1, len(stored.seeds)
+    style = Style(stored.mode, 2 if _measure(stored).percent else 3)
+    columns = {_score_title(stored): format_column(_scores(stored), style, seeds, first, count)}
+    for column, (heading, unit) in COSTS.items():
+        columns[heading] = format_column(_totals(stored, column), Style(unit=unit), 1)
+    if tuned := _tuned_values(stored):
+        columns["Tuned values"] = {name: Cell(markup.plain(text)) for name, text in tuned.items()}
+    rows = [
+        [Cell(_title(method)), *(cells.get(method, Cell("–")) for cells in columns.values())]
+        for method in stored.scores
+    ]
+    caption = f"{seeds} seed{'s' * (seeds > 1)}."
+    if count and seeds > 2:
+        caption += f" In parentheses: difference from {_title(first)}"
+        caption += f", corrected for {count} comparisons" * (count > 1) + "."
+    if any(None in row for row in stored.scores.values()):
+        caption += " n: the number of seeds that did not diverge."
+    return TextTable(["Method"], [(heading,) for heading in columns], rows, caption)
+
+
+def render(leaderboards: Leaderboards) -> str:
+    """Return the Markdown of the figure, and of each benchmark's command, table and checks."""
+    parts = [f"![Each method's final test score]({FIGURE})\n"] * bool(leaderboards)
+    for benchmark, stored in leaderboards.items():
+        about = f"{benchmark.about or benchmark.name}; {stored.conditions['rounds']} rounds."
+        checks = "".join(f"- {line[0].upper()}{line[1:]}.\n" for line in _checks(stored, _title))
+        parts += [f"## {benchmark.name}\n", f"{about}\n", f"    {stored.command}\n"]
+        parts += [markdown(table(stored)), *filter(None, [checks])]
+    return "\n".join(["", *parts, ""])
+
+
+def render_page(text: str, leaderboards: Leaderboards) -> str:
+    """Return the page `text` with its block rendered from the stored baselines."""
+    return BLOCK.sub(lambda match: match[1] + render(leaderboards) + match[2], text)
+
+
+def plot(leaderboards: Leaderboards) -> Figure:
+    """Draw each method's mean, standard deviation and seeds, with one panel per benchmark."""
+    rows = max(len(stored.scores) for stored in leaderboards.values())
+    figure = Figure(figsize=(3.6 * len(leaderboards), 1.0 + 0.28 * rows), layout="constrained")
+    panels = figure.subplots(1, len(leaderboards), squeeze=False)[0]
+    for axes, (benchmark, stored) in zip(panels, leaderboards.items(), strict=True):
+        samples = _scores(stored)
+        for y, sample in enumerate(samples.values()):
+            seeds = [*sample.by_seed.values()]
+            axes.plot(seeds, [y + 0.25] * len(seeds), ".", color=COLORS[0], alpha=0.4)
+            if sample.missing:  # The other seeds' mean would be too favourable.
+                axes.text(0.02, y, sample.missing, transform=axes.get_yaxis_transform(), size=8)
+            else:
+                spread = sample.std if len(seeds) > 1 else None
+                axes.errorbar(sample.mean, y, xerr=spread, fmt="o", color=COLORS[0], capsize=2)
+        axes.set_yticks(range(len(samples)), [*map(_title, samples)])
+        axes.set(title=benchmark.name, xlabel=_score_title(stored), ylim=(len(samples) - 0.4, -0.6))
+        axes.grid(axis="x", color="#e5e5e5")
+        axes.spines[["top", "right"]].set_visible(False)
+    return figure
+
+
+def digest(leaderboards: Leaderboards) -> str:
+    """Return a hash of the plotted scores, which the figure's file stores as its comment."""
+    scores = [(benchmark.name, stored.scores) for benchmark, stored in leaderboards.items()]
+    return hashlib.sha256(repr(scores).encode()).hexdigest()
+
+
+def write(leaderboards: Leaderboards, page: Path = PAGE) -> None:
+    """Update a page, and the figure beside it."""
+    page.write_text(render_page(page.read_text(encoding="utf-8"), leaderboards), encoding="utf-8")
+    if leaderboards:
+        metadata = {"Software": None, "Comment": digest(leaderboards)}
+        plot(leaderboards).savefig(page.with_name(FIGURE), dpi=120, metadata=metadata)
+    else:
+        page.with_name(FIGURE).unlink(missing_ok=True)
+
+
+if __name__ == "__main__":
+    write(load())
