@@ -46,18 +46,23 @@ def field_help(kind: type[BaseModel]) -> dict[str, str]:
     """Return each field's docstring as one line. Classes without source code are skipped."""
     texts: dict[str, str] = {}
     for base in reversed(kind.__mro__):
-        if not issubclass(base, BaseModel) or base is BaseModel:
-            continue
-        try:
-            (tree,) = ast.parse(textwrap.dedent(inspect.getsource(base))).body
-        except (OSError, TypeError, SyntaxError, ValueError):
-            continue
-        inside = tree.body if isinstance(tree, ast.ClassDef) else []
-        for field, text in pairwise(inside):
-            if isinstance(field, ast.AnnAssign) and isinstance(text, ast.Expr):
-                name = ast.unparse(field.target)
-                texts[name] = " ".join(str(ast.literal_eval(text.value)).split())
+        if issubclass(base, BaseModel) and base is not BaseModel:
+            texts |= _own_field_help(base)
     return texts
+
+
+@lru_cache(maxsize=256)  # Finding a class's source parses its whole module.
+def _own_field_help(kind: type) -> dict[str, str]:
+    """Return the docstrings of the fields that a class declares itself."""
+    try:
+        (tree,) = ast.parse(textwrap.dedent(inspect.getsource(kind))).body
+    except (OSError, TypeError, SyntaxError, ValueError):
+        return {}
+    return {
+        ast.unparse(field.target): " ".join(str(ast.literal_eval(text.value)).split())
+        for field, text in pairwise(tree.body if isinstance(tree, ast.ClassDef) else [])
+        if isinstance(field, ast.AnnAssign) and isinstance(text, ast.Expr)
+    }
 
 
 @backward_compatible("calls.help_texts")
