@@ -3,11 +3,13 @@
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from tests.support.selection import ESSENTIAL, cases_within_budget
+from tests.support.selection import ESSENTIAL, cases_within_budget, updated_durations
 
 SAMPLE = """
 import pytest
@@ -59,7 +61,7 @@ def test_a_skipped_module_fails_in_ci(run_pytest, tmp_path):
 
 
 def test_every_test_is_in_exactly_one_of_the_two_suites(run_pytest, tmp_path):
-    lines = ["3 tests/test_sample.py::test_passes", "1 tests/test_sample.py::test_skips"]
+    lines = ["1 tests/test_sample.py::test_passes", "0.5 tests/test_sample.py::test_skips"]
     (tmp_path / "tests/durations.txt").write_text("\n".join(lines))
     assert run_pytest("-m", "slow") == "1 passed, 5 deselected"
     assert run_pytest("-m", "not slow") == "1 passed, 3 skipped, 1 deselected, 1 xfailed"
@@ -74,6 +76,33 @@ def test_only_the_durations_of_tests_that_ran_are_replaced(run_pytest, tmp_path)
     kept, replaced = (line.split() for line in file.read_text().splitlines()[-2:])
     assert kept == ["9.0", "tests/test_sample.py::test_gpu"]
     assert 0.4 <= float(replaced[0]) < 9 and replaced[1].endswith("::test_waits")
+
+
+def test_cases_that_did_not_run_keep_their_share_of_the_duration(run_pytest, tmp_path):
+    file = tmp_path / "tests/durations.txt"
+    file.write_text("8 tests/test_sample.py::test_passes")
+    xdist = ["-p", "xdist", "--numprocesses=1"]
+    run_pytest(*xdist, "tests/test_sample.py::test_passes[1]", "--store-durations")
+    seconds, name = file.read_text().splitlines()[-1].split()
+    assert 4 <= float(seconds) < 8 and name.endswith("::test_passes")
+
+
+def test_a_subset_of_the_tests_does_not_lower_the_time_of_a_files_fixtures():
+    reports = [SimpleNamespace(nodeid="a.py::test", when="setup", duration=2)]
+    assert updated_durations(Counter({"a.py": 5}), reports, is_subset=True) == {"a.py": 5}
+    assert updated_durations(Counter({"a.py": 1}), reports, is_subset=True) == {"a.py": 2}
+    assert updated_durations(Counter({"a.py": 5}), reports, is_subset=False) == {"a.py": 2}
+
+
+def test_a_file_of_long_functions_keeps_its_quickest_case(run_pytest, tmp_path):
+    source = "def test_a(): assert False\ndef test_b(): pass"
+    for name in ("long", "very_long"):
+        (tmp_path / f"tests/test_{name}.py").write_text(source)
+    (tmp_path / "tests/test_sample.py").unlink()
+    lines = ["3 tests/test_long.py::test_a", "2 tests/test_long.py::test_b"]
+    lines += [f"9 tests/test_very_long.py::test_{name}" for name in "ab"]
+    (tmp_path / "tests/durations.txt").write_text("\n".join(lines))
+    assert run_pytest("-m", "not slow") == "1 passed, 3 deselected"
 
 
 def test_a_long_function_keeps_evenly_spaced_cases(monkeypatch):
