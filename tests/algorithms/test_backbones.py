@@ -28,6 +28,7 @@ def test_prompt_tuning_and_its_aggregation_rules(method, algorithm):
     keys = {"data.clients": 4, "data.train_size": 12, "data.test_size": 10, "graph.degree": 2}
     keys |= {"rounds": 2, "local.epochs": 1, "precision": "float32", "optimizer.name": "sgd"}
     keys |= {"local.lr": 0.01, "local.prompt_lr": 0.1, "cpus_per_worker": 1}
+    keys |= {"merge.loops": 3} if method == "pfpt_dec" else {}
     assert_same_run(fs.preset(method, "offline", keys), algorithm())
 
 

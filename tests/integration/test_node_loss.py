@@ -28,21 +28,27 @@ FAST_HEALTH_CHECKS = {
     "health_check_timeout_ms": 1000,
     "health_check_failure_threshold": 4,
 }
-RUN = config(workers=2, rounds=6, eval_every=1)
+RUN = config(workers=2, rounds=6, eval_every=1, **ONE_DOMAIN)
 REPLACEMENT_TIMEOUT_S = 2
 """How long an impatient trial waits for a worker's replacement, instead of three minutes."""
 
 
 @pytest.fixture(scope="module", autouse=True)
 def loopback():
-    """Restrict all nodes to the loopback interface."""
-    with local.loopback_only():
+    """Restrict all nodes to the loopback interface, and start no idle worker processes."""
+    with local.loopback_only(), local.environment_variable("RAY_enable_worker_prestart", "0"):
         yield
 
 
 @pytest.fixture
-def nodes():
-    """Start a head without CPUs and three one-CPU nodes: two for workers and a spare."""
+def later():
+    """The seconds until a spare node joins after the loss; with 0, it is there from the start."""
+    return 0
+
+
+@pytest.fixture
+def nodes(later):
+    """Start a head without CPUs and one-CPU nodes: two for workers and possibly a spare."""
     from ray.cluster_utils import Cluster
 
     folder = tempfile.mkdtemp(prefix="nl-", dir="/tmp")
@@ -50,7 +56,7 @@ def nodes():
     # Install no signal handlers, because another thread may add a node.
     started = Cluster(initialize_head=True, head_node_args=head, shutdown_at_exit=False)
     try:
-        for _ in range(3):
+        for _ in range(2 if later else 3):
             started.add_node(**NODE)
         with sessions.session(sessions.resolve(started.address)):
             yield started
@@ -159,8 +165,6 @@ def test_sweep_survives_the_loss_of_a_node(nodes, tmp_path, monkeypatch, victim,
             if later:  # There is no spare node until a new one joins.
                 threading.Thread(target=add_node_later, daemon=True).start()
 
-    if later:
-        lose(nodes, next(iter(nodes.worker_nodes)).node_id)
     if victim == "Trial":
         monkeypatch.setattr("fedscale.sweep.trial.resources", off_the_head)
     if must_time_out:
@@ -178,4 +182,4 @@ def test_sweep_survives_the_loss_of_a_node(nodes, tmp_path, monkeypatch, victim,
     assert lost and timed_out.exists() == must_time_out
     for seed in (0, 1):
         stored = fedscale.load(tmp_path / "small", where={"seed": seed})
-        assert_undisturbed(stored, RUN.replace({"seed": seed, **ONE_DOMAIN}), "rounds")
+        assert_undisturbed(stored, RUN.replace({"seed": seed}), "rounds")

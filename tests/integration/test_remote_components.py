@@ -11,7 +11,11 @@ from pathlib import Path
 import pytest
 
 import fedscale
+from fedscale.cli import cli
 from fedscale.placement import local, sessions
+from fedscale.sweep.options import run_command
+from tests.support.inline_tune import inline_tune
+from tests.support.tiny_run import ONE_DOMAIN
 
 COMPONENTS = """
 import numpy as np
@@ -57,6 +61,8 @@ OVERRIDES = [
     "local.epochs=1",
 ]
 SWEEP = ["sweep", "dpsgd_pt", "merge.name=mine.py:Blend", "merge.own=0.2,0.7", *OVERRIDES]
+SWEEP += [f"{key}={value}" for key, value in ONE_DOMAIN.items()]
+SWEEP += ["--seeds", "0", "--name", "own", "--workers", "0", "--address", "local"]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -73,9 +79,8 @@ def folder(tmp_path, monkeypatch):
     return tmp_path
 
 
-def start(*more):
-    command = [sys.executable, "-m", "fedscale.cli", *SWEEP, "--seeds", "0", "--name", "own", *more]
-    command += ["--workers", "0", "--address", "local"]
+def start():
+    command = [sys.executable, "-m", "fedscale.cli", *SWEEP]
     return subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
     )
@@ -87,8 +92,10 @@ def tables(folder):
 
 
 @pytest.mark.slow
-def test_sweep_with_custom_components_resumes_after_a_kill(folder):
-    undisturbed = start("--results", "whole/results").communicate(timeout=280)[0]
+def test_sweep_with_custom_components_resumes_after_a_kill(folder, capsys):
+    with inline_tune():
+        assert run_command(cli, [*SWEEP, "--results", "whole/results"]) == 0
+    undisturbed = capsys.readouterr().out
     assert "2 runs, 12 rounds" in undisturbed, undisturbed
     first = start()
     state = folder / "results" / "own" / "_state"

@@ -19,7 +19,7 @@ import pytest
 from fedscale.records import reading
 from fedscale.records.files import StoreError
 from tests.support import records
-from tests.support.tiny_run import config, finish, orchestrator, same, untimed, words
+from tests.support.tiny_run import ONE_DOMAIN, config, finish, orchestrator, same, untimed, words
 
 pytestmark = pytest.mark.usefixtures("small_transformers")
 
@@ -224,7 +224,7 @@ def sweep(script, results):
         [
             *(sys.executable, str(ROOT / "sweeps" / script), "--results", str(results)),
             *("--address", "local", "--workers", "0", "--seeds", "0"),
-            *words(rounds=2, eval_every=1),
+            *words(rounds=2, eval_every=1, **ONE_DOMAIN),
         ],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

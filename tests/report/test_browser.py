@@ -1,5 +1,6 @@
 """The HTML report and the documentation site in Chromium."""
 
+import json
 import shutil
 import subprocess
 import sys
@@ -167,6 +168,18 @@ def test_every_control_works(report, browser):
         assert tab.locator(".js-plotly-plot:visible").count() == 5
 
 
+class SiteHandler(SimpleHTTPRequestHandler):
+    """Serves the full search index only to index pages, because processing it takes seconds."""
+
+    def translate_path(self, path):
+        if not self.headers.get("Referer", "").endswith("/index.html"):
+            path = path.replace("/search_index.json", "/short_index.json")
+        return super().translate_path(path)
+
+    def log_message(self, *_):
+        pass
+
+
 @pytest.fixture
 def site(tmp_path):
     """Build and serve the documentation, and yield the URL of each page."""
@@ -174,8 +187,10 @@ def site(tmp_path):
     build = [sys.executable, "-m", "mkdocs", "build", "--strict", "-d", str(tmp_path)]
     subprocess.run(build, cwd=ROOT, check=True)
     pages = [page.relative_to(tmp_path) for page in sorted(tmp_path.rglob("*.html"))]
-    quiet = type("Quiet", (SimpleHTTPRequestHandler,), {"log_message": lambda *_: None})
-    with ThreadingHTTPServer(("127.0.0.1", 0), partial(quiet, directory=tmp_path)) as server:
+    index = json.loads((tmp_path / "search/search_index.json").read_text())
+    short = json.dumps(index | {"docs": index["docs"][:1]})
+    (tmp_path / "search/short_index.json").write_text(short)
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SiteHandler, directory=tmp_path)) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield [f"http://127.0.0.1:{server.server_port}/{page}" for page in pages]
         server.shutdown()
