@@ -30,9 +30,10 @@ from fedscale.data import catalogue, check, layouts, sources
 from fedscale.data.base import Data, Dirichlet
 from fedscale.data.custom._named import NAMED
 from fedscale.data.custom.loading import omit_reported
-from fedscale.install import _slurm_script, install_command
+from fedscale.install import install_command
 from fedscale.methods import METHODS
 from fedscale.placement import sessions
+from fedscale.placement._slurm import slurm_script
 from fedscale.records.files import StoreError, absolute_path, check_writable, display_path, join
 from fedscale.records.keys import RUNS
 from fedscale.report._export import options as paper
@@ -554,7 +555,7 @@ def dashboard_(folder: str, port: int) -> None:
 )
 def _slurm() -> None:
     """Implement `fedscale slurm`, which gives the script to users without a checkout."""
-    print(_slurm_script(), end="")
+    print(slurm_script(), end="")
 
 
 def _console() -> Console:

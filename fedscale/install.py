@@ -25,12 +25,6 @@ def shipped_scripts() -> dict[str, Path]:
     return {path.stem: path for folder in folders for path in sorted(folder.glob("*.py"))}
 
 
-def _slurm_script() -> str:
-    """Return the text of clusters/slurm.sh, from the installed package or the checkout."""
-    paths = (folder / "clusters" / "slurm.sh" for folder in (Path(__file__).parent, _CHECKOUT))
-    return next(path for path in paths if path.is_file()).read_text(encoding="utf-8")
-
-
 def install_command(extra: str) -> str:
     """Return a shell command that installs a group of optional dependencies.
 

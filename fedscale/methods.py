@@ -38,6 +38,7 @@ from fedscale.models.base import CNN, ClipB16, Pool, Prompts, Skills, VitB32
 from fedscale.models.full.mlp import MLP
 from fedscale.models.prompted._batch_pool import BatchPool
 from fedscale.models.prompted.text import Aligned, Text
+from fedscale.part import slot_base_class
 from fedscale.regimes.asynchronous import AsyncGossip, FedAsync, FedBuff
 from fedscale.regimes.centralized import Centralized
 from fedscale.regimes.gossip import Gossip
@@ -68,6 +69,19 @@ class Method:
     """The key of `MECHANISMS` under which the method is listed."""
     sends: str = "model"
     """What a client uploads or sends to its neighbours."""
+
+    @staticmethod
+    def _from_algorithm(kind: type[Algorithm]) -> Method:
+        """Return an algorithm's method: the settings of its protocol, and its own `preset`."""
+        base = _DEFINITIONS[PROTOCOLS[protocol(kind) or "server"]]
+        settings = _with_components(getattr(kind, "preset", {}), base)
+        return replace(
+            base,
+            parts={**base.parts, "algorithm": kind()} if is_builtin_class(kind) else base.parts,
+            at=dict.fromkeys(SCALES["networks"], settings),
+            summary=(kind.__doc__ or "").partition("\n")[0].removesuffix("."),
+            **{key: getattr(kind, key) for key in ("paper", "mechanism", "sends")},
+        )
 
 
 MECHANISMS = {
@@ -378,28 +392,21 @@ def _with_description(name: str, method: Method) -> Method:
     return method
 
 
-def _from_algorithm(kind: type[Algorithm]) -> Method:
-    """Return the method of an algorithm: the settings of its protocol, and its own `preset`."""
-    settings = dict(getattr(kind, "preset", {}))
-    data = {k.removeprefix("data."): settings.pop(k) for k in [*settings] if k.startswith("data.")}
-    if data.keys() <= Dirichlet.model_fields.keys():
-        # Unlike a dotted key, a component's setting survives a change of the partition.
-        settings |= {"data": Dirichlet(**data)} if data else {}
-    else:
-        settings |= {f"data.{name}": value for name, value in data.items()}
-    if protocol(kind) == "gossip" and "graph.resample" in settings:  # Likewise for the topology
-        settings["graph"] = Regular(resample=settings.pop("graph.resample"))
-    sampling = {k: f"regime.{k}" for k in Server.model_fields if f"regime.{k}" in settings}
-    if sampling and protocol(kind) in ("", "server"):  # Likewise for `regime.clients_per_round`
-        settings["regime"] = Server(**{name: settings.pop(key) for name, key in sampling.items()})
-    base = _DEFINITIONS[PROTOCOLS[protocol(kind) or "server"]]
-    return replace(
-        base,
-        parts={**base.parts, "algorithm": kind()} if is_builtin_class(kind) else base.parts,
-        at=dict.fromkeys(SCALES["networks"], settings),
-        summary=(kind.__doc__ or "").partition("\n")[0].removesuffix("."),
-        **{key: getattr(kind, key) for key in ("paper", "mechanism", "sends")},
-    )
+def _with_components(preset: Mapping[str, Any], base: Method) -> dict[str, Any]:
+    """Move a preset's dotted keys into the partition, graph and server that `base` starts from.
+
+    Unlike a dotted key, a component's setting survives when the user selects another class. If the
+    preset itself selects a class, only the settings that all classes have are moved.
+    """
+    settings, parts = dict(preset), {**SCALES[base.family]["offline"], **base.parts}
+    skipped = {*preset, *parts["regime"].unused_slots(parts)}
+    for kind in (Dirichlet, Regular, Server):
+        slot = kind.slot
+        owner = slot_base_class(kind) if f"{slot}.{kind.selector}" in preset else kind
+        names = [name for name in owner.model_fields if f"{slot}.{name}" in preset]
+        if names and type(parts[slot]) is kind and slot not in skipped:
+            settings[slot] = kind(**{name: settings.pop(f"{slot}.{name}") for name in names})
+    return settings
 
 
 class _LazyMethod(Method):
@@ -412,7 +419,7 @@ class _LazyMethod(Method):
 
     @cached_property
     def _method(self) -> Method:
-        return _from_algorithm(Algorithm._import(self._name))
+        return Method._from_algorithm(Algorithm._import(self._name))
 
     def __getattribute__(self, name: str) -> Any:
         is_declared = name in Method.__dataclass_fields__ and name != "family"

@@ -20,8 +20,28 @@ from fedscale.payload import ClientStats, Payload
 from fedscale.records.keys import spell_setting
 from fedscale.steps.step import Step
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # These names only appear in annotations, so that editors can follow calls.
     import torch
+
+    from fedscale.algorithms._base import Algorithm
+    from fedscale.data.base import Data
+    from fedscale.graphs.base import Graph
+    from fedscale.heads.base import Head
+    from fedscale.local.base import Local
+    from fedscale.local.optimizers import Optimizer
+    from fedscale.merge.base import Merge
+    from fedscale.metrics._component import Metric
+    from fedscale.models.base import Backbone, Prompts
+    from fedscale.models.learner import Learner
+    from fedscale.models.lora import LoRA
+    from fedscale.regimes.base import Regime
+    from fedscale.server_optimizers.base import ServerOptimizer
+    from fedscale.tasks.base import Task
+    from fedscale.timing.devices import Devices
+    from fedscale.updates._transform import Transform
+    from fedscale.updates.attacks import Attack
+    from fedscale.updates.compression import Compression
+    from fedscale.updates.privacy import Privacy
 
 CORRECTION_PREFIX = "corrected: "
 """The prefix of a corrected built-in component's code version; custom ones have a hash instead."""
@@ -73,25 +93,25 @@ class RunSettings(Protocol):
     diagnostics: bool
     compile: bool
     fast_paths: bool
-    data: Any
-    task: Any
-    backbone: Any
-    prompts: Any
-    lora: Any
-    algorithm: Any
-    local: Any
-    optimizer: Any
-    merge: Any
-    graph: Any
-    regime: Any
-    server: Any
-    head: Any
-    metric: Any
-    devices: Any
-    transform: Any
-    privacy: Any
-    attack: Any
-    compression: Any
+    data: Data
+    task: Task
+    backbone: Backbone
+    prompts: Prompts
+    lora: LoRA | None
+    algorithm: Algorithm | None
+    local: Local
+    optimizer: Optimizer
+    merge: Merge
+    graph: Graph
+    regime: Regime
+    server: ServerOptimizer | None
+    head: Head
+    metric: Metric
+    devices: Devices | None
+    transform: Transform | None
+    privacy: Privacy | None
+    attack: Attack | None
+    compression: Compression | None
 
     @property
     def trains(self) -> bool:
@@ -148,7 +168,7 @@ class Clients(Protocol):
     ids: Sequence[int]
     payload: Payload
     client_stats: ClientStats
-    model: Any
+    model: Learner
     data: Any
     dataset: Any
     rows: Sequence[np.ndarray]
@@ -156,10 +176,14 @@ class Clients(Protocol):
     max_samples: int
 
     @property
-    def _unrestricted(self) -> Clients: ...
+    def _unrestricted(self) -> Clients:
+        """The view in which built-in code reads the training set that privacy hides from hooks."""
+        ...
 
     @property
-    def _is_custom(self) -> bool: ...
+    def _is_custom(self) -> bool:
+        """Whether the running hook belongs to a user's component."""
+        ...
 
     @property
     def trained(self) -> Payload:
@@ -528,16 +552,6 @@ def has_custom_hook(part: Part, method: str) -> bool:
     """Return whether the component's method named `method` is defined outside fedscale."""
     hook = get_hook(type(part), method)
     return not getattr(hook, "__module__", "").startswith("fedscale.")
-
-
-def _is_personalized(part: Part) -> bool:
-    """Return whether a component declares `personalized`, or implies it by a custom hook."""
-    custom = (base for base in type(part).__mro__ if not base.__module__.startswith("fedscale."))
-    if part.personalized or any("personalized" in vars(base) for base in custom):
-        return bool(part.personalized)
-    hook = "eval_model" if part.slot == "algorithm" else "eval_parameters"
-    deploys = has_custom_hook(part, hook) and part.slot != "head"  # All clients share a head.
-    return deploys or has_custom_hook(part, "not_sent")
 
 
 def overrides_hook(part: Part, method: str) -> bool:

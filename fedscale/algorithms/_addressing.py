@@ -34,6 +34,7 @@ class To(dict[int, Any]):
     """
 
     _value: Any = None
+    """The value that `fromkeys` gave to all receivers."""
 
     def __init__(self, values: Mapping[int, Any] | Iterable[tuple[int, Any]] = ()) -> None:
         """Take `values`, which maps the ID of each receiver to its value."""

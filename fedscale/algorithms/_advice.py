@@ -10,9 +10,9 @@ from typing import Any
 
 from torch import nn
 
+from fedscale._bytecode import code_objects
 from fedscale.algorithms._declarations import own_classes
 from fedscale.algorithms._parties import Client
-from fedscale.compat.members import _code_objects
 from fedscale.local.optimizers import SGD
 
 UNCHANGED_SERVER = (
@@ -104,11 +104,11 @@ def _ignores_lr(client: Client) -> bool:
 @lru_cache(16)
 def _read_code(kind: type) -> tuple[set[Any], bool]:
     """Return the objects besides `self` whose `lr` a class reads, and if clients use autograd."""
-    codes = [code for each in own_classes(kind) for code in _code_objects(each)]
+    codes = [code for each in own_classes(kind) for code in code_objects(each)]
     pairs = (pair for code in codes for pair in pairwise(dis.get_instructions(code)))
     read = (a.argval for a, b in pairs if b.opname == "LOAD_ATTR" and b.argval == "lr")
     owners = {each[-1] if isinstance(each, tuple) else each for each in read} - {"self"}
-    codes = [code for each in own_classes(kind) for code in _code_objects(each, "aggregate")]
+    codes = [code for each in own_classes(kind) for code in code_objects(each, "aggregate")]
     return owners, any({"backward", "grad"} & {*code.co_names} for code in codes)
 
 

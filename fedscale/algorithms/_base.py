@@ -119,15 +119,18 @@ class Algorithm(Part, metaclass=_declarations.AlgorithmClass):
 
     @property
     def _has_server_hooks(self) -> bool:
+        """Whether the class defines `select`, `broadcast` or `aggregate`."""
         own = overrides_hook(self, "broadcast") or overrides_hook(self, "aggregate")
         return own or self._selects
 
     @property
     def _selects(self) -> bool:
+        """Whether the class defines the `select` hook."""
         return _declarations.has_hook(type(self), "select")
 
     @property
     def _evaluates_separately(self) -> bool:
+        """Whether each client is scored with its own model, not with the global one."""
         own_message = overrides_hook(self, "broadcast") and not self.evaluates_global
         return own_message or overrides_hook(self, "eval_model")
 
@@ -165,6 +168,7 @@ class Algorithm(Part, metaclass=_declarations.AlgorithmClass):
 
     @classmethod
     def _import(cls, name: str) -> type[Algorithm]:
+        """Import the built-in algorithm with this name."""
         members = vars(import_module(f"{__package__}.{name}")).values()
         kinds = (each for each in members if isinstance(each, type) and issubclass(each, Algorithm))
         return next(each for each in kinds if each.key == name)

@@ -13,9 +13,9 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any
 
+from fedscale._bytecode import code_objects
 from fedscale.algorithms import _declarations, _features
 from fedscale.algorithms._declarations import LATER_HOOKS, PROTOCOLS, own_classes
-from fedscale.compat.members import _code_objects
 from fedscale.part import ConfigError, Part, RunSettings, Step, overrides_hook
 from fedscale.updates._transform import transforms
 from fedscale.updates.checks import refuse
@@ -131,7 +131,7 @@ def unread_settings(algorithm: Part) -> list[str]:
     """
     kinds, fields = own_classes(type(algorithm)), type(algorithm).model_fields
     # Pydantic's generated `__hash__` reads all settings.
-    codes = [code for kind in kinds for code in _code_objects(kind, "__hash__")]
+    codes = [code for kind in kinds for code in code_objects(kind, "__hash__")]
     names = {name for code in codes for name in code.co_names} | {"exchanges"}
     unread = [k for k, v in fields.items() if k not in names and vars(algorithm)[k] != v.default]
     if not unread or names & {"algorithm", "model_dump", "model_copy", "dict", "flat", "__dict__"}:
@@ -197,7 +197,8 @@ def _aggregate_conflicts(algorithm: Part, run: RunSettings) -> dict[str, object]
 
 def default_aggregation(run: RunSettings) -> list[Part]:
     """Return the run's components that only the default `aggregate` applies."""
-    return [run.merge] * overrides_hook(run.merge, "merge") + [run.server] * bool(run.server)
+    parts: list[Part] = [run.merge] if overrides_hook(run.merge, "merge") else []
+    return [*parts, run.server] if run.server else parts
 
 
 def check_upload(run: RunSettings, keys: Any, model: list[str]) -> None:

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from pydantic import BaseModel
 
+from fedscale._bytecode import code_objects
 from fedscale.compat.decorators import package_of
-from fedscale.compat.members import _code_objects, is_builtin_class, names_used
+from fedscale.compat.members import is_builtin_class, names_used
 
 if TYPE_CHECKING:
     from pydantic._internal._model_construction import ModelMetaclass
@@ -88,7 +89,7 @@ def names(kind: type) -> frozenset[str]:
 @_cached
 def attributes_read(kind: type) -> frozenset[str]:
     """Return expressions such as "server.client" that occur in an algorithm's methods."""
-    codes = (code for each in own_classes(kind) for code in _code_objects(each))
+    codes = (code for each in own_classes(kind) for code in code_objects(each))
     pairs = (pair for code in codes for pair in pairwise(dis.get_instructions(code)))
     return frozenset(
         f"{a.argval[-1] if isinstance(a.argval, tuple) else a.argval}.{b.argval}"

@@ -15,7 +15,7 @@ from torch.nn.modules import module as torch_modules
 
 from fedscale.algorithms._loader import Samples
 from fedscale.compat.members import is_builtin_class
-from fedscale.local import cohort
+from fedscale.local._batch_loading import load_rows
 
 MAX_BYTES = 2**28
 """Outputs that need more memory than this are not cached."""
@@ -51,7 +51,7 @@ def split_off_fixed_layers(
         outputs.append(x)
         targets.append(y)
     z, labels = torch.cat(outputs), torch.cat(targets)
-    cached = Samples(len(z), lambda rows: (cohort._load(z, rows), cohort._load(labels, rows)))
+    cached = Samples(len(z), lambda rows: (load_rows(z, rows), load_rows(labels, rows)))
     return nn.Sequential(*layers[count:]), cached
 
 

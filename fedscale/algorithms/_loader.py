@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, Dataset
 from fedscale import seeds
 from fedscale.algorithms._models import Models
 from fedscale.compat.members import is_builtin_class
-from fedscale.local import cohort
+from fedscale.local._batch_loading import load_rows
 from fedscale.tasks.base import as_targets
 
 BLOCK_BYTES = 2**19
@@ -190,7 +190,7 @@ def samples_of(
         return context.inputs(split, rows), torch.as_tensor(labels)
 
     def load(positions: np.ndarray) -> tuple[Any, Tensor]:
-        x, y = (cohort._load(values, positions) for values in tensors())
+        x, y = (load_rows(values, positions) for values in tensors())
         return models.factory.inputs(x), as_targets(y.to(models.device))
 
     return Samples(len(rows), load, partial(sample_order, context.run, split, rows, None))

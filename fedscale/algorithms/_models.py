@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import difflib
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -17,6 +17,9 @@ from fedscale.models._modules import ModuleFactory
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.payload import BUFFERS, KEPT, ROWS, SENT
 from fedscale.records.state import Block
+
+if TYPE_CHECKING:
+    from fedscale.models.learner import Learner
 
 
 def _first_row(rows: Any) -> Tensor:
@@ -48,7 +51,7 @@ class Models:
         frozen: the weights that all copies share, by state dict key.
     """
 
-    def __init__(self, learner: Any, initial: Block) -> None:
+    def __init__(self, learner: Learner, initial: Block) -> None:
         """Build the template from which every copy starts, with the run's `initial` weights."""
         self.device: torch.device = learner.device
         self.initial = initial

@@ -8,7 +8,8 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from fedscale.local.cohort import _is_plain_sgd, _write_back
+from fedscale.local._sgd import is_plain_sgd
+from fedscale.local._write_back import write_back
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
 from fedscale.part import Clients
 from fedscale.payload import Payload
@@ -79,7 +80,7 @@ def torch_optimizer(
     own_options = sorted({key for group in groups for key in group} - {"params", "lr", "name"})
     options: dict[str, Any] = {"lr": groups[0]["lr"], "weight_decay": settings.weight_decay}
     optimizer: torch.optim.Optimizer
-    if internal and _is_plain_sgd(settings) and not own_options:
+    if internal and is_plain_sgd(settings) and not own_options:
         return cast(torch.optim.Optimizer, _PlainSGD(groups))
     if type(settings) is SGD:
         optimizer = torch.optim.SGD(groups, momentum=settings.momentum, **options)
@@ -151,10 +152,10 @@ class _ComponentOptimizer(torch.optim.Optimizer):
                     "pass step() a function that recomputes the loss and its gradients"
                 )
             original = {name: value.clone() for name, value in params.items()}
-            _write_back((params, perturbed))
+            write_back((params, perturbed))
             with torch.enable_grad():
                 closure()
-            _write_back((params, Payload(original)))
+            write_back((params, Payload(original)))
         _clip(self, settings)
         state = self.state[pairs[0][0]]
         if not state:
@@ -164,7 +165,7 @@ class _ComponentOptimizer(torch.optim.Optimizer):
         new_params, new_moments = Payload(params), Payload(moments)
         grads = settings.decayed(params, _gradients(named))
         settings.update(new_params, grads, new_moments, rates, state["step"])
-        _write_back((params, new_params), (moments, new_moments))
+        write_back((params, new_params), (moments, new_moments))
 
 
 def _gradients(parameters: Mapping[str, Tensor]) -> Payload:

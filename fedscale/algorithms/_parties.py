@@ -21,7 +21,8 @@ from fedscale.algorithms._fixed_layers import split_off_fixed_layers
 from fedscale.algorithms._loader import FIRST_BLOCK_BYTES, Loader, Samples, sample_order
 from fedscale.algorithms._models import Models, set_mode
 from fedscale.algorithms._optimizers import parameter_groups, torch_optimizer
-from fedscale.local import cohort
+from fedscale.local._batch_loading import load_rows, plan_batches
+from fedscale.local._sgd import learning_rates
 from fedscale.local.batching import current_batch
 from fedscale.local.clients import Clients
 from fedscale.part import RunSettings, Step, overrides_hook
@@ -190,10 +191,14 @@ class Party:
     config: Any
     _setting: Setting
     _step: Step
+    """The exchange in which the hook runs."""
     _activity: Activity
+    """What the hook has done besides returning a value."""
     _stored: np.ndarray
+    """The encoded `state` from before the hook."""
     _weights: Callable[[], Mapping[str, Tensor]]
     _moments: Mapping[Any, Any] = MappingProxyType({})
+    """The optimizers' states from an earlier round or exchange."""
 
     def __init__(
         self,
@@ -249,7 +254,7 @@ class Party:
 
     def _rates(self, names: Sequence[str]) -> dict[str, float]:
         clients: Any = _Round(self.config, self._step)
-        return cohort._learning_rates(self.config.local, names, max(1, self.round), clients)
+        return learning_rates(self.config.local, names, max(1, self.round), clients)
 
     def loss(self, outputs: Any, y: Tensor) -> Tensor:
         """Return the task's mean loss, given a model's `outputs` and the targets `y`."""
@@ -492,7 +497,7 @@ class Client(Party):
         """
         if self.config.regime.server or not self._step.train:
             return []
-        ids = self._step._position.neighbours(self._step, self.id)
+        ids = self._step._position.neighbours(self._step.mixing, self.id)
         if not self.config.privacy:  # Under privacy, clients without samples send updates too.
             ids = ids[self._setting.context.client_stats["samples"][ids] > 0]
         return [*ids.tolist()]
@@ -558,14 +563,14 @@ class Client(Party):
         (inputs, labels, rows), augmented = self._data, None
         if augment and (local.random_crop or local.random_flip):
             plan = self._me.data.stored, np.zeros(1, bool), local, iter([self._rng]), self._me
-            augmented = cohort._plan_batches(*plan)[1]
+            augmented = plan_batches(*plan)[1]
 
         def batch(positions: np.ndarray) -> tuple[Any, Tensor]:
             chosen = rows[positions]
             if augmented:
                 x, y = augmented(chosen, [len(chosen)])
             else:
-                x, y = cohort._load(inputs, chosen), cohort._load(labels, chosen)
+                x, y = load_rows(inputs, chosen), load_rows(labels, chosen)
             return setting.models.factory.inputs(x), as_targets(y.to(device))
 
         own = setting.context._rows_of(self.id)

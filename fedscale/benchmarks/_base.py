@@ -70,6 +70,11 @@ class Benchmark:
         ('ours', 20, 0)
     """
 
+    _is_built_in: bool
+    """Whether a module of fedscale defines the benchmark."""
+    _starts_tuned: bool
+    """Whether methods start from the hyperparameters of the stored baselines."""
+
     def __init__(
         self,
         name: str,

@@ -5,11 +5,10 @@ from __future__ import annotations
 import dis
 import inspect
 import sys
-from collections.abc import Iterator
 from itertools import pairwise
-from types import CodeType
 from typing import Any
 
+from fedscale._bytecode import code_objects
 from fedscale.compat._member_names import (
     UNRESERVED,
     RenamedMember,
@@ -103,7 +102,7 @@ def _reads_own_attribute(cls: type, name: str) -> bool:
     return any(
         first.argval == "self" and second.argval == name and second.opname.startswith("LOAD_")
         for base in custom
-        for code in _code_objects(base, skip=name)
+        for code in code_objects(base, skip=name)
         for first, second in pairwise(dis.get_instructions(code))
     )
 
@@ -173,14 +172,4 @@ def _has_type_of(field: Any, value: Any) -> bool:
 
 def names_used(cls: type) -> set[str]:
     """Return the attribute and global names that a class's methods and properties refer to."""
-    return {name for code in _code_objects(cls) for name in code.co_names}
-
-
-def _code_objects(cls: type, skip: str = "") -> Iterator[CodeType]:
-    """Yield the code of a class's methods and properties, and of the functions nested in them."""
-    functions = (getattr(each, "fget", each) for name, each in vars(cls).items() if name != skip)
-    unwrapped = (inspect.unwrap(each) for each in functions if inspect.isfunction(each))
-    pending = [each.__code__ for each in unwrapped if inspect.isfunction(each)]
-    while pending:
-        yield (code := pending.pop())
-        pending += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+    return {name for code in code_objects(cls) for name in code.co_names}

@@ -14,10 +14,10 @@ from contextlib import suppress
 from itertools import combinations
 from typing import Any
 
+from fedscale.compat._source_hash import source_hash
 from fedscale.compat.suspect_runs import reuse_warnings
 from fedscale.config.run import RunConfig, run_id_of
 from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH
-from fedscale.identity.source_hash import source_hash
 from fedscale.lazy import nx
 from fedscale.part import CORRECTION_PREFIX
 from fedscale.records import checkpoint, files, packs

@@ -14,9 +14,9 @@ import numpy as np
 
 from fedscale.compat.members import is_builtin_class
 from fedscale.config.run import RunConfig
+from fedscale.models._lora_targets import PATTERN_SYNTAX
 from fedscale.models.factories import CallableComponent
 from fedscale.models.full.custom import ModuleBackbone
-from fedscale.models.lora import _PATTERN_SYNTAX
 from fedscale.models.named import PretrainedBackbone
 from fedscale.part import Part, has_custom_hook, overrides_hook
 from fedscale.records.provenance import started_before
@@ -195,7 +195,7 @@ _CORRECTIONS = (
     ),
     _Correction(
         "0.5.0",
-        lambda run: run.lora and _PATTERN_SYNTAX.search(run.lora.target_modules),
+        lambda run: run.lora and PATTERN_SYNTAX.search(run.lora.target_modules),
         "lora.target_modules matches a layer that was left out, such as lm_head or an embedding",
     ),
     _Correction(

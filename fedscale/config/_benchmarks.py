@@ -74,6 +74,19 @@ def find(benchmark: Any) -> Benchmark:
     return benchmark
 
 
+def choose(scale: str, benchmark: Any) -> Benchmark | None:
+    """Return the benchmark that `benchmark` or `scale` names, or None for an ordinary scale."""
+    if benchmark is None:
+        return find(scale) if scale in names() else None
+    chosen = find(benchmark)
+    if scale not in ("offline", chosen.name):
+        raise ConfigError(
+            f"scale={scale}: the benchmark {chosen.name} has its own dataset and model; remove "
+            "the scale or the benchmark"
+        )
+    return chosen
+
+
 def _load(reference: str) -> Benchmark:
     location, _, name = reference.rpartition(":")
     members = vars(loading.load_module(location))

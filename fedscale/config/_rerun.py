@@ -10,7 +10,8 @@ from contextlib import suppress
 from typing import Any
 
 from fedscale.config import _benchmarks, loading
-from fedscale.config.presets import _preset_source, preset, scales
+from fedscale.config._custom_methods import preset_source
+from fedscale.config.presets import preset, scales
 from fedscale.config.run import RunConfig
 from fedscale.data.custom.loading import held
 from fedscale.identity.modules import is_users_file
@@ -28,7 +29,7 @@ def rerun_advice(config: RunConfig) -> str:
     if (overrides := _overrides(config, scale)) is None:
         return "to debug this run, pass its settings to fs.run(fs.preset(…), workers=0)"
     own = {f"{part.slot}.{part.selector}": part for part in config.own_parts}
-    is_custom = not isinstance(_preset_source(config), str)
+    is_custom = not isinstance(preset_source(config), str)
     method = _reference(own["algorithm.name"]) if is_custom else config.method
     references = {key: _reference(part) for key, part in own.items() if key in overrides}
     if method and all(references.values()) and config.data.sha256 not in held:
@@ -52,7 +53,7 @@ def _overrides(config: RunConfig, scale: str) -> dict[str, Any] | None:
 
     Return None if there is none. Custom components are given as classes, so no file is executed.
     """
-    source = _preset_source(config)
+    source = preset_source(config)
 
     def reproduces(overrides: dict[str, Any]) -> bool:
         try:

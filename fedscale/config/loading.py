@@ -18,7 +18,7 @@ from typing import Any
 from fedscale.compat.members import names_used
 from fedscale.config.user_errors import locate_user_error
 from fedscale.identity import modules
-from fedscale.identity.source_hash import remember_source
+from fedscale.identity._sources import remember_source
 from fedscale.part import ConfigError, Origin, Part
 
 # Silence the notices about missing notebook widgets that Ray and tqdm print on import.

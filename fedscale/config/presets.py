@@ -12,10 +12,11 @@ from fedscale.algorithms._declarations import protocol
 from fedscale.benchmarks._base import Benchmark
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config import _benchmarks
-from fedscale.config.run import BASES, METHOD_NAME, RunConfig, build
-from fedscale.config.settings import ConfigError, combine, find_component_class
+from fedscale.config._custom_methods import custom_method
+from fedscale.config.run import BASES, RunConfig, build
+from fedscale.config.settings import ConfigError, combine
 from fedscale.config.slots import DEFAULTS
-from fedscale.methods import METHODS, SCALES, _from_algorithm
+from fedscale.methods import METHODS, SCALES, Method
 from fedscale.models.base import Frozen
 from fedscale.models.full.custom import ModuleBackbone
 from fedscale.part import Part
@@ -26,41 +27,13 @@ def scales(method: str = "dfrost") -> tuple[str, ...]:
     return tuple(SCALES[METHODS[method].family])
 
 
-def _custom_method(method: Any) -> tuple[str, dict[str, Any]] | None:
-    """Return the name and the overrides of FedAvg for an `Algorithm`; None for other methods.
-
-    `method` may be a class, an instance, FILE.py:Class or package.module:Class.
-    """
-    if isinstance(method, str) and (":" not in method or "," in method):
-        return None
-    is_class = isinstance(method, type) and issubclass(method, Algorithm)
-    if not isinstance(method, str | Algorithm) and not is_class:
-        raise ConfigError(
-            f"method={method!r:.60}: this is not a method; pass a name such as fedavg, or a "
-            "subclass of fs.Algorithm"
-        )
-    is_instance = isinstance(method, Algorithm)
-    kind = type(method) if is_instance else find_component_class(Algorithm, method)
-    if kind.__name__ in METHODS or not re.fullmatch(METHOD_NAME, kind.__name__):
-        raise ConfigError(
-            f"method={kind.__name__}: a custom method is named after its class, and this name is "
-            "taken or invalid; rename the class, using ASCII letters and digits"
-        )
-    return kind.__name__, {"algorithm": method} if is_instance else {"algorithm.name": kind}
-
-
-def _preset_source(config: RunConfig) -> Any:
-    """Return the argument of `preset` from which a configuration started."""
-    return config.method if config.method in METHODS else type(config.algorithm)
-
-
 def check_method(method: str) -> None:
     """Reject an unknown method name, or a custom `Algorithm` that cannot be loaded.
 
     Raises:
         ConfigError: suggests the closest name.
     """
-    if not _custom_method(method) and method not in METHODS:
+    if not custom_method(method) and method not in METHODS:
         if "," in method:
             raise ConfigError(
                 f"method={method}: a run takes one method; to compare several, use fedscale sweep "
@@ -87,19 +60,6 @@ def _check_scale(method: str, scale: str) -> None:
             f"scale={scale}: {method} trains a full model from scratch and has no such preset; "
             f"choose from {', '.join(scales(method))}"
         )
-
-
-def _choose_benchmark(scale: str, benchmark: Any) -> Benchmark | None:
-    """Return the benchmark that `benchmark` or `scale` names, or None for an ordinary scale."""
-    if benchmark is None:
-        return _benchmarks.find(scale) if scale in _benchmarks.names() else None
-    chosen = _benchmarks.find(benchmark)
-    if scale not in ("offline", chosen.name):
-        raise ConfigError(
-            f"scale={scale}: the benchmark {chosen.name} has its own dataset and model; remove "
-            "the scale or the benchmark"
-        )
-    return chosen
 
 
 @backward_compatible("calls.preset")
@@ -140,14 +100,14 @@ def preset(
         (6, 0.1)
     """
     changes = {**(overrides or {}), **more}
-    experiment = _choose_benchmark(scale, benchmark)
+    experiment = _benchmarks.choose(scale, benchmark)
     for key in ("method", "scale"):
         if key in changes:
             raise ConfigError(
                 f"{key}={changes[key]}: the {key} is not a setting that can be overridden; change "
                 f"it in its own argument, as in `fedscale run {method} --scale {scale}`"
             )
-    name, algorithm = _custom_method(method) or (str(method), {})
+    name, algorithm = custom_method(method) or (str(method), {})
     method, changes = "fedavg" if algorithm else name, {**algorithm, **changes}
     check_method(method)
     kind = (algorithm.get("algorithm.name") or type(algorithm["algorithm"])) if algorithm else None
@@ -173,7 +133,7 @@ def _at_scale(
     `kind` is the class of a custom method, if any.
     """
     _check_scale(method, scale)
-    chosen = _from_algorithm(kind) if kind and protocol(kind) else METHODS[method]
+    chosen = Method._from_algorithm(kind) if kind and protocol(kind) else METHODS[method]
     values: dict[str, Any] = {"backbone": DEFAULTS["backbone"]}
     for layer in (SCALES[chosen.family][scale], chosen.parts, chosen.at.get(scale, {})):
         for key, value in layer.items():

@@ -16,8 +16,6 @@ from fedscale.compat.decorators import backward_compatible
 from fedscale.config.run import RunConfig
 from fedscale.config.settings import ConfigError, choices, format_validation_error, make_component
 from fedscale.config.slots import BASES, DEFAULTS, resolve_component
-from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH
-from fedscale.identity.source_hash import source_hash
 from fedscale.part import CORRECTION_PREFIX, Part
 from fedscale.records.keys import LATER, fill_added_settings
 
@@ -108,6 +106,7 @@ def from_json(text: str, **own: Any) -> RunConfig:
         raise ConfigError(str(error)) from None
 
 
+@backward_compatible("_source_hash.changed_components")
 def changed_components(config: RunConfig, stored: str) -> list[str]:
     """Return the components, such as "merge", whose code has changed since a run was stored.
 
@@ -115,12 +114,9 @@ def changed_components(config: RunConfig, stored: str) -> list[str]:
         config: the configuration, rebuilt with the current code.
         stored: the run's `config` column (JSON), from this or an older release.
     """
-    tree, settings, slots = json.loads(stored), config.flat(), []
-    for component in config.parts:
-        old_code = tree.get(component.slot, {}).get("code", "")
-        code = settings.get(f"{component.slot}.code", "")
-        if config.code(component.slot) and len(old_code) == SOURCE_HASH_LENGTH:
-            code = source_hash(type(component)).code
-        if code != old_code:
-            slots.append(component.slot)
-    return slots
+    tree, settings = json.loads(stored), config.flat()
+    return [
+        slot
+        for slot in (component.slot for component in config.parts)
+        if settings.get(f"{slot}.code", "") != tree.get(slot, {}).get("code", "")
+    ]

@@ -22,6 +22,7 @@ from fedscale.algorithms._base import Algorithm
 from fedscale.benchmarks._base import NAME as SCALE_NAME
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.compat.members import is_neutral_addition, legacy_members
+from fedscale.config._personalization import is_personalized
 from fedscale.config.settings import (
     ConfigError,
     Leaf,
@@ -58,7 +59,7 @@ from fedscale.merge.base import Merge
 from fedscale.metrics._component import Metric
 from fedscale.models.base import Backbone, Prompts
 from fedscale.models.lora import LoRA
-from fedscale.part import Part, _is_personalized, overrides_hook
+from fedscale.part import Part, overrides_hook
 from fedscale.records.keys import (
     ALWAYS_CONNECTED,
     ALWAYS_OMITTED,
@@ -286,7 +287,7 @@ class RunConfig(PortableModel):
     @property
     def personalized(self) -> bool:
         """Whether each client has its own model or layers, as in Ditto and FedBN."""
-        return self.merge.head == "local" or any(map(_is_personalized, self.parts))
+        return self.merge.head == "local" or any(map(is_personalized, self.parts))
 
     @property
     def serves(self) -> bool:

@@ -15,7 +15,7 @@ from fedscale.algorithms._loader import Loader, Samples
 from fedscale.algorithms._parties import Client
 from fedscale.engine._algorithm import AlgorithmRunner
 from fedscale.engine.errors import error_context
-from fedscale.local import cohort
+from fedscale.local._batch_loading import load_rows
 from fedscale.records.state import Block
 from fedscale.tasks.base import as_targets
 
@@ -76,7 +76,7 @@ class AlgorithmMetrics:
         runner, block, models = self.runner, self.read(id), self.runner.models
 
         def load(rows: np.ndarray) -> tuple[Any, Tensor]:
-            x, y = (cohort._load(values, rows) for values in samples)
+            x, y = (load_rows(values, rows) for values in samples)
             return models.factory.inputs(x), as_targets(y.to(models.device))
 
         step, weights = runner.evaluation_step(self.round), partial(models.state_dict, block)

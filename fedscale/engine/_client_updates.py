@@ -298,7 +298,8 @@ class ClientUpdates:
         if not self.runner.own_aggregate:
             problem = problem or "fs.To needs a custom aggregate(), which may call super()"
         if not problem:
-            known = {client.id, *self.step._position.neighbours(self.step, client.id).tolist()}
+            neighbours = self.step._position.neighbours(self.step.mixing, client.id)
+            known = {client.id, *neighbours.tolist()}
             if odd := [id for id in entries if id not in known]:
                 problem = (
                     f"update[{key!r}] has an entry for {odd[0]!r:.40}, which is not a neighbour of "

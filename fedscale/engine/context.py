@@ -19,6 +19,7 @@ from fedscale.engine.problems import Problem, precomputes_features, shifted_prob
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import CohortData
 from fedscale.local.ondemand import OnDemand, load_inputs
+from fedscale.models.learner import Learner
 from fedscale.models.side_effects import StateWatcher
 from fedscale.part import Part
 from fedscale.payload import ClientStats, Payload
@@ -51,7 +52,7 @@ class RunContext:
 
     run: RunConfig
     problem: Problem
-    learner: Any
+    learner: Learner
     device: str
     clients: range
     partition: Partition
@@ -64,6 +65,7 @@ class RunContext:
     cache: dict[str, Any] = field(default_factory=dict)
     max_clients: int | None = None
     _batch_orders: dict[int, Any] = field(default_factory=dict)
+    """Each client's current order of samples, which `batching.current_batch` caches."""
 
     def __post_init__(self) -> None:
         self.unshifted_samples = self.problem.dataset.train

@@ -18,7 +18,8 @@ from fedscale.engine._asynchronous import AsyncGossipStages, AsyncServerStages
 from fedscale.engine._gossip import GossipStages
 from fedscale.engine._server import ServerStages
 from fedscale.engine._stages import Stages, Updates, Workers
-from fedscale.steps.step import Step, _Position
+from fedscale.steps._position import Position
+from fedscale.steps.step import Step
 from fedscale.steps.waves import ServerWave
 
 
@@ -90,7 +91,7 @@ class StepExecutor(Workers):
         total = count * max(1, batches)
         for index in range(total):
             batch, is_last = (index // count + 1) * bool(batches), index == total - 1
-            position = _Position(index % count + 1, count, batch, is_last)
+            position = Position(index % count + 1, count, batch, is_last)
             remember = step.remember or bool(batches) or not is_last
             yield step.replace(wave=index, remember=remember, _position=position)
 

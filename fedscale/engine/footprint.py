@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedscale.config import ConfigError, RunConfig
 from fedscale.engine import blocks, scheduling
@@ -17,6 +17,9 @@ from fedscale.records.state import Block
 from fedscale.regimes.base import cohort_size
 from fedscale.server_optimizers.base import SERVER_STATE
 
+if TYPE_CHECKING:
+    from fedscale.models.learner import Learner
+
 PROCESS_BYTES = 700 * 2**20
 """A Python process with torch loaded, and the activations of one forward and backward pass."""
 MIN_DEGREE = 4
@@ -25,7 +28,7 @@ CHUNK_COPIES = 4
 """Copies of a chunk's payload during training: parameters, gradients and optimizer state."""
 
 
-def statistics_bytes(learner: Any) -> int:
+def statistics_bytes(learner: Learner) -> int:
     """Return the size of the statistics that one client sends for a closed-form classifier head.
 
     For a model with d features, they consist of about d² / 2 float64 values.
@@ -50,7 +53,9 @@ class PayloadSizes:
     private: int
 
     @classmethod
-    def of(cls, run: RunConfig, initial: Block, sent: Sequence[str], learner: Any) -> PayloadSizes:
+    def of(
+        cls, run: RunConfig, initial: Block, sent: Sequence[str], learner: Learner
+    ) -> PayloadSizes:
         """Compute one client's state size in bytes from its initial tensors.
 
         The total includes the optimizer state and feature statistics that are created later.

@@ -19,7 +19,8 @@ from fedscale.engine.errors import ComponentError, DenseLayoutError, describe_ex
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import Fit
 from fedscale.local.personal import personal_buffers
-from fedscale.models.full.dropout import _seed_rng, preserve_rng_state
+from fedscale.models._seeding import seed_rng
+from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.part import Part, get_hook
 from fedscale.payload import KEPT, ROWS, SENT, Payload
 from fedscale.updates import _isolation
@@ -52,7 +53,7 @@ def seed_generators(stream: np.random.Generator, device: torch.device) -> Iterat
 
 def _seed_generators(stream: np.random.Generator, device: torch.device) -> None:
     key = int(stream.integers(2**32))
-    _seed_rng(key, device)
+    seed_rng(key, device)
     random.seed(key)
     np.random.seed(key)
 

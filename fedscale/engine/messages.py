@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedscale.config import RunConfig
 from fedscale.engine.hooks import attribute_errors
@@ -11,8 +11,11 @@ from fedscale.part import ConfigError, Part, has_custom_hook
 from fedscale.payload import BATCH_NORM, BUFFERS, KEPT, SENT
 from fedscale.steps.step import Step
 
+if TYPE_CHECKING:
+    from fedscale.models.learner import Learner
 
-def sent_entries(run: RunConfig, learner: Any, step: Step, entries: Iterable[str]) -> list[str]:
+
+def sent_entries(run: RunConfig, learner: Learner, step: Step, entries: Iterable[str]) -> list[str]:
     """Select, from the tensor names in `entries`, those that clients send in this round.
 
     Personalized layers and private algorithm state are left out. If all parameters of a layer are
@@ -42,7 +45,7 @@ def sent_entries(run: RunConfig, learner: Any, step: Step, entries: Iterable[str
     return [name for name in names if name not in personal and not name.startswith(KEPT)]
 
 
-def _module_paths(learner: Any, names: Sequence[str]) -> dict[str, str]:
+def _module_paths(learner: Learner, names: Sequence[str]) -> dict[str, str]:
     """Map fedscale's parameter and buffer names to the model's `state_dict` keys."""
     known = getattr(getattr(learner, "network", None), "entries", {})
     return {
@@ -86,7 +89,7 @@ def _layer_entries(part: Part, pattern: str, paths: dict[str, str]) -> list[str]
     return exact if exact and not pattern.isalpha() else nested
 
 
-def _batch_norm_entries(part: Part, learner: Any) -> tuple[str, ...]:
+def _batch_norm_entries(part: Part, learner: Learner) -> tuple[str, ...]:
     entries: tuple[str, ...] = learner.normalization_entries()
     if not entries:
         raise ConfigError(

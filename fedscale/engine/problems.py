@@ -10,10 +10,9 @@ import numpy as np
 
 from fedscale.config import ConfigError, RunConfig
 from fedscale.data import _client_splits, catalogue, partitioning
-from fedscale.data._public import as_public_split
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.custom import loading
-from fedscale.data.custom.texts import Texts
+from fedscale.engine._public_data import load_public_dataset
 from fedscale.lazy import with_float32_default
 from fedscale.models.problem import Problem
 from fedscale.payload import ClientStats
@@ -52,7 +51,7 @@ def load_problem(run: RunConfig) -> Problem:
     if note and run.data.dataset_metadata:
         loading.report_once(run.data.name, run.data.dataset_metadata, note)
     grey = _is_grey(run, dataset)
-    return Problem(dataset, weights, grey, model_files, _load_public_dataset(run, dataset, grey))
+    return Problem(dataset, weights, grey, model_files, load_public_dataset(run, dataset, grey))
 
 
 def _is_grey(run: RunConfig, dataset: catalogue.Dataset) -> bool:
@@ -62,20 +61,6 @@ def _is_grey(run: RunConfig, dataset: catalogue.Dataset) -> bool:
     if (key := problem_key(run)) not in _grey_datasets:
         _grey_datasets[key] = dataset.train.grey and dataset.test.grey
     return _grey_datasets[key]
-
-
-def _load_public_dataset(run: RunConfig, dataset: Dataset, grey: bool) -> Split | None:
-    name, sha256 = run.data.client_splits.public_dataset, run.data.public_sha256
-    if not name:
-        return None
-    try:
-        options = loading.ReadOptions()
-        public = loading.load(name, sha256, options, 0, 0) if sha256 else catalogue.load(name)
-        if isinstance(public.train.images[0], Texts) != run.backbone.texts:
-            raise ValueError("only one of the two datasets has texts; choose another dataset")
-        return as_public_split(run.backbone.read(run, public)[0], dataset, grey)
-    except (catalogue.DataUnavailableError, ValueError) as error:
-        raise ConfigError(f"data.public={name}: {error}") from None
 
 
 def public_samples(run: RunConfig, problem: Problem) -> tuple[Split, np.ndarray] | None:

@@ -36,8 +36,8 @@ from fedscale.engine.initialization import InitialState
 from fedscale.engine.problems import Problem, describe_dataset, learner_key, precision_of
 from fedscale.engine.rows import StageReport
 from fedscale.engine.training import LocalResult, LocalTrainer
+from fedscale.local._compiler import configure_compiler
 from fedscale.local.clients import MOMENTS
-from fedscale.local.cohort import _configure_compiler
 from fedscale.models import _memory, passes
 from fedscale.models.learner import Learner
 from fedscale.part import get_hook, overrides_hook
@@ -81,7 +81,7 @@ class ClientWorker:
         self.sent: dict[str, str] = {}
         self.algorithm: AlgorithmRunner | None = None
 
-    def reuse_learner(self, run: RunConfig, learner: Any) -> None:
+    def reuse_learner(self, run: RunConfig, learner: Learner) -> None:
         """Keep a learner that was built for `run` on the CPU, so that `setup` need not build it."""
         if self.device == "cpu" and isinstance(learner, Learner):
             self.key, self.learner = learner_key(run, precision_of(run, "cpu")), learner
@@ -129,7 +129,7 @@ class ClientWorker:
             )
         if self._trains:
             largest = int(partition.sizes.max(initial=0))
-            self.context.warnings.update(_configure_compiler(self.learner, run, largest))
+            self.context.warnings.update(configure_compiler(self.learner, run, largest))
         if run.precision == "tf32" != precision:
             self.context.warnings.add("precision=tf32: this device has no TF32, so float32 is used")
         return {

@@ -7,7 +7,8 @@ from functools import lru_cache
 
 import numpy as np
 
-from fedscale.data.settings_files import _split_header, _Table, _to_number, read_unchanged
+from fedscale.data._text_tables import TextTable, split_header, to_number
+from fedscale.data.settings_files import read_unchanged
 
 _ENDS = (
     {"sender", "source", "src", "from", "origin", "tail", "start", "tx", "u", "i", "1"},
@@ -22,9 +23,9 @@ def read_edges(path: str, digest: str, text: str, clients: int) -> tuple[np.ndar
     """Return the (sender, receiver) rows of the file `path`, or else of `text`, and warnings."""
     source = f"graph.file={path}" if path else f"graph.edges={text:.40}"
     try:
-        table = _Table([], [(n, edge.split("-")) for n, edge in enumerate(text.split(), 1)], [])
+        table = TextTable([], [(n, edge.split("-")) for n, edge in enumerate(text.split(), 1)], [])
         if path:
-            table = _split_header(read_unchanged(path, digest, comments=True), _end_columns)
+            table = split_header(read_unchanged(path, digest, comments=True), _end_columns)
         pairs = _parse(table, clients, "line" if path else "edge")
     except ValueError as error:
         raise ValueError(f"{source}: {error}") from None
@@ -45,7 +46,7 @@ def _split_camel_case(title: str) -> str:
     return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", title).lower()
 
 
-def _parse(table: _Table, clients: int, unit: str) -> np.ndarray:
+def _parse(table: TextTable, clients: int, unit: str) -> np.ndarray:
     """Return the edges of a table, and add to its notes if the header is not understood."""
     header, rows, notes = table
     if rows and rows[0][1] == ["", "0", "1"]:  # pandas numbers unnamed columns
@@ -72,7 +73,7 @@ def _parse(table: _Table, clients: int, unit: str) -> np.ndarray:
     for number, cells in rows:
         ids = [cells[n] if n < len(cells) else "" for n in ends]
         for cell in ids:
-            value = int(cell) if cell.isdecimal() else _to_number(cell)
+            value = int(cell) if cell.isdecimal() else to_number(cell)
             if re.fullmatch(r"[1-9]\d{0,2}[.,]000", cell) and any(map(str.isdecimal, ids)):
                 value = None  # Next to a plain integer, 1.000 may mean a thousand.
             if value is None or value % 1 or not 0 <= value < clients:
@@ -83,7 +84,7 @@ def _parse(table: _Table, clients: int, unit: str) -> np.ndarray:
                 )
             pairs.append(int(value))
         for n, cell in enumerate(cells):
-            if n not in understood and cell not in ("", "{}") and _to_number(cell) != 1:
+            if n not in understood and cell not in ("", "{}") and to_number(cell) != 1:
                 column = f" in the column {header[n]!r}" if n < len(header) else ""
                 raise ValueError(
                     f"in the edge list, {unit} {number} has more than two values ({cell[:40]!r}"

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedscale.graphs._metropolis import edge_weights
 from fedscale.graphs.topology import EdgeList
 from fedscale.lazy import nx
 
@@ -41,7 +42,7 @@ def metropolis(graph: nx.Graph | EdgeList, lazy: bool = False) -> np.ndarray:
     edges = EdgeList.of(graph)
     u, v = edges.pairs.T
     weights = np.zeros((edges.nodes, edges.nodes))
-    weights[u, v] = weights[v, u] = _edge_weights(edges)
+    weights[u, v] = weights[v, u] = edge_weights(edges)
     np.fill_diagonal(weights, 1.0 - weights.sum(axis=1))
     return (np.eye(edges.nodes) + weights) / 2 if lazy else weights
 
@@ -64,16 +65,10 @@ def sparse_metropolis(graph: nx.Graph | EdgeList, lazy: bool = False) -> csr_arr
     edges = EdgeList.of(graph)
     if edges.nodes <= DENSE_LIMIT:
         return sparse.csr_array(metropolis(edges, lazy))
-    weights = edges.adjacency(_edge_weights(edges) / (2 if lazy else 1))
+    weights = edges.adjacency(edge_weights(edges) / (2 if lazy else 1))
     weights = weights + sparse.diags_array(1.0 - weights.sum(axis=1), format="csr")
     weights.sort_indices()
     return weights
-
-
-def _edge_weights(edges: EdgeList) -> np.ndarray:
-    degree = np.bincount(edges.pairs.ravel(), minlength=edges.nodes)
-    u, v = edges.pairs.T
-    return np.asarray(1.0 / (1.0 + np.maximum(degree[u], degree[v])))
 
 
 def mixing_factor(W: np.ndarray | sparray) -> float:

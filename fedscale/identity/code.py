@@ -256,11 +256,3 @@ def _compiled(
         codes[code.co_name, code.co_firstlineno] = code
         pending += [each for each in code.co_consts if isinstance(each, CodeType)]
     return codes
-
-
-def _referenced_names(code: CodeType) -> Iterator[str]:
-    """Yield the global and attribute names that `code` and its nested functions use."""
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _referenced_names(constant)

@@ -6,7 +6,6 @@ in `sys.modules`, so two folders may each have their own `helpers.py`.
 
 from __future__ import annotations
 
-import hashlib
 import importlib
 import importlib.util
 import os
@@ -19,6 +18,8 @@ from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+
+from fedscale.identity._files import hash_file
 
 SIBLINGS = "__fedscale_beside__"
 """Module attribute that holds the sibling modules of a loaded file, by name."""
@@ -85,17 +86,9 @@ def compiled_module_hash(value: Any) -> tuple[str, str] | None:
 def digest(file: str | None) -> str:
     """Return the SHA-256 of a file, or "" if it cannot be read."""
     try:
-        return _hash_file(file or "").hex()
+        return hash_file(file or "").hex()
     except OSError:
         return ""
-
-
-def _hash_file(path: str) -> bytes:
-    content = hashlib.sha256()
-    with open(path, "rb") as stream:
-        while block := stream.read(1 << 20):
-            content.update(block)
-    return content.digest()
 
 
 @lru_cache(maxsize=64)

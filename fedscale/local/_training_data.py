@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from fedscale.local import ondemand
 from fedscale.local.cohort import CohortData
+
+if TYPE_CHECKING:
+    from fedscale.models.learner import Learner
 
 _preprocessed = WeakIdKeyDictionary()
 """The preprocessed copy of each cached tensor of inputs that a hook has read."""
@@ -24,7 +27,7 @@ class TrainingData:
     """
 
     stored: CohortData
-    learner: Any
+    learner: Learner
 
     @property
     def inputs(self) -> Any:

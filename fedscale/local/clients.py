@@ -21,6 +21,7 @@ from fedscale.local import cohort, personal
 from fedscale.local._training_data import TrainingData
 from fedscale.local.custom_loss import CustomLoss, Loss
 from fedscale.local.ondemand import ON_DEMAND_BATCH, OnDemand
+from fedscale.models.learner import Learner
 from fedscale.models.side_effects import StateWatcher
 from fedscale.part import Part, RunSettings, Step, overrides_hook
 from fedscale.payload import BUFFERS, KEPT, ROWS, ClientStats, Payload, mean_merge
@@ -54,7 +55,7 @@ class Clients(protocols.Clients):
     ids: Sequence[int]
     payload: Payload
     client_stats: ClientStats
-    model: Any
+    model: Learner
     data: Any
     dataset: Any
     rows: Sequence[np.ndarray]
@@ -77,12 +78,10 @@ class Clients(protocols.Clients):
 
     @property
     def _unrestricted(self) -> Clients:
-        """The view in which built-in code reads the training set that privacy hides from hooks."""
         return self._original or self
 
     @property
     def _is_custom(self) -> bool:
-        """Whether the running hook belongs to a user's component."""
         return self.part.origin is not None
 
     def one(self, place: int) -> Clients:

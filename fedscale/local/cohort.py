@@ -7,10 +7,10 @@ training always occupy the first rows.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
@@ -19,35 +19,17 @@ from torch import Tensor
 from fedscale import seeds
 from fedscale.compat._member_names import with_earlier_names
 from fedscale.local import custom_loss
+from fedscale.local._batch_loading import BatchLoader, CohortData, plan_batches
 from fedscale.local._plain import PlainTraining
-from fedscale.local.augmentation import Augmenter
-from fedscale.local.base import Local, schedule_factor, training_rounds
-from fedscale.local.batching import BatchSchedule, client_streams, current_batch
+from fedscale.local._sgd import is_plain_sgd, learning_rates
+from fedscale.local.base import Local
+from fedscale.local.batching import BatchSchedule, client_streams
 from fedscale.local.custom_loss import CustomLoss
-from fedscale.local.ondemand import OnDemand
-from fedscale.local.optimizers import SGD, Optimizer
-from fedscale.local.optimizers import _write_back as _write_back
+from fedscale.local.optimizers import Optimizer
 from fedscale.models._memory import retry_with_smaller_passes
 from fedscale.models.learner import Learner
-from fedscale.part import Clients, RunSettings, get_hook, overrides_hook
+from fedscale.part import Clients, get_hook, overrides_hook
 from fedscale.payload import BUFFERS, DRAWS, Payload
-from fedscale.tasks.base import as_targets
-
-
-@dataclass(frozen=True)
-class CohortData:
-    """The training samples of a group of clients, and which client holds which samples.
-
-    Attributes:
-        inputs: (N, …) samples, preprocessed by the learner.
-        labels: (N, …) targets.
-        rows: for each client, the indices of its samples in `inputs` and `labels`.
-    """
-
-    inputs: Tensor | OnDemand
-    labels: Tensor
-    rows: Sequence[np.ndarray]
-
 
 GradientCorrection = Callable[..., Mapping[str, Tensor]]
 """A gradient correction applied at every step: (grads, params, **aligned) → new gradients."""
@@ -55,10 +37,6 @@ GradientCorrection = Callable[..., Mapping[str, Tensor]]
 
 GradientFunction = Callable[..., tuple[Payload, Tensor]]
 """A gradient function: (payload, inputs, labels, counts) → gradients and per-client losses."""
-
-
-BatchLoader = Callable[[np.ndarray, Sequence[int]], tuple[Tensor, Tensor]]
-"""A function from one step's sample indices and batch sizes to its inputs and labels."""
 
 
 @with_earlier_names
@@ -161,11 +139,11 @@ def train(
     payload = Payload(payload)
     names = list(payload.trained) if names is None else names
     start = Payload({name: payload[name] for name in names})
-    rates = _learning_rates(local, names, round, context)
+    rates = learning_rates(local, names, round, context)
     if context and context.step.wave:  # Each wave has new batches.
         round = context.step.seed_round
     streams = client_streams(seed, "batches", round, clients)
-    schedule, load = _plan_batches(data, active, local, streams, context)
+    schedule, load = plan_batches(data, active, local, streams, context)
     # Padding affects rounding, so it must not depend on which clients train together.
     largest = context._unrestricted.max_samples if context else 0
     width = min(local.batch_size, max(schedule.largest, largest))
@@ -188,22 +166,6 @@ def _dropout_seeds(seed: int, round: int, clients: Sequence[int]) -> Tensor:
     return torch.tensor(np.array(keys))
 
 
-def _configure_compiler(learner: Learner, run: RunSettings, max_samples: int) -> list[str]:
-    """Apply the run's `compile` setting to a learner, and return a warning if that fails."""
-    wanted = run.compile and run.trains
-    size = min(run.local.batch_size, max_samples) if wanted and run.algorithm is None else 0
-    obstacle = (learner._compile if isinstance(learner, Learner) else Learner()._compile)(size)
-    if wanted and run.algorithm is not None:
-        obstacle = "an fs.Algorithm runs its own training code"
-    return [f"compile=true: the model runs uncompiled ({obstacle})"] if obstacle else []
-
-
-def _is_plain_sgd(optimizer: Optimizer) -> bool:
-    """Return whether an optimizer only subtracts the gradient times the learning rate."""
-    extras = optimizer.weight_decay or optimizer.max_grad_norm
-    return type(optimizer) is SGD and not (optimizer.momentum or extras)
-
-
 def _fused_steps(
     learner: Learner, rates: Mapping[str, float], width: int
 ) -> Callable[..., Tensor | None] | None:
@@ -223,64 +185,6 @@ def _gradients_within_memory(
     residuals = f"{BUFFERS}.lora.", f"{BUFFERS}.alike."  # These are large, and stay unchanged.
     buffers = [v for k, v in state.items() if k.startswith(BUFFERS) and not k.startswith(residuals)]
     return retry_with_smaller_passes(work, device, buffers)
-
-
-def _learning_rates(
-    local: Local, names: Sequence[str], round: int, clients: Clients | None
-) -> dict[str, float]:
-    """Return each parameter's current learning rate, after warm-up, decay and scheduling."""
-    round = (clients and clients.step.cycle) or round
-    scheduled = local.warmup_rounds or local.lr_schedule != "constant"
-    factor = (
-        schedule_factor(local, round, training_rounds(clients.run)) if clients and scheduled else 1
-    )
-    return {name: factor * local.rate(name, round) for name in names}
-
-
-def _plan_batches(
-    data: CohortData,
-    active: np.ndarray,
-    local: Local,
-    streams: Iterator[np.random.Generator],
-    clients: Clients | None,
-) -> tuple[BatchSchedule, BatchLoader]:
-    """Return a round's mini-batch schedule and the function that loads its batches."""
-    samples = None
-    if clients is not None and "pooled data" in clients.run.regime.offers and active.any():
-        data, samples = _pool_data(clients._unrestricted, active)
-    limits = (
-        clients.step.step_limits.at(clients.ids) if clients and clients.step.step_limits else None
-    )
-    own = data.rows
-    if clients is not None and clients.step._position.batch and active.any():
-        orders, limits = cast(Any, clients._unrestricted)._batch_orders, np.ones(len(active), int)
-        own = [
-            rows[current_batch(clients.run, clients.step, id, len(rows), orders)]
-            for id, rows in zip(clients.ids, data.rows, strict=True)
-        ]
-    schedule, augment = BatchSchedule(own, active, local, streams, limits), None
-    if clients is not None and (local.random_crop or local.random_flip):
-        augment = Augmenter(clients, data.rows, samples or clients.rows, schedule.order)
-
-    def load(rows: np.ndarray, counts: Sequence[int]) -> tuple[Tensor, Tensor]:
-        inputs = augment(rows, counts) if augment else _load(data.inputs, rows)
-        labels = as_targets(_load(data.labels, rows))
-        return inputs, augment.targets(labels) if augment else labels
-
-    return schedule, load
-
-
-def _pool_data(clients: Clients, active: np.ndarray) -> tuple[CohortData, list[np.ndarray]]:
-    """Give all clients' samples to the one client that trains in the centralized baseline.
-
-    Return the pooled data and each client's indices into the training set.
-    """
-    split = clients.dataset.train
-    pooled = np.sort(clients.partition.indices)
-    samples = [pooled if trains else pooled[:0] for trains in active]
-    labels = torch.as_tensor(clients.run.task.targets(split, clients.dataset)[pooled])
-    positions = [np.arange(len(rows)) for rows in samples]
-    return CohortData(OnDemand(split, pooled, clients.model.inputs), labels, positions), samples
 
 
 def _clip(grads: Payload, limit: float) -> Payload:
@@ -347,7 +251,7 @@ def _batched_steps(
     grad_fn: GradientFunction = partial(_gradients_within_memory, learner, pad=width, chunk=chunk)
     if custom is not None:
         grad_fn = partial(custom_loss.gradients, learner, custom)
-    sgd = _is_plain_sgd(optimizer) and not (correct or custom or chunk)
+    sgd = is_plain_sgd(optimizer) and not (correct or custom or chunk)
     fused = _fused_steps(learner, rates, width) if sgd else None
     device, continued = next(iter(state.values())).device, bool(previous_steps.any())
     loaded: Any = ((*(each.to(device) for each in load(*step)), step[1]) for step in schedule)
@@ -396,9 +300,3 @@ def _run_steps(
     params = Payload({name: state[name][unsort] for name in rates})
     buffers = Payload({k: value[unsort] for k, value in state.items() if k.startswith(BUFFERS)})
     return params, losses.cpu()[unsort] / steps, steps, moments, buffers
-
-
-def _load(source: Tensor | OnDemand, rows: np.ndarray) -> Tensor:
-    """Return the given rows of the inputs or labels."""
-    index = torch.from_numpy(rows).to(source.device, non_blocking=True)
-    return source.index_select(0, index) if isinstance(source, Tensor) else source[index]

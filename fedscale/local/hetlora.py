@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Set
-from typing import TYPE_CHECKING, Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import numpy as np
 from pydantic import BeforeValidator, Field
@@ -47,10 +47,11 @@ class HetLoRA(Local):
                 f"{self.as_setting}: per-client LoRA ranks cannot be combined with "
                 f"{privacy_or_compression.as_setting}; remove one of the two settings"
             )
-        if max(self._ranks) != run.backbone.rank:
+        backbone: Any = run.backbone  # Every backbone that offers LoRA has a rank.
+        if max(self._ranks) != backbone.rank:
             raise ValueError(
                 f"local.ranks={self.ranks}: the largest rank of the clients must equal the model's "
-                f"LoRA rank, backbone.rank={run.backbone.rank}; set "
+                f"LoRA rank, backbone.rank={backbone.rank}; set "
                 f"backbone.rank={max(self._ranks)}"
             )
 

@@ -11,6 +11,7 @@ from typing import ClassVar, Union
 
 from fedscale import seeds
 from fedscale.lazy import torch
+from fedscale.local._write_back import write_back
 from fedscale.part import (
     Clients,
     NotNegative,
@@ -99,7 +100,7 @@ class Optimizer(Part):
         """Call `update`, which may also assign new tensors instead of changing the given ones."""
         new_params, new_moments = Payload(params), Payload(moments)
         self.update(new_params, grads, new_moments, rates, step)
-        _write_back((params, new_params), (moments, new_moments))
+        write_back((params, new_params), (moments, new_moments))
 
     def perturb(self, params: Payload, grads: Payload) -> Payload | None:
         """Return perturbed parameters at which to recompute the gradient, as in SAM, or None."""
@@ -111,29 +112,6 @@ class Optimizer(Part):
         It is the distance that a parameter moves if its gradient and learning rate are both 1.
         """
         return steps
-
-
-def _write_back(*pairs: tuple[Payload, Payload]) -> None:
-    """Copy back tensors that a custom optimizer reassigned instead of updating in place.
-
-    Args:
-        pairs: the original tensors by name, and the copy of that dict given to the optimizer.
-
-    Raises:
-        ValueError: the optimizer added a tensor that its `init` did not create.
-    """
-    assigned = []
-    for entries, updated in pairs:
-        for name, value in updated.items():
-            if name not in entries:
-                raise ValueError(
-                    f"the custom optimizer's update() added the optimizer state {name}; create it "
-                    "in init(), which must define all state tensors"
-                )
-            if value is not entries[name]:
-                assigned.append((entries[name], value.clone()))  # it may be a view of another entry
-    for entry, value in assigned:
-        entry.copy_(value)
 
 
 class Adam(Optimizer):

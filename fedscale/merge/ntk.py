@@ -113,9 +113,8 @@ class NTK(Merge):
             rows = np.concatenate([neighbourhood.partition[client] for client in neighbours])
             if not len(rows):
                 continue
-            x = neighbourhood.model.view.ready(
-                preprocess_rows(train, rows, neighbourhood.model.inputs)
-            ).flatten(1)
+            learner: Any = neighbourhood.model  # Only the learners of full models have a `view`.
+            x = learner.view.ready(preprocess_rows(train, rows, learner.inputs)).flatten(1)
             y = torch.as_tensor(train.labels[rows], device=device)
             start = [mean[name][place].to(device) for name in LAYERS]
             evolved = evolve(start, x, y, self.time, self.times, self.loss)

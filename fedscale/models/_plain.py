@@ -17,8 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from fedscale.models import passes
+from fedscale.models._seeding import seed_rng
 from fedscale.models._state import Snapshot
-from fedscale.models.full.dropout import ClientDropout, _seed_rng, preserve_rng_state
+from fedscale.models.full.dropout import ClientDropout, preserve_rng_state
 from fedscale.payload import DRAWS, Outputs, Payload
 
 BatchLoss = Callable[[Outputs, Tensor], Tensor]
@@ -194,7 +195,7 @@ class PlainPath:
             np.random.set_state(numpy)
 
     def _seed(self, key: int) -> None:
-        _seed_rng(key, self.learner.device)
+        seed_rng(key, self.learner.device)
         random.seed(key)
         np.random.seed(key % 2**32)
 

@@ -23,6 +23,7 @@ from fedscale.payload import Payload
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
+    from fedscale.models.learner import Learner
 
 RESOLVERS: list[Callable[[Any], type[Part] | None]] = []
 """Functions that `Backbone.class_for` tries in order; `models.resolve` registers them."""
@@ -166,7 +167,7 @@ class Backbone(Part):
         """
         return (self,)
 
-    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
+    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
         """Create the `Learner`, which computes gradients and predictions for many clients."""
         raise NotImplementedError(
             f"the custom backbone {type(self).__name__} must implement learner(); define "
@@ -438,7 +439,7 @@ class Frozen(BackboneWithWeights):
             run.head.normalise,
         )
 
-    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
+    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
         """Create the `Learner` that trains each client's prompts and linear classifier."""
         module = self.module(problem.weights)
         return run.prompts.learner(run, problem, module, precision, device)
@@ -460,7 +461,7 @@ class Frozen(BackboneWithWeights):
         if prompts.start == "patches" and prompts.held:
             from fedscale.models.prompted import patches
 
-            params = {**params, "prompts": patches.initial_prompts(clients)}
+            return Payload({**params, "prompts": patches.initial_prompts(clients)})
         return Payload(params)
 
 
@@ -541,7 +542,7 @@ class CNN(Backbone):
         channels = "-".join(str(_scaled(int(each), ratio)) for each in self.channels.split("-"))
         return {} if ratio == 1 else {"channels": channels}
 
-    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
+    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
         """Create the `Learner` that computes gradients and predictions of the clients' CNNs."""
         import torch
 

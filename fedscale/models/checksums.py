@@ -6,7 +6,7 @@ import os
 import stat
 from functools import lru_cache
 
-from fedscale.identity.modules import _hash_file
+from fedscale.identity._files import hash_file
 
 
 def file_sha256(path: str) -> str:
@@ -22,4 +22,4 @@ def file_sha256(path: str) -> str:
 
 @lru_cache(maxsize=64)
 def _digest(path: str, size: int, changed_ns: int) -> str:
-    return _hash_file(path).hex()
+    return hash_file(path).hex()

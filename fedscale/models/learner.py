@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -49,10 +50,20 @@ class Learner:
         """Return how clients are trained and why, for `--dry-run`."""
         return "the backbone's own training code"
 
-    if TYPE_CHECKING:  # Subclasses define this as an attribute or a property.
+    if TYPE_CHECKING:  # Only subclasses define these; a property may also be an attribute.
 
         @property
         def device(self) -> torch.device: ...  # noqa: D102
+
+        @property
+        def width(self) -> int:
+            """The number of features per sample."""
+
+        def inputs(self, samples: np.ndarray, /) -> Tensor:
+            """Preprocess a dataset's samples into the `inputs` of the other methods."""
+
+        def initial(self, *args: Any, **kwargs: Any) -> Payload:
+            """Return the initial parameters of some clients; the options depend on the model."""
 
     def gradients(
         self,

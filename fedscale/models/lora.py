@@ -9,14 +9,13 @@ from typing import Annotated, Any, ClassVar
 
 from pydantic import BeforeValidator
 
+from fedscale.models._lora_targets import PATTERN_SYNTAX
 from fedscale.part import NotNegative, Part, Probability, RunSettings
 
 ALL_LINEAR = "all-linear"
 _EXPERT_LAYERS = ("gate_proj", "up_proj", "down_proj", "w1", "w2", "w3")
 _FREE_RANK = 1024
 """The rank up to which an adapter may be larger than all layers, which PEFT allows."""
-_PATTERN_SYNTAX = re.compile(r"[*?|()\[\]\\^$]|\.\+")
-"""Matches what a regular expression can contain, but a list of module names cannot."""
 
 
 def _check_rank(rank: int, shapes: Iterable[Sequence[int]]) -> None:
@@ -31,13 +30,13 @@ def _check_rank(rank: int, shapes: Iterable[Sequence[int]]) -> None:
 
 def _matches(target: str, path: str) -> bool:
     """Return whether a name or a regular expression selects a module, as in PEFT."""
-    if _PATTERN_SYNTAX.search(target):
+    if PATTERN_SYNTAX.search(target):
         return bool(re.fullmatch(target, path))
     return f".{path}".endswith(f".{target}")
 
 
 def _normalize_targets(value: Any) -> Any:
-    if isinstance(value, str) and _PATTERN_SYNTAX.search(value):
+    if isinstance(value, str) and PATTERN_SYNTAX.search(value):
         try:
             return re.compile(value).pattern
         except re.error as error:
@@ -45,7 +44,7 @@ def _normalize_targets(value: Any) -> Any:
                 f"this regular expression is invalid ({error}); correct it, or join layer names "
                 "with +"
             ) from None
-    if isinstance(value, list | tuple | set) and _PATTERN_SYNTAX.search(" ".join(map(str, value))):
+    if isinstance(value, list | tuple | set) and PATTERN_SYNTAX.search(" ".join(map(str, value))):
         raise ValueError("a list holds only layer names; give a regular expression as one string")
     names = value if isinstance(value, list | tuple | set) else re.split(r"[+,\s]+", str(value))
     return "+".join(sorted({*map(str, names)} - {""}))
@@ -87,7 +86,7 @@ class LoRA(Part):
     def _targets(self) -> list[str]:
         """The regular expression or the names in `target_modules`."""
         targets = self.target_modules
-        return [targets] if _PATTERN_SYNTAX.search(targets) else [*filter(None, targets.split("+"))]
+        return [targets] if PATTERN_SYNTAX.search(targets) else [*filter(None, targets.split("+"))]
 
     def _check_covered(self, model: Any, covered: Collection[str]) -> None:
         """Raise a ValueError if PEFT would adapt a module whose path is not in `covered`."""
@@ -131,7 +130,7 @@ class LoRA(Part):
         for target, paths in matches.items():
             if not paths:
                 names = ", ".join(dict.fromkeys(path.rpartition(".")[2] for path in layers))
-                if _PATTERN_SYNTAX.search(target):
+                if PATTERN_SYNTAX.search(target):
                     names += f" (patterns must match whole paths, such as {next(iter(layers), '')})"
                 raise ValueError(
                     f"lora.target_modules={targets}: the model has no adaptable layer {target}; "

@@ -18,6 +18,7 @@ from fedscale.part import Clients, RunSettings
 from fedscale.payload import Payload
 
 if TYPE_CHECKING:
+    from fedscale.models.learner import Learner
     from fedscale.part import Part
 
 
@@ -89,7 +90,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         """Return the key under which workers cache the model and its preprocessed images."""
         return *self._kind.learner_key(self, run), self.image_size, self.correction
 
-    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
+    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
         """Create the `Learner`, which trains and evaluates this model for many clients at once.
 
         If the image size was chosen automatically or is very small, the run shows a warning.
@@ -106,7 +107,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
             )
             if small:
                 text += f" from {original_size}; a larger size may be much more accurate"
-            model = getattr(learner, "model", learner)
+            model: Any = getattr(learner, "model", learner)
             model.notes = (*getattr(model, "notes", ()), text)
         return learner
 

@@ -29,11 +29,12 @@ _THREAD_PREFIX = "fedscale-pass"
 _threads = 1
 
 
-def use_threads(count: int) -> None:
-    """Run up to `count` forward or backward passes in parallel, each single-threaded."""
+def use_threads(count: int) -> int:
+    """Run up to `count` single-threaded passes in parallel, and return the previous count."""
     global _threads
     torch.set_num_threads(1)
-    _threads = count
+    previous, _threads = _threads, count
+    return previous
 
 
 def parallel_map(

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedscale.identity.code import _referenced_names
+from fedscale._bytecode import referenced_names
 
 LIBRARIES = {"builtins", "fedscale", "pydantic", "timm", "torch", "torchvision", "typing"}
 """Packages whose classes are not inspected for hidden state."""
@@ -86,7 +86,7 @@ def _snapshot_classes(kinds: Any) -> Snapshot:
         for key, value in vars(kind).items():
             inner = getattr(value, "__func__", value)
             if isinstance(inner, FunctionType):
-                for name in _referenced_names(inner.__code__):
+                for name in referenced_names(inner.__code__):
                     used = inner.__globals__.get(name)
                     if not isinstance(used, CODE) and used is not None:
                         snapshot[name] = _snapshot(used)

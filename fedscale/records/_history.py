@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fedscale.records import files
+from fedscale.records._nested import leaves
 from fedscale.records.listing import (
     LIVE,
     RunFile,
@@ -20,7 +21,6 @@ from fedscale.records.listing import (
     list_results,
     without_overlaps,
 )
-from fedscale.records.schemas import _leaves
 from fedscale.records.tables import read_file, select_runs
 
 Evaluations = dict[int, dict[str, float]]
@@ -109,7 +109,7 @@ class History:
         else:
             rows = sorted(self._rows("rounds", run_id, after), key=lambda row: row["round"])
             evaluations = {row["round"]: _numbers(row) for row in rows}
-        settings = dict(_leaves(json.loads(record["config"])))
+        settings = dict(leaves(json.loads(record["config"])))
         status, reason, start = (record[name] or "" for name in ("status", "reason", "start"))
         seconds = record["seconds"] or 0.0
         return StoredRun(run_id, settings, evaluations, status, reason, start, seconds)

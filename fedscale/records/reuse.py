@@ -6,35 +6,14 @@ Callers must hold the lock of the destination sweep.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
-from contextlib import suppress
-from typing import Any
+from collections.abc import Iterable, Mapping
 
-import pyarrow as pa
-import pyarrow.compute as pc
-
-from fedscale.records import checkpoint, files, packs
-from fedscale.records.files import Place, StoreError
-from fedscale.records.keys import fill_added_settings
-from fedscale.records.listing import (
-    LIVE,
-    Listing,
-    RunFile,
-    file_name,
-    folder_of,
-    list_results,
-    without_overlaps,
-)
-from fedscale.records.provenance import OTHER_VERSIONS, versions
-from fedscale.records.schemas import SCHEMAS, STATUSES, update_run_row
-from fedscale.records.tables import (
-    concatenate_tables,
-    read,
-    read_file,
-    select_runs,
-    write,
-    write_columns,
-)
+from fedscale.records import packs
+from fedscale.records._copying import adopt, matching_runs
+from fedscale.records.files import Place
+from fedscale.records.listing import LIVE, file_name, folder_of, list_results
+from fedscale.records.schemas import update_run_row
+from fedscale.records.tables import concatenate_tables, read_file, select_runs, write, write_columns
 
 
 def rename(root: Place, sweep: str, names: Mapping[str, tuple[str, str]]) -> None:
@@ -85,169 +64,14 @@ def copy(
     missing = configs.keys() - set().union(*existing.values())
     number, copied_from = packs.last_number(existing), dict[str, str]()
     for source in sources:
-        for runs in _matching_runs(root, source, configs, missing, {"completed"}):
+        for runs in matching_runs(root, source, configs, missing, {"completed"}):
             for run_id, rows in runs.items():
-                rows["runs"] = [_adopt(rows, sweep, configs[run_id], labels.get(run_id, ""))]
+                rows["runs"] = [adopt(rows, sweep, configs[run_id], labels.get(run_id, ""))]
             number += 1
             packs.write_pack(system, folder, f"pack-{number:05d}.parquet", set(), runs)
             copied_from |= dict.fromkeys(runs, source)
             missing -= runs.keys()
     return copied_from
-
-
-def _copy_stopped(
-    root: Place,
-    sources: Iterable[str],
-    sweep: str,
-    configs: Mapping[str, str],
-    labels: Mapping[str, str],
-    statuses: Collection[str],
-) -> set[str]:
-    """Copy runs that ended with one of `statuses`, such as "diverged"; return their IDs.
-
-    The other arguments are those of `copy`.
-    """
-    missing = {*configs}
-    for source in sources:
-        for runs in _matching_runs(root, source, configs, missing, statuses):
-            for run_id, rows in runs.items():
-                rows["runs"] = [_adopt(rows, sweep, configs[run_id], labels.get(run_id, ""))]
-                _write_unpacked(root, sweep, run_id, rows)
-            missing -= runs.keys()
-    return configs.keys() - missing
-
-
-def _copy_checkpoints(
-    root: str,
-    sources: Iterable[str],
-    sweep: str,
-    configs: Mapping[str, str],
-    labels: Mapping[str, str],
-) -> set[str]:
-    """Copy each unfinished run's latest checkpoint, and its results up to it; return the run IDs.
-
-    The arguments are those of `copy`. A source may be running: a checkpoint that it replaces
-    meanwhile is skipped.
-    """
-    reached: dict[str, int] = {}
-    for source in sources:
-        for runs in _matching_runs(root, source, configs, {*configs}, {*STATUSES} - {"completed"}):
-            for run_id, rows in runs.items():
-                with suppress(StoreError):
-                    saved = checkpoint.read(files.join(root, source), run_id)
-                    recorded = sum(map(len, rows["rounds"]))
-                    if not saved or not reached.get(run_id, 0) < saved.round <= recorded:
-                        continue
-                    for name in ("rounds", "clients"):
-                        is_saved = pc.field("round") <= saved.round
-                        rows[name] = [part.filter(is_saved) for part in rows[name]]
-                    names = sweep, configs[run_id], labels.get(run_id, "")
-                    rows["runs"] = [_adopt(rows, *names, status="running", reason="")]
-                    checkpoint.write(root, sweep, run_id, saved)
-                    _write_unpacked(root, sweep, run_id, rows)
-                    reached[run_id] = saved.round
-    return {*reached}
-
-
-def _write_unpacked(root: Place, sweep: str, run_id: str, rows: packs.Rows) -> None:
-    system, folder = folder_of(root, sweep)
-    tables = {name: concatenate_tables(rows[name]) for name in SCHEMAS if rows[name]}
-    files.remove_folder(system, f"{folder}/{LIVE}/{run_id}")
-    packs.unpack_run(system, f"{folder}/{LIVE}/{run_id}", run_id, tables)
-
-
-def _stored_run_ids(root: Place, sweep: str) -> set[str]:
-    """Return the IDs of all runs in a sweep; none if its files are damaged."""
-    with suppress(StoreError):
-        listing = list_results(*folder_of(root, sweep))
-        unpacked = {file.run_id for file in listing.run_files["runs"]}
-        return unpacked.union(*packs.members(listing).values())
-    return set()
-
-
-def _adopt(rows: packs.Rows, sweep: str, config: str, label: str, **changes: str) -> pa.Table:
-    """Return a copied run's row of the `runs` table, with its names in the destination sweep."""
-    (row,) = rows["runs"][0].to_pylist()
-    return update_run_row(row, sweep=sweep, label=label, config=config, **changes)
-
-
-def _matching_runs(
-    root: Place,
-    source: str,
-    configs: Mapping[str, str],
-    wanted: Set[str],
-    statuses: Collection[str],
-) -> Iterator[dict[str, packs.Rows]]:
-    """Yield the results of the `wanted` runs that the sweep `source` has stored, in batches.
-
-    A run must have its configuration in `configs`, the installed package versions and one of
-    `statuses`. Damaged files are skipped; they are reported when that sweep itself is loaded.
-    """
-
-    def matching(runs: pa.Table) -> list[str]:
-        return [
-            row["run_id"]
-            for row in runs.to_pylist()
-            if row["run_id"] in wanted
-            and row["status"] in statuses
-            and _is_same_run(row, configs[row["run_id"]])
-        ]
-
-    with suppress(StoreError):
-        listing = list_results(*folder_of(root, source))
-        members = packs.members(listing)
-        for name in (name for name, run_ids in members.items() if run_ids & wanted):
-            with suppress(StoreError):
-                runs = read_file(listing.system, "runs", listing.packs["runs"][name])
-                if found := matching(runs):
-                    pack = packs.read_pack(listing, name)
-                    yield {run_id: _rows_of(pack, run_id) for run_id in found}
-        yield from _unpacked_runs(listing, wanted - set().union(*members.values()), matching)
-
-
-def _rows_of(pack: Mapping[str, pa.Table], run_id: str) -> packs.Rows:
-    return {name: [select_runs(pack[name], [run_id])] if name in pack else [] for name in SCHEMAS}
-
-
-def _unpacked_runs(
-    listing: Listing, wanted: Set[str], matching: Callable[[pa.Table], list[str]]
-) -> Iterator[dict[str, packs.Rows]]:
-    """Yield batches of the `wanted` runs that a killed or running sweep has in per-run files."""
-    by_run: dict[str, dict[str, list[RunFile]]] = {}
-    for table, run_files in listing.run_files.items():
-        for file in run_files:
-            if file.run_id in wanted and f"/{LIVE}/" in file.path:
-                by_run.setdefault(file.run_id, {name: [] for name in SCHEMAS})[table].append(file)
-    batch: dict[str, packs.Rows] = {}
-    for run_id, tables in by_run.items():
-        with suppress(StoreError):
-            if any(matching(read_file(listing.system, "runs", file)) for file in tables["runs"]):
-                rows = {
-                    name: read(listing.system, name, without_overlaps(ours, [run_id]))
-                    for name, ours in tables.items()
-                }
-                # The run may have been completed after its files were listed.
-                (row,) = rows["runs"][0].to_pylist()
-                if row["status"] != "completed" or _has_all_rounds(rows, row["steps"]):
-                    batch[run_id] = rows
-        if len(batch) == packs.SIZE:
-            yield batch
-            batch = {}
-    if batch:
-        yield batch
-
-
-def _has_all_rounds(rows: packs.Rows, steps: int) -> bool:
-    evaluated = [max(part["round"].to_pylist()) for part in rows["clients"]]
-    return sum(map(len, rows["rounds"])) == steps == max(evaluated, default=0)
-
-
-def _is_same_run(row: Mapping[str, Any], config: str) -> bool:
-    """Return whether a stored run has the JSON configuration `config` and the current versions."""
-    wanted = fill_added_settings(json.loads(config))
-    stored = {**fill_added_settings(json.loads(row["config"])), "case": wanted["case"]}
-    is_current = row["versions"] == versions() and OTHER_VERSIONS not in str(row["warnings"])
-    return stored == wanted and is_current
 
 
 def branch(

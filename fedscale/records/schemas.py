@@ -8,12 +8,13 @@ from __future__ import annotations
 import json
 import numbers
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
+from fedscale.records._nested import leaves
 from fedscale.records.files import one_line
 
 _ID = pa.dictionary(pa.int32(), pa.string())
@@ -156,7 +157,7 @@ def run_table(record: Mapping[str, Any]) -> pa.Table:
         name for schema in SCHEMAS.values() for name in schema.names if name not in built_in
     }
     columns = dict(zip(table.schema, table.columns, strict=True))
-    for key, value in _leaves(_parse_config(record["config"])):
+    for key, value in leaves(_parse_config(record["config"])):
         if key in reserved:
             raise ValueError(
                 f"{key}={value!r}: this setting cannot be saved because a result column has the "
@@ -256,12 +257,3 @@ def _leaf_type(key: str, value: Any) -> pa.DataType:
             "to a bool, int, float or str"
         )
     return kinds[type(value)]
-
-
-def _leaves(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Flatten a nested dict into (dotted key, value) pairs: {"a": {"b": 1}} gives ("a.b", 1)."""
-    for key, value in tree.items():
-        if isinstance(value, Mapping):
-            yield from _leaves(value, f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}", value

@@ -223,6 +223,5 @@ class AsyncGossip(Asynchronous):
 
 def _reorders(run: RunSettings) -> bool:
     """Return whether aggregation changes the number or the order of the prompts."""
-    return bool(
-        run.merge._resizes_prompts or (run.merge.key == "ot" and run.merge.start == "sample")
-    )
+    merge: Any = run.merge
+    return bool(merge._resizes_prompts or (merge.key == "ot" and merge.start == "sample"))

@@ -240,7 +240,7 @@ def require_plain_updates(run: RunSettings) -> None:
     Examples are SCAFFOLD, closed-form classifier heads and server-side distillation.
     """
     if run.head.from_statistics:
-        component = run.head
+        component: Part = run.head
     elif not run.trains or overrides_hook(run.merge, "finalize"):
         component = run.merge
     elif run.local._synchronous_only or overrides_hook(run.local, "receive"):

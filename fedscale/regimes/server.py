@@ -108,7 +108,7 @@ class Server(SamplingRegime):
 
     def steps(self, run: RunSettings, client_stats: ClientStats, start: int) -> Iterator[Step]:
         """Yield each round's plan (a `Step`): the sampled clients and aggregation weights."""
-        sampler = run.privacy if _samples_privately(run) else self
+        sampler = run.privacy if run.privacy and _samples_privately(run) else self
         for round in range(start, self.total(run) + 1):
             yield self._cohort_step(run, client_stats, round, sampler.sample_cohort(run, round))
 

@@ -2,24 +2,12 @@
 
 from __future__ import annotations
 
-import re
-import runpy
 from collections.abc import Callable, Sequence
 
-from fedscale.install import shipped_scripts
 from fedscale.records import loading, store
 from fedscale.report import _objective, _subsets, legends
-from fedscale.report.build import report
+from fedscale.report._declared import declared_report
 from fedscale.report.simulated_time import has_clock, time_report
-
-
-def _declared_report(sweep: str) -> Callable[[str, str], Sequence[str]]:
-    """Return the report that the shipped script of this name declares, or the standard one.
-
-    Only the package's own scripts are executed, never a file from the results folder.
-    """
-    path = shipped_scripts().get(re.sub("-(un)?tuned$", "", sweep))
-    return (runpy.run_path(str(path))["SWEEP"].report if path else None) or report
 
 
 def report_of(
@@ -39,7 +27,7 @@ def report_of(
         folder = store.join(results, name)
         runs = store.load(folder, "runs")
         with legends.use_legend(folder, runs), _objective.use(folder=folder):
-            written = (own or _declared_report(sweep))(results, name)
+            written = (own or declared_report(sweep))(results, name)
             written = [*written, *time_report(results, name)] if has_clock(runs) else written
         if advice := _subsets.advice(loading.load(folder, "runs")):
             print(advice)

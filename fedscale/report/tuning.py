@@ -10,7 +10,6 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from fedscale.config.run import run_id_of
 from fedscale.records import _baselines, files, tuning
 from fedscale.records.loading import load
 from fedscale.records.tuning import Selection
@@ -23,17 +22,13 @@ from fedscale.report import (
     scores,
     sequential,
 )
+from fedscale.report._selections import selections_by_run_id
 from fedscale.report.axes import set_integer_axis
 from fedscale.report.canvas import COLORS, canvas, finish, save
 from fedscale.report.lines import GREYS
 from fedscale.report.tables import compared_runs, sweep_table
 from fedscale.report.titles import TUNED_KEYS
 from fedscale.tasks import measures
-
-
-def _by_run_id(selections: Sequence[Selection], records: pd.DataFrame) -> dict[str, Selection]:
-    seeds = records["seed"].unique().tolist()
-    return {run_id_of({**s.content, "seed": seed}): s for s in selections for seed in seeds}
 
 
 def all_selections(folder: files.Place) -> list[Selection]:
@@ -48,7 +43,7 @@ def current_winners(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
     """
     if not (selections := tuning.read(folder)):
         return records
-    is_current = records["run_id"].isin([*_by_run_id(selections, records)])
+    is_current = records["run_id"].isin([*selections_by_run_id(selections, records)])
     return records[is_current].reset_index(drop=True)
 
 
@@ -63,7 +58,7 @@ def as_grid(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
     """
     selections = tuning.read(folder)
     records = current_winners(folder, _baselines.own_rows(records))
-    winners = _by_run_id(selections, records)
+    winners = selections_by_run_id(selections, records)
     for key in {key for each in selections for key in each.defaults} & {*records.columns}:
         pairs = zip(records["run_id"], records[key], strict=True)
         records[key] = [winners[run_id].defaults.get(key, value) for run_id, value in pairs]
@@ -108,7 +103,7 @@ def comparison_table(
     if not selections or table.empty:
         return table
     by_run, keys = compared_runs(rounds, keys, runs)
-    index, winners = ["reference", "name", *keys], _by_run_id(selections, runs)
+    index, winners = ["reference", "name", *keys], selections_by_run_id(selections, runs)
     examples = by_run.drop_duplicates(index)[[*index, "run_id"]]
     matched = table[index].astype(object).merge(examples.astype(object), how="left", on=index)
     untuned = Selection("", "", {}, [], "", [], {}, {})  # beside stored baselines

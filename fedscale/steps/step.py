@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields
 from functools import cached_property
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import numpy as np
 
+from fedscale.steps._position import Position
 from fedscale.steps.mixing import Mixing, SparseVector
 
 
@@ -33,32 +34,6 @@ class _DenseOnRead:
         if hasattr(values[self.name], "toarray"):
             values[self.name] = values[self.name].toarray()  # Kept, so that edits take effect.
         return values[self.name]
-
-
-class _Position(NamedTuple):
-    """The place of one exchange in a round that has several.
-
-    Attributes:
-        exchange, exchanges: its number, from 1, among those of the round or of the mini-batch.
-        batch: the number of the mini-batch, from 1, or 0 unless clients mix after each one.
-        is_last: whether it ends the round.
-        graph: the round's mixing matrix, if the nodes have since chosen among their neighbours.
-    """
-
-    exchange: int = 1
-    exchanges: int = 1
-    batch: int = 0
-    is_last: bool = True
-    graph: Mixing | None = None
-
-    @property
-    def is_split(self) -> bool:
-        """Whether the run divides its rounds into exchanges."""
-        return self.exchanges > 1 or self.batch > 0
-
-    def neighbours(self, step: Step, client: int) -> np.ndarray:
-        """Return the other clients to which `client` has a link, whether they use it or not."""
-        return (self.graph or step.mixing)._receivers_of(client)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -112,7 +87,8 @@ class Step:
     update_scales: SparseVector | None = None
     waves: Sequence[Any] = ()
     wave: int = 0
-    _position: _Position = field(default=_Position(), kw_only=True)
+    _position: Position = field(default=Position(), kw_only=True)
+    """Which of the round's exchanges this step is."""
 
     def __post_init__(self) -> None:
         values = vars(self)

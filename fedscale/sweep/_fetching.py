@@ -42,7 +42,7 @@ def download(runs: Sequence[RunConfig], console: Console) -> None:
 
 def _download_without_loading(run: RunConfig) -> None:
     """Download a run's data and a language model that is too large for a login node's memory."""
-    from fedscale.engine.problems import _load_public_dataset
+    from fedscale.engine._public_data import load_public_dataset
     from fedscale.models.language import library
     from fedscale.models.language.component import Language
 
@@ -53,4 +53,4 @@ def _download_without_loading(run: RunConfig) -> None:
         dataset, _ = backbone.read(run, run.data.load())  # downloads the tokenizer
     except (sources.DataUnavailableError, WeightsUnavailableError, ValueError) as error:
         raise ConfigError(str(error)) from None
-    _load_public_dataset(run, dataset, False)
+    load_public_dataset(run, dataset, False)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from fedscale.benchmarks._base import Benchmark, is_condition
 from fedscale.config import ConfigError, preset
 from fedscale.config._benchmarks import conditions
-from fedscale.config.presets import _custom_method
+from fedscale.config._custom_methods import custom_method
 from fedscale.methods import METHODS
 from fedscale.records import _baselines, files
 from fedscale.records._baselines import Baselines
@@ -51,7 +51,7 @@ def outdated(benchmark: Benchmark, stored: Baselines) -> list[str]:
     A custom method can be checked only if the benchmark lists it among its baselines.
     """
     sources: dict[str, Any] = {name: name for name in METHODS}
-    sources |= {custom[0]: each for each in benchmark.baselines if (custom := _custom_method(each))}
+    sources |= {custom[0]: each for each in benchmark.baselines if (custom := custom_method(each))}
     first = {run["method"]: run for run in reversed(stored.runs) if run["method"] in sources}
     return sorted(
         name

@@ -10,11 +10,12 @@ from typing import Any
 
 from fedscale.config import BASES, ConfigError, RunConfig, scales
 from fedscale.config._benchmarks import names as benchmark_names
+from fedscale.config._custom_methods import custom_method
 from fedscale.config._matching import matches
-from fedscale.config.presets import _custom_method
 from fedscale.config.settings import choices
 from fedscale.part import CORRECTION_PREFIX, Part
-from fedscale.records import files, reading, schemas, tuning
+from fedscale.records import files, reading, tuning
+from fedscale.records._nested import leaves
 from fedscale.records.keys import LAYOUT_KEYS, OPTIONAL_SLOTS, selector_key
 
 _NOT_INHERITED = ("method", "seed", *LAYOUT_KEYS)
@@ -43,14 +44,14 @@ class Winners:
     def load(folder: str | os.PathLike[str]) -> Winners:
         """Read a sweep's winners. Raise ConfigError if it is not a finished, tuned sweep."""
         from fedscale.report import _objective
-        from fedscale.report.tuning import _by_run_id
+        from fedscale.report._selections import selections_by_run_id
 
         folder = os.fspath(folder)
         try:
             runs, selections = reading.load(folder, "runs"), tuning.read(folder)
         except files.StoreError as error:
             raise ConfigError(f"--from {files.display_path(folder)}: {error}") from None
-        by_run_id = _by_run_id(selections, runs)
+        by_run_id = selections_by_run_id(selections, runs)
         configs = {
             id(by_run_id[run_id]): config
             for run_id, config in zip(runs["run_id"], runs["config"], strict=True)
@@ -61,7 +62,7 @@ class Winners:
                 f"--from {files.display_path(folder)}: this is not a finished sweep with --tune, "
                 "so it has no winners; give the folder of one, such as results/main"
             )
-        settings = (dict(schemas._leaves(json.loads(configs[id(each)]))) for each in selections)
+        settings = (dict(leaves(json.loads(configs[id(each)]))) for each in selections)
         return Winners(folder, [*map(Winner, selections, settings)], _objective.read(folder))
 
     @property
@@ -118,7 +119,7 @@ class Winners:
         Raises:
             ConfigError: No winner or several match, or a custom component is missing.
         """
-        _, given = _custom_method(method) or (method, {})
+        _, given = custom_method(method) or (method, {})
         classes = _classes(method)
         winner = self._find(self.candidates(method, label), changes, swept)
         try:  # The preset may be valid only with the overrides, or would download its dataset.
@@ -195,7 +196,7 @@ class Winners:
 
 def _classes(method: Any) -> dict[str, Any]:
     """Return a custom method's class and then its parents, by name; {} for a built-in method."""
-    _, given = _custom_method(method) or (method, {})
+    _, given = custom_method(method) or (method, {})
     algorithm: Any = given.get("algorithm.name") or (given and type(given["algorithm"]))
     return {kind.__name__: kind for kind in algorithm.__mro__} if algorithm else {}
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from fedscale.config import ConfigError, RunConfig, preset
-from fedscale.config.presets import _preset_source
+from fedscale.config._custom_methods import preset_source
 from fedscale.data.component import source_domains
 from fedscale.local.base import training_rounds
 from fedscale.part import overrides_hook
@@ -106,7 +106,7 @@ def _from_benchmark(
         for key, run in examples.items()
         if run.scale == "pretrained"
         and run.prompts
-        and run.backbone == preset(_preset_source(run), run.scale).backbone
+        and run.backbone == preset(preset_source(run), run.scale).backbone
     }
     if not seconds or len(seconds) < len(examples) or plan.request.until is not None:
         return []

@@ -14,6 +14,7 @@ from fedscale.config import ConfigError, RunConfig
 from fedscale.data.component import source_domains
 from fedscale.models.full.custom import ModuleBackbone
 from fedscale.records import _logs, checkpoint, files, packs, reading, reuse
+from fedscale.records._copying import copy_checkpoints, copy_stopped, stored_run_ids
 from fedscale.records.listing import folder_of, list_results
 from fedscale.sweep._counting import counted
 
@@ -64,7 +65,7 @@ class Ledger:
             names = [] if self._fresh_since else reading.sweeps(root)
         except files.StoreError:  # no permission to list the results folder
             return {}
-        return {name: reuse._stored_run_ids(root, name) for name in names if name != sweep}
+        return {name: stored_run_ids(root, name) for name in names if name != sweep}
 
     @cached_property
     def _lengths(self) -> list[int]:
@@ -142,9 +143,9 @@ class Ledger:
         """
         (root, sweep), (sources, configs) = self.place, self._find_elsewhere(runs)
         if ended:
-            copied = reuse._copy_stopped(root, sources, sweep, configs, labels, ended)
+            copied = copy_stopped(root, sources, sweep, configs, labels, ended)
         else:
-            copied = reuse._copy_checkpoints(root, sources, sweep, configs, labels)
+            copied = copy_checkpoints(root, sources, sweep, configs, labels)
         self._existing.update(copied)
         return len(copied)
 

@@ -30,6 +30,8 @@ class SweepSpec(Protocol):
     about: str
     advice: str
     report: Report | None
+    _algorithms: dict[str, Any]
+    """The custom methods as the user gave them, by name."""
 
     def check(self, request: Request) -> None:
         """Raise ConfigError if the sweep is invalid or conflicts with the options in `request`."""

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 from fedscale.benchmarks._base import Benchmark
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
-from fedscale.config import ConfigError, RunConfig, parse_overrides, preset
+from fedscale.config import ConfigError, RunConfig, _benchmarks, parse_overrides, preset
 from fedscale.config._benchmarks import find as find_benchmark
-from fedscale.config.presets import _choose_benchmark, _custom_method
+from fedscale.config._custom_methods import custom_method
 from fedscale.part import Part
 from fedscale.records import reading, schemas
 from fedscale.records.tuning import read as read_selections
@@ -165,11 +165,11 @@ class Sweep:
     def _experiment(self, flags: Mapping[str, Any]) -> dict[str, Any]:
         """Return the fields of `Request` that a benchmark affects. The `flags` take priority."""
         scale, objective = flags["scale"], flags.get("objective") or self.objective
-        chosen = _choose_benchmark(scale, flags.get("benchmark") or self.benchmark)
+        chosen = _benchmarks.choose(scale, flags.get("benchmark") or self.benchmark)
         folder = flags.get("start_from") or self.start_from
         if winners := Winners.load(folder) if folder else None:
             scale = winners.scale(chosen.name if chosen else scale)
-            chosen = _choose_benchmark(scale, chosen)
+            chosen = _benchmarks.choose(scale, chosen)
             objective = objective or ("" if self.metric else winners.objective)
         if chosen and not (objective or self.metric):
             objective = chosen.objective
@@ -596,7 +596,7 @@ def _named_methods(methods: Any) -> tuple[tuple[str, ...], dict[str, Any]]:
     """Return the names of one or several methods, and the custom algorithms among them by name."""
     names, algorithms = list[Any](), dict[Any, Any]()
     for method in [methods] if isinstance(methods, str | type | Part) else methods:
-        name, overrides = _custom_method(method) or (method, {})
+        name, overrides = custom_method(method) or (method, {})
         if overrides and algorithms.setdefault(name, method) != method:
             raise ConfigError(
                 f"method={name}: two algorithms have this class name, so they would share a row; "

@@ -7,7 +7,8 @@ import re
 from functools import lru_cache
 from typing import NamedTuple
 
-from fedscale.data.settings_files import _split_header, _Table, _to_number, read_unchanged
+from fedscale.data._text_tables import TextTable, split_header, to_number
+from fedscale.data.settings_files import read_unchanged
 from fedscale.timing.devices import Device
 
 _NAMES = {
@@ -53,7 +54,7 @@ def read_device_file(path: str, digest: str) -> DeviceFile:
     """Read a CSV file of devices whose SHA-256 must equal `digest`."""
     try:
         lines = read_unchanged(path, digest, comments=True)
-        return _parse(_split_header(lines, lambda row: sum(map(bool, map(_title, row))) > 1))
+        return _parse(split_header(lines, lambda row: sum(map(bool, map(_title, row))) > 1))
     except ValueError as error:
         raise ValueError(f"devices.file={path}: {error}") from None
 
@@ -128,7 +129,7 @@ def _columns(header: list[str], notes: list[str]) -> dict[str, tuple[int, str]]:
     return columns
 
 
-def _parse(table: _Table) -> DeviceFile:
+def _parse(table: TextTable) -> DeviceFile:
     header, rows, notes = table
     if rows and not re.search(r"\d|#", "".join(rows[0][1])):  # The units have their own row.
         units, rows = rows[0][1] + [""] * len(header), rows[1:]
@@ -162,7 +163,7 @@ def _parse(table: _Table) -> DeviceFile:
             raise ValueError(f"line {number}: {error}") from None
         clients.append(cells[client_column[0]] if client_column else "")
     strict = bool(client_column and header[client_column[0]].lower().startswith("client"))
-    if strict and "" in clients and any(_to_number(client) is not None for client in clients):
+    if strict and "" in clients and any(to_number(client) is not None for client in clients):
         raise ValueError(
             f"line {rows[clients.index('')][0]} of the CSV file has no client ID; fill it in, or "
             "remove the client column to assign the devices in row order"
@@ -183,7 +184,7 @@ def _value(name: str, cell: str, unit: str, decimal_commas: bool) -> float:
             f"the device's {name} is {cell!r}, which is ambiguous; write the number without a "
             "thousands separator, such as 1500 or 1.5 instead of 1,500"
         )
-    number, factor = _to_number(digits), _factor(name, own_unit or unit)
+    number, factor = to_number(digits), _factor(name, own_unit or unit)
     if number is None or factor is None:
         raise ValueError(
             f"the device's {name} is {cell!r} but must be a number; correct this cell of the CSV "

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -18,6 +18,9 @@ from fedscale.models.prompted.promptless import Promptless
 from fedscale.part import RunSettings
 from fedscale.payload import DRAWS, Payload
 from fedscale.timing.fleet import SimulationError
+
+if TYPE_CHECKING:
+    from fedscale.models.learner import Learner
 
 PROBE_SAMPLES = 64
 """The largest batch on which operations are counted."""
@@ -113,13 +116,13 @@ def count_flops(work: Callable[[], Any]) -> int:
 
 
 def flops_per_sample(
-    run: RunSettings, learner: Any, dataset: Any, model: Payload
+    run: RunSettings, learner: Learner, dataset: Any, model: Payload
 ) -> tuple[float, float]:
     """Return the FLOPs per sample for (computing a gradient, extracting features) with `model`.
 
     Both counts include frozen layers. A count is 0 if the run does not perform that operation.
     """
-    if given := run.devices.sample_flops:
+    if run.devices and (given := run.devices.sample_flops):
         return given, given / 3
     size = min(PROBE_SAMPLES, len(dataset.train), run.local.batch_size if run.trains else 4)
     rows = np.linspace(0, len(dataset.train) - 1, size).astype(np.int64)
@@ -128,13 +131,12 @@ def flops_per_sample(
         model = model | {DRAWS: torch.zeros(1, dtype=torch.int64)}
 
     def inputs() -> torch.Tensor:
-        prepare = learner.inputs
-        if isinstance(getattr(learner, "model", None), Promptless):
-            prepare = Promptless(learner.model.model).tokens  # Bypass the feature cache.
+        prepare: Callable[..., torch.Tensor] = learner.inputs
+        if isinstance(frozen := getattr(learner, "model", None), Promptless):
+            prepare = Promptless(frozen.model).tokens  # Bypass the feature cache.
         return OnDemand(dataset.train, rows, prepare)[torch.arange(size)].to(learner.device)
 
-    gradient, forward, threads = 0, 0, passes._threads
-    passes.use_threads(1)
+    gradient, forward, threads = 0, 0, passes.use_threads(1)
     try:
         if run.trains:
             with torch.compiler.set_stance("force_eager") if run.compile else nullcontext():

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, cast
 
 import numpy as np
 
 from fedscale.graphs.rounds import gossip_matrix
 from fedscale.records.timeline import COMPUTING, RECEIVING, SENDING
+from fedscale.regimes.asynchronous import AsyncGossip
 from fedscale.steps.mixing import Mixing
 from fedscale.steps.step import Step
 from fedscale.steps.waves import GossipWave, count_clients, uniform_step
@@ -42,7 +43,8 @@ class AsyncGossipClock(EventClock):
 
     def _initialize(self) -> None:
         super()._initialize()
-        self.in_pairs, self.clients = self.run.regime.in_pairs(self.run), self.run.data.clients
+        regime = cast(AsyncGossip, self.run.regime)
+        self.in_pairs, self.clients = regime.in_pairs(self.run), self.run.data.clients
         self.link_free = [[0.0] * self.clients, [0.0] * self.clients]
         self.processed = self.fleet.processed(np.arange(self.clients))
         # A client without data pauses like the largest one, or it would exchange incessantly.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from typing import ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple, cast
 
 import numpy as np
 
 from fedscale.records.timeline import COMPUTING, RECEIVING, SENDING
+from fedscale.regimes.asynchronous import AsyncServer
 from fedscale.steps.step import Step
 from fedscale.steps.waves import ServerWave, uniform_step
 from fedscale.timing.events import ARRIVED, COMPUTED, STARTED, EventClock
@@ -42,14 +43,18 @@ class AsyncServerClock(EventClock):
         *("version", "vacancies", "link_free"),
     )
 
+    @property
+    def _regime(self) -> AsyncServer:
+        return cast(AsyncServer, self.run.regime)
+
     def _initialize(self) -> None:
         super()._initialize()
         self.version, self.link_free = 0, [0.0, 0.0]
-        self.vacancies = self.run.regime.concurrent_clients(self.run)
+        self.vacancies = self._regime.concurrent_clients(self.run)
         self._push(0.0, STARTED)
 
     def _plan(self, round: int) -> Step:
-        updates, size = self.run.regime.round_shape(self.run)
+        updates, size = self._regime.round_shape(self.run)
         busy = {event[3] for event in self.queue}
         buffers = []
         for _ in range(updates):
@@ -130,10 +135,10 @@ class AsyncServerClock(EventClock):
         waves = []
         for index, group in reversed([*enumerate(groups)]):
             ids, bases, versions = np.array(sorted(each for buffer in group for each in buffer)).T
-            scales = np.array([*map(self.run.regime.weight, (versions - bases).tolist())])
+            scales = np.array([*map(self._regime.weight, (versions - bases).tolist())])
             members = [np.array([each.client for each in buffer]) for buffer in group]
             step = uniform_step(round, self.run.data.clients, ids, index)
-            version, changes = group[0][0].version, self.run.regime._uploads_changes
+            version, changes = group[0][0].version, self._regime._uploads_changes
             waves.append(ServerWave(step, version, bases, scales, members, in_use, changes))
             in_use |= {*bases.tolist()}
         return waves[::-1]

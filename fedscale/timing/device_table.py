@@ -9,9 +9,10 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 from pydantic import model_validator
 
+from fedscale.data._text_tables import to_number
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.custom.table import join_first, name_key, normalize_name
-from fedscale.data.settings_files import _to_number, file_hash, with_file_hash
+from fedscale.data.settings_files import file_hash, with_file_hash
 from fedscale.part import RunSettings
 from fedscale.timing._device_file import read_device_file
 from fedscale.timing.devices import Device, Devices
@@ -135,7 +136,7 @@ def _numbers(ids: Sequence[str]) -> list[int]:
 
 def _id_key(name: str) -> str:
     """Normalize a client ID, so that North equals north, and 7.0 and 007 equal 7."""
-    number = int(name) if name.isdecimal() else _to_number(name)
+    number = int(name) if name.isdecimal() else to_number(name)
     return name_key(name) if number is None or number % 1 else str(int(number))
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, NamedTuple
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, NamedTuple, cast
 
 import numpy as np
 from pydantic import Field
 
 from fedscale.part import NotNegative, Part, Positive, RunSettings
+from fedscale.regimes.base import SamplingRegime
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
@@ -128,7 +129,7 @@ class Devices(Part):
         elif not regime._accepts_cohorts():
             reason = f"{regime.as_setting} has no server that waits for a cohort"
             ignored |= dict.fromkeys(("deadline", "over_selection", "late"), reason)
-        elif not regime.samples_clients:
+        elif not cast(SamplingRegime, regime).samples_clients:
             ignored["over_selection"] = "all clients already train in every round"
         if not (regime.server or regime.origin or regime.key == "tthf"):
             ignored["server_bandwidth"] = f"{regime.as_setting} has no server"
@@ -140,7 +141,7 @@ def effective_devices(run: RunSettings) -> Devices:
 
     For example, `deadline` is reset in a gossip run, which has no server to enforce it.
     """
-    devices: Devices = run.devices
+    devices = cast(Devices, run.devices)
     fields = type(devices).model_fields
     return devices.model_copy(update={k: fields[k].default for k in devices.ignored_settings(run)})
 

@@ -131,10 +131,12 @@ for _name in f"{_USES} {_OPERATORS}".split():
 def require_public_schedule(run: RunSettings, classes: int) -> None:
     """Plan all rounds of a custom protocol; raise a ConfigError if it reads the clients' data."""
     regime, clients = run.regime, run.data.clients
-    if not custom_hooks(regime, *SCHEDULE):
+    if run.privacy is None or not custom_hooks(regime, *SCHEDULE):
         return
     shapes = {"samples": (clients,), "labels": (clients, classes)}
-    hidden = {key: _Hidden(f'client_stats["{key}"]', shape) for key, shape in shapes.items()}
+    hidden: dict[str, Any] = {
+        key: _Hidden(f'client_stats["{key}"]', shape) for key, shape in shapes.items()
+    }
     with suppress(Exception):  # The run itself reports other errors, with their location.
         groups = regime.groups(run, {**hidden})
         client_stats = hidden | ({"cluster": groups.places(clients)} if groups else {})

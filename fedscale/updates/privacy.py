@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, cast
 
 import numpy as np
 from pydantic import Field
@@ -21,6 +21,7 @@ from fedscale.part import (
 )
 from fedscale.payload import BUFFERS, Payload
 from fedscale.regimes.base import Regime, cohort_size
+from fedscale.regimes.server import Server
 from fedscale.steps.mixing import SparseVector
 from fedscale.updates import accounting
 from fedscale.updates._guarantee import hide_client_data, require_guarantee, require_public_schedule
@@ -116,7 +117,8 @@ class Privacy(UpdateTransform):
         """
         if not self.is_central(run):
             return 1.0
-        return float(run.regime.clients_per_round / run.data.clients or run.regime.participation)
+        server = cast(Server, run.regime)
+        return float(server.clients_per_round / run.data.clients or server.participation)
 
     def sample_cohort(self, run: RunSettings, round: int) -> SparseVector:
         """Sample each client independently for a round and return a mask of those selected.

@@ -12,6 +12,7 @@ ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "fedscale"
 LAYERS = [
     {
+        "bytecode",
         "part",
         "payload",
         "lazy",
@@ -40,8 +41,10 @@ COMPAT_LEAVES = {
     f"fedscale.compat.{name}"
     for name in ("_member_names", "decorators", "locations", "members", "renames")
 }
-SHARED = {*COMPAT_LEAVES, "fedscale.install", "fedscale.records.keys"}
+SHARED = {*COMPAT_LEAVES, "fedscale._bytecode", "fedscale.install", "fedscale.records.keys"}
 """Modules that import only each other, so that every layer may use them."""
+FORWARD_REFERENCES = {"fedscale", "fedscale.part"}
+"""Modules that name classes of all layers for type checkers: the exports, and the hooks' types."""
 
 
 def name_of(path: Path) -> str:
@@ -91,7 +94,7 @@ def internal_imports():
     return [
         (module, name)
         for module, path in MODULES.items()
-        for name in sorted(imports(path, types=True) - SHARED)
+        for name in sorted(imports(path, types=module not in FORWARD_REFERENCES) - SHARED)
         if subpackage(module) and name.startswith("fedscale.")
     ]
 
@@ -131,15 +134,42 @@ def test_every_module_has_a_layer():
 
 
 def test_there_are_no_import_cycles():
-    """Function-level and annotation imports count. The package's lazy exports do not."""
+    """Function-level and annotation imports count, except for the forward references."""
     graph = nx.DiGraph(
         (module, name)
         for module, path in MODULES.items()
-        for name in imports(path, types=module != "fedscale") & KNOWN
+        for name in imports(path, types=module not in FORWARD_REFERENCES) & KNOWN
     )
     assert not list(nx.selfloop_edges(graph))
     groups = [group for group in nx.strongly_connected_components(graph) if len(group) > 1]
     assert not groups, [nx.find_cycle(graph.subgraph(group)) for group in groups]
+
+
+def borrowed_names(path: Path):
+    """Yield the (module, name) pairs that a file imports or reads as `module.name`."""
+    nodes, modules = list(ast.walk(syntax_tree(path))), {}
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom) and node.module in KNOWN:
+            for alias in node.names:
+                if (name := f"{node.module}.{alias.name}") in KNOWN:
+                    modules[alias.asname or alias.name] = name
+                else:
+                    yield node.module, alias.name
+    for node in nodes:
+        if isinstance(node, ast.Attribute) and getattr(node.value, "id", None) in modules:
+            yield modules[node.value.id], node.attr
+
+
+def test_underscore_definitions_stay_in_their_package():
+    assert_none(
+        (
+            f"{module} uses {home}.{name}"
+            for module, path in MODULES.items()
+            for home, name in borrowed_names(path)
+            if name[0] == "_" and name[:2] != "__" and subpackage(home) != subpackage(module)
+        ),
+        "A definition that packages share belongs in a private module, under a plain name",
+    )
 
 
 def imports_outside(package, allowed):

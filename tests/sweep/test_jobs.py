@@ -16,7 +16,7 @@ from fedscale import machine
 from fedscale.cli import cli
 from fedscale.data import sources
 from fedscale.engine.orchestrator import RoundOrchestrator
-from fedscale.records import packs, provenance, reuse
+from fedscale.records import _copying, packs, provenance
 from fedscale.sweep import _requeue, downloads, tune_runner
 from fedscale.sweep.options import run_command
 from tests.models.test_hub_downloads import forget_models, server  # noqa: F401
@@ -149,7 +149,7 @@ def test_collecting_reuses_completed_runs_and_the_latest_checkpoints(trains, mon
 
 def test_checkpoints_of_other_versions_are_not_copied(trains, monkeypatch):
     trains(2, name="part", seeds=1)
-    monkeypatch.setattr(reuse, "versions", lambda: "{}")
+    monkeypatch.setattr(_copying, "versions", lambda: "{}")
     assert trains(name="all", seeds=1) == 3
 
 

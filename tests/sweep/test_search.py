@@ -11,7 +11,7 @@ import pytest
 from rich.console import Console
 
 from fedscale.config import ConfigError
-from fedscale.records import checkpoint, packs, reading, reuse
+from fedscale.records import _copying, checkpoint, packs, reading
 from fedscale.records import journal as records_journal
 from fedscale.records.journal import SearchJournalError
 from fedscale.report import importance
@@ -465,7 +465,7 @@ def test_runs_are_copied_from_other_sweeps(tmp_path, capsys, monkeypatch):
     assert (row["label"], row["case"], row["sweep"]) == ("mine", "", "other")
     assert checkpoint.resumable(str(tmp_path), "other", run.run_id).round == run.total_steps
     assert len(planned("third", "mine", fresh=True).grid) == 2
-    monkeypatch.setattr(reuse, "versions", lambda: "{}")
+    monkeypatch.setattr(_copying, "versions", lambda: "{}")
     assert len(planned("fourth", "mine").grid) == 2, "other versions may round otherwise"
 
 

@@ -14,9 +14,9 @@ from contextlib import suppress
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
+from fedscale.data.custom._text_limits import check_example_sizes
 from fedscale.data.custom.frame import MAX_CATEGORIES, Frame, _is_string, is_prose
 from fedscale.data.custom.table import LABELS, SAMPLES, BadDataError, Info, join_first, name_key
-from fedscale.data.custom.texts import _check_example_sizes
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -232,7 +232,7 @@ def encode_examples(table: pa.Table) -> list[str]:
             messages = _to_messages(row, chat_columns)
         except BadDataError as error:
             raise BadDataError(f"example {number:,}: {error}") from None
-        _check_example_sizes([sum(len(message["content"]) for message in messages)], number)
+        check_example_sizes([sum(len(message["content"]) for message in messages)], number)
         examples.append(json.dumps(messages, ensure_ascii=False))
     return examples
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedscale.data.custom import parsing
+from fedscale.data.custom._text_limits import check_example_sizes
 from fedscale.data.custom.labels import similar_names
 from fedscale.data.custom.table import TEXT_COLUMNS, BadDataError, Info, join_first, name_key
-from fedscale.data.custom.texts import _check_example_sizes
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -271,7 +271,7 @@ def _check_text_sizes(table: pa.Table, requested: str) -> None:
 
     for name in table.column_names:
         if name_key(name) in (*TEXT_COLUMNS, name_key(requested)) and _is_string(table[name]):
-            _check_example_sizes(pc.binary_length(table[name]).fill_null(0).to_numpy())
+            check_example_sizes(pc.binary_length(table[name]).fill_null(0).to_numpy())
 
 
 def format_ignored(left: dict[str, str]) -> str:

@@ -14,7 +14,7 @@ import numpy as np
 from fedscale.data.custom.frame import Frame
 from fedscale.data.custom.table import EncodedImages, RawSplit, normalize_name
 from fedscale.data.custom.texts import Texts
-from fedscale.identity.modules import _hash_file
+from fedscale.identity._files import hash_file
 from fedscale.machine import cpu_count
 from fedscale.records.files import StoreError, write_bytes
 
@@ -40,7 +40,7 @@ def hash_files(place: str, files: Sequence[File], root: Path) -> str:
     except OSError:
         pass
     with ThreadPoolExecutor(min(8, 2 * cpu_count())) as pool:
-        contents = list(pool.map(_hash_file, (file.path for file in files), chunksize=64))
+        contents = list(pool.map(hash_file, (file.path for file in files), chunksize=64))
     combined = hashlib.sha256()
     for file, content in zip(files, contents, strict=True):
         combined.update(_encode_name(file.name) + content)
@@ -105,7 +105,7 @@ def hash_splits(tables: tuple[RawSplit, RawSplit | None]) -> str:
                     content.update(hash_arrays(array).encode())
                 continue
             for source in map(part.get, range(len(part))):
-                content.update(_hash_file(source) if isinstance(source, str) else source or b"none")
+                content.update(hash_file(source) if isinstance(source, str) else source or b"none")
         for each in (table.labels, table.clients)[masks:]:
             content.update(b"none" if each is None else "\0".join(map(str, each.tolist())).encode())
     return content.hexdigest()

@@ -2,28 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import ClassVar
 
 import numpy as np
 
-from fedscale.data.custom.table import BadDataError
-
 TEXT = "text"
 """The `dtype` in the metadata of a text dataset."""
-_MAX_EXAMPLE_BYTES = 10_000_000
-"""The limit of one example's size. Tokenizers need over 100 bytes of memory per character."""
-
-
-def _check_example_sizes(sizes: Sequence[int] | np.ndarray, first: int = 1) -> None:
-    """Raise a BadDataError if one of the examples, numbered from `first`, has too many bytes."""
-    if len(sizes) and (size := max(sizes)) > _MAX_EXAMPLE_BYTES:
-        number = first + int(np.argmax(sizes))
-        raise BadDataError(
-            f"example {number:,} has {size / 1e6:,.1f} MB of text, but the limit is "
-            f"{_MAX_EXAMPLE_BYTES / 1e6:g} MB; shorten it or split it into several"
-        )
 
 
 @dataclass(frozen=True, eq=False)

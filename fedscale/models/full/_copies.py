@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.parameter import UninitializedBuffer, is_lazy
 
-from fedscale.identity.code import _referenced_names
+from fedscale._bytecode import referenced_names
 from fedscale.models._state import contents, reachable, tensor_hooks
 
 _HOOKS = "_hooks_of_parameters"
@@ -111,7 +111,7 @@ def _owned(module: nn.Module) -> set[int]:
 def _globals(function: FunctionType) -> dict[str, Any]:
     if (function.__module__ or "").partition(".")[0] in ("fedscale", "torch"):
         return {}
-    names = function.__globals__.keys() & {*_referenced_names(function.__code__)}
+    names = function.__globals__.keys() & {*referenced_names(function.__code__)}
     return {name: function.__globals__[name] for name in names}
 
 

@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from fedscale.identity.code import _referenced_names
+from fedscale._bytecode import referenced_names
 from fedscale.models._calling import arguments_for, select_prediction
 from fedscale.models._plain import has_global_hooks
 from fedscale.models._state import contents, tensor_hooks
@@ -388,7 +388,7 @@ class _Tracer:
 
         allowed = {each.__name__: each for each in _BUILTINS} | {"len": length, "super": parent}
         names: dict[str, Any] = {"__builtins__": {}}
-        for name in _referenced_names(code):
+        for name in referenced_names(code):
             if name in function.__globals__:
                 names[name] = self._outside(function.__globals__[name], name)
             else:

@@ -15,7 +15,7 @@ from types import CodeType, FunctionType
 
 from torch import nn
 
-from fedscale.identity.code import _referenced_names
+from fedscale._bytecode import referenced_names
 from fedscale.models._state import reachable
 
 _ENTRY_POINTS = "__call__", "forward", "loss", "train"
@@ -61,7 +61,7 @@ def _written_names(root: nn.Module) -> tuple[dict[type, set[str]], set[str]]:
         seen.add(function)
         for name, on_self in _writes(function.__code__):
             (by_class[owner] if owner and on_self else anywhere).add(name)
-        for name in _referenced_names(function.__code__):
+        for name in referenced_names(function.__code__):
             pending += methods[name]
             if isinstance(helper := function.__globals__.get(name), FunctionType):
                 pending.append((None, helper))

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Mapping, Set
 from functools import lru_cache, partial
 from types import FunctionType
-from typing import Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
 
@@ -25,6 +25,9 @@ from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.problem import Problem
 from fedscale.part import Clients, Count, RunSettings, overrides_hook
 from fedscale.payload import Payload
+
+if TYPE_CHECKING:
+    from fedscale.models.learner import Learner
 
 
 class ModuleBackbone(Backbone):
@@ -147,7 +150,7 @@ class ModuleBackbone(Backbone):
         needs += (algorithm and overrides_hook(algorithm, "client_update"), _plain_reason(run))
         return self.origin, tuple(self.model_dump().items()), run.seed, *needs
 
-    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
+    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
         """Build the `Stacked` learner, which chooses between the plain path and the fast ones."""
         from fedscale.models.full.stacked import Stacked
 

@@ -37,13 +37,6 @@ def preserve_rng_state(device: torch.device, needed: bool = True) -> AbstractCon
     return torch.random.fork_rng([device] * (device.type == "cuda"), needed)
 
 
-def _seed_rng(seed: int, device: torch.device) -> None:
-    """Seed the generators of the CPU and `device`; `torch.manual_seed` takes far longer."""
-    torch.default_generator.manual_seed(seed)
-    if device.type == "cuda":
-        torch.cuda.manual_seed(seed)
-
-
 def rng_state(device: torch.device) -> bytes:
     """Return the state of PyTorch's global generators for the CPU and the given device."""
     states = [torch.get_rng_state()]

@@ -39,6 +39,7 @@ from fedscale.models._calling import (
 )
 from fedscale.models._modules import is_layer
 from fedscale.models._plain import same_values
+from fedscale.models._seeding import seed_rng
 from fedscale.models.full._writes import written_tensors
 from fedscale.models.full.adapters import (
     Adapter,
@@ -46,7 +47,7 @@ from fedscale.models.full.adapters import (
     has_narrow_groups,
     supports_factors,
 )
-from fedscale.models.full.dropout import NoDropout, _seed_rng, preserve_rng_state, rng_state
+from fedscale.models.full.dropout import NoDropout, preserve_rng_state, rng_state
 from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.lora import LoRA, _check_rank
 from fedscale.payload import BUFFERS, Outputs, Payload
@@ -400,7 +401,7 @@ class Network:
         seed = self.random_in_eval and not training
         with NoDropout() if disable else nullcontext(), preserve_rng_state(device, seed):
             if seed:
-                _seed_rng(0, device)
+                seed_rng(0, device)
             yield
 
     def _mutable_buffers(self, x: Tensor, initial: Tensors, stateless: bool) -> dict[str, str]:

@@ -12,7 +12,8 @@ from torch.overrides import TorchFunctionMode
 
 from fedscale import seeds
 from fedscale.models._plain import ClientModule, PlainPath
-from fedscale.models.full.dropout import ClientDropout, _seed_rng, rng_state
+from fedscale.models._seeding import seed_rng
+from fedscale.models.full.dropout import ClientDropout, rng_state
 from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.full.network import Network
 from fedscale.models.side_effects import find_hidden_state
@@ -145,7 +146,7 @@ class ModelProbe:
     def _hidden_state(self, path: PlainPath, client: ClientModule) -> list[str]:
         @torch.enable_grad()
         def logits(x: Tensor) -> Tensor:
-            _seed_rng(0, self.device)
+            seed_rng(0, self.device)
             client.load(self.payload, 0)
             return path.forward(client.module, x, training=True).detach()
 

@@ -23,6 +23,7 @@ from fedscale.tasks.causal_lm import Tokens
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
+    from fedscale.models.learner import Learner
 
 
 class Language(HuggingFaceBackbone):
@@ -296,7 +297,7 @@ class Language(HuggingFaceBackbone):
             model = library.build(self.model, weights).requires_grad_(True)
         return full.CausalLM(model) if self.model.causal else full.Encoder(model, classes)
 
-    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Any:
+    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
         """Create the `Learner`, which trains and evaluates this model for many clients at once."""
         from fedscale.models.language import layers, prompted
         from fedscale.models.language.learner import LanguageLearner

@@ -24,8 +24,9 @@ def adapter_files(run: RunSettings, learner: Any, payload: Payload) -> dict[str,
     Raises:
         ConfigError: PEFT cannot represent the trained parameters.
     """
-    source = run.backbone.model
-    if run.backbone.train == "lora":
+    backbone: Any = run.backbone
+    source = backbone.model
+    if backbone.train == "lora":
         config, tensors = _lora(learner.lora, payload)
     else:
         prompts = payload["prompts"][0]
@@ -43,7 +44,7 @@ def adapter_files(run: RunSettings, learner: Any, payload: Payload) -> dict[str,
     base, revision = (str(folder), None) if folder else hub.split_revision(source.repo)
     config |= {
         "task_type": "CAUSAL_LM" if source.causal else "FEATURE_EXTRACTION",
-        "base_model_name_or_path": base if run.backbone.weights == "pretrained" else None,
+        "base_model_name_or_path": base if backbone.weights == "pretrained" else None,
         "revision": revision,
         "inference_mode": True,
     }

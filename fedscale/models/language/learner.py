@@ -61,7 +61,10 @@ class LanguageLearner(Learner):
     The frozen weights are loaded on first use, so planning a run does not need them.
     """
 
+    part: Any
+    """The `Language` backbone, whose module imports this one."""
     device: torch.device
+    width: int
     sharing = 1
     min_clients = 4
     """How many clients the engine trains together even if their adapters are large. Their sequences

@@ -16,8 +16,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedscale.data.catalogue import Dataset, Split
+from fedscale.data.custom._text_limits import MAX_EXAMPLE_BYTES, check_example_sizes
 from fedscale.data.custom.conversations import as_pair, example_columns
-from fedscale.data.custom.texts import _MAX_EXAMPLE_BYTES, Texts, _check_example_sizes
+from fedscale.data.custom.texts import Texts
 from fedscale.data.partitioning import Partition
 from fedscale.tasks.causal_lm import TOKEN_FLAG
 
@@ -88,7 +89,7 @@ class SequenceSplit(Split):
 
 def _check_sizes(texts: Any) -> None:
     """Raise a ValueError if one of the `Texts` is too long to be tokenized."""
-    _check_example_sizes(np.diff(texts.ends, prepend=0))
+    check_example_sizes(np.diff(texts.ends, prepend=0))
 
 
 def encode_pairs(
@@ -307,7 +308,7 @@ def tokenize_texts(texts: Texts, tokenizer: Any, marked: bool) -> TokenizedTexts
 
     def read() -> Iterator[np.ndarray]:
         os.environ.setdefault("TOKENIZERS_PARALLELISM", "true")  # avoids a warning about forking
-        batches = np.arange(len(texts)) // BATCH_SIZE + texts.ends // _MAX_EXAMPLE_BYTES
+        batches = np.arange(len(texts)) // BATCH_SIZE + texts.ends // MAX_EXAMPLE_BYTES
         for rows in np.split(np.arange(len(texts)), np.flatnonzero(np.diff(batches)) + 1):
             batch = [texts[row] for row in rows]
             for ids in tokenizer(batch, add_special_tokens=marked)["input_ids"]:

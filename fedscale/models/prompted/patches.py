@@ -20,7 +20,8 @@ def initial_prompts(clients: Clients) -> Tensor:
     prompts, ids = clients.run.prompts, list(clients.ids)
     distinct_ids = ids[:1] if prompts.init == "shared" else ids
     streams = seeds.initialization_streams(clients.run.seed, "prompts", distinct_ids, prompts.init)
-    samples = [sample_prompts(clients.model.model, prompts.held, rng) for rng in streams]
+    learner: Any = clients.model  # Only prompt learners have a frozen `model`.
+    samples = [sample_prompts(learner.model, prompts.held, rng) for rng in streams]
     return torch.stack(samples * (len(ids) // len(samples)))
 
 

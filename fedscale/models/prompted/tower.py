@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, cast
 
 import numpy as np
 import torch
@@ -117,6 +117,7 @@ class TextLearner(Learner):
 
     names: ClassVar[tuple[str, ...]] = ("prompts",)
     device: torch.device
+    width: int
     sharing = sys.maxsize  # all clients' prompts are encoded in one pass
 
     def __init__(
@@ -145,7 +146,9 @@ class TextLearner(Learner):
             )
         spec, place = run.backbone.spec, torch.device(device)
         tower = Tower(spec.width, problem.dataset.num_classes, run.seed, place)
-        return cls(run.prompts, module, spec, tower, DTYPES[precision], run.task)
+        return cls(
+            cast(TextSettings, run.prompts), module, spec, tower, DTYPES[precision], run.task
+        )
 
     @torch.no_grad()
     def inputs(self, images: np.ndarray) -> Tensor:

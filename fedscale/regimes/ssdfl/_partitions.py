@@ -10,7 +10,7 @@ import networkx as nx
 import numpy as np
 from scipy.sparse import csr_array
 
-from fedscale.graphs.mixing import _edge_weights
+from fedscale.graphs._metropolis import edge_weights
 from fedscale.graphs.topology import EdgeList
 from fedscale.regimes.ssdfl import _conductance as conductance
 from fedscale.regimes.ssdfl._fiedler import LANCZOS, Matrix, spectrum
@@ -168,7 +168,7 @@ def metropolis(n: int, u: np.ndarray, v: np.ndarray, lazy: bool) -> Matrix:
 
     The matrix is dense for up to 200 nodes and sparse for larger graphs.
     """
-    weights = _edge_weights(EdgeList(n, np.stack([u, v], 1))) / (2.0 if lazy else 1.0)
+    weights = edge_weights(EdgeList(n, np.stack([u, v], 1))) / (2.0 if lazy else 1.0)
     sums = np.bincount(u, weights, minlength=n) + np.bincount(v, weights, minlength=n)
     if n <= LANCZOS:
         dense = np.diag(1.0 - sums)

@@ -82,7 +82,7 @@ class Bounds:
         self, run: RunSettings, clusters: Sequence[Sequence[int]], client_stats: ClientStats
     ) -> None:
         """Precompute the constants of SSD-FL's convergence bounds for the given client clusters."""
-        regime = run.regime
+        regime: Any = run.regime  # The module of `Cycles` imports this one.
         local, self.eta, self.clusters = run.local, run.local.lr, clusters
         self.length = regime._training_steps(run) + regime.tau_r
         self.partitions = Partitions(run.graph.network(run), regime.lazy)

@@ -136,7 +136,7 @@ def form_groups(run: RunSettings, client_stats: ClientStats) -> Groups:
     """
     from fedscale.regimes.ssdfl._clusters import form_clusters
 
-    regime = run.regime
+    regime: Any = run.regime  # The module of `SSDFL` imports this one.
     options = {"split": regime.split, "order": regime.order}
     overrides = {name: value for name, value in options.items() if value != "by_rule"}
     formed = form_clusters(

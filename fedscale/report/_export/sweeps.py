@@ -12,11 +12,13 @@ import pandas as pd
 
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
-from fedscale.records import _baselines, _inherited, files, loading, schemas, store
+from fedscale.records import _baselines, _inherited, files, loading, store
+from fedscale.records._nested import leaves
 from fedscale.records.keys import OPTIONAL_SLOTS, fill_added_settings, selector_key
 from fedscale.records.tuning import Selection
 from fedscale.report import _objective, dispatch, legends, tables, tuning
 from fedscale.report._export import markup
+from fedscale.report._selections import selections_by_run_id
 
 VALIDATION = "-validation"
 """The suffix of the folder that holds a tuned sweep's trials."""
@@ -101,11 +103,11 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
 
 
 def _runs(sweep: str, table: pd.DataFrame, folder: files.Place) -> Iterator[Run]:
-    winners = tuning._by_run_id(tuning.all_selections(folder), table)
+    winners = selections_by_run_id(tuning.all_selections(folder), table)
     inherited = _inherited.read(folder)
     for row, name in zip(table.to_dict("records"), tables.run_names(table), strict=True):
         settings = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
-        settings |= schemas._leaves(fill_added_settings(json.loads(row["config"])))
+        settings |= leaves(fill_added_settings(json.loads(row["config"])))
         method = name if row["label"] else row["method"]
         settings |= {"method": method, "sweep": sweep, "benchmark": settings.get("scale", "")}
         settings = {"case": "", **settings, "seed": row["seed"]}

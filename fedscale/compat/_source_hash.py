@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import json
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
 
 import numpy as np
 
+from fedscale._bytecode import referenced_names
+from fedscale.config.run import RunConfig
 from fedscale.identity import modules
-from fedscale.identity.code import _referenced_names
+from fedscale.identity._sources import loaded_from
 from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH, identify
 from fedscale.part import Part
 from fedscale.records.keys import LATER
@@ -34,17 +36,6 @@ class SourceHash(NamedTuple):
     is_complete: bool
 
 
-_loaded_from: WeakKeyDictionary[type, tuple[ModuleType, ...]] = WeakKeyDictionary()
-
-
-def remember_source(cls: type[Part], *sources: ModuleType) -> None:
-    """Remember the modules that define a custom component, so that their source can be hashed.
-
-    `sources` starts with the module of `cls`, followed by the user modules imported with it.
-    """
-    _loaded_from[cls] = sources
-
-
 def source_hash(cls: type[Part]) -> SourceHash:
     """Hash a custom component's source as the older release ff312ef did, to find its saved runs."""
     hasher = _Hasher()
@@ -52,6 +43,20 @@ def source_hash(cls: type[Part]) -> SourceHash:
     used = {name.partition(".")[0] for name in (*identity.homes, *identity.read, *identity.late)}
     unseen = {name for name in used - hasher.packages if not _is_library(name)}
     return SourceHash(code, not unseen and not hasher.skipped_values)
+
+
+def changed_components(
+    original: Callable[[RunConfig, str], list[str]], config: RunConfig, stored: str
+) -> list[str]:
+    """Return the changed components, except those whose stored source hash still matches."""
+    tree = json.loads(stored)
+
+    def has_same_source(slot: str) -> bool:
+        code = tree.get(slot, {}).get("code", "")
+        is_source_hash = bool(config.code(slot)) and len(code) == SOURCE_HASH_LENGTH
+        return is_source_hash and source_hash(type(getattr(config, slot))).code == code
+
+    return [slot for slot in original(config, stored) if not has_same_source(slot)]
 
 
 class _Hasher:
@@ -65,7 +70,7 @@ class _Hasher:
         self.skipped_values = False
 
     def component(self, cls: type[Part]) -> str:
-        if sources := _loaded_from.get(cls):
+        if sources := loaded_from.get(cls):
             if modules.HASH not in vars(sources[0]):
                 return self._package(sources[0].__name__)
             self.packages |= {module.__name__.partition(".")[0] for module in sources}
@@ -115,7 +120,7 @@ class _Hasher:
                 pending.append(item.fget)
             elif isinstance(item, FunctionType) and item.__module__ == root.__module__:
                 texts |= {_source(item), *_bound_values(item)}
-                for value in map(item.__globals__.get, _referenced_names(item.__code__)):
+                for value in map(item.__globals__.get, referenced_names(item.__code__)):
                     if isinstance(value, list | tuple | dict | set):
                         texts.add(_text(value))
                     elif isinstance(value, _HASHED_GLOBALS):

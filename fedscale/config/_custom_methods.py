@@ -1,0 +1,39 @@
+"""Recognize a user's `Algorithm` where a method is expected."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from fedscale.algorithms._base import Algorithm
+from fedscale.config.run import METHOD_NAME, RunConfig
+from fedscale.config.settings import ConfigError, find_component_class
+from fedscale.methods import METHODS
+
+
+def custom_method(method: Any) -> tuple[str, dict[str, Any]] | None:
+    """Return the name and the overrides of FedAvg for an `Algorithm`; None for other methods.
+
+    `method` may be a class, an instance, FILE.py:Class or package.module:Class.
+    """
+    if isinstance(method, str) and (":" not in method or "," in method):
+        return None
+    is_class = isinstance(method, type) and issubclass(method, Algorithm)
+    if not isinstance(method, str | Algorithm) and not is_class:
+        raise ConfigError(
+            f"method={method!r:.60}: this is not a method; pass a name such as fedavg, or a "
+            "subclass of fs.Algorithm"
+        )
+    is_instance = isinstance(method, Algorithm)
+    kind = type(method) if is_instance else find_component_class(Algorithm, method)
+    if kind.__name__ in METHODS or not re.fullmatch(METHOD_NAME, kind.__name__):
+        raise ConfigError(
+            f"method={kind.__name__}: a custom method is named after its class, and this name is "
+            "taken or invalid; rename the class, using ASCII letters and digits"
+        )
+    return kind.__name__, {"algorithm": method} if is_instance else {"algorithm.name": kind}
+
+
+def preset_source(config: RunConfig) -> Any:
+    """Return the argument of `preset` from which a configuration started."""
+    return config.method if config.method in METHODS else type(config.algorithm)

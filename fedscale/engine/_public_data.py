@@ -1,0 +1,25 @@
+"""Load the separate dataset that `data.public` names."""
+
+from __future__ import annotations
+
+from fedscale.config import ConfigError, RunConfig
+from fedscale.data import catalogue
+from fedscale.data._public import as_public_split
+from fedscale.data.catalogue import Dataset, Split
+from fedscale.data.custom import loading
+from fedscale.data.custom.texts import Texts
+
+
+def load_public_dataset(run: RunConfig, dataset: Dataset, grey: bool) -> Split | None:
+    """Return the public samples in the format of `dataset`, or None if the run names none."""
+    name, sha256 = run.data.client_splits.public_dataset, run.data.public_sha256
+    if not name:
+        return None
+    try:
+        options = loading.ReadOptions()
+        public = loading.load(name, sha256, options, 0, 0) if sha256 else catalogue.load(name)
+        if isinstance(public.train.images[0], Texts) != run.backbone.texts:
+            raise ValueError("only one of the two datasets has texts; choose another dataset")
+        return as_public_split(run.backbone.read(run, public)[0], dataset, grey)
+    except (catalogue.DataUnavailableError, ValueError) as error:
+        raise ConfigError(f"data.public={name}: {error}") from None

@@ -1,0 +1,18 @@
+"""The modules from which custom components were loaded, which `compat._source_hash` reads."""
+
+from __future__ import annotations
+
+from types import ModuleType
+from weakref import WeakKeyDictionary
+
+from fedscale.part import Part
+
+loaded_from: WeakKeyDictionary[type, tuple[ModuleType, ...]] = WeakKeyDictionary()
+
+
+def remember_source(cls: type[Part], *sources: ModuleType) -> None:
+    """Remember the modules that define a custom component, so that their source can be hashed.
+
+    `sources` starts with the module of `cls`, followed by the user modules imported with it.
+    """
+    loaded_from[cls] = sources

@@ -1,0 +1,27 @@
+"""Derive a round's learning rates and update rule from the training settings."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from fedscale.local.base import Local, schedule_factor, training_rounds
+from fedscale.local.optimizers import SGD, Optimizer
+from fedscale.part import Clients
+
+
+def is_plain_sgd(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer only subtracts the gradient times the learning rate."""
+    extras = optimizer.weight_decay or optimizer.max_grad_norm
+    return type(optimizer) is SGD and not (optimizer.momentum or extras)
+
+
+def learning_rates(
+    local: Local, names: Sequence[str], round: int, clients: Clients | None
+) -> dict[str, float]:
+    """Return each parameter's current learning rate, after warm-up, decay and scheduling."""
+    round = (clients and clients.step.cycle) or round
+    scheduled = local.warmup_rounds or local.lr_schedule != "constant"
+    factor = (
+        schedule_factor(local, round, training_rounds(clients.run)) if clients and scheduled else 1
+    )
+    return {name: factor * local.rate(name, round) for name in names}

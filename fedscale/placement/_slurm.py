@@ -1,0 +1,11 @@
+"""Locate the batch script that starts Ray on a Slurm cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+
+def slurm_script() -> str:
+    """Return the text of clusters/slurm.sh, from the installed package or the checkout."""
+    paths = (Path(__file__).parents[depth] / "clusters" / "slurm.sh" for depth in (1, 2))
+    return next(path for path in paths if path.is_file()).read_text(encoding="utf-8")

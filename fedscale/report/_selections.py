@@ -1,0 +1,18 @@
+"""Match stored runs with the hyperparameters that tuning selected."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pandas as pd
+
+from fedscale.config.run import run_id_of
+from fedscale.records.tuning import Selection
+
+
+def selections_by_run_id(
+    selections: Sequence[Selection], records: pd.DataFrame
+) -> dict[str, Selection]:
+    """Map each winner's run ID, at every seed in `records`, to its selection."""
+    seeds = records["seed"].unique().tolist()
+    return {run_id_of({**s.content, "seed": seed}): s for s in selections for seed in seeds}
