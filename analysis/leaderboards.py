@@ -110,7 +110,8 @@ def render_page(text: str, leaderboards: Leaderboards) -> str:
 
 
 def plot(leaderboards: Leaderboards) -> Figure:
-    """Draw each method's mean, standard deviation and seeds, with one panel per benchmark."""
+    """Draw each method's mean, standard deviation and seeds, with one panel per comparison."""
+    leaderboards = {k: v for k, v in leaderboards.items() if len(v.scores) > 1} or leaderboards
     rows = max(len(stored.scores) for stored in leaderboards.values())
     figure = Figure(figsize=(3.6 * len(leaderboards), 1.0 + 0.28 * rows), layout="constrained")
     panels = figure.subplots(1, len(leaderboards), squeeze=False)[0]
