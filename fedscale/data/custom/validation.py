@@ -118,10 +118,8 @@ def _has_outlier(train: np.ndarray, mean: np.ndarray, std: np.ndarray) -> np.nda
     """Return a mask of the features whose variance comes almost entirely from a single outlier."""
     count = len(train)
     deviation = np.abs(train - mean).max(0)
-    remaining = np.maximum(
-        std**2 - deviation**2 / max(1, count - 1), 0
-    )  # variance without that value
-    suspects = (remaining < 0.01 * std**2) & (remaining > 0)
+    remaining = std**2 - deviation**2 / max(1, count - 1)  # the variance without that value
+    suspects = (remaining < 0.01 * std**2) & (std > 0)  # Rounding can make it zero or negative.
     for place in np.flatnonzero(suspects):  # a rare value is normal in a sparse column
         head = train[:1000, place]
         suspects[place] = np.unique(head, return_counts=True)[1].max() < len(head) / 2

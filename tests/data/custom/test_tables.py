@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.data.custom import cached, loading
+from fedscale.data.custom import cached, loading, validation
 from fedscale.data.custom.labels import hold_out
 from fedscale.data.custom.metadata import ReadOptions
 from fedscale.data.custom.table import BadDataError
@@ -275,6 +275,16 @@ def test_outlier_is_reported_and_clipped(caplog):
     assert "feature 1 has an extreme outlier (1e+09)" in caplog.text
     data = run.data.load()
     assert np.abs(next(data.train.groups(np.arange(96)))[1]).max() <= 10
+
+
+@pytest.mark.parametrize("value", [1e4, 1e9, 1e20])
+def test_an_outlier_of_any_size_is_found_but_not_in_a_constant_or_sparse_column(value):
+    for seed in range(20):
+        items = np.random.default_rng(seed).normal(size=(60, 3)).astype(np.float32)
+        items[:, 1:] = 0.1
+        items[0, :2] = value
+        notes = validation.find_problems(items, np.arange(60) % 2, np.arange(60) >= 50)
+        assert [note.split()[1] for note in notes if "outlier" in note] == ["1"]
 
 
 def test_channels_are_standardized_separately():
