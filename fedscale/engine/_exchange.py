@@ -89,5 +89,5 @@ def only_averages(context: RunContext) -> bool:
 
 
 def has_custom_hooks(context: RunContext) -> bool:
-    """Return whether a custom component takes part in aggregation, and may write in place."""
+    """Return whether aggregation calls a custom component, which may write in place."""
     return any(part.slot in ("merge", "local") for part in context.run.own_parts)
