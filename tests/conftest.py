@@ -85,12 +85,14 @@ def small_transformers(tmp_path_factory):
 
 
 @pytest.fixture
-def without_ray():
-    """Run the trials of sweeps in this process, which saves about 20 seconds."""
-    from tests.support.inline_tune import inline_tune
+def without_ray(monkeypatch):
+    """Run the trials of sweeps in this process, which saves about 20 seconds.
 
-    with inline_tune():
-        yield
+    The test's own `monkeypatch` is used, so that all replacements are undone in reverse order.
+    """
+    from tests.support.inline_tune import run_inline
+
+    run_inline(monkeypatch)
 
 
 @pytest.fixture

@@ -5,9 +5,7 @@ The GPUs are only declared to Ray, so placement is real but nothing computes on 
 
 import json
 import os
-import shutil
 import socket
-import tempfile
 import threading
 import time
 from collections import Counter
@@ -27,6 +25,7 @@ from fedscale.placement import capacity, local, sessions
 from fedscale.placement.capacity import Machine
 from tests.algorithms.examples import Noisy, Picky, network
 from tests.support import tabular
+from tests.support.cluster import SMALL_NODE, private_cluster
 from tests.support.tiny_run import KEYS, config
 
 HEAD = Machine(2, 0)
@@ -43,21 +42,10 @@ def loopback():
 @pytest.fixture(scope="module")
 def nodes():
     """A head of 2 CPUs and two machines of 4 CPUs and 1 declared GPU."""
-    from ray.cluster_utils import Cluster
-
-    folder = tempfile.mkdtemp(prefix="mn-", dir="/tmp")
-    local.root().mkdir(exist_ok=True)  # `Cluster` writes its address there.
-    small = {"object_store_memory": 100_000_000, "include_dashboard": False}
-    started = Cluster(
-        initialize_head=True, head_node_args={"num_cpus": 2, "temp_dir": folder, **small}
-    )
-    try:
-        started.add_node(num_cpus=4, num_gpus=1, memory=4 * 10**9, **small)
-        started.add_node(num_cpus=4, num_gpus=1, memory=4 * 10**9, **small)
+    with private_cluster(num_cpus=2) as started:
+        started.add_node(num_cpus=4, num_gpus=1, memory=4 * 10**9, **SMALL_NODE)
+        started.add_node(num_cpus=4, num_gpus=1, memory=4 * 10**9, **SMALL_NODE)
         yield started
-    finally:
-        started.shutdown()
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 @pytest.fixture(scope="module")

@@ -1,7 +1,5 @@
 """Losing a cluster node during a run does not change the results."""
 
-import shutil
-import tempfile
 import threading
 import time
 from functools import cache, partial
@@ -16,12 +14,12 @@ from fedscale.sweep import Request, Sweep, running, trial
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.progress import Display
 from tests.support import tabular
+from tests.support.cluster import SMALL_NODE, private_cluster
 from tests.support.tiny_run import KEYS, ONE_DOMAIN, config, finish, untimed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
-SMALL = {"object_store_memory": 100_000_000, "include_dashboard": False}
-NODE = {"num_cpus": 1, "resources": {"removable": 10}, **SMALL}
+NODE = {"num_cpus": 1, "resources": {"removable": 10}, **SMALL_NODE}
 FAST_HEALTH_CHECKS = {
     "health_check_initial_delay_ms": 0,
     "health_check_period_ms": 500,
@@ -49,20 +47,11 @@ def later():
 @pytest.fixture
 def nodes(later):
     """Start a head without CPUs and one-CPU nodes: two for workers and possibly a spare."""
-    from ray.cluster_utils import Cluster
-
-    folder = tempfile.mkdtemp(prefix="nl-", dir="/tmp")
-    head = {"num_cpus": 0, "temp_dir": folder, "_system_config": FAST_HEALTH_CHECKS, **SMALL}
-    # Install no signal handlers, because another thread may add a node.
-    started = Cluster(initialize_head=True, head_node_args=head, shutdown_at_exit=False)
-    try:
+    with private_cluster(num_cpus=0, _system_config=FAST_HEALTH_CHECKS) as started:
         for _ in range(2 if later else 3):
             started.add_node(**NODE)
         with sessions.session(sessions.resolve(started.address)):
             yield started
-    finally:
-        started.shutdown()
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 def nodes_hosting(name):

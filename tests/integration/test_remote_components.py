@@ -14,6 +14,7 @@ import fedscale
 from fedscale.cli import cli
 from fedscale.placement import local, sessions
 from fedscale.sweep.options import run_command
+from tests.support.cluster import SMALL_NODE, private_cluster
 from tests.support.inline_tune import inline_tune
 from tests.support.tiny_run import ONE_DOMAIN
 
@@ -112,19 +113,13 @@ def test_sweep_with_custom_components_resumes_after_a_kill(folder, capsys):
 
 @pytest.mark.slow
 def test_custom_components_reach_workers_on_two_nodes(folder):
-    from ray.cluster_utils import Cluster
-
-    small = {"num_cpus": 1, "object_store_memory": 100_000_000, "include_dashboard": False}
-    cluster = Cluster(initialize_head=True, head_node_args=small)
     keys = dict(word.split("=") for word in [*OVERRIDES, "merge.name=mine.py:Blend"])
     run = fedscale.preset("dpsgd_pt", **keys)
     (folder / "mine.py").unlink()
-    try:
-        cluster.add_node(**small)
+    with private_cluster(num_cpus=1) as cluster:
+        cluster.add_node(num_cpus=1, **SMALL_NODE)
         with sessions.session(cluster.address):
             distributed = fedscale.run(run, workers=2, address=cluster.address)
-    finally:
-        cluster.shutdown()
     single = fedscale.run(run, workers=0)
     assert abs(distributed.payload["head.weight"] - single.payload["head.weight"]).max() < 1e-4
 

@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-import tempfile
 
 import numpy as np
 import pytest
@@ -11,25 +10,17 @@ import fedscale as fs
 from fedscale.placement import local
 from fedscale.records import tuning
 from tests.support import tabular
+from tests.support.cluster import SMALL_NODE, private_cluster
 
 pytestmark = pytest.mark.slow
-
-NODE = {"object_store_memory": 100_000_000, "include_dashboard": False}
 
 
 @pytest.fixture
 def address():
     """Start a head without CPUs and one worker node, both on the loopback interface."""
-    from ray.cluster_utils import Cluster
-
-    with local.loopback_only(), tempfile.TemporaryDirectory(prefix="tu-", dir="/tmp") as folder:
-        head = {"num_cpus": 0, "temp_dir": folder, **NODE}
-        cluster = Cluster(initialize_head=True, head_node_args=head, shutdown_at_exit=False)
-        try:
-            cluster.add_node(num_cpus=1, **NODE)
-            yield cluster.address
-        finally:
-            cluster.shutdown()
+    with local.loopback_only(), private_cluster(num_cpus=0) as cluster:
+        cluster.add_node(num_cpus=1, **SMALL_NODE)
+        yield cluster.address
 
 
 def test_a_killed_sweep_resumes_with_the_results_of_a_fresh_one(address, tmp_path, cache, capsys):

@@ -70,23 +70,28 @@ def single_worker(config, *_):
     return pools.InlinePool(config.cpus, "cpu")
 
 
-@contextmanager
-def inline_tune():
-    """Make sweeps with one worker per run run in this process inside the `with` block."""
+def run_inline(patch):
+    """Make sweeps with one worker per run run in this process until `patch` is undone."""
     tune_runner.import_tune()
     import ray
     from ray import tune
 
     node = capacity.Machine(machine.cpu_count(), 0)
+    patch.setenv("RAY_ADDRESS", "local")  # Ignore a cluster that runs on this machine.
+    patch.setattr(sessions, "session", lambda address: nullcontext())
+    patch.setattr(capacity, "live_nodes", lambda: [node])
+    patch.setattr(output, "ignore_write_errors", lambda: None)
+    patch.setattr(ray, "put", lambda value: value)
+    patch.setattr(ray, "get", lambda value: value)
+    patch.setattr(pools, "make_pool", single_worker)
+    patch.setattr(tune, "with_parameters", lambda kind, **parameters: (kind, parameters))
+    patch.setattr(tune, "with_resources", lambda trainable, resources: trainable)
+    patch.setattr(tune, "Tuner", InlineTuner)
+
+
+@contextmanager
+def inline_tune():
+    """Apply `run_inline` inside the `with` block."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("RAY_ADDRESS", "local")  # Ignore the clusters of other tests.
-        patch.setattr(sessions, "session", lambda address: nullcontext())
-        patch.setattr(capacity, "live_nodes", lambda: [node])
-        patch.setattr(output, "ignore_write_errors", lambda: None)
-        patch.setattr(ray, "put", lambda value: value)
-        patch.setattr(ray, "get", lambda value: value)
-        patch.setattr(pools, "make_pool", single_worker)
-        patch.setattr(tune, "with_parameters", lambda kind, **parameters: (kind, parameters))
-        patch.setattr(tune, "with_resources", lambda trainable, resources: trainable)
-        patch.setattr(tune, "Tuner", InlineTuner)
+        run_inline(patch)
         yield
