@@ -29,6 +29,6 @@ BENCHMARK = Benchmark(
     ranges={
         "local.lr": "0.02..1:log",
         "algorithm.finetune_lr": "0.001..0.3:log",
-        "algorithm.finetune_epochs": [1, 5],
+        "algorithm.finetune_epochs": "1..10",
     },
 )
