@@ -25,10 +25,10 @@ BENCHMARK = Benchmark(
         *("local_only", "fedavg", "fedavg_ft", "ditto", "fedper", "lg_fedavg"),
         *("fedbabu", "fedrod"),
     ],
-    hyperparameters={name: {"algorithm.finetune_lr": 0.03} for name in ("fedavg_ft", "fedbabu")},
+    hyperparameters={name: {"algorithm.finetune_lr": 0.003} for name in ("fedavg_ft", "fedbabu")},
     ranges={
         "local.lr": "0.02..1:log",
-        "algorithm.finetune_lr": "0.001..0.3:log",
-        "algorithm.finetune_epochs": "1..10",
+        "algorithm.finetune_lr": "0.0002..0.05:log",
+        "algorithm.finetune_epochs": "2..30:log",
     },
 )
