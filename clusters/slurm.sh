@@ -52,9 +52,17 @@ start_ray() {
     ray=$!
 }
 
-# Ray's other processes end with `ray start`, and may write to their folder for another moment.
+# Kill a process and its descendants. Each is stopped first, so that it cannot start another child.
+kill_tree() {
+    local child
+    kill -STOP "$1" || return
+    for child in $(pgrep -P "$1"); do kill_tree "$child"; done
+    kill -KILL "$1"
+}
+
+# Ray's agents would outlive `ray start` by a minute. A killed process may write for another moment.
 stop_ray() {
-    [[ $ray ]] && kill -KILL "$ray" && wait "$ray"
+    [[ $ray ]] && kill_tree "$ray" && wait "$ray"
     for _ in 1 2 3 4 5; do pause; rm -rf "$folder" && break; done
     ray='' folder=''
 } 2> /dev/null
@@ -91,7 +99,7 @@ start_cluster() {
         # Without a number of CPUs per task, a step gets all that the job has on its node.
         env -u SLURM_CPUS_PER_TASK -u SRUN_CPUS_PER_TASK -u SLURM_TRES_PER_TASK \
             srun --nodes=1 --ntasks=1 --nodelist="$node" --cpu-bind=none --export=ALL bash -c \
-            "$(declare -f pause make_folder start_ray stop_ray run_worker_node)"'
+            "$(declare -f pause make_folder start_ray kill_tree stop_ray run_worker_node)"'
             run_worker_node "$1"' ray "$address" &>> "$folder/start.log" &
         steps+=($!)
     done

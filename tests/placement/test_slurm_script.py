@@ -5,12 +5,13 @@ They cover what tests/integration/test_slurm.py cannot: several nodes, GPUs, and
 
 import os
 import re
-import signal
 import subprocess
 import tempfile
+import time
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from fedscale.cli import cli
@@ -25,7 +26,8 @@ STAND_INS = {
                 echo "timed out" | tee -a failures; exit 1
             fi
             [[ -f ~/ray_bootstrap_config.yaml && -z ${{RAY_USAGE_STATS_REPORT_URL-x}} ]] || exit 1
-            echo $$ >> pids; {RECORD}; exec sleep 600 ;;
+            (sleep 600 & echo $! >> pids; {RECORD}; wait) &  # Ray's agents are grandchildren.
+            echo $$ $! >> pids; exec sleep 600 ;;
     esac""",
     "scontrol": f"""case $2 in
         hostnames) tr , "\\n" <<< "$3" ;;
@@ -47,6 +49,21 @@ def trains_until(name):
     target = "$PPID $$" if name == "everyone" else "$PPID"
     sent = "TERM" if name == "everyone" else name
     return f"trap 'exit 130' TERM; kill -{sent} {target}; while :; do sleep 0.1; done"
+
+
+def kill_survivors(pids):
+    """Kill and return the processes that do not end by themselves within ten seconds."""
+    deadline, survivors = time.monotonic() + 10, []
+    for pid in pids:
+        with suppress(psutil.NoSuchProcess):
+            process = psutil.Process(int(pid))
+            while process.status() != psutil.STATUS_ZOMBIE:
+                if time.monotonic() > deadline:
+                    process.kill()
+                    survivors.append(pid)
+                    break
+                time.sleep(0.05)
+    return survivors
 
 
 @pytest.fixture
@@ -72,11 +89,7 @@ def submit(tmp_path):
                 timeout=120,
             )
             left = os.listdir(scratch)
-        for pid in map(int, (tmp_path / "pids").read_text().split()):
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-                left.append(pid)
-        assert not left
+        assert not [*left, *kill_survivors((tmp_path / "pids").read_text().split())]
         done.calls = (tmp_path / "calls").read_text().splitlines()
         return done
 
