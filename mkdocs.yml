@@ -75,7 +75,6 @@ nav:
       - SSD-FL: results/ssdfl.md
       - FedOPAL: results/fedopal.md
       - Baselines: results/baselines.md
-      - Personalization: results/personalization.md
       - Privacy, compression, robustness: results/robustness.md
       - Comparison with PFLlib: results/pfllib.md
       - Performance: performance.md
