@@ -32,7 +32,7 @@ class DecentLaM(fs.Algorithm):
 
     def search_space(self, run: object) -> dict[str, object]:
         """Search the momentum factor."""
-        return {"beta": "0.5..0.95"}
+        return {"beta": "0.7..0.99"}
 
     @torch.no_grad()
     def aggregate(self, server: fs.Server, updates: list[fs.Update]) -> None:

@@ -54,6 +54,7 @@ class Benchmark:
             `Sweep`. The first one should be the simplest.
         hyperparameters: Starting values that differ between methods, by method name.
         ranges: Search ranges that replace the methods' own, such as {"local.lr": "0.01..1:log"}.
+            Ranges under a method's name apply only to it: {"fedbabu": {"local.lr": "0.1..5:log"}}.
         file: The file of stored baselines. By default it is NAME.baselines.jsonl, in the folder of
             the file that defines the benchmark.
 
@@ -129,12 +130,18 @@ class Benchmark:
                 f"benchmark={self.name}: {key} belongs to a run, not to the experiment that all "
                 "methods share; remove it from the settings"
             )
-        for keys in (self.ranges, *self.hyperparameters.values()):
+        for keys in (*map(self._ranges, ["", *self.ranges]), *self.hyperparameters.values()):
             for key in (key for key in keys if is_condition(key) or "." not in key):
                 raise ConfigError(
                     f"benchmark={self.name}: {key} must be the same for every method; put it in "
                     "the settings, not in ranges or hyperparameters"
                 )
+
+    def _ranges(self, method: str) -> dict[str, Any]:
+        """Return a method's search ranges; those under its name replace the shared ones."""
+        own = {name: each for name, each in self.ranges.items() if isinstance(each, Mapping)}
+        shared = {key: each for key, each in self.ranges.items() if key not in own}
+        return {**shared, **own.get(method, {})}
 
     def _stored(self, with_runs: bool = False) -> _baselines.Baselines | None:
         """Return the stored baselines, or None if there are none."""

@@ -28,7 +28,8 @@ BENCHMARK = Benchmark(
     hyperparameters={name: {"algorithm.finetune_lr": 0.003} for name in ("fedavg_ft", "fedbabu")},
     ranges={
         "local.lr": "0.02..1:log",
-        "algorithm.finetune_lr": "0.0002..0.05:log",
-        "algorithm.finetune_epochs": "2..30:log",
+        "algorithm.finetune_lr": "0.0005..0.5:log",
+        "algorithm.finetune_epochs": "3..60:log",
+        "fedbabu": {"local.lr": "0.05..5:log"},  # The fixed head needs higher rates.
     },
 )

@@ -23,7 +23,7 @@ BENCHMARK = Benchmark(
     about="Fashion-MNIST, 50 clients, 5 per round, Dirichlet 0.5, MLP",
     baselines=[
         *("fedavg", "fedprox", "fedavgm", "fedadam", "scaffold", "feddyn"),
-        *("fedsam", "fedexp"),
+        *("fedsam", "fedexp", "mime", "qffl"),
     ],
     hyperparameters={"fedavgm": {"local.lr": 0.03}},
     ranges={"local.lr": "0.01..1:log"},

@@ -40,6 +40,11 @@ CONVERGED = 0.01
 )
 @click.option("--methods", metavar="A,B", help="The baselines.  [default: the benchmark's]")
 @click.option(
+    "--only",
+    metavar="A,B",
+    help="Train only these baselines, and keep the stored results of the others.",
+)
+@click.option(
     "--tune",
     default=12,
     metavar="N",
@@ -66,10 +71,10 @@ CONVERGED = 0.01
     help="Folder or URI for the sweeps.",
 )
 @click.option("--dry-run", is_flag=True, help="Print the runs and the estimated time only.")
-def benchmarks_(name: str | None, store: bool, methods: str | None, **flags: Any) -> int:
+def benchmarks_(name: str | None, store: bool, **flags: Any) -> int:
     """Implement `fedscale benchmarks`."""
     context = click.get_current_context()
-    for option in ("methods", *flags) if not store else ():
+    for option in flags if not store else ():
         if context.get_parameter_source(option) == ParameterSource.COMMANDLINE:
             flag = option.replace("_", "-")
             raise ConfigError(f"--{flag}: this option applies only to storing; add --store")
@@ -81,16 +86,25 @@ def benchmarks_(name: str | None, store: bool, methods: str | None, **flags: Any
         _print_list()
         return 0
     benchmark = _benchmarks.find(name)
-    if store and ((status := _store(name, benchmark, methods, flags)) or flags["dry_run"]):
+    if store and ((status := _store(name, benchmark, **flags)) or flags["dry_run"]):
         return status
     _print_benchmark(name, benchmark)
     return 0
 
 
-def _store(name: str, benchmark: Benchmark, methods: str | None, flags: dict[str, Any]) -> int:
+def _split(option: str, text: str | None) -> list[str]:
+    """Return the methods in an option's comma-separated value."""
+    if text is not None and not text.strip(", "):
+        raise ConfigError(f"{option}: the list is empty; name a method, or remove the option")
+    return [each.strip() for each in text.split(",")] if text else []
+
+
+def _store(
+    name: str, benchmark: Benchmark, methods: str | None, only: str | None, **flags: Any
+) -> int:
     from fedscale.sweep import _leaderboard
 
-    typed = [each.strip() for each in methods.split(",")] if methods else []
+    typed, trained = _split("--methods", methods), _split("--only", only)
     if not (chosen := [*dict.fromkeys(typed)] or benchmark.baselines):
         raise ConfigError(
             f"--store: the benchmark {benchmark.name} lists no baselines; add --methods "
@@ -106,7 +120,7 @@ def _store(name: str, benchmark: Benchmark, methods: str | None, flags: dict[str
         *["--methods", ",".join(typed)] * bool(typed),
     ]
     words += ["--tune", str(flags["tune"]), "--seeds", ",".join(map(str, flags["seeds"]))]
-    return _leaderboard.store(benchmark, chosen, Request(**flags), shlex.join(words))
+    return _leaderboard.store(benchmark, chosen, Request(**flags), shlex.join(words), trained)
 
 
 def _console() -> Console:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from statistics import fmean
 from typing import Any
@@ -14,13 +14,19 @@ from fedscale.config import ConfigError
 from fedscale.config._benchmarks import conditions
 from fedscale.records import _baselines, files, reading, tuning
 from fedscale.records._baselines import Baselines
-from fedscale.sweep import running
+from fedscale.sweep import _kept_baselines, running
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.request import Request
 from fedscale.sweep.sweep import Sweep
 
 
-def store(benchmark: Benchmark, methods: Sequence[Any], request: Request, command: str) -> int:
+def store(
+    benchmark: Benchmark,
+    methods: Sequence[Any],
+    request: Request,
+    command: str,
+    only: Sequence[str] = (),
+) -> int:
     """Compute a benchmark's baselines, replace its file of stored ones, and return the exit status.
 
     Both stages are ordinary sweeps, so repeating the command resumes it. The second one trains the
@@ -31,11 +37,43 @@ def store(benchmark: Benchmark, methods: Sequence[Any], request: Request, comman
         methods: The methods, as in `Sweep`.
         request: The number of trials, the seeds, and where to run and save the sweeps.
         command: The command to record.
+        only: The methods to train, if the others keep their stored results.
 
     Raises:
         ConfigError: The input is invalid; no run has started.
     """
     plan = _plan(benchmark._without_stored(), methods, request, "baselines")
+    _check_storable(benchmark, plan)
+    sources = dict(zip(plan.sweep.methods, methods, strict=True))
+    kept = None
+    if only:
+        trained = _select(sources, only)
+        kept = _kept_baselines.load(benchmark, plan, trained)
+        plan = _plan(benchmark._without_stored(), [*trained.values()], request, "baselines")
+        if others := ", ".join(name for name in sources if name not in trained):
+            print(f"keeping the stored results of {others}")
+    if (status := running.run(plan)) or request.dry_run:
+        return status
+    stored = _collect(plan, benchmark, command)
+    if kept:
+        stored = _kept_baselines.merge(kept, stored, [*sources])
+    checked = dict.fromkeys([next(iter(sources)), _best_method(stored)] if request.tune else [])
+    doubled = {**stored.doubled}
+    if names := [name for name in checked if name not in doubled]:
+        tuned = benchmark._without_stored({name: stored.tuned(name) for name in names})
+        request = replace(request, tune=0, overrides={"rounds": 2 * plan.base.rounds})
+        print(f"checking convergence: {' and '.join(names)} with {2 * plan.base.rounds} rounds")
+        longer = _plan(tuned, [sources[name] for name in names], request, "doubled")
+        if status := running.run(longer):
+            return status
+        doubled |= _collect(longer, benchmark, command).scores
+    stored = replace(stored, doubled={name: doubled[name] for name in checked})
+    _baselines.write(str(benchmark.file.parent), benchmark.file.name, stored)
+    return 0
+
+
+def _check_storable(benchmark: Benchmark, plan: Plan) -> None:
+    """Raise ConfigError if the methods' protocols differ, or if the file cannot be written."""
     for run in plan.every:
         if conditions(run) != conditions(plan.base):
             raise ConfigError(
@@ -49,21 +87,17 @@ def store(benchmark: Benchmark, methods: Sequence[Any], request: Request, comman
             f"{benchmark.file}: the baselines cannot be stored here ({error}); define the "
             "benchmark in a writable folder"
         ) from None
-    if (status := running.run(plan)) or request.dry_run:
-        return status
-    stored = _collect(plan, benchmark, command)
-    if request.tune:
-        names = dict.fromkeys([plan.sweep.methods[0], _best_method(stored)])
-        sources = dict(zip(plan.sweep.methods, methods, strict=True))
-        tuned = benchmark._without_stored({name: stored.tuned(name) for name in names})
-        doubled = replace(request, tune=0, overrides={"rounds": 2 * plan.base.rounds})
-        print(f"checking convergence: {' and '.join(names)} with {2 * plan.base.rounds} rounds")
-        longer = _plan(tuned, [sources[name] for name in names], doubled, "doubled")
-        if status := running.run(longer):
-            return status
-        stored = replace(stored, doubled=_collect(longer, benchmark, command).scores)
-    _baselines.write(str(benchmark.file.parent), benchmark.file.name, stored)
-    return 0
+
+
+def _select(sources: Mapping[str, Any], only: Sequence[str]) -> dict[str, Any]:
+    """Return the entries of `sources` that `only` lists, by name or as FILE.py:CLASS."""
+    for typed in only:
+        if typed not in (*sources, *sources.values()):
+            raise ConfigError(
+                f"--only {typed:.70}: this method is not one of the baselines "
+                f"({', '.join(sources)}); add it to the benchmark's baselines or to --methods"
+            )
+    return {name: source for name, source in sources.items() if name in only or source in only}
 
 
 def _best_method(stored: Baselines) -> str:
@@ -112,7 +146,7 @@ def _collect(plan: Plan, benchmark: Benchmark, command: str) -> Baselines:
         metric=plan.metric,
         mode=plan.mode,
         trials=plan.request.tune,
-        ranges={key: str(axis) for key, axis in benchmark.ranges.items()},
+        ranges={key: str(axis) for key, axis in benchmark._ranges("").items()},
         seeds=[*plan.request.seeds],
         scores=scores,
         doubled={},

@@ -177,7 +177,7 @@ class Search:
             best=best,
             defaults=defaults,
             content=run.content(),
-            ranges={key: a.text(True) + " (log)" * a.log for key, a in self.space.axes.items()},
+            ranges=self.space.ranges,
             trial_runs=[run.run_id for p in study.points[: len(best)] for run in self.runs(p)],
         )
 
@@ -280,11 +280,11 @@ class TuningPlan(Plan):
         for search in self.searches:
             space, texts = search.space, []
             for key, first in space.default_point().items():
-                axis, default = space.axes[key], _untuned_value(space.base, key)
+                default = _untuned_value(space.base, key)
                 note = f" (starts at {first}; the default {default} is outside)" * (
                     first != default
                 )
-                texts.append(f"{key} = {axis.text(True)}{' (log)' * axis.log}{note}")
+                texts.append(f"{key} = {space.ranges[key]}{note}")
             yield f"  {search.title}: {'; '.join(texts) or 'nothing to tune, so it gets one trial'}"
             if not self.request.fresh and (hint := search.resume_hint()):
                 yield (

@@ -78,6 +78,11 @@ class TuningSpace(Space):
         """The run configuration before any tuned hyperparameter values are applied."""
         return next(iter(self.bases.values()))
 
+    @property
+    def ranges(self) -> dict[str, str]:
+        """The search range of each hyperparameter, as text."""
+        return {key: axis.text(True) + " (log)" * axis.log for key, axis in self.axes.items()}
+
     def default_point(self) -> dict[str, Any]:
         """Return the untuned hyperparameter values, each clipped to its search range."""
         point = {}
@@ -155,7 +160,7 @@ def _is_set_by_alias(run: RunConfig, overrides: Mapping[str, Any], key: str, axi
 def _benchmark_axes(run: RunConfig, benchmark: Benchmark) -> Iterator[tuple[str, Axis]]:
     """Yield the default tuning ranges on a benchmark, where no method may tune the experiment."""
     axes = {key: axis for key, axis in _declared_axes(run) if not is_condition(key)}
-    for key, values in benchmark.ranges.items():
+    for key, values in benchmark._ranges(run.method).items():
         check_key(key, values)
         if key in axes or has_setting(run, key):
             axes[key] = Axis.of((isinstance(values, str) and parse_axis(key, values)) or values)

@@ -18,8 +18,9 @@ from fedscale.cli import cli
 from fedscale.config import _benchmarks
 from fedscale.records import _baselines
 from fedscale.report import build, dispatch, html_report, legends, tuning
-from fedscale.sweep import _stored
+from fedscale.sweep import _kept_baselines, _leaderboard, _stored
 from fedscale.sweep.options import run_command
+from fedscale.sweep.request import Request
 from tests.support.inline_tune import inline_tune
 
 LAB = """
@@ -49,6 +50,7 @@ class Mine(fs.Algorithm):
         return super().client_update(client, message)
 """
 OURS = "--benchmark lab.py:OURS"
+STORE = "benchmarks lab.py:OURS --store --tune 2 --seeds 3,5"
 
 
 def command(text):
@@ -72,7 +74,7 @@ def store(folder, text):
 def stored_folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("lab")
     (folder / "lab.py").write_text(LAB)
-    store(folder, "benchmarks lab.py:OURS --store --tune 2 --seeds 3,5")
+    store(folder, STORE)
     return folder
 
 
@@ -111,6 +113,79 @@ def test_repeating_the_command_trains_nothing_and_stores_the_same(stored_folder)
     output = store(stored_folder, recorded.removeprefix("fedscale"))
     assert "4 of 4 trials are complete" in output and "4 of 4 runs are" in output
     assert file.read_text() == before and str(stored_folder) not in before
+
+
+@pytest.mark.parametrize(("old", "new"), [("local_only", "fedavg"), ("fedavg", "local_only")])
+def test_adding_one_baseline_stores_the_same_as_training_all(lab, stored_folder, old, new):
+    expected = lab.file.read_text()
+    shutil.copytree(stored_folder / "results", "earlier")
+    store(".", f"{STORE} --methods {old} --results earlier")
+    assert [*lab._stored().scores] == [old]
+    assert f"keeping the stored results of {old}" in store(".", f"{STORE} --only {new}")
+    assert lab.file.read_text() == expected
+    for sweep in ("ours-baselines-tuned", "ours-baselines-tuned-validation"):
+        assert {*fs.load(f"results/{sweep}", "runs")["method"]} == {new}
+
+
+def test_a_retrained_baseline_loses_its_old_convergence_check(lab):
+    before = lab._stored()
+    slower = 'hyperparameters={"local_only": {"optimizer.momentum": 0.5}},\n    ranges='
+    Path("lab.py").write_text(LAB.replace("ranges=", slower))
+    assert "checking convergence: local_only" in store(".", f"{STORE} --only local_only")
+    after = lab._stored()
+    assert after.scores["fedavg"] == before.scores["fedavg"]
+    config = fs.preset("local_only", benchmark="lab.py:OURS", seed=5).replace({"rounds": 6})
+    assert config.optimizer.momentum == 0.5 and after.doubled != before.doubled
+    assert score(fs.run(config)) == pytest.approx(after.doubled["local_only"][1])
+
+
+def test_ranges_under_a_name_apply_only_to_that_method(lab):
+    Path("lab.py").write_text(LAB.replace("ranges={", 'ranges={"fedavg": {"local.lr": "0.1..1"}, '))
+    status, output = command(f"{STORE} --dry-run")
+    assert status == 0 and "fedavg: local.lr = 0.1 … 1 " in output
+    assert "local_only: local.lr = 0.0002 … 0.05 (log)" in output
+    with pytest.raises(fs.ConfigError, match=r"local\.epochs must be the same"):
+        fs.Benchmark("other", lab.settings, ranges={"fedavg": {"local.epochs": "1..5"}})
+
+
+def test_an_own_method_joins_untuned_baselines(lab):
+    untuned = "benchmarks lab.py:OURS --store --tune 0 --seeds 3 --methods fedavg"
+    store(".", untuned)
+    store(".", f"{untuned},lab.py:Mine --only lab.py:Mine")
+    stored = lab._stored()
+    assert [*stored.scores] == ["fedavg", "Mine"] and not stored.doubled
+    assert stored.scores["Mine"] == pytest.approx(stored.scores["fedavg"])
+    Path("lab.py").write_text(LAB.replace('"rounds": 3', '"rounds": 4'))
+    status, output = command(f"{untuned},lab.py:Mine --only Mine")
+    assert status == 2 and "since the results of fedavg were stored" in output
+
+
+CHANGED = "has changed since the results of local_only were stored; add them to --only"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "edit", "message"),
+    [
+        ("--only fedprox", (), "not one of the baselines (local_only, fedavg)"),
+        ("--only ''", (), "the list is empty"),
+        ("--only fedavg --tune 3", (), "use --tune 2 --seeds 3,5"),
+        ("--only fedavg --seeds 3", (), "use --tune 2 --seeds 3,5"),
+        ("--only fedavg --methods fedavg", (), "results of local_only would be lost"),
+        ("--only fedavg", ('"fedavg"]', '"fedavg", "ditto"]'), "no results of ditto are stored"),
+        ("--only fedavg", ('"rounds": 3', '"rounds": 4'), CHANGED),
+        ("--only fedavg", ('"eval_every": 2', '"eval_every": 1'), CHANGED),
+        ("--only fedavg", ("..0.05", "..0.5"), CHANGED),
+        ("--only fedavg", ('"local.lr": 0.0002', '"local.lr": 0.001'), CHANGED),
+        ("--only fedavg", ("ranges=", 'objective="loss", ranges='), "objective accuracy_mean:max"),
+        ("--only fedavg", ('"ours"', '"other"'), "has no stored baselines to keep"),
+    ],
+)
+def test_baselines_that_the_full_command_would_not_give_are_not_kept(lab, arguments, edit, message):
+    before = lab.file.read_text()
+    Path("lab.py").write_text(LAB.replace(*edit) if edit else LAB)
+    status, output = command(f"{STORE} {arguments}")
+    assert status == 2 and message in output and len(output.splitlines()) == 1
+    assert lab.file.read_text() == before and not Path("results").exists()
 
 
 def test_only_the_own_method_is_trained_and_paired_with_the_stored_ones(lab, monkeypatch):
@@ -233,6 +308,8 @@ def replay(config, rounds):
         rows.append(row)
         raise EnoughRoundsError
 
+    if "algorithm.finetune_epochs" in config.flat():  # It affects none of the compared columns.
+        config = config.replace({"algorithm.finetune_epochs": 0})
     with pytest.raises(EnoughRoundsError):
         fs.run(config.replace({"eval_every": rounds, "workers": 0}), on_measure=stop)
     return rows[0]
@@ -257,10 +334,13 @@ def assert_follows_from_its_command(benchmark):
     """Check every run's ID and score and every search, and replay the start of one seed."""
     stored = benchmark._stored(with_runs=True)
     advice = f"repeat: {stored.command}"
-    assert stored.ranges == benchmark.ranges, advice
     for method, selection in stored.selections.items():
         start = fs.preset(method, benchmark=benchmark._without_stored()).flat()
         assert all(start.get(key) == value for key, value in selection["defaults"].items()), method
+    request = Request(tune=stored.trials, seeds=tuple(stored.seeds))
+    plan = _leaderboard._plan(benchmark._without_stored(), [*stored.scores], request, "baselines")
+    assert not _kept_baselines.changed(plan, stored), advice
+    assert "--methods" in stored.command or [*stored.scores] == [*benchmark.baselines], advice
     replayed = {}
     for run in stored.runs:
         method, rows = run["method"], _baselines._decode(run["rounds"])

@@ -1,0 +1,85 @@
+"""`--store --only`: keep the stored baselines that are not trained again, if they are current."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
+
+from fedscale.benchmarks._base import Benchmark
+from fedscale.config import ConfigError
+from fedscale.records._baselines import Baselines
+from fedscale.sweep.plan import Plan
+from fedscale.sweep.tuning_plan import TuningPlan
+
+
+def load(benchmark: Benchmark, plan: Plan, trained: Collection[str]) -> Baselines:
+    """Return the stored baselines, after checking those of the methods that are not `trained`.
+
+    `plan` is the sweep that would train all baselines.
+
+    Raises:
+        ConfigError: That sweep would not give the stored results of the other methods.
+    """
+    if (stored := benchmark._stored(with_runs=True)) is None:
+        raise ConfigError(
+            f"--only: the benchmark {benchmark.name} has no stored baselines to keep; remove --only"
+        )
+    for conflict in _conflicts(plan, stored, trained):
+        raise ConfigError(f"--only: {conflict}, or remove --only")
+    return stored
+
+
+def _conflicts(plan: Plan, stored: Baselines, trained: Collection[str]) -> Iterator[str]:
+    """Yield the reasons why stored baselines cannot be kept, with remedies."""
+    methods, request = plan.sweep.methods, plan.request
+    if lost := ", ".join(name for name in stored.scores if name not in methods):
+        yield (
+            f"the stored results of {lost} would be lost, because the baselines do not include "
+            "them; list all methods in --methods"
+        )
+    if (request.tune, [*request.seeds]) != (stored.trials, stored.seeds):
+        seeds = ",".join(map(str, stored.seeds))
+        yield (
+            "the stored baselines have other trials or seeds; use "
+            f"--tune {stored.trials} --seeds {seeds}"
+        )
+    if (plan.metric, plan.mode) != (stored.metric, stored.mode):
+        yield f"the stored baselines have the objective {stored.metric}:{stored.mode}; restore it"
+    if missing := ", ".join(name for name in methods if name not in {*stored.scores, *trained}):
+        yield f"no results of {missing} are stored; add them to --only"
+    if stale := ", ".join(name for name in changed(plan, stored) if name not in trained):
+        yield (
+            f"the benchmark, the method or its search has changed since the results of {stale} "
+            "were stored; add them to --only"
+        )
+
+
+def changed(plan: Plan, stored: Baselines) -> list[str]:
+    """Return the methods for which `plan` would train other runs than the stored ones.
+
+    A seeded search is determined by its ranges and by its first trial, whose run ID covers the
+    experiment, the method and the starting values.
+    """
+    if not plan.request.tune:
+        current = {run["method"] for run in stored.runs if run["run_id"] in plan.run_ids}
+        return [name for name in plan.sweep.methods if name not in current]
+    current = set()
+    for search in TuningPlan.of(plan).searches:
+        if selection := stored.selections.get(search.point.method):
+            first = [run.run_id for run in search.runs(search.space.default_point())]
+            has_same_ranges = [*selection["ranges"].items()] == [*search.space.ranges.items()]
+            if has_same_ranges and selection["trial_runs"][: len(first)] == first:
+                current.add(search.point.method)
+    return [name for name in plan.sweep.methods if name not in current]
+
+
+def merge(stored: Baselines, new: Baselines, methods: Sequence[str]) -> Baselines:
+    """Return `new` with the stored results of the other `methods`, in the order of `methods`."""
+    source = {name: new if name in new.scores else stored for name in methods}
+    return replace(
+        new,
+        scores={name: each.scores[name] for name, each in source.items()},
+        doubled={name: each.doubled[name] for name, each in source.items() if name in each.doubled},
+        selections={name: each.selections[name] for name, each in source.items() if each.trials},
+        runs=[run for name, each in source.items() for run in each.runs if run["method"] == name],
+    )
