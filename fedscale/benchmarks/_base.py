@@ -130,18 +130,23 @@ class Benchmark:
                 f"benchmark={self.name}: {key} belongs to a run, not to the experiment that all "
                 "methods share; remove it from the settings"
             )
-        for keys in (*map(self._ranges, ["", *self.ranges]), *self.hyperparameters.values()):
+        by_method = (*self._method_ranges.values(), *self.hyperparameters.values())
+        for keys in (self._shared_ranges, *by_method):
             for key in (key for key in keys if is_condition(key) or "." not in key):
                 raise ConfigError(
                     f"benchmark={self.name}: {key} must be the same for every method; put it in "
                     "the settings, not in ranges or hyperparameters"
                 )
 
-    def _ranges(self, method: str) -> dict[str, Any]:
-        """Return a method's search ranges; those under its name replace the shared ones."""
-        own = {name: each for name, each in self.ranges.items() if isinstance(each, Mapping)}
-        shared = {key: each for key, each in self.ranges.items() if key not in own}
-        return {**shared, **own.get(method, {})}
+    @property
+    def _shared_ranges(self) -> dict[str, Any]:
+        """The search ranges that apply to all methods."""
+        return {key: each for key, each in self.ranges.items() if not isinstance(each, Mapping)}
+
+    @property
+    def _method_ranges(self) -> dict[str, Mapping[str, Any]]:
+        """The search ranges that replace the shared ones for one method, by method name."""
+        return {name: each for name, each in self.ranges.items() if isinstance(each, Mapping)}
 
     def _stored(self, with_runs: bool = False) -> _baselines.Baselines | None:
         """Return the stored baselines, or None if there are none."""

@@ -9,7 +9,7 @@ from fedscale.benchmarks._base import Benchmark
 from fedscale.config import ConfigError
 from fedscale.records._baselines import Baselines
 from fedscale.sweep.plan import Plan
-from fedscale.sweep.tuning_plan import TuningPlan
+from fedscale.sweep.tuning_plan import Search, TuningPlan
 
 
 def load(benchmark: Benchmark, plan: Plan, trained: Collection[str]) -> Baselines:
@@ -55,22 +55,26 @@ def _conflicts(plan: Plan, stored: Baselines, trained: Collection[str]) -> Itera
 
 
 def changed(plan: Plan, stored: Baselines) -> list[str]:
-    """Return the methods for which `plan` would train other runs than the stored ones.
+    """Return the methods for which `plan` would train other runs than the stored ones."""
+    if plan.request.tune:
+        searches = TuningPlan.of(plan).searches
+        current = {search.point.method for search in searches if _is_stored(search, stored)}
+    else:
+        current = {run["method"] for run in stored.runs if run["run_id"] in plan.run_ids}
+    return [name for name in plan.sweep.methods if name not in current]
+
+
+def _is_stored(search: Search, stored: Baselines) -> bool:
+    """Return whether a method's stored hyperparameters come from this search.
 
     A seeded search is determined by its ranges and by its first trial, whose run ID covers the
     experiment, the method and the starting values.
     """
-    if not plan.request.tune:
-        current = {run["method"] for run in stored.runs if run["run_id"] in plan.run_ids}
-        return [name for name in plan.sweep.methods if name not in current]
-    current = set()
-    for search in TuningPlan.of(plan).searches:
-        if selection := stored.selections.get(search.point.method):
-            first = [run.run_id for run in search.runs(search.space.default_point())]
-            has_same_ranges = [*selection["ranges"].items()] == [*search.space.ranges.items()]
-            if has_same_ranges and selection["trial_runs"][: len(first)] == first:
-                current.add(search.point.method)
-    return [name for name in plan.sweep.methods if name not in current]
+    if not (selection := stored.selections.get(search.point.method)):
+        return False
+    first = [run.run_id for run in search.runs(search.space.default_point())]
+    has_same_ranges = [*selection["ranges"].items()] == [*search.space.ranges.items()]
+    return has_same_ranges and first == selection["trial_runs"][: len(first)]
 
 
 def merge(stored: Baselines, new: Baselines, methods: Sequence[str]) -> Baselines:

@@ -146,7 +146,7 @@ def _collect(plan: Plan, benchmark: Benchmark, command: str) -> Baselines:
         metric=plan.metric,
         mode=plan.mode,
         trials=plan.request.tune,
-        ranges={key: str(axis) for key, axis in benchmark._ranges("").items()},
+        ranges={key: str(axis) for key, axis in benchmark._shared_ranges.items()},
         seeds=[*plan.request.seeds],
         scores=scores,
         doubled={},

@@ -160,7 +160,8 @@ def _is_set_by_alias(run: RunConfig, overrides: Mapping[str, Any], key: str, axi
 def _benchmark_axes(run: RunConfig, benchmark: Benchmark) -> Iterator[tuple[str, Axis]]:
     """Yield the default tuning ranges on a benchmark, where no method may tune the experiment."""
     axes = {key: axis for key, axis in _declared_axes(run) if not is_condition(key)}
-    for key, values in benchmark._ranges(run.method).items():
+    ranges = {**benchmark._shared_ranges, **benchmark._method_ranges.get(run.method, {})}
+    for key, values in ranges.items():
         check_key(key, values)
         if key in axes or has_setting(run, key):
             axes[key] = Axis.of((isinstance(values, str) and parse_axis(key, values)) or values)

@@ -129,8 +129,8 @@ def test_adding_one_baseline_stores_the_same_as_training_all(lab, stored_folder,
 
 def test_a_retrained_baseline_loses_its_old_convergence_check(lab):
     before = lab._stored()
-    slower = 'hyperparameters={"local_only": {"optimizer.momentum": 0.5}},\n    ranges='
-    Path("lab.py").write_text(LAB.replace("ranges=", slower))
+    momentum = 'hyperparameters={"local_only": {"optimizer.momentum": 0.5}},\n    ranges='
+    Path("lab.py").write_text(LAB.replace("ranges=", momentum))
     assert "checking convergence: local_only" in store(".", f"{STORE} --only local_only")
     after = lab._stored()
     assert after.scores["fedavg"] == before.scores["fedavg"]
@@ -334,6 +334,7 @@ def assert_follows_from_its_command(benchmark):
     """Check every run's ID and score and every search, and replay the start of one seed."""
     stored = benchmark._stored(with_runs=True)
     advice = f"repeat: {stored.command}"
+    assert stored.ranges == benchmark._shared_ranges, advice
     for method, selection in stored.selections.items():
         start = fs.preset(method, benchmark=benchmark._without_stored()).flat()
         assert all(start.get(key) == value for key, value in selection["defaults"].items()), method
