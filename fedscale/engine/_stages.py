@@ -101,17 +101,12 @@ class Stages(ABC, Generic[Updates]):
         """Store the new shared model, and discard optimizer state that no later round needs."""
         step = self.step
         # The moments are the optimizer state. A step may ask to keep them for the next one
-        # (`remember`), and a run for all rounds (`carry`).
-        if step.train:
-            keeps_moments = step.remember or self.workers.run.optimizer.carry
-        else:
-            # A step without training keeps them, unless it computes the feature statistics of a
-            # closed-form head (`describe`). That is normally the extra round of `regime.restat`,
-            # after which no client trains again.
-            keeps_moments = not step.describe
-        # The worker's method is `finish_step(drop_moments, shared, *returned)`. `results` has the
-        # new shared model and then any state of clients that another worker has trained.
-        self.reports += self.workers.call_all("finish_step", not keeps_moments, *results)
+        # (`remember`), and a run for all rounds (`carry`). A step without training leaves them.
+        keeps_moments = step.remember or self.workers.run.optimizer.carry
+        drop_moments = step.train and not keeps_moments
+        # `results` has the new shared model, and then any state of clients that another worker
+        # has trained.
+        self.reports += self.workers.call_all("finish_step", drop_moments, *results)
         # After the last of several exchanges of messages, discard the models kept between them.
         position = step._position
         if position.exchanges > 1 and position.exchange == position.exchanges:

@@ -27,6 +27,19 @@ class Shifted(fs.Regime):
             yield fs.Step(round=number, weights=weights, describe=self.describe)
 
 
+class Pausing(fs.Regime):
+    """Train alone in rounds 1 and 3, with or without feature statistics in between."""
+
+    describes_in_pause: bool = False
+
+    def steps(self, run, facts, start):
+        alone = np.eye(run.data.clients)
+        for number in range(start, self.total(run) + 1):
+            pause = number == 2
+            describe = self.describes_in_pause or not pause
+            yield fs.Step(round=number, weights=alone, train=not pause, describe=describe)
+
+
 class ClientProx(fs.Local):
     """FedProx with a strength proportional to the client's ID."""
 
@@ -49,6 +62,17 @@ def test_ot_supports_clients_without_self_weight():
     prompts = half.payload()["prompts"]
     assert (prompts == prompts[:1]).all()
     assert finish(run(config("dfrost", regime=Shifted()))).done
+
+
+def test_a_step_that_only_computes_statistics_keeps_the_carried_optimizer_state():
+    def prompts(describes_in_pause, carry):
+        keys = {"rounds": 3, "optimizer.name": "adam", "optimizer.carry": carry}
+        regime = Pausing(describes_in_pause=describes_in_pause)
+        return finish(run(config("fedopal", regime=regime, **keys))).payload()["prompts"]
+
+    carried = prompts(False, carry=True)
+    assert not np.array_equal(prompts(False, carry=False), carried)
+    np.testing.assert_array_equal(prompts(True, carry=True), carried)
 
 
 def test_closed_form_head_requires_a_step_that_computes_statistics():
