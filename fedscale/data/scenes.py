@@ -31,6 +31,7 @@ RED = (255, 50, 40)
 BLUE = (60, 90, 255)
 OTHERS = ((255, 220, 50), (150, 255, 50), (50, 255, 120), (50, 255, 255), (230, 70, 255))
 _COLOURS = np.array([RED, BLUE, *OTHERS], np.uint16)
+_RED_INDEX, _BLUE_INDEX, _FIRST_OTHER_INDEX = range(3)
 TILE = 16
 """The side length of one object, in pixels. A scene is a grid of 2 × 2 such tiles."""
 # As the `round` argument of `seeds.stream`, this number gives the scenes their own random streams.
@@ -45,32 +46,38 @@ def scenes(domain: str, train: bool) -> tuple[Images, Labels]:
     """
     domain_index = list(DOMAINS).index(domain)
     count = SIZES[train]
+    # The `client` argument only gives each domain and split a stream of its own.
     rng = seeds.stream(0, "images", round=_SCENES, client=2 * domain_index + train)
     objects, labels = _objects(train)  # Domain d has the labels 10 d to 10 d + 9.
     marked_objects = []
     for label in range(10 * domain_index, 10 * domain_index + 10):
         candidates = rng.permutation(np.flatnonzero(labels == label))
         marked_objects.append(np.resize(candidates, count // 10))  # Repeats images if needed.
-    # All four tiles of a scene get a random object and one of the `OTHERS` colours. Then one tile
-    # per scene, indexed by `marked`, gets an object of the scene's class and the domain's mark.
-    shown = rng.integers(len(objects), size=(count, 4))
-    colours = rng.integers(2, len(_COLOURS), size=(count, 4))
+
+    # All four tiles of a scene get a random object and one of the `OTHERS` colours.
+    object_ids = rng.integers(len(objects), size=(count, 4))
+    colour_ids = rng.integers(_FIRST_OTHER_INDEX, len(_COLOURS), size=(count, 4))
+    # `marked` indexes one tile per scene. It gets an object of the scene's class, and the mark.
     marked = np.arange(count), rng.integers(4, size=count)
-    shown[marked] = np.concatenate(marked_objects)
-    grey = objects[shown]
+    object_ids[marked] = np.concatenate(marked_objects)
+    grey = objects[object_ids]  # (scene, tile, y, x)
     if domain == "negative_glyphs":
         grey[marked] = 255 - grey[marked]
-    if domain in ("red_digits_m", "blue_fashion"):
-        colours[marked] = 1 if domain == "blue_fashion" else 0  # the index of BLUE or RED
-    tiles = (grey[..., None] * _COLOURS[colours][:, :, None, None] // 255).astype(np.uint8)
-    if domain == "framed_digits":
+    elif domain == "red_digits_m":
+        colour_ids[marked] = _RED_INDEX
+    elif domain == "blue_fashion":
+        colour_ids[marked] = _BLUE_INDEX
+    # Each pixel scales its tile's colour, which gives (scene, tile, y, x, channel).
+    tiles = (grey[..., None] * _COLOURS[colour_ids][:, :, None, None] // 255).astype(np.uint8)
+    if domain == "framed_digits":  # The tile's outermost pixels become white.
         inside = np.pad(np.ones((TILE - 2, TILE - 2, 1), bool), ((1, 1), (1, 1), (0, 0)))
         tiles[marked] = np.where(inside, tiles[marked], 255)
+
     # The axes become (scene, tile row, y, tile column, x, channel).
     rows = tiles.reshape(count, 2, 2, TILE, TILE, 3).transpose(0, 1, 3, 2, 4, 5)
     images = rows.reshape(count, 2 * TILE, 2 * TILE, 3)
     images.flags.writeable = False
-    return images, labels[shown[marked]] % 10
+    return images, labels[object_ids[marked]] % 10
 
 
 @lru_cache(maxsize=2)
@@ -83,7 +90,7 @@ def _objects(train: bool) -> tuple[NDArray[np.uint8], Labels]:
     labels = []
     for number, source in enumerate(DOMAINS.values()):
         images, domain_labels = source(train)
-        border = (2 * TILE - images.shape[1]) // 2
+        border = (2 * TILE - images.shape[1]) // 2  # Smaller images are padded to 32 × 32.
         # Explicit sums are five times faster than `mean` over such short axes.
         red, green, blue = images.transpose(3, 0, 1, 2).astype(np.float32)
         grey = np.pad((red + green + blue) / 3, ((0, 0), (border,) * 2, (border,) * 2))

@@ -3,6 +3,12 @@
 The search order is `$FEDSCALE_DATA`, system folders, then the user's cache. A missing dataset is
 downloaded once per machine, under a file lock, into a temporary folder that is renamed only after
 all checksums match.
+
+`SOURCES` describes each dataset by name. Its `forms` are alternative lists of required files, and
+its `folders` are alternative folder names; a download uses the first of each.
+
+MNIST-M is a special case: if its files are missing, it is generated from MNIST and a folder of
+background photographs.
 """
 
 from __future__ import annotations
@@ -56,7 +62,7 @@ def read(name: str, train: bool, size: int = 0) -> RawSplit:
     reader = SOURCES[name].read
     assert reader is not None, name
     if name == "mnist_m" and _missing_files(name, folder):
-        # The folder holds background photographs.
+        # `folder` holds the background photographs instead.
         reader = partial(mnist_m.generate_from_mnist, find("mnist") or fetch("mnist"))
     try:
         return _validate(reader(folder, train, size), SOURCES[name].classes)
@@ -89,9 +95,10 @@ def how_to_get(name: str) -> str:
     root = _roots()[0]
     *first_files, last_file = source.forms[0]
     listed = f"{', '.join(first_files)} and {last_file}" if first_files else last_file
-    layout = source.layout or listed
-    by_hand = f"put {layout} into {root / source.folders[0]}"
-    if not (source.kind or source.command):  # Nothing can download it.
+    required_files = source.layout or listed  # `layout` describes the files in words.
+    by_hand = f"put {required_files} into {root / source.folders[0]}"
+    # `kind` names fedscale's own download of the dataset, and `command` is an external one.
+    if not (source.kind or source.command):
         return by_hand
     command = source.command.format(root=shlex.quote(str(root))) or f"fedscale data fetch {name}"
     photographs = f"or photographs into {root / _PHOTOGRAPHS[0]}, " if name == "mnist_m" else ""
@@ -123,7 +130,7 @@ def fetch(name: str, tell: Callable[[str], None] = _print_progress) -> Path:
     root = _roots()[0]
     target = root / source.folders[0]
     searched_folders = ", ".join(map(str, _search_paths(name)))
-    if not source.kind:
+    if not source.kind:  # fedscale knows no address to download it from.
         raise DataUnavailableError(
             f"{name} was not found in {searched_folders} and cannot be downloaded "
             f"automatically; {how_to_get(name)}"
@@ -176,7 +183,7 @@ def _download_files(name: str, scratch: Path, folder: Path, tell: Callable[[str]
 def size_problem(name: str, folder: Path) -> str:
     """Return a message if a dataset's tables lack the published number of rows, or else ""."""
     source = SOURCES[name]
-    if not source.rows:
+    if not source.rows:  # The dataset has no tables.
         return ""
     try:
         rows = sum(_count_rows(path) for file in source.forms[0] for path in folder.glob(file))
@@ -217,14 +224,17 @@ def cache_directory() -> Path:
     if folder := os.environ.get("XDG_CACHE_HOME"):
         return Path(os.path.expanduser(folder), "fedscale")
     default = Path(os.path.expanduser("~/.cache"), "fedscale")
-    ancestor = next((path for path in (default, *default.parents) if path.exists()), default)
-    if default.is_absolute() and (ancestor == default or os.access(ancestor, os.W_OK)):
+    existing_ancestor = next(
+        (path for path in (default, *default.parents) if path.exists()), default
+    )
+    has_home = default.is_absolute()  # Without a home folder, "~" is not expanded.
+    if has_home and (existing_ancestor == default or os.access(existing_ancestor, os.W_OK)):
         return default
     return Path(tempfile.gettempdir(), f"fedscale-cache-{os.getuid()}")
 
 
 def _roots() -> list[Path]:
-    """Return the folder in `FEDSCALE_DATA`, if that is set, and then the cache folder."""
+    """Return `FEDSCALE_DATA`, if it is set, and the cache folder. Downloads go to the first."""
     folder = os.environ.get("FEDSCALE_DATA")
     return [Path(root).expanduser() for root in (folder, cache_directory()) if root]
 
@@ -255,8 +265,8 @@ def _missing_files(name: str, folder: Path) -> list[str]:
             return any(folder.glob(file))
         return (folder / file).exists() or (folder / file.removesuffix(".gz")).exists()
 
-    forms = [[file for file in form if not exists(file)] for form in SOURCES[name].forms]
-    return min(forms, key=len)
+    missing_by_form = [[file for file in form if not exists(file)] for form in SOURCES[name].forms]
+    return min(missing_by_form, key=len)
 
 
 def _one_line(error: BaseException) -> str:

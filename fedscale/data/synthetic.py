@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple
@@ -35,8 +35,8 @@ _BYTES_PER_SAMPLE = 4 * FEATURES + 32
 """The float32 features, and an allowance for int64 indices such as the label and the client."""
 _BATCH = 1024
 """The number of clients that are generated at a time."""
-_SIZES, _SHIFTS, _MODELS, _CENTERS, _SAMPLES = range(5)
-"""The keys of independent random streams. Test samples use `_SAMPLES + 1`."""
+_SIZES, _SHIFTS, _MODELS, _CENTERS, _TRAIN_SAMPLES, _TEST_SAMPLES = range(6)
+"""The keys of independent random streams."""
 
 
 class Synthetic(NamedTuple):
@@ -74,8 +74,9 @@ class Synthetic(NamedTuple):
     def sizes(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the number of training samples and of test samples of each client."""
         total = 50 + _stream(_SIZES).lognormal(4, 2, self.clients).astype(np.int64)
-        if mean := REDUCED_SAMPLES if self.reduced else self.samples:
-            total = np.maximum(2, np.rint(total * (mean / _MEAN_SIZE))).astype(np.int64)
+        mean_size = REDUCED_SAMPLES if self.reduced else self.samples
+        if mean_size:  # 0 keeps FedProx's sizes.
+            total = np.maximum(2, np.rint(total * (mean_size / _MEAN_SIZE))).astype(np.int64)
         train = total * 9 // 10
         return train, total - train
 
@@ -94,18 +95,15 @@ class Synthetic(NamedTuple):
                 f"data.clients={self.clients}: the synthetic dataset needs {needed / 1e9:,.1f} GB, "
                 "which does not fit in memory; lower data.clients or data.synthetic_samples"
             )
-        sizes = self.sizes()
-        splits = [_allocate(per_client) for per_client in sizes]
+        train, test = (_allocate(per_client) for per_client in self.sizes())
         for first, models, centers in self._distributions():
-            for number, split in enumerate(splits):
-                _fill(split, first, models, centers, _stream(_SAMPLES + number, first))
-        for number, requested in enumerate((train_size, test_size)):
-            # `size` rounds the request to a multiple of the number of classes.
-            size = metadata.domain(NAME).size(train=number == 0, asked=requested)
-            split = splits[number]
-            if size < len(split):
-                splits[number] = split.at(balanced_subset(split.labels, size))
-        return Dataset(NAME, (NAME,), (CLASSES,), *splits)
+            _fill(train, first, models, centers, _stream(_TRAIN_SAMPLES, first))
+            _fill(test, first, models, centers, _stream(_TEST_SAMPLES, first))
+        # `size` rounds a request down to a multiple of the number of classes.
+        domain = metadata.domain(NAME)
+        train = _limit(train, domain.size(train=True, asked=train_size))
+        test = _limit(test, domain.size(train=False, asked=test_size))
+        return Dataset(NAME, (NAME,), (CLASSES,), train, test)
 
     def _distributions(self) -> Iterator[tuple[int, np.ndarray, np.ndarray]]:
         """Yield the data-generating parameters for successive batches of clients.
@@ -116,12 +114,12 @@ class Synthetic(NamedTuple):
         from rich.console import Console
         from rich.progress import track
 
-        batches = range(0, self.clients, _BATCH)
-        quiet = describe(self).train < 5_000_000
+        first_ids: Iterable[int] = range(0, self.clients, _BATCH)
+        is_slow = describe(self).train >= 5_000_000
         console = Console(stderr=True)
-        for first in (
-            batches if quiet else track(batches, "Generating synthetic data", console=console)
-        ):
+        if is_slow:  # Show a progress bar.
+            first_ids = track(first_ids, "Generating synthetic data", console=console)
+        for first in first_ids:
             count = min(_BATCH, self.clients - first)
             shape = count, FEATURES + 1, CLASSES
             if self.iid:
@@ -145,7 +143,9 @@ def describe(spec: Synthetic) -> DatasetMetadata:
             f"above {MAX_FULL_SIZE_CLIENTS:,} clients, a client has {REDUCED_SAMPLES} samples on "
             f"average instead of {_MEAN_SIZE:.0f}; set data.synthetic_samples to change this"
         )
-    if spec.alpha not in (spec.beta, 1) and not spec.iid:
+    # The default α of 1 and the paper's choice α = β need no warning.
+    varies_alpha_separately = spec.alpha not in (spec.beta, 1)
+    if varies_alpha_separately and not spec.iid:
         notes.append(
             "as in the FedProx paper, data.synthetic_alpha shifts all logits equally and so does "
             "not change the labels; vary data.synthetic_beta or data.synthetic_iid instead"
@@ -182,6 +182,11 @@ def _allocate(sizes: np.ndarray) -> Split:
     )
 
 
+def _limit(split: Split, size: int) -> Split:
+    """Return a class-balanced subset of `size` samples, or the whole split if it is no larger."""
+    return split.at(balanced_subset(split.labels, size)) if size < len(split) else split
+
+
 def _fill(
     split: Split, first: int, models: np.ndarray, centers: np.ndarray, rng: np.random.Generator
 ) -> None:
@@ -191,6 +196,7 @@ def _fill(
     mean in `centers` and labelled by its linear model in `models`.
     """
     assert split.clients is not None
+    # The samples of the batch's client k are the rows from `offsets[k]` to `offsets[k + 1]`.
     offsets = np.searchsorted(split.clients, first + np.arange(len(models) + 1))
     rows = slice(offsets[0], offsets[-1])
     features: np.ndarray = split.images[0][rows]
@@ -200,7 +206,8 @@ def _fill(
     features += np.repeat(centers.astype(np.float32), np.diff(offsets), axis=0)
     logits = np.empty((len(features), CLASSES))
     bounds = pairwise((offsets - offsets[0]).tolist())
-    for weights, (start, stop) in zip(models[:, :-1], bounds, strict=True):
+    all_weights, biases = models[:, :-1], models[:, -1]
+    for weights, (start, stop) in zip(all_weights, bounds, strict=True):
         np.dot(features[start:stop], weights, out=logits[start:stop])
-    logits += np.repeat(models[:, -1], np.diff(offsets), axis=0)
+    logits += np.repeat(biases, np.diff(offsets), axis=0)
     split.labels[rows] = logits.argmax(axis=1)

@@ -22,8 +22,8 @@ from fedscale.data.custom.texts import Texts
 TEST_FRACTION = 0.2
 """The final part of each client's samples that is held out if no test set is given."""
 _PIECE = 10 * 81 - 1
-"""Characters per text: with its separator, ten of the LSTM's sequences. Partitions and validation
-sets take whole texts, so a client needs several."""
+"""Characters per text: with one separator, ten of the LSTM's sequences of 81. Partitions and
+validation sets take whole texts, so a client's text is cut into several."""
 _INSPECTED_ROWS = 1000
 """The number of first rows from which a table is recognized as next-character samples."""
 
@@ -37,7 +37,8 @@ class _Stream:
 
     Attributes:
         characters: the next character of each sample.
-        contexts: the windows that do not continue the previous sample, by sample number.
+        contexts: the first window and each one that does not continue the previous sample, by
+            sample number. All other windows follow from these and `characters`.
         expected: the window that would continue the last sample.
     """
 
@@ -63,9 +64,11 @@ def are_windows(x: Sequence[Any], y: Sequence[Any]) -> bool:
         return False
     label_lengths = {len(label) for label in y}
     window_lengths = {len(window) for window in x}
-    if label_lengths != {1} or len(window_lengths) != 1 or len(x[0]) <= 1:
+    has_window_shape = label_lengths == {1} and len(window_lengths) == 1 and len(x[0]) > 1
+    if not has_window_shape:
         return False
-    # A space is no class name. Without one, half of the windows must continue the previous one.
+    # No class is named " ", so that label proves it. Otherwise, at least half of the windows must
+    # continue the previous one.
     continued = sum(x[n + 1] == x[n][1:] + y[n] for n in range(len(x) - 1))
     return " " in y or 2 * continued >= len(x)
 
@@ -81,8 +84,7 @@ def overlap_warning(texts: Iterable[str], labels: np.ndarray) -> tuple[str, ...]
     )
 
 
-def read(samples: Iterable[Sample], hold_out: bool) -> tuple[RawSplit, RawSplit | None]:
-    """Join the samples into unlabelled texts, and optionally hold out the end of each client's."""
+def _group_by_client(samples: Iterable[Sample]) -> dict[Any, _Stream]:
     streams: dict[Any, _Stream] = {}
     for client, window, character in samples:
         if client not in streams:
@@ -92,11 +94,17 @@ def read(samples: Iterable[Sample], hold_out: bool) -> tuple[RawSplit, RawSplit 
             stream.contexts[len(stream.characters)] = window
         stream.characters.append(character)
         stream.expected = window[1:] + character
+    return streams
 
+
+def read(samples: Iterable[Sample], hold_out: bool) -> tuple[RawSplit, RawSplit | None]:
+    """Join the samples into unlabelled texts, and optionally hold out the end of each client's."""
+    streams = _group_by_client(samples)
     sizes = {client: len(stream.characters) for client, stream in streams.items()}
     train_fraction = 1 - TEST_FRACTION if hold_out else 1
-    ends = {client: max(1, int(train_fraction * size)) for client, size in sizes.items()}
-    train = _to_split({client: stream.texts(0, ends[client]) for client, stream in streams.items()})
+    cuts = {client: max(1, int(train_fraction * size)) for client, size in sizes.items()}
+    train = _to_split({client: stream.texts(0, cuts[client]) for client, stream in streams.items()})
+    # A note is a message for the user: an `Info` only informs, and a plain string is a warning.
     train = train.with_notes(
         Info("overlapping windows are joined into each client's text, for task.name=causal_lm")
     )
@@ -110,7 +118,7 @@ def read(samples: Iterable[Sample], hold_out: bool) -> tuple[RawSplit, RawSplit 
             "the windows are not in the order of the text, so test windows may overlap training "
             "windows; sort them, or provide a test set"
         )
-    test = {client: stream.texts(ends[client], sizes[client]) for client, stream in streams.items()}
+    test = {client: stream.texts(cuts[client], sizes[client]) for client, stream in streams.items()}
     return train, _to_split(test)
 
 
@@ -144,20 +152,24 @@ def find_columns(path: str) -> tuple[str, str, str] | None:
     def shortest_entry(name: str) -> int:
         return min(len(entry) for entry in columns[name])
 
-    for character in header:
-        if " " not in columns[character]:
+    for character_column in header:
+        if " " not in columns[character_column]:
             continue
+        other_columns = sorted(set(header) - {character_column})
         # The windows are longer than the clients' IDs.
-        client, window = sorted(sorted(set(header) - {character}), key=shortest_entry)
-        if are_windows(columns[window], columns[character]):
-            return client, window, character
+        client_column, window_column = sorted(other_columns, key=shortest_entry)
+        if are_windows(columns[window_column], columns[character_column]):
+            return client_column, window_column, character_column
     return None
 
 
 def read_csv(
     path: str, columns: tuple[str, str, str], client: str = ""
 ) -> tuple[RawSplit, RawSplit | None]:
-    """Read a CSV file with the given client, window and character columns, keeping its spaces."""
+    """Read a CSV file with the given client, window and character columns, keeping its spaces.
+
+    `client` is the value of `data.client`, which must be empty or name the client column.
+    """
     import pyarrow as pa
     import pyarrow.csv
 

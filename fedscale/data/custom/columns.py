@@ -4,6 +4,9 @@ Columns are recognized by name, ignoring case: `SAMPLES`, `LABELS` and `TOKENS` 
 names. The result is a `RawSplit`, whose samples are an array, undecoded images or a `Frame` of
 feature columns. The module `conversations` recognizes chat and instruction data, which needs no
 labels.
+
+`to_splits` divides a table by its split column, and `to_split` converts each part. It chooses the
+columns with `find_optional_label` and `_sample_column`, and decodes them with `read_samples`.
 """
 
 from __future__ import annotations
@@ -60,24 +63,27 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
         BadDataError: a required column is missing or has an unsupported type.
     """
     columns = conversations._flatten_instances(columns)
-    index = _index_columns(columns, client)
-    names = [name for name in columns.column_names if name not in index]
+    index_names = _index_columns(columns, client)
+    names = [name for name in columns.column_names if name not in index_names]
+    # An unlabelled table of texts gives no label name, but the error to raise if a run needs one.
     label_name, client_name, no_label_error = find_optional_label(
         columns.select(names), label, client
     )
-    rest = [name for name in names if name not in (label_name, client_name)]
+    input_names = [name for name in names if name not in (label_name, client_name)]
 
     items: np.ndarray | EncodedImages | Frame
     is_dialogue = no_label_error and conversations.has_conversations(columns)
-    sample = "" if is_dialogue else _sample_column(columns, rest)
+    sample_name = "" if is_dialogue else _sample_column(columns, input_names)
     note = ""
-    if sample:
-        items, note = read_samples(columns[sample], sample)
-        if unused := [name for name in rest if name != sample]:
-            ignored = f"only column {sample} is used as input; ignored: {join_first(unused, 8)}"
+    if sample_name:
+        items, note = read_samples(columns[sample_name], sample_name)
+        if unused := [name for name in input_names if name != sample_name]:
+            ignored = (
+                f"only column {sample_name} is used as input; ignored: {join_first(unused, 8)}"
+            )
             note = "; ".join(filter(None, [note, ignored]))
-    elif rest:
-        items = Frame(columns.select(rest))
+    elif input_names:
+        items = Frame(columns.select(input_names))
     else:
         raise BadDataError(
             f"the table has only the label column {label_name}; add at least one column of input "
@@ -86,25 +92,31 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
 
     clients = None if client_name is None else _values(columns[client_name])
     # The note mentions tokens if lists of different lengths were padded.
-    tokens = name_key(sample) in TOKENS or "tokens" in note
-    labels: Any = np.zeros(len(columns), np.int64)
-    if label_name:
-        column = columns[label_name]
-        if _holds_images(column):  # segmentation masks
-            labels, _ = read_samples(column, label_name)
-        else:
-            labels = _values(column)
+    tokens = name_key(sample_name) in TOKENS or "tokens" in note
+    labels = _read_labels(columns, label_name)
     split = RawSplit(
-        items, labels, clients, note, label_name, sample, tokens=tokens, lacks=no_label_error
+        items, labels, clients, note, label_name, sample_name, tokens=tokens, lacks=no_label_error
     )
-    if unused := [name for name in index if not name.startswith(_ROW_NUMBERS)]:
-        split = split.with_notes(ignored_note("index columns", unused))
+    if named_index := [name for name in index_names if not name.startswith(_ROW_NUMBERS)]:
+        split = split.with_notes(ignored_note("index columns", named_index))
     # The revision marks files that earlier releases parsed differently; it enters the data's hash.
     return replace(split, revision=FileFormat.of(columns).revision, client=client_name or "")
 
 
+def _read_labels(columns: pa.Table, label_name: str) -> Any:
+    """Return the labels or segmentation masks, or zeros as placeholders if `label_name` is ""."""
+    if not label_name:
+        return np.zeros(len(columns), np.int64)
+    column = columns[label_name]
+    if _holds_images(column):
+        masks, _ = read_samples(column, label_name)
+        return masks
+    return _values(column)
+
+
 def check_client(names: Sequence[str], client: str) -> None:
     """Raise `BadDataError` if `data.client` is none of a training table's column `names`."""
+    # `client_keys` returns the names to look for: that of `client`, or the usual ones for "".
     if client not in ("", NO_CLIENTS) and find_column(names, client_keys(client)) is None:
         raise BadDataError(
             f"no column matches data.client={client}; the columns are "
@@ -143,6 +155,7 @@ def align_class_columns(
         for name, classes in names[position].items():
             if name not in rows.column_names or not pa.types.is_integer(rows[name].type):
                 continue
+            # `codes[old]` is a class's new code; `codes` is None if none of them changes.
             shared[name], codes, note = match_classes(shared.get(name, ()), classes)
             if note:
                 notes.append(f"column {name}: {note}")
@@ -199,20 +212,24 @@ def find_optional_label(
         label = find_column(image_columns, _MASKS) or ""
     if (user := find_column(names, ["user"])) and user in conversations.find_layout(columns):
         names.remove(user)  # It holds the user's messages, not client IDs.
-    if label and conversations.is_response(columns, find_column(names, [name_key(label)]) or ""):
+
+    # The column that would be the label may hold the responses of instruction data instead.
+    candidate = find_column(names, [name_key(label)] if label else LABELS) or ""
+    if label and conversations.is_response(columns, candidate):
         raise BadDataError(
             f"data.label={label}: this column holds the responses of the instruction data, which "
             "are always the training targets; remove the setting, or name a column to partition "
             "the clients by, such as a category"
         )
     try:
-        # A column with a usual label name, such as "target", may hold the responses instead.
-        if not label and conversations.is_response(columns, find_column(names, LABELS) or ""):
-            names.remove(find_column(names, LABELS))
-        return *find_label_and_client(names, label, client), ""
+        if not label and conversations.is_response(columns, candidate):
+            names.remove(candidate)  # It only has a usual label name, such as "target".
+        label_name, client_name = find_label_and_client(names, label, client)
+        return label_name, client_name, ""
     except BadDataError as error:
         has_text = any(is_prose(name, columns[name]) for name in columns.column_names)
-        if label or not (has_text or conversations.has_conversations(columns)):
+        may_be_unlabelled = not label and (has_text or conversations.has_conversations(columns))
+        if not may_be_unlabelled:
             raise
         return "", find_column(names, client_keys(client)), str(error)
 
@@ -258,6 +275,7 @@ def to_splits(
     """
     check_client(columns.column_names, client)
     name = find_column(columns.column_names, ("split",))
+    # A column named "split" is an ordinary one if it holds numbers or was chosen as the label.
     if name is None or _is_number(columns[name].type) or (label and name_key(label) == "split"):
         return to_split(columns, label, client), None
     split = np.array([str(value).strip().lower() for value in columns[name].to_pylist()])
@@ -320,9 +338,8 @@ def _holds_images(column: pa.ChunkedArray) -> bool:
         return bool(column_type.get_field_index("bytes") >= 0)
     if kinds.is_dictionary(column_type):  # It has a `value_type` too, but is no list.
         return False
-    storage = getattr(
-        column_type, "storage_type", column_type
-    )  # An extension type wraps an ordinary one.
+    # An extension type wraps an ordinary one.
+    storage = getattr(column_type, "storage_type", column_type)
     item_type = getattr(storage, "value_type", None)
     return hasattr(item_type, "value_type")  # a list of lists
 
@@ -379,23 +396,26 @@ def read_samples(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray | Encod
     column_type = column.type
     if kinds.is_struct(column_type) and column_type.get_field_index("bytes") >= 0:  # datasets.Image
         has_path = column_type.get_field_index("path") >= 0
-        return _encoded_images(column, name, part="bytes", path=has_path), ""
+        return _encoded_images(column, name, field="bytes", has_path=has_path), ""
     if kinds.is_binary(column_type) or kinds.is_large_binary(column_type):
         return _encoded_images(column, name), ""
     return _stack_lists(column, name)
 
 
 def _encoded_images(
-    column: pa.ChunkedArray, name: str, part: str = "", path: bool = False
+    column: pa.ChunkedArray, name: str, field: str = "", has_path: bool = False
 ) -> EncodedImages:
-    """Wrap a column of image files, or its field `part`. With `path`, a cell may name a file."""
+    """Wrap a column of image files, which are the cells themselves or their `field`.
+
+    With `has_path`, a cell without contents names a file in its field "path".
+    """
     import pyarrow.compute as pc
 
-    contents = pc.struct_field(column, part) if part else column
+    contents = pc.struct_field(column, field) if field else column
 
     def get(number: int) -> Any:
         content = contents[number].as_py()
-        if content is None and path and column[number].is_valid:
+        if content is None and has_path and column[number].is_valid:
             return column[number]["path"].as_py()
         return content
 
@@ -429,7 +449,9 @@ def _stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
             )
         lengths = pc.unique(pc.list_value_length(values)).to_pylist()
         if len(lengths) > 1:
-            if len(shape) > 1 or not kinds.is_integer(values.type.value_type):
+            is_outermost = len(shape) == 1
+            are_token_lists = is_outermost and kinds.is_integer(values.type.value_type)
+            if not are_token_lists:
                 raise BadDataError(
                     f"column {name}: the lists have {min(lengths)} to {max(lengths)} numbers; give "
                     "every row a list of the same length, because only lists of token IDs are "

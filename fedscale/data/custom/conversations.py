@@ -117,16 +117,7 @@ def _flatten_instances(table: pa.Table) -> pa.Table:
         if not pa.types.is_struct(item_type):
             continue
         fields = [field.name for field in item_type if field.name not in table.column_names]
-        field_keys = {name_key(field) for field in fields}
-        keys = field_keys | {name_key(column) for column in table.column_names}
-        # The fields must complete a known layout by providing its response.
-        completes_layout = any(
-            keys >= set(layout) and layout[-1] in field_keys
-            for layout in (*LAYOUTS, *GENERIC_LAYOUTS)
-        )
-        # A column with a name such as "image" or "features" shows that this is other data.
-        sample_keys = set(SAMPLES) - {*CONTEXT_COLUMNS, "inputs"}
-        if not completes_layout or keys & sample_keys or find_layout(table):
+        if not _fields_complete_layout(table, fields):
             continue
 
         rows = []
@@ -140,6 +131,18 @@ def _flatten_instances(table: pa.Table) -> pa.Table:
             texts = [_first_text(instance.get(field)) for instance in instances]
             table = table.append_column(field, pa.array(texts))
     return table
+
+
+def _fields_complete_layout(table: pa.Table, fields: Sequence[str]) -> bool:
+    """Return whether nested `fields` provide the response that the table lacks for a layout."""
+    field_keys = {name_key(field) for field in fields}
+    keys = field_keys | {name_key(column) for column in table.column_names}
+    provides_response = any(
+        keys >= set(layout) and layout[-1] in field_keys for layout in (*LAYOUTS, *GENERIC_LAYOUTS)
+    )
+    # A column with a name such as "image" or "features" shows that this is other data.
+    sample_keys = set(SAMPLES) - {*CONTEXT_COLUMNS, "inputs"}
+    return provides_response and keys.isdisjoint(sample_keys) and not find_layout(table)
 
 
 def _instances_in(cell: Any) -> list[Any]:
@@ -178,7 +181,8 @@ def is_response(table: pa.Table, name: str) -> bool:
 
     This keeps a response column with a label-like name from being read as class labels.
     """
-    if find_layout(table)[-1:] != [name] or not _is_varied(table[name]):
+    ends_layout = find_layout(table)[-1:] == [name]
+    if not (ends_layout and _is_varied(table[name])):
         return False
     return is_prose(name, table[name]) or len(table[name].unique()) > MAX_CATEGORIES
 
@@ -194,19 +198,9 @@ def choose_columns(frame: Frame, requested: str, labelled: bool) -> list[str]:
     Raises:
         BadDataError: a requested column is missing, or a likely response would be ignored.
     """
-    table = frame.columns
-    names = {name_key(name): name for name in table.column_names}
+    table = frame.columns  # an Arrow table
     if requested:
-        if name := names.get(name_key(requested)):  # a single column
-            return [name] if _holds_messages(table[name]) else []
-        keys = [name_key(part) for part in requested.split("+")]
-        if not names.keys() >= set(keys):
-            raise BadDataError(
-                f"no column matches data.text={requested}; the columns are "
-                f"{join_first(table.column_names, 30)}, apart from labels and client IDs; name one "
-                "of them, or join several with +"
-            )
-        return [names[key] for key in keys]
+        return _requested_columns(table, requested)
 
     if layout := find_layout(table):
         # Columns such as input and output may also be two of a labelled table's features.
@@ -221,19 +215,42 @@ def choose_columns(frame: Frame, requested: str, labelled: bool) -> list[str]:
     ]
     if len(chats) == 1 and not prose:
         return chats
+    _check_no_response_is_dropped(frame, prose)
+    return []  # The table is read as plain text.
 
-    # The table is read as plain text, unless that would drop a likely response.
+
+def _requested_columns(table: pa.Table, requested: str) -> list[str]:
+    """Return the columns that `data.text=A+B` names. A single one counts only if it holds chats."""
+    names = {name_key(name): name for name in table.column_names}
+    if name := names.get(name_key(requested)):
+        return [name] if _holds_messages(table[name]) else []
+    keys = [name_key(part) for part in requested.split("+")]
+    if any(key not in names for key in keys):
+        raise BadDataError(
+            f"no column matches data.text={requested}; the columns are "
+            f"{join_first(table.column_names, 30)}, apart from labels and client IDs; name one "
+            "of them, or join several with +"
+        )
+    return [names[key] for key in keys]
+
+
+def _check_no_response_is_dropped(frame: Frame, prose: Sequence[str]) -> None:
+    """Raise BadDataError if reading one column as plain text would ignore a likely response.
+
+    `prose` names the columns that hold natural language.
+    """
+    names = {name_key(name): name for name in frame.columns.column_names}
     response = next((names[key] for key in RESPONSE_COLUMNS if key in names), "")
     if not response:
-        return []
-    other_prose = [name for name in prose if name != response]
-    text = other_prose[0] if other_prose and other_prose[0] else frame.text()
-    if text and text != response:
+        return
+    first_other_prose = next((name for name in prose if name != response), "")
+    # `frame.text()` names the column that would be read as plain text, or is "".
+    text_column = first_other_prose or frame.text()
+    if text_column and text_column != response:
         raise BadDataError(
-            f"it is unclear whether column {response} is the response to column {text}; set "
-            f"data.text={text}+{response} if it is, or data.text={text} to ignore it"
+            f"it is unclear whether column {response} is the response to column {text_column}; set "
+            f"data.text={text_column}+{response} if it is, or data.text={text_column} to ignore it"
         )
-    return []
 
 
 def describe_columns(table: pa.Table, used: Sequence[str]) -> Iterator[str]:
@@ -308,7 +325,7 @@ def _to_messages(row: Mapping[str, Any], chat_columns: Sequence[str]) -> list[Me
             messages.append({"role": "assistant", "content": text})
         elif not text.strip():
             continue
-        elif messages and messages[-1]["role"] == "user":
+        elif messages and messages[-1]["role"] == "user":  # Join, as for instruction and input.
             messages[-1]["content"] += f"\n\n{text}"
         else:
             role = "system" if name_key(name) in SYSTEM_COLUMNS else "user"

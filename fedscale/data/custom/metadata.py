@@ -79,8 +79,12 @@ class DatasetMetadata:
             (multi-label) or "masks" (segmentation).
         warnings: the notes that may affect results; they are stored with each run.
         preprocessing: JSON from which `Preprocessor` encodes new samples in the same way.
-        unclear: the error to raise unless a run asks for natural clients; see `RawSplit`.
-        layout, client_layouts, two_readings: how a folder's names were read; see `RawSplit`.
+        unclear: if it is uncertain that the folders are clients, the error to raise unless a run
+            asks for natural clients.
+        layout: the value of `data.layout`, the pattern of paths, by which a folder was read.
+        client_layouts: other values of `data.layout` that fit the files and name clients.
+        two_readings: whether the outer folders are clients if a run asks for natural clients, and
+            classes otherwise.
         earlier_sha256: the hash in earlier releases, if they also hashed files that are not read.
     """
 
@@ -151,7 +155,8 @@ class UserData:
 
     Attributes:
         metadata: the dataset's metadata, such as its class names, split sizes and sample shape.
-        items: (N, …) the samples.
+        items: (N, …) the samples. They may be a `Concatenation`, which keeps the training samples
+            and then the test samples in two separate arrays.
         labels: (N,) int64 class indices.
         clients: (N,) int64 client indices, −1 if the client is unknown or has no training samples;
             None if the dataset has no client IDs.
@@ -171,7 +176,7 @@ class UserData:
     client_names: Any = ()
 
     def _combined(self) -> Split:
-        """Return the training and test samples as one split."""
+        """Return the training and test samples as one split, from which `at` can select rows."""
         items: Any = self.items
         domains = np.zeros(len(self.labels), np.int64)
         return Split((items,), self.labels, domains, self.clients, targets=self.targets)
@@ -179,33 +184,39 @@ class UserData:
     def _split(self, train: bool) -> Split:
         """Return the training or the test split without copying its samples."""
         items: Any = self.items
-        if not isinstance(items, Concatenation):  # A `Concatenation` keeps two separate arrays.
-            return self._combined().at(np.flatnonzero(self.testing != train))
+        if not isinstance(items, Concatenation):
+            is_test_split = not train
+            return self._combined().at(np.flatnonzero(self.testing == is_test_split))
         samples = items.train if train else items.test
         rows = slice(len(items.train)) if train else slice(len(items.train), None)
-        clients, targets = (None if a is None else a[rows] for a in (self.clients, self.targets))
+        clients = None if self.clients is None else self.clients[rows]
+        targets = None if self.targets is None else self.targets[rows]
         domains = np.zeros(len(samples), np.int64)
         return Split((samples,), self.labels[rows], domains, clients, targets=targets)
 
     def _hold_out(self, names: Sequence[str]) -> tuple[Split, Split, np.ndarray]:
-        """Return the other clients' training set, all samples of `names`, and the others' names."""
+        """Hold out the clients `names`, and return (training set, test set, remaining names).
+
+        The test set consists of all samples of the held-out clients.
+        """
         assert self.clients is not None
         index = NameIndex(self.client_names)
         held_out_ids = sorted(index.number(name) for name in names)
         is_held_out = np.isin(self.clients, held_out_ids)
-        # The other clients are renumbered without gaps.
+        # To leave no gaps, each index drops by the number of held-out clients before it.
         renumbered = self.clients - np.searchsorted(held_out_ids, self.clients)
         data = replace(self, clients=np.where(is_held_out, -1, renumbered))
-        # `at` selects rows of a split, whose field `images` holds samples of any type.
-        train = data._split(train=True).at(np.flatnonzero(~is_held_out[~self.testing]))
+        is_training = ~self.testing
+        remaining_rows = np.flatnonzero(~is_held_out[is_training])  # within the training split
+        train = data._split(train=True).at(remaining_rows)
+
+        test = data._combined().at(np.flatnonzero(is_held_out))
         items: Any = self.items
-        rows = np.flatnonzero(is_held_out)
         if isinstance(items, Concatenation):  # The rows come from two arrays, so they are copied.
             in_train, in_test = np.split(is_held_out, [len(items.train)])
             copied = np.concatenate([items.train[in_train], items.test[in_test]])
-            test = replace(data._combined().at(rows), images=(copied,), rows=None)
-        else:
-            test = data._combined().at(rows)
+            # `images` holds samples of any type, and `rows=None` means that they are in order.
+            test = replace(test, images=(copied,), rows=None)
         return train, test, np.delete(self.client_names, held_out_ids)
 
     def dataset(
@@ -225,7 +236,8 @@ class UserData:
         domain = replace(self.metadata.domain(name), train_size=len(train), test_size=len(test))
         splits = []
         for split, requested in ((train, train_size), (test, test_size)):
-            size = domain.size(split is train, requested)
+            # `size` rounds the request down to a multiple of the number of classes.
+            size = domain.size(train=split is train, asked=requested)
             splits.append(
                 split.at(balanced_subset(split.labels, size)) if size < len(split) else split
             )
@@ -246,8 +258,6 @@ class UserData:
 
 def short_name(name: str) -> str:
     """Return the short dataset name shown in results and figures."""
-    return (
-        name.partition(":")[0]
-        if name.startswith(ARRAYS_PREFIX)
-        else os.path.basename(name.rstrip("/"))
-    )
+    if name.startswith(ARRAYS_PREFIX):
+        return name.partition(":")[0]
+    return os.path.basename(name.rstrip("/"))
