@@ -60,8 +60,9 @@ UNRESERVED = {
         ("Task", "target_type"),
     )
 }
-"""The current names that a released class may use for its own fields or helpers.
+"""Current name → earlier name, for hooks whose current name a custom class may use otherwise.
 
+For example, a class written for an earlier release may have a field or helper named `split`.
 fedscale therefore looks these hooks up under their earlier names (`lookup_name`), and overriding
 those gives no warning. All other earlier names of a component's members are deprecated.
 """
@@ -89,9 +90,9 @@ def earlier_names(cls: type) -> Iterator[tuple[str, str]]:
 
 
 def earlier_value(member: Any) -> Any:
-    """Return the value that a member has under its earlier name."""
-    values = {current: earlier for earlier, current in TARGET_TYPES.items()}
-    return values.get(member, member) if isinstance(member, str) else member
+    """Return the earlier spelling of a value of `target_type`; other values are unchanged."""
+    earlier_types = {current: earlier for earlier, current in TARGET_TYPES.items()}
+    return earlier_types.get(member, member) if isinstance(member, str) else member
 
 
 def bind(member: Any, instance: Any, cls: type) -> Any:
@@ -103,6 +104,11 @@ class RenamedMember:
     """Descriptor for a member of a built-in component that a subclass may override by either name.
 
     If a subclass overrides the earlier name, reading the current name returns that override.
+
+    Attributes:
+        owner: the built-in class that defines the member.
+        name, earlier: the member's current and earlier name.
+        value: the owner's own definition of the member.
     """
 
     def __init__(self, owner: type, name: str, earlier: str) -> None:
@@ -113,18 +119,22 @@ class RenamedMember:
 
     def __get__(self, instance: Any, cls: Any) -> Any:
         if self.name in UNRESERVED and package_of(sys._getframe(1)) == "pydantic":
-            raise AttributeError(self.name)  # Leave the name free for custom fields.
-        # Visit the subclasses from the owner down to `cls`, so that the most derived override wins.
-        # A pydantic field with the earlier name is a setting, not an override.
-        override = self.value
-        for base in reversed(cls.__mro__[: cls.__mro__.index(self.owner)]):
-            if self.name in vars(base):  # Only super() leads past this class.
+            # Otherwise, pydantic would object that a custom field shadows this member.
+            raise AttributeError(self.name)
+        member = self.value
+        subclasses = cls.__mro__[: cls.__mro__.index(self.owner)]
+        # The loop goes from the owner down to `cls`, so that the most derived override wins.
+        for subclass in reversed(subclasses):
+            # If a subclass defines the current name, this lookup comes from its `super()` call,
+            # which must not see that class or the ones derived from it.
+            if self.name in vars(subclass):
                 break
-            if self.earlier in vars(base) and self.earlier not in cls.model_fields:
-                override = vars(base)[self.earlier]
-        if self.name == "target_type" and isinstance(override, str):
-            return TARGET_TYPES.get(override, override)
-        return bind(override, instance, cls)
+            # A pydantic field with the earlier name is a setting, not an override.
+            if self.earlier in vars(subclass) and self.earlier not in cls.model_fields:
+                member = vars(subclass)[self.earlier]
+        if self.name == "target_type" and isinstance(member, str):
+            return TARGET_TYPES.get(member, member)
+        return bind(member, instance, cls)
 
 
 def link_builtin_component(cls: type) -> None:
@@ -136,8 +146,9 @@ def link_builtin_component(cls: type) -> None:
         if name in vars(cls):
             member = vars(cls)[name]
             setattr(cls, earlier, earlier_value(member) if name == "target_type" else member)
-            if name in (class_vars := vars(cls).get("__class_vars__", set())):
-                class_vars.add(earlier)  # Otherwise pydantic demands an annotation.
+            class_vars = vars(cls).get("__class_vars__", set())  # pydantic's `ClassVar` names
+            if name in class_vars:
+                class_vars.add(earlier)  # Otherwise pydantic demands an annotation for an override.
             setattr(cls, name, RenamedMember(cls, name, earlier))
 
 
@@ -160,7 +171,10 @@ def _forwarding_property(name: str) -> property:
 
 
 def _with_earlier_keywords(function: Any, names: Mapping[str, str]) -> Callable[..., Any]:
-    """Wrap a function so that it accepts the earlier names of its arguments, if it has any."""
+    """Wrap a function so that it accepts the earlier names of its arguments, if it has any.
+
+    `names` maps current names to earlier ones.
+    """
     arguments = function.__code__.co_varnames[: function.__code__.co_argcount]
     current_name_of = {names[name]: name for name in arguments if name in names}
     if not current_name_of:
@@ -172,5 +186,6 @@ def _with_earlier_keywords(function: Any, names: Mapping[str, str]) -> Callable[
             kwargs[current_name_of[earlier]] = kwargs.pop(earlier)
         return function(*args, **kwargs)
 
+    # The signature shows only the current names, so the compatibility tests read this attribute.
     vars(call)["_earlier_keywords"] = {name: earlier for earlier, name in current_name_of.items()}
     return call

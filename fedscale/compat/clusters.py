@@ -6,8 +6,10 @@ The settings `split` and `order` exist in both forms. Their value "by_rule" mean
 clustering rule decides. For example, rule=sound accept=score is now clustering=paper split=cut
 order=cure.
 
-The functions that take `original` are adapters: `@backward_compatible` calls them in place of the
-decorated function, which it passes as `original`.
+The first three functions convert between the two forms. The others apply them wherever the old form
+still occurs: in overrides, stored settings, run IDs, attributes and result tables. Those that take
+`original` are adapters: `@backward_compatible` calls them in place of the decorated function, which
+it passes as `original`.
 """
 
 from __future__ import annotations
@@ -34,21 +36,22 @@ EQUIVALENTS = {
     ("literal", "cycle"): ("cycle", "maxmin", "literal"),
 }
 """(rule, accept) → the equivalent clustering, and the implied defaults of split and order."""
-_REMOVED_SETTINGS = OLD_SETTINGS[:2]
-_KEPT_SETTINGS = OLD_SETTINGS[2:]
+_REMOVED_SETTINGS = ("rule", "accept")
+_KEPT_SETTINGS = ("split", "order")
 _PREFIX = "regime."
 
 
 def to_old_settings(now: Mapping[str, Any]) -> dict[str, Any]:
     """Convert SSD-FL's clustering settings to the old form, which used `rule` and `accept`."""
-    # Of the old forms that fit, the one that leaves the fewest settings open is chosen.
+    # Several old forms may fit, so the most specific ones, with the fewest "by_rule", come first.
     candidates = sorted(EQUIVALENTS.items(), key=lambda item: item[1].count("by_rule"))
     for (rule, accept), equivalent in candidates:
         named = dict(zip(CURRENT_SETTINGS, equivalent, strict=True))
-        fixed = {name: value for name, value in named.items() if value != "by_rule"}
-        if fixed.items() <= now.items():
-            others = {name: "by_rule" if name in fixed else now[name] for name in _KEPT_SETTINGS}
-            return {"rule": rule, "accept": accept, **others}
+        implied = {name: value for name, value in named.items() if value != "by_rule"}
+        if implied.items() <= now.items():
+            # The old form leaves a split or order to the rule if (rule, accept) implies its value.
+            kept = {name: "by_rule" if name in implied else now[name] for name in _KEPT_SETTINGS}
+            return {"rule": rule, "accept": accept, **kept}
     raise AssertionError(
         f"the SSD-FL clustering settings {now} are missing from the table that maps them to the "
         "settings of older releases; this is a bug in fedscale, so please report it"
@@ -87,6 +90,12 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
     """Build a run configuration, translating SSD-FL's removed clustering settings.
 
     Overrides of `regime.rule` and `regime.accept` are converted to `regime.clustering`.
+
+    Args:
+        original: the function that builds a configuration from current settings.
+        values: the base configuration's fields, such as "regime", the communication protocol.
+        typed: the user's overrides, by key.
+        spare: a list that collects the overrides that do not apply to the run, or None.
     """
     if typed.keys().isdisjoint(REMOVED_KEYS):
         return original(values, typed, spare)
@@ -95,14 +104,12 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
     from fedscale.regimes.base import Regime
     from fedscale.regimes.ssdfl.cycles import SSDFL
 
-    # `values` holds the preset's components and `typed` the user's overrides. The regime is the
-    # communication protocol.
     regime = typed.get("regime", values["regime"])
     protocol_class = find_component_class(Regime, typed.get("regime.name", type(regime)))
-    # A custom protocol may have settings of its own with these names.
-    if not issubclass(protocol_class, SSDFL) or not protocol_class.model_fields.keys().isdisjoint(
-        _REMOVED_SETTINGS
-    ):
+    if not issubclass(protocol_class, SSDFL):
+        return original(values, typed, spare)
+    # A custom subclass may have settings of its own with the removed names.
+    if any(name in protocol_class.model_fields for name in _REMOVED_SETTINGS):
         return original(values, typed, spare)
 
     current = {name: getattr(regime, name, value) for name, value in DEFAULT_CLUSTERING.items()}
@@ -115,6 +122,7 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
             others[key] = value
     translated = translate_overrides(current, overrides)
     result = {_PREFIX + name: value for name, value in translated.items()}
+    # A removed key remains only if its value could not be translated.
     invalid = [f"{key}={result[key]}" for key in REMOVED_KEYS if key in result]
     if invalid:
         raise ConfigError(
@@ -125,7 +133,11 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
 
 
 def part(original: Any, slot: str, written: Any, own: Any = None) -> Any:
-    """Rebuild a component from stored settings, translating SSD-FL's old clustering keys."""
+    """Rebuild a component from stored settings, translating SSD-FL's old clustering keys.
+
+    `slot` is the kind of component and `written` holds its stored settings. `own` is the user's
+    custom component, if it is one.
+    """
     if slot == "regime" and isinstance(written, Mapping) and set(OLD_SETTINGS) <= set(written):
         written = translate_overrides(DEFAULT_CLUSTERING, written)
     return original(slot, written, own)
@@ -162,20 +174,7 @@ def columns(rows: pa.Table) -> pa.Table:
     """Replace SSD-FL's old setting columns in a table of stored runs with `regime.clustering`."""
     if not set(REMOVED_KEYS) <= set(rows.column_names):
         return rows
-    keys = [f"regime.{name}" for name in ("clustering", *OLD_SETTINGS)]
-    by_key = {key: rows[key].to_pylist() for key in keys if key in rows.column_names}
-    by_key.setdefault("regime.clustering", [None] * len(rows))
-    for index, protocol in enumerate(map(str, rows["regime.name"].to_pylist())):
-        before = {name: by_key[f"regime.{name}"][index] for name in OLD_SETTINGS}
-        result = to_current_settings(before)
-        if result is None:
-            continue  # a custom protocol's own settings, or a run without them
-        # Release a9610d0 stored these settings even for runs that formed no clusters.
-        has_clusters = protocol in ("ssdfl", "tthf") or ":" in protocol  # FILE.py:Class
-        for key in keys:
-            by_key[key][index] = result.get(key.removeprefix(_PREFIX)) if has_clusters else None
-
-    for key, values in by_key.items():
+    for key, values in _translated_columns(rows).items():
         if key in rows.column_names:
             rows = rows.drop_columns(key)
         if key not in REMOVED_KEYS:
@@ -185,6 +184,24 @@ def columns(rows: pa.Table) -> pa.Table:
     return rows
 
 
+def _translated_columns(rows: pa.Table) -> dict[str, list[Any]]:
+    """Return the clustering columns by key. A translated run has None for the removed keys."""
+    keys = [f"regime.{name}" for name in ("clustering", *OLD_SETTINGS)]
+    by_key = {key: rows[key].to_pylist() for key in keys if key in rows.column_names}
+    by_key.setdefault("regime.clustering", [None] * len(rows))
+    for index, protocol in enumerate(map(str, rows["regime.name"].to_pylist())):
+        before = {name: by_key[f"regime.{name}"][index] for name in OLD_SETTINGS}
+        current = to_current_settings(before)
+        if current is None:
+            continue  # a custom protocol's own settings, or a run without them
+        # Release a9610d0 stored these settings even for runs that formed no clusters.
+        is_custom = ":" in protocol  # FILE.py:Class
+        has_clusters = protocol in ("ssdfl", "tthf") or is_custom
+        for key in keys:
+            by_key[key][index] = current.get(key.removeprefix(_PREFIX)) if has_clusters else None
+    return by_key
+
+
 def column(key: str, frame: Any) -> list[Any]:
     """Reconstruct a result column for SSD-FL's removed setting `regime.rule` or `regime.accept`.
 
@@ -192,9 +209,9 @@ def column(key: str, frame: Any) -> list[Any]:
     """
     rows = frame[[f"regime.{name}" for name in CURRENT_SETTINGS]].itertuples(index=False)
     per_run = (dict(zip(CURRENT_SETTINGS, row, strict=True)) for row in rows)
-    known = {equivalent[0] for equivalent in EQUIVALENTS.values()}
+    clusterings = {clustering for clustering, _, _ in EQUIVALENTS.values()}
     name = key.removeprefix(_PREFIX)
     return [
-        to_old_settings(current)[name] if current["clustering"] in known else None
+        to_old_settings(current)[name] if current["clustering"] in clusterings else None
         for current in per_run
     ]

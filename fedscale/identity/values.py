@@ -4,7 +4,11 @@ Equal values get the same description in every process. The labels are hashed in
 not be reworded.
 
 For example, `[1, f]` becomes `Description("list", [("", 1), ("", f)])`. `walk.Walk` then hashes the
-label and describes each child in turn. A child's name, such as "a key", is not hashed.
+label and describes each child in turn. A child's name, such as "a key", is not hashed: it only
+locates the value in warnings, and may be empty.
+
+Installed code, which is that of Python, fedscale and other packages, is hashed by its name alone.
+`stable_name` returns the name that an object had before any renaming.
 """
 
 from __future__ import annotations
@@ -119,10 +123,11 @@ def describe_value(value: Any) -> Description:
         UnhashableValueError: the value cannot be hashed reproducibly.
     """
     kind = type(value)
-    for described_types, describe in _DESCRIBERS:
+    for described_types, describe in _DESCRIBERS:  # The table is at the end of this file.
         if isinstance(value, described_types):
             return describe(value)
     if kind.__module__.partition(".")[0] in STATELESS_PACKAGES or isinstance(value, _LOCKS):
+        # Only the type is hashed.
         return Description(f"silent {kind.__qualname__}")
     if global_name := _global_name(value):
         return Description(f"installed {global_name}")
@@ -173,12 +178,18 @@ def _of_method(value: types.MethodType) -> Description:
 
 
 def _of_builtin(value: types.BuiltinFunctionType) -> Description:
+    """Describe a function written in C, such as `len`, `dict.fromkeys` or `my_list.append`."""
     owner = value.__self__
     if owner is None or isinstance(owner, types.ModuleType):
         return Description(f"installed {value.__module__}.{value.__qualname__}")
-    if isinstance(owner, type) and is_installed_module({"__name__": owner.__module__}):
+    if isinstance(owner, type) and _is_installed_class(owner):
         return Description(f"installed {owner.__module__}.{value.__qualname__}")
     return Description(f"builtin {value.__name__}", [("self", owner)])
+
+
+def _is_installed_class(kind: type) -> bool:
+    # `is_installed_module` takes a module's namespace, for which the name alone stands in here.
+    return is_installed_module({"__name__": kind.__module__})
 
 
 def _of_property(value: property) -> Description:
@@ -195,7 +206,7 @@ def _of_model(value: pydantic.BaseModel) -> Description:
     names = [name for name in type(value).model_fields if not is_neutral_addition(value, name)]
     fields = [(f".{name}", vars(value)[name]) for name in sorted(names)]
     # The private state of fedscale's own models is not hashed.
-    if not is_installed_module({"__name__": type(value).__module__}):
+    if not _is_installed_class(type(value)):
         fields += [("", value.__pydantic_private__), ("", value.__pydantic_extra__)]
     return Description("model", [("its class", type(value)), *fields])
 
@@ -207,7 +218,7 @@ def _of_wrapper(value: Any) -> Description:
 
 def _of_array(value: np.ndarray) -> Description:
     label = f"array {value.dtype.str} {value.shape}"
-    if value.dtype.names:
+    if value.dtype.names:  # a structured array
         return Description(label, [(name, value[name]) for name in value.dtype.names])
     if value.dtype.hasobject:
         return Description(label, _elements(value.ravel().tolist()))
@@ -235,7 +246,7 @@ def _of_pickle_state(value: Any) -> Description:
         raise UnhashableValueError(
             f"an instance of {kind.__qualname__} cannot be hashed because it cannot be pickled"
         ) from None
-    if isinstance(reduced, str):
+    if isinstance(reduced, str):  # Pickle would save only the name of a global variable.
         return Description(f"installed {stable_name(kind.__module__, reduced)}")
     # The last three elements of the result of `__reduce_ex__` are optional.
     constructor, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
@@ -253,6 +264,7 @@ def _attributes(state: Any) -> Iterator[tuple[str, Any]]:
     for group in groups:
         if isinstance(group, dict) and all(isinstance(key, str) for key in group):
             yield from ((f".{key}", group[key]) for key in sorted(group))
+            # The names of children are not hashed, so the attribute names form a child too.
             yield "", Name(" ".join(sorted(group)))
         else:
             yield "its state", group
@@ -267,7 +279,9 @@ def _global_name(value: Any) -> str:
     package = type(value).__module__.partition(".")[0]
     if package == "builtins" or not is_installed_module(_namespace(package)):
         return ""
-    location = _global_names_by_id(package, len(sys.modules)).get(id(value), "")
+    # Importing a module changes the count, so the cached table is then rebuilt.
+    names_by_id = _global_names_by_id(package, module_count=len(sys.modules))
+    location = names_by_id.get(id(value), "")
     module, _, name = location.rpartition(":")
     if name and _namespace(module).get(name) is value:  # the cached `id` may have been reused
         return stable_name(module, name)
@@ -282,15 +296,15 @@ def _namespace(module: str) -> dict[str, Any]:
 
 
 @functools.lru_cache(maxsize=32)
-def _global_names_by_id(top: str, loaded: int) -> dict[int, str]:
-    """Map the `id()` of each global variable in the package `top` to its "module:name".
+def _global_names_by_id(package: str, module_count: int) -> dict[int, str]:
+    """Map the `id()` of each global variable in `package` to its "module:name".
 
-    If several modules expose an object, the least nested one is used. `loaded` only serves as part
-    of the cache key.
+    If several modules expose an object, the least nested one is used. `module_count` only serves as
+    part of the cache key.
     """
     names_by_id: dict[int, str] = {}
-    names = (name for name in list(sys.modules) if name.partition(".")[0] == top)
-    for module in sorted(names, key=lambda name: (name.count("."), name)):
+    modules = (module for module in list(sys.modules) if module.partition(".")[0] == package)
+    for module in sorted(modules, key=lambda module: (module.count("."), module)):
         for name, value in list(_namespace(module).items()):
             names_by_id.setdefault(id(value), f"{module}:{name}")
     return names_by_id

@@ -50,6 +50,8 @@ _unhashable: dict[int, Any] = {}
 """Unhashable values, kept alive so that their `id` is never reused."""
 hashes_before_runs: dict[Variable, dict[bytes, bytes]] = {}
 """For each variable that a run modified: its hash after the run → its hash before."""
+_UNDEFINED = Name("nothing")
+"""Stands for a variable or attribute that has no value."""
 
 
 @dataclass
@@ -58,9 +60,9 @@ class Node:
 
     value: Any
     folder: str
-    """Directory of the code that refers to the object."""
+    """Directory of the code that refers to the object; paths are hashed relative to it."""
     reader: str
-    """Description of the referring variable, for warnings."""
+    """Where the object is used, such as "TABLE of my_loss", for warnings."""
     words: bytes = b""
     """The encoded label of the object's `Description`."""
     parts: list[int | bytes] = field(default_factory=list)
@@ -73,7 +75,11 @@ class Node:
 
 @dataclass
 class Walk:
-    """Hashes a class or function by traversing all code and values that it refers to."""
+    """Hashes a class or function by traversing all code and values that it refers to.
+
+    The public fields after `nodes` do not enter the hash. They record for the caller what the
+    traversal has found.
+    """
 
     nodes: list[Node] = field(default_factory=list)
     strange: dict[str, str] = field(default_factory=dict)
@@ -95,7 +101,7 @@ class Walk:
 
     def hash(self, value: Any) -> str:
         """Return a hash of `value` and of all functions, classes and values that it refers to."""
-        self._node_index(value, "", "")
+        self._node_index(value, folder="", reader="")
         for node in self.nodes:  # the list grows during the loop
             try:
                 description = self._describe_node(node)
@@ -121,20 +127,22 @@ class Walk:
         if isinstance(value, types.FunctionType):
             folder = modules.folder_of(value.__globals__)
         for name, part in parts:
-            child = part
-            # A variable belongs to a function, a class or a namespace. It is tracked because a run
+            # A variable belongs to a namespace, a function or a class. It is tracked because a run
             # may modify it.
-            variable = (id(value), name) if is_code else None
+            variable: Variable | None
             if type(part) is _Global:
                 child = part.value
                 variable = (part.owner, name)
+            else:
+                child = part
+                variable = (id(value), name) if is_code else None
             try:
                 encoded = values.encode_scalar(child, folder)
             except UnhashableValueError as error:
                 reader = f"{name} of {referrer}" if is_code else referrer
                 self.strange.setdefault(reader, str(error))
                 encoded = f"only here {PROCESS}".encode()
-            if encoded is None:
+            if encoded is None:  # not a scalar
                 reader = f"{name} of {referrer}" if is_code and name else referrer
                 node.parts.append(self._node_index(child, folder, reader))
             else:
@@ -179,14 +187,16 @@ class Walk:
 
     def _describe_function(self, function: types.FunctionType) -> Description:
         namespace = function.__globals__
-        is_installed = modules.is_installed_module(namespace)
-        if _is_installed(function):
+        is_user_code = not modules.is_installed_module(namespace)
+        if _is_importable_from_package(function):
             return Description(
                 f"installed {stable_name(function.__module__, function.__qualname__)}"
             )
         if hasattr(function, "registry") and namespace.get("__name__") == "functools":
             # A `functools.singledispatch` function is defined by its implementations.
             return Description("by type", [("", dict(function.registry))])
+        # What remains is user code, or an installed function that its name does not identify, such
+        # as a decorator's wrapper. Only user code has its global variables followed.
         body = code.normalize_bytecode(function.__code__)
         parts = [("a constant", constant) for constant in body.constants]
         parts += [("a default", default) for default in function.__defaults__ or ()]
@@ -194,7 +204,7 @@ class Walk:
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
         parts += [(name, _cell_content(cell)) for name, cell in cells]
         parts += sorted(vars(function).items())
-        if not is_installed:
+        if is_user_code:
             self.homes.add(str(namespace.get("__name__")))
             parts += [self._resolve_reference(reference, namespace) for reference in body.reads]
         return Description(f"function {[name for name, _ in parts]} {body.text}", parts)
@@ -202,7 +212,9 @@ class Walk:
     def _resolve_reference(self, read: Reference, namespace: Mapping[str, Any]) -> tuple[str, Any]:
         """Look up a global variable or import used by a function that is being hashed.
 
-        Return its name and current value, so that the value becomes part of the hash.
+        Return its name and current value, so that the value becomes part of the hash. For
+        `config.lr`, where `config` is a user module or a namespace, that is only `lr`. For any
+        other object, it is all of `config`.
         """
         value = self._resolve_root(read, namespace)
         owner = id(namespace)
@@ -216,23 +228,27 @@ class Walk:
                 self._record_access(value, attribute)
             owner = id(value)
             name = attribute
-            value = getattr(value, attribute, Name("nothing"))
+            value = getattr(value, attribute, _UNDEFINED)
         return name, _Global(owner, value)
 
     def _resolve_root(self, read: Reference, namespace: Mapping[str, Any]) -> Any:
         """Return the global variable or module at which a chain of attribute accesses starts."""
-        if read.level < 0:  # a global variable, not an import
-            if read.name.startswith("__") and read.name.endswith("__"):
-                return Name(read.name)  # __name__ and __file__ must not affect the hash
-            if read.name in namespace:
-                return namespace[read.name]
-            is_builtin = hasattr(builtins, read.name)
-            return Name(f"builtins.{read.name}" if is_builtin else "nothing")
+        # `level` counts the leading dots of an import, and is −1 for a global variable.
+        if read.level < 0:
+            return _global_variable(read.name, namespace)
         module = modules.resolve_import(read.name, read.level, namespace)
-        if isinstance(module, str):
+        if isinstance(module, str):  # the name of an installed or missing module
             return Name(module)
+        self._record_import(module, namespace)
+        if read.top:  # `import a.b` binds the top-level package `a`.
+            return self.late[module.__name__.partition(".")[0]]
+        return module
+
+    def _record_import(self, module: types.ModuleType, namespace: Mapping[str, Any]) -> None:
+        """Record a user module that a function with the globals `namespace` imports in its body."""
         # Importing `a.b.c` also needs `a` and `a.b`, each with its submodule as an attribute.
         packages = module.__name__.split(".")
+        # A file that fedscale loaded keeps the modules beside it in this dict, by name.
         siblings = namespace.get(modules.SIBLINGS) or {}
         for count in range(1, len(packages) + 1):
             name = ".".join(packages[:count])
@@ -240,10 +256,9 @@ class Walk:
             if count < len(packages):
                 self._record_access(self.late[name], packages[count])
         self._record_access(module, "__name__")
-        return self.late[packages[0]] if read.top else module
 
     def _describe_class(self, kind: type) -> Description:
-        if _is_installed(kind):
+        if _is_importable_from_package(kind):
             return Description(f"installed {stable_name(kind.__module__, kind.__qualname__)}")
         self.homes.add(kind.__module__)
         parts: list[tuple[str, Any]] = [("a base", base) for base in kind.__bases__]
@@ -275,14 +290,23 @@ class _Global:
     value: Any
 
 
+def _global_variable(name: str, namespace: Mapping[str, Any]) -> Any:
+    """Return the value to hash for a global variable, or a `Name` that stands for it."""
+    if name.startswith("__") and name.endswith("__"):
+        return Name(name)  # The values of __name__ and __file__ must not affect the hash.
+    if name in namespace:
+        return namespace[name]
+    return Name(f"builtins.{name}") if hasattr(builtins, name) else _UNDEFINED
+
+
 def _cell_content(cell: types.CellType) -> Any:
     try:
         return cell.cell_contents
     except ValueError:
-        return Name("nothing")
+        return _UNDEFINED
 
 
-def _is_installed(item: Any) -> bool:
+def _is_importable_from_package(item: Any) -> bool:
     """Return whether a function or class is importable by name from an installed package.
 
     The import must give this very object, because a decorator's wrapper copies the name of the
@@ -320,7 +344,7 @@ def _hash_graph(nodes: list[Node], seen: dict[Variable, bytes]) -> str:
     an iteration distinguishes no further nodes.
     """
     acyclic = _hash_acyclic_nodes(nodes, seen)
-    if 0 in acyclic:
+    if 0 in acyclic:  # The root reaches all nodes, so the graph has no cycle.
         return acyclic[0].hex()
     cyclic = [index for index in range(len(nodes)) if index not in acyclic]
     before = acyclic | dict.fromkeys(cyclic, b"")
