@@ -42,7 +42,10 @@ FORMAT = 4
 
 @dataclass(frozen=True)
 class Shards:
-    """A large checkpoint's additional data files, as file name → size in bytes, oldest first."""
+    """A large checkpoint's additional data files, as file name → size in bytes, oldest first.
+
+    `rows` hold the clients' private state, and `facts` their sample and label counts.
+    """
 
     rows: dict[str, int] = field(default_factory=dict)
     facts: dict[str, int] = field(default_factory=dict)
@@ -113,7 +116,7 @@ def write(
         best = _keep(shard_folder, arrays, metadata, shards)
     elif saved.read_best:  # The checkpoint is being copied from another folder or run.
         best = _keep(shard_folder, *_write_shards(shard_folder, saved.read_best(), Shards()))
-    else:
+    else:  # An earlier best round, if there is one, remains the best.
         best = base.best
     if best:
         metadata["best"] = best
@@ -125,7 +128,7 @@ def write(
 def _keep(
     folder: str, arrays: State, metadata: Mapping[str, Any], shards: Shards
 ) -> dict[str, int]:
-    """Write a main file as a shard, and return it together with the shards that it needs."""
+    """Write the best round's main file as a shard; return it and the shards that it needs."""
     return _write_shard(folder, arrays, metadata) | shards.rows | shards.facts
 
 
@@ -135,25 +138,17 @@ def _write_shards(
     """Write a checkpoint's shards; return the main file's arrays and metadata, and the shards."""
     payload = PopulationPayload.of(saved.payload)
     shards = Shards(dict(base.rows), dict(base.facts))
-    # Private state collects in `pending` until it fills a shard. A remainder goes into the main
-    # file only if there is no shard of private state.
-    pending: State = {}
-    for index, rows in enumerate(payload.shards()):
-        for name, (ids, values) in rows.items():
-            pending |= {f"ids.{index}.{name}": ids, f"rows.{index}.{name}": values}
-        if _is_large(pending):
-            shards.rows.update(_write_shard(shard_folder, pending))
-            pending = {}
-    if pending and shards.rows:
-        shards.rows.update(_write_shard(shard_folder, pending))
-        pending = {}
+    private_arrays = _write_private_state(shard_folder, payload, shards)
     facts = {f"{FACTS}{name}": value for name, value in saved.facts.items()}
-    if _is_large(facts) and not shards.facts:
-        # Counts are small, and encoding copies them twice, so they are stored in narrow types.
+    if _is_large(facts) and not shards.facts:  # A shard of counts is written only once.
+        # Encoding copies the arrays twice, so the counts get the narrowest type that holds them.
         narrow = {k: v.astype(np.min_scalar_type(v.max())) for k, v in facts.items()}
         shards.facts.update(_write_shard(shard_folder, narrow))
-    arrays = {f"shared.{name}": value for name, value in payload.shared.items()} | pending
-    arrays |= {"round": np.array(saved.round)} | ({} if shards.facts else facts)
+
+    arrays = {f"shared.{name}": value for name, value in payload.shared.items()} | private_arrays
+    arrays["round"] = np.array(saved.round)
+    if not shards.facts:
+        arrays |= facts
     arrays |= {f"{SIMULATION}{name}": value for name, value in saved.simulation.items()}
     metadata = {
         "format": FORMAT,
@@ -164,6 +159,24 @@ def _write_shards(
         "shards": {"rows": shards.rows, "facts": shards.facts},
     }
     return arrays, metadata, shards
+
+
+def _write_private_state(shard_folder: str, payload: PopulationPayload, shards: Shards) -> State:
+    """Write the clients' private state to new shards, and add those to `shards.rows`.
+
+    If the state is small and has no shards yet, return it for the main file instead.
+    """
+    pending: State = {}  # Groups of clients collect here until they fill a shard.
+    for index, group in enumerate(payload.shards()):
+        for name, (ids, values) in group.items():
+            pending |= {f"ids.{index}.{name}": ids, f"rows.{index}.{name}": values}
+        if _is_large(pending):
+            shards.rows.update(_write_shard(shard_folder, pending))
+            pending = {}
+    if pending and shards.rows:
+        shards.rows.update(_write_shard(shard_folder, pending))
+        pending = {}
+    return pending
 
 
 def _is_large(arrays: State) -> bool:
@@ -178,6 +191,7 @@ def _encode(arrays: State, metadata: Mapping[str, Any]) -> bytes:
 def _write_shard(
     folder: str, arrays: State, metadata: Mapping[str, Any] | None = None
 ) -> dict[str, int]:
+    """Write `arrays` to a new file, and return {its name: its size in bytes}."""
     name = f"{uuid.uuid4().hex}{EXTENSION}"
     content = _encode(arrays, metadata or {"format": FORMAT})
     files.write_bytes(folder, name, content)
@@ -185,7 +199,7 @@ def _write_shard(
 
 
 def _read_shard(folder: str, name: str) -> State:
-    try:
+    try:  # A missing file gives None, and then fails to load like a damaged one.
         return load(files.read_bytes(folder, name) or b"")
     except SafetensorError:
         raise _damaged_shard(folder) from None
@@ -237,6 +251,7 @@ def _read_main_file(folder: files.Place, name: str, shard_folder: str) -> Checkp
 
 
 def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
+    """Return the checkpoint in a main file, or None if one of its shards is missing or damaged."""
     arrays, metadata = _safetensors.parse(content)
     shards = Shards(**metadata.get("shards", {}), best=metadata.get("best", {}))
     listed = shards.rows | shards.facts | shards.best
@@ -257,16 +272,20 @@ def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
         payload = PopulationPayload(metadata["clients"], shared, private_rows)
     else:  # an older format, with every tensor stored once per client
         payload = {name: arrays[name] for name in metadata["order"]}
-    facts, simulation = (
-        {k.removeprefix(prefix): v for k, v in arrays.items() if k.startswith(prefix)}
-        for prefix in (FACTS, SIMULATION)
-    )
+    facts = _with_prefix(arrays, FACTS)
+    simulation = _with_prefix(arrays, SIMULATION)
     past = metadata["past"]
     samples = metadata.get("samples", {})
     saved = Checkpoint(int(arrays["round"]), payload, past, samples, facts, shards, simulation)
     if shards.best:
-        saved = replace(saved, read_best=lambda: _read_best(shard_folder, next(iter(shards.best))))
+        best_main_file = next(iter(shards.best))
+        saved = replace(saved, read_best=lambda: _read_best(shard_folder, best_main_file))
     return saved
+
+
+def _with_prefix(arrays: State, prefix: str) -> State:
+    """Return the arrays whose names start with `prefix`, under their names without it."""
+    return {k.removeprefix(prefix): v for k, v in arrays.items() if k.startswith(prefix)}
 
 
 def _rows_in(arrays: State) -> list[Rows]:

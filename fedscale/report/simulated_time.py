@@ -63,7 +63,7 @@ def has_clock(runs: pd.DataFrame) -> bool:
 
 
 def _timed(rounds: pd.DataFrame) -> tuple[pd.DataFrame, list[str]]:
-    """Return the per-round results of runs with simulated time, and the settings that vary.
+    """Return the per-round results of runs with simulated time, and their `keys`.
 
     The results gain the columns `name` (display name) and `score` (primary metric).
     """
@@ -100,21 +100,25 @@ def time_to_target(
         `reached` seeds that got there, out of `runs`, which includes diverged and failed runs.
     """
     timed, keys = _timed(finished_rounds(rounds, rounds if runs is None else runs))
-    levels = np.atleast_1d(targets).tolist()
-    if not levels:
-        finals = completed_rounds(timed).drop_duplicates("run_id", keep="last")
-        best = finals.groupby(keys, dropna=False)["score"].mean().max()
-        # Each target lies below the best score even if that is negative, as R² can be.
-        exact = [best - (1 - share) * abs(best) for share in TARGET_SHARES]
-        levels = sorted({float(f"{level:.2g}") for level in exact})
+    levels = np.atleast_1d(targets).tolist() or _default_targets(timed, keys)
     rows = []
     for values, group in timed.groupby(keys, dropna=False):
         for target in levels:
-            times = group[group["score"] >= target].drop_duplicates("run_id")["sim_seconds"]
+            first_rounds_at_target = group[group["score"] >= target].drop_duplicates("run_id")
+            times = first_rounds_at_target["sim_seconds"]
             num_runs = group["run_id"].nunique()
             rows.append((*values, target, times.mean(), times.std(), len(times), num_runs))
     columns = [*keys, "target", "sim_seconds", "sim_seconds_std", "reached", "runs"]
     return pd.DataFrame(rows, columns=columns)
+
+
+def _default_targets(timed: pd.DataFrame, keys: list[str]) -> list[float]:
+    """Return the `TARGET_SHARES` of the best final score, rounded to two significant digits."""
+    finals = completed_rounds(timed).drop_duplicates("run_id", keep="last")
+    best = finals.groupby(keys, dropna=False)["score"].mean().max()
+    # Each target lies below the best score even if that is negative, as R² can be.
+    exact = [best - (1 - share) * abs(best) for share in TARGET_SHARES]
+    return sorted({float(f"{level:.2g}") for level in exact})
 
 
 def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
@@ -132,6 +136,8 @@ def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
         caption += f" Only the first {MAX_ROWS} rows are shown."
         groups = groups[:MAX_ROWS]
     names = [format_cell(values[0]) for values, _ in groups]
+    # A configuration may have a footnote, which its rows for all targets repeat. A mark after its
+    # name refers to the footnote.
     notes = [_footnotes.from_columns(group)[0] for _, group in groups]
     marks, footnotes = _footnotes.write(notes, names)
     shown = new_table(
@@ -157,6 +163,7 @@ def _time_cell(row: Mapping[Hashable, Any]) -> str:
 
 
 def _label(keys: Sequence[str], values: Sequence[object]) -> str:
+    """Return a text such as "fedavg, local.lr=0.1", without the settings that have no value."""
     parts = []
     for key, value in zip(keys, values, strict=True):
         if text := format_value(value):
@@ -187,39 +194,47 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
     timed = completed_rounds(timed)
     panel_key = _panel_key(timed, keys)
     keys = [key for key in keys if key != panel_key]
-    lines = [*timed.groupby(keys, dropna=False)]
+    lines = [*timed.groupby(keys, dropna=False)]  # (the values of `keys`, their rounds)
     note = ""
     if len(lines) > MAX_LINES:
         note = f"; the best {MAX_LINES} of {len(lines)} configurations"
-        # Each line is a pair of its settings' values and its rounds.
         lines = sorted(lines, key=lambda line: -line[1]["score"].max())[:MAX_LINES]
     styles = line_styles(pd.DataFrame([values for values, _ in lines], columns=keys))
     figure, panels = canvas(describe(timed), shared=False)
     panels[1].sharey(panels[0])
     for index, axes in enumerate(panels):
-        value = None
-        is_logarithmic = index == 1
+        panel_value: Any
         if panel_key:
-            value = sorted(timed[panel_key].unique())[index]
-            is_logarithmic = is_wide(timed.loc[timed[panel_key] == value, "sim_seconds"])
-        for (values, line), (color, style) in zip(lines, styles, strict=True):
-            part = line[line[panel_key] == value] if panel_key else line
+            panel_value = sorted(timed[panel_key].unique())[index]
+            # `is_wide` tells whether the times span enough for a logarithmic axis.
+            is_logarithmic = is_wide(timed.loc[timed[panel_key] == panel_value, "sim_seconds"])
+        else:
+            panel_value = None  # This leaves the panel without a title.
+            is_logarithmic = index == 1
+        for (values, line), (default_color, style) in zip(lines, styles, strict=True):
+            in_panel = line[line[panel_key] == panel_value] if panel_key else line
             label = _label(keys, values)
-            by_run = part.pivot_table(
-                values="score", index="sim_seconds", columns="run_id", aggfunc="last", observed=True
-            )
-            # Seeds are evaluated at different times, so each keeps its latest score until the next.
-            mean = score.factor * by_run.ffill().dropna().mean(axis=1)
+            mean = score.factor * _mean_over_seeds(in_panel)
             (drawn,) = axes.step(mean.index, mean, where="post", linestyle=style, label=label)
-            drawn.set(color=legends.color([label, str(values[0])], color), marker="o")
+            # The user may have chosen a colour for this label or for its method.
+            drawn.set(color=legends.color([label, str(values[0])], default_color), marker="o")
             drawn.set_markevery(slice(-1, None))  # Only the last point has a marker.
         axes.set(xlabel="simulated seconds", ylabel=split_label(score, rounds))
         if is_logarithmic:
             axes.set_xscale("log")
             axes.xaxis.set_major_formatter("{x:g}")
             axes.xaxis.set_minor_formatter(LogFormatter())
-        axes.set_title(plot_text(_label([panel_key], [value])), fontsize="medium")
+        axes.set_title(plot_text(_label([panel_key], [panel_value])), fontsize="medium")
     return finish(figure, panels[0], f"mean over seeds; a dot marks the end of the runs{note}", "")
+
+
+def _mean_over_seeds(timed: pd.DataFrame) -> pd.Series:
+    """Return one configuration's mean score by simulated time, once all seeds have a score."""
+    by_run = timed.pivot_table(
+        values="score", index="sim_seconds", columns="run_id", aggfunc="last", observed=True
+    )
+    # Seeds are evaluated at different times, so each keeps its latest score until the next.
+    return by_run.ffill().dropna().mean(axis=1)
 
 
 def load_timeline(folder: files.Place, run_id: str) -> Timeline | None:
@@ -252,7 +267,7 @@ def activity_figure(folder: files.Place, run_ids: Mapping[str, str]) -> Figure:
             "their checkpoints"
         )
     figure, unused = canvas("Client activity in the first rounds")
-    for axes in unused:
+    for axes in unused:  # A grid with one panel per run replaces the two default panels.
         axes.remove()
     columns = min(2, len(timelines))
     grid = figure.add_gridspec(math.ceil(len(timelines) / columns), columns)
@@ -274,6 +289,7 @@ def _draw_timeline(axes: Axes, timeline: Timeline) -> None:
     clients, activities, starts, stops = np.array(timeline.intervals).reshape(-1, 4).T
     # The empty lines supply the legend's entries.
     axes.hlines([], [], [], "#dddddd", linewidth=6, label="waiting or idle")
+    # The activities are drawn over a grey bar for each client.
     axes.barh(range(len(ids)), width=end, height=0.8, color="#dddddd")
     for activity, (name, color) in enumerate(zip(ACTIVITIES, COLORS, strict=False)):
         axes.hlines([], [], [], color, linewidth=6, label=name)
@@ -300,10 +316,15 @@ def time_report(results: files.Place, sweep: str) -> list[str]:
     _footnotes.add_columns(table, rounds, runs, keys=(), trials=tuning.trial_counts(folder, runs))
     written = show_table(results, f"{sweep}_time", table, render_times(table, runs), runs)
     written += draw_figure(results, f"{sweep}_time", partial(time_curve, rounds))
+    run_ids = _timeline_runs(rounds)
+    written += draw_figure(results, f"{sweep}_activity", partial(activity_figure, folder, run_ids))
+    return written
+
+
+def _timeline_runs(rounds: pd.DataFrame) -> dict[str, str]:
+    """Return the run ID of each configuration's first seed, by the title of its activity panel."""
     timed, keys = _timed(rounds)
     ordered = completed_rounds(timed).sort_values([*keys[1:], "name", "seed"])
     first_seeds = ordered.drop_duplicates(keys).head(MAX_TIMELINES)
     shown = first_seeds[["run_id", *keys]].itertuples(index=False)
-    run_ids = {_label(keys, values): run_id for run_id, *values in shown}
-    written += draw_figure(results, f"{sweep}_activity", partial(activity_figure, folder, run_ids))
-    return written
+    return {_label(keys, values): run_id for run_id, *values in shown}

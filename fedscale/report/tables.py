@@ -9,6 +9,8 @@ scenario of the sweep. The objective is a column that ranks runs in place of the
 
 `sweep_table` works in three steps: `summarize_runs` reduces each run to its final metrics,
 `compared_runs` adds its difference from the baseline, and `_statistics` averages over the seeds.
+The functions before them choose the table's columns, and those after them select rounds, name runs
+and format values.
 """
 
 from __future__ import annotations
@@ -141,7 +143,7 @@ def extra_metrics(rounds: pd.DataFrame) -> list[str]:
         if "." not in name
         and name not in known
         and name not in primary
-        and rounds[name].dtype != bool  # This is the mark of stored baselines.
+        and rounds[name].dtype != bool  # A Boolean column marks stored baselines, and is no metric.
     ]
 
 
@@ -170,16 +172,17 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
     """
     runs = records.drop_duplicates("run_id")
     keys = [name for name in runs.columns if "." in name or name in TOP_LEVEL_KEYS]
-    within = [name for name in ("label", "method", "case") if name in runs.columns]
-    counts = runs.groupby(within, dropna=False)[keys].nunique()
-    codes = [name for name in keys if name.endswith(".code")]
-    varying = [name for name in keys if (counts[name] > 1).any() and name not in codes]
-    varying += [name for name in codes if _code_varies(runs, name)]
+    group_columns = [name for name in ("label", "method", "case") if name in runs.columns]
+    counts = runs.groupby(group_columns, dropna=False)[keys].nunique()
+    code_keys = [name for name in keys if name.endswith(".code")]
+    varying = [name for name in keys if (counts[name] > 1).any() and name not in code_keys]
+    varying += [name for name in code_keys if _code_varies(runs, name)]
 
     def count_distinct(names: Sequence[str]) -> int:
-        return len(runs[[*within, "seed", *names]].drop_duplicates())
+        return len(runs[[*group_columns, "seed", *names]].drop_duplicates())
 
-    # Add settings that some runs merely lack, until all runs can be told apart.
+    # `nunique` ignores missing values. Add the settings that some runs merely lack, until all runs
+    # can be told apart.
     for name in keys:
         if count_distinct(varying) == len(runs):
             break
@@ -194,19 +197,24 @@ def _differing_conditions(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     Return the names of the data, round count and precision settings that differ between methods, as
     can happen when two sweeps write to the same folder. Redundant data settings are omitted.
     """
-    swept = runs[runs["label"] == ""]
+    swept = runs[runs["label"] == ""]  # without references
     case = ["case"] if "case" in keys else []
-    data = [name for name in runs.columns if name.startswith("data.")]
-    data = [name for name in data if not name.endswith((".code", ".eval_size"))]
+    data_keys = [
+        name
+        for name in runs.columns
+        if name.startswith("data.") and not name.endswith((".code", ".eval_size"))
+    ]
     # Prefer settings that the table already shows, then those of all runs, then the dataset's name.
-    data.sort(key=lambda name: (name not in keys, swept[name].isna().any(), name != "data.name"))
+    data_keys.sort(
+        key=lambda name: (name not in keys, swept[name].isna().any(), name != "data.name")
+    )
 
     def count_distinct(names: Sequence[str]) -> int:
         compared = [*case, *names]
         return len(swept[compared].drop_duplicates()) if compared else 1
 
     differing: list[str] = []
-    for name in data:
+    for name in data_keys:  # A setting is redundant unless it tells further runs apart.
         if count_distinct([*differing, name]) > count_distinct(differing):
             differing.append(name)
     for name in ("rounds", "precision"):
@@ -249,8 +257,10 @@ def group_by_settings(
     for values in combinations.itertuples(index=False, name=None):
         where = dict(zip(keys, values, strict=True))
         known = {key: value for key, value in where.items() if pd.notna(value)}
-        # A combination that lacks settings has no group of its own if it matches other ones.
-        if (combinations[list(known)] == pd.Series(known)).all(axis=1).sum() == 1:
+        # Every combination matches itself. One that lacks settings may match others too, and then
+        # its runs appear in their groups instead of in one of its own.
+        matches = (combinations[list(known)] == pd.Series(known)).all(axis=1)
+        if matches.sum() == 1:
             yield values, select_rows(records, where)
 
 
@@ -274,6 +284,7 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
             "these runs are marked as completed but never evaluated: "
             f"{', '.join(sorted(missing))}; rerun with --fresh"
         )
+    # Under early stopping, `until_best` drops the rounds after each run's best one.
     last = _finals.until_best(evaluated).groupby("run_id", sort=False).tail(1)
     costs = _finals.final_values(done, COSTS)
     return last.drop(columns=[*COSTS]).join(costs, on="run_id").reset_index(drop=True)
@@ -288,15 +299,20 @@ def summarize_runs(rounds: pd.DataFrame) -> pd.DataFrame:
     finals = final_rounds(rounds)
     if finals.empty:
         return finals
+    names = _metric_columns(rounds)
+    values = _finals.final_values(rounds, names, last=_options.get().last)
+    return finals.drop(columns=names).join(values, on="run_id")
+
+
+def _metric_columns(rounds: pd.DataFrame) -> list[str]:
+    """Return the names of the columns of `rounds` that hold metrics, including the objective."""
     names = [name for score in scores.primary_metrics(rounds) for name in scores.columns_of(score)]
     # A score may be named like a column that describes the run, such as "precision".
     names = [name for name in names if name not in SCHEMAS["runs"].names]
     names += ["consensus_error", "prompt_spread", *extra_metrics(rounds)]
     if objective := _objective.current(rounds):
         names.append(objective.column)
-    names = [name for name in dict.fromkeys(names) if name in rounds]
-    values = _finals.final_values(rounds, names, last=_options.get().last)
-    return finals.drop(columns=names).join(values, on="run_id")
+    return [name for name in dict.fromkeys(names) if name in rounds]
 
 
 def _costs_to_target(rounds: pd.DataFrame, target: float) -> pd.DataFrame:
@@ -305,6 +321,7 @@ def _costs_to_target(rounds: pd.DataFrame, target: float) -> pd.DataFrame:
     Runs that never reach it are omitted.
     """
     done = rounds[rounds["status"] == "completed"].sort_values("round", kind="stable")
+    # `factor` converts a stored score to displayed units, such as 0.8 to 80 %.
     thresholds = {score.name: target / score.factor for score in scores.primary_metrics(done)}
     margin = scores.round_scores(done) - scores.metric_names(done).map(thresholds)
     sent = _finals.running_total(done, "bytes_sent")
@@ -359,11 +376,12 @@ def sweep_table(
     num_comparisons = count_comparisons(by_run, config_keys)
 
     standard_columns = columns(primary_metrics)
+    # Of these columns, the metrics are those that come with a standard deviation.
     standard_metrics = [name for name in standard_columns if f"{name}_std" in standard_columns]
     extra = [summary_column(name, rounds) for name in extra_metrics(rounds)]
     added_metrics = [*extra, _objective.VALUE] if objective else extra
     table = _statistics(by_run, keys, [*standard_metrics, *added_metrics], num_comparisons)
-    if objective:  # The table shows the objective's own difference, even if lower is better.
+    if objective:  # `sign` is −1 for a minimized objective, whose difference was negated so far.
         table["difference"] *= objective.sign
     table = _sort_rows(table, keys, order)
     optional = [name for name in ("verdict", *TO_TARGET) if name in table]
@@ -413,14 +431,8 @@ def compared_runs(
     The arguments are those of `sweep_table`.
     """
     by_run = (rounds if runs is None else runs).drop_duplicates("run_id")
-    keys = list(dict.fromkeys([*_checked_keys(by_run, key), *varying_keys(by_run)]))
-    keys += _differing_conditions(by_run, keys)
+    keys = _identifying_keys(by_run, key)
     options = _options.get()
-    # The evaluation interval affects only means over several evaluations, and costs to a target.
-    if options != _DEFAULT_OPTIONS and "eval_every" in by_run and "eval_every" not in keys:
-        rows = by_run.groupby([*dict.fromkeys(["label", "method", *keys])], dropna=False)
-        if rows["eval_every"].nunique().max() > 1:
-            keys.append("eval_every")
     extra = {name: summary_column(name, rounds) for name in extra_metrics(rounds)}
     finals = summarize_runs(rounds)
     by_run = _final_metrics(by_run, finals, keys, extra)
@@ -435,6 +447,19 @@ def compared_runs(
     return by_run, keys
 
 
+def _identifying_keys(runs: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
+    """Return the requested `key` or keys, and all others that tell the table's rows apart."""
+    keys = list(dict.fromkeys([*_checked_keys(runs, key), *varying_keys(runs)]))
+    keys += _differing_conditions(runs, keys)
+    # The evaluation interval affects only means over several evaluations, and costs to a target.
+    interval_matters = _options.get() != _DEFAULT_OPTIONS
+    if interval_matters and "eval_every" in runs and "eval_every" not in keys:
+        configurations = runs.groupby([*dict.fromkeys(["label", "method", *keys])], dropna=False)
+        if configurations["eval_every"].nunique().max() > 1:
+            keys.append("eval_every")
+    return keys
+
+
 def setting_keys(keys: Sequence[str]) -> list[str]:
     """Return the names of the swept settings, excluding "method"."""
     return [name for name in keys if name != "method"]
@@ -443,16 +468,20 @@ def setting_keys(keys: Sequence[str]) -> list[str]:
 def _final_metrics(
     runs: pd.DataFrame, finals: pd.DataFrame, keys: Sequence[str], extra: Mapping[str, str]
 ) -> pd.DataFrame:
-    """Return one row per run with its display name, settings, status and final metrics."""
+    """Return one row per run with its display name, settings, status and final metrics.
+
+    `finals` comes from `summarize_runs`, and `extra` maps each additional metric to its column in
+    the summary.
+    """
     # The summary drops the suffix of the means over clients: accuracy_mean becomes accuracy.
-    recorded = {
+    summary_names = {
         column: column.removesuffix("_mean")
         for score in scores.primary_metrics(runs)
         for column in (score.mean, f"{score.name}_own_mean")
     }
     finals = finals.set_index("run_id")
-    values = finals.reindex(columns=[*recorded, "consensus_error", "prompt_spread", *extra, *COSTS])
-    values = values.rename(columns={**recorded, **extra})
+    metric_columns = [*summary_names, "consensus_error", "prompt_spread", *extra, *COSTS]
+    values = finals.reindex(columns=metric_columns).rename(columns={**summary_names, **extra})
     values["score"] = scores.round_scores(finals)
     values[WORST_CLIENT] = scores.round_scores(finals, "min")
     run_columns = dict.fromkeys(["run_id", "label", "method", "status", "seed", *keys])
@@ -464,8 +493,9 @@ def _final_metrics(
     for name, group in by_run[by_run["reference"]].groupby("name"):
         for column in keys:
             if group[column].nunique(dropna=False) == 1:
-                by_run[column] = by_run[column].where(by_run["name"] != name)
-    for status in STATUSES:
+                is_other_run = by_run["name"] != name
+                by_run[column] = by_run[column].where(is_other_run)
+    for status in STATUSES:  # `_statistics` sums these columns to count the runs.
         by_run[status] = by_run["status"] == status
     return by_run
 
@@ -481,7 +511,7 @@ def _statistics(
     if "target.reached" in by_run:
         table[[*TO_TARGET]] = grouped[[*TO_TARGET]].mean()
         table["target.reached"] = grouped["target.reached"].count()
-    if "verdict" in by_run:
+    if "verdict" in by_run:  # With `until`, sequential intervals replace the t-intervals.
         table["verdict"] = grouped["verdict"].first()
         widths = grouped["half_width"].first()
         table["difference_ci"] = widths.where((widths > 0) & (widths < np.inf))
@@ -541,12 +571,12 @@ def _checked_keys(records: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
 
 def format_value(value: Any) -> str:
     """Format a setting for display, shortening numbers and hashes. Null becomes ""."""
-    if value is None or value != value:
+    if value is None or value != value:  # Only NaN differs from itself.
         return ""
     shown = f"{value:.4g}" if isinstance(value, float | np.floating) else str(value)
     if HASH.fullmatch(shown):
         shown = shown[:8]
-    return legends.name(shown)
+    return legends.name(shown)  # The user may have chosen another name for it.
 
 
 def format_cell(value: Any) -> str:

@@ -19,7 +19,7 @@ class Recovery(FIFOScheduler):
     """Runs trials in order, and tells a restarted trial or the progress display about a crash."""
 
     kept_workers = 0
-    """The number of idle trial processes that Tune must keep for later trials."""
+    """The number of idle processes that Tune must keep for later trials, as a search requests."""
 
     def on_trial_result(self, controller: Any, trial: Any, result: dict[str, Any]) -> str:
         """Reset the trial's failure count and let it continue.
@@ -34,11 +34,13 @@ class Recovery(FIFOScheduler):
         ray_internals.forget_finished_trials(controller)
         if self.kept_workers:
             ray_internals.keep_idle_actors(controller, trial, self.kept_workers)
-            self.kept_workers = 0  # The limit lasts until the experiment ends.
+            self.kept_workers = 0  # One call suffices, and another would raise the limit further.
 
     def on_trial_error(self, controller: Any, trial: Any) -> None:
         """Mark a trial that Ray Tune will restart, and report one that it has given up on."""
-        if trial.should_recover() and trial.status != trial.PENDING:
+        # Tune does not restart a trial that failed while pending, even if it has retries left.
+        will_restart = trial.should_recover() and trial.status != trial.PENDING
+        if will_restart:
             # The new process reads this flag when it sets up the trial.
             trial.config["restarted"] = True
         elif Display.active is not None:

@@ -4,8 +4,9 @@ A key such as `merge.epsilon` names a slot ("merge") and a setting of the compon
 `BASES` maps the slots to their base classes, and `OPTIONAL_SLOTS` can be empty. A selector, such as
 `merge.name`, chooses the component. A point maps the searched keys to one trial's values.
 
-`run.replace(changes)` returns a validated copy of a configuration. With a list as its second
-argument, it ignores settings that the run does not have, instead of raising an error.
+An `Axis` holds the values of one key. A `Space` combines the axes of a search with the base
+configurations, and turns a point into a run with `run.replace(changes)`, which returns a validated
+copy of a configuration or raises ConfigError.
 """
 
 from __future__ import annotations
@@ -218,23 +219,29 @@ class Space:
         Raise ConfigError if no run has one of the searched settings, or if an end of a search
         range is invalid.
         """
-        for key, axis in self.axes.items():
-            if not any(self._accepts(run, key) for run in self._candidate_runs(key)):
-                # A misspelt or inapplicable key raises a more specific error here.
-                first_base = next(iter(self.bases.values()))
-                first_base.replace({key: _first_value(axis)})
-                raise ConfigError(
-                    f"{key}: no run in this search has this setting; remove it from the search "
-                    "space, or add a method that uses it"
-                )
+        self._check_keys_are_used()
         distributions = self.distributions()
         for method in self.bases:
-            point = {"method": method} if "method" in distributions else {}
+            # This point has every range at its lower bound, and every list at its first value.
+            lowest = {"method": method} if "method" in distributions else {}
             for key in distributions:
-                if key != "method" and self.applies(point, key):
-                    point[key] = _first_value(self.axes[key])
-            self.run(point)  # raises an error if a lower bound is invalid
-            self._check_upper_bounds(point)
+                if key != "method" and self.applies(lowest, key):
+                    lowest[key] = _first_value(self.axes[key])
+            self.run(lowest)  # raises an error if a lower bound is invalid
+            self._check_upper_bounds(lowest)
+
+    def _check_keys_are_used(self) -> None:
+        """Raise ConfigError if no run in the search has one of the searched settings."""
+        for key, axis in self.axes.items():
+            if any(self._accepts(run, key) for run in self._candidate_runs(key)):
+                continue
+            # A misspelt or inapplicable key raises a more specific error here.
+            first_base = next(iter(self.bases.values()))
+            first_base.replace({key: _first_value(axis)})
+            raise ConfigError(
+                f"{key}: no run in this search has this setting; remove it from the search "
+                "space, or add a method that uses it"
+            )
 
     def _check_upper_bounds(self, lowest: Mapping[str, Any]) -> None:
         """Raise ConfigError if a search range extends beyond the valid values of its setting.
@@ -251,7 +258,8 @@ class Space:
                 highest[key] = axis.high
             else:  # The bound itself is never sampled, and may be invalid, as a momentum of 1 is.
                 highest[key] = math.nextafter(axis.high, axis.low)
-        if not self.error({**lowest, **highest}):
+        are_valid_together = self.error({**lowest, **highest}) == ""
+        if are_valid_together:
             return
         for key in highest:
             if self.error({**lowest, key: highest[key]}):
@@ -305,6 +313,7 @@ class Space:
 
         if most > MAX_COUNTED_POINTS:
             return most
+        # Each item pairs a point's discrete values with whether it has no continuous ones.
         points = list(islice(combinations(self.distributions(), self.applies), most))
         if all(is_discrete for _, is_discrete in points):
             return len(points)
@@ -319,8 +328,9 @@ class Space:
             return True
         selectors = {name: value for name, value in point.items() if _is_selector(name)}
         run = self.run(selectors)
-        if any(_slot(name) == _slot(key) for name in selectors if name != key):
-            return has_setting(run, key)  # the point chose the component, maybe none
+        is_component_chosen = any(_slot(name) == _slot(key) for name in selectors if name != key)
+        if is_component_chosen:  # If the point has switched the component off, it stays off.
+            return has_setting(run, key)
         return self._accepts(run, key)
 
     def _accepts(self, run: RunConfig, key: str) -> bool:
@@ -331,12 +341,13 @@ class Space:
         """
         slot = _slot(key)
         axis = self.axes[key]
-        if slot not in OPTIONAL_SLOTS or getattr(run, slot) is not None:
+        is_disabled = slot in OPTIONAL_SLOTS and getattr(run, slot) is None
+        if not is_disabled:
             return has_setting(run, key)
         values = (axis.low, axis.high) if axis.searched else axis.values
         for value in values:
             with suppress(ConfigError):
-                if has_setting(run.replace({key: value}, []), key):
+                if has_setting(_replace_if_used(run, {key: value}), key):
                     return True
         return False
 
@@ -355,7 +366,7 @@ class Space:
                 changes[key] = value if axis.searched else axis.choices[value]
         if seed is not None:
             changes["seed"] = seed
-        return base.replace(changes, [])  # With a list, settings that the run lacks are ignored.
+        return _replace_if_used(base, changes)
 
     def error(self, point: Mapping[str, Any]) -> str:
         """Return why the hyperparameter values in `point` are invalid, or "" if they are valid."""
@@ -385,6 +396,12 @@ class Space:
         return any(type(setting_value(run, key)) is int for run in self._candidate_runs(key))
 
 
+def _replace_if_used(run: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
+    """Return a validated copy of `run` with `changes`, ignoring the settings that it lacks."""
+    ignored: list[str] = []  # Given a list, `replace` collects them instead of raising an error.
+    return run.replace(changes, ignored)
+
+
 def _slot(key: str) -> str:
     """Return the component to which a setting belongs, such as "merge" for "merge.epsilon"."""
     return key.partition(".")[0]
@@ -393,6 +410,7 @@ def _slot(key: str) -> str:
 def _is_selector(key: str) -> bool:
     """Return whether the setting `key` chooses a method or component, as `optimizer.name` does."""
     slot, _, name = key.partition(".")
+    # `selector` is usually "name". A slot alone, such as "optimizer", also chooses the component.
     return key == "method" or (slot in BASES and name in ("", BASES[slot].selector))
 
 
@@ -418,9 +436,10 @@ def setting_value(run: RunConfig, key: str) -> Any:
     """
     slot, _, name = key.partition(".")
     part = getattr(run, slot, None)
-    if name in getattr(part, "loose", ()):  # the arguments of a custom function
+    custom_arguments = getattr(part, "loose", ())  # Only a custom function's component has any.
+    if name in custom_arguments:
         return getattr(part, name)
-    return run.flat().get(key)
+    return run.flat().get(key)  # `flat` returns all settings by key.
 
 
 def _first_value(axis: Axis) -> Any:
