@@ -43,13 +43,16 @@ class FedAMP(fs.Algorithm):
 
     def broadcast(self, server: fs.Server, client_id: int) -> dict[str, Any]:
         """Send the client's cloud model, a convex combination of the stored models."""
-        # The state holds the models by client ID, and is empty until a client has trained.
+        # The state holds the models by client ID. It is empty until a client has trained, so the
+        # initial model stands in for this client's.
         models = server.state or {client_id: server.model.state_dict()}
         if client_id not in models:
             return {"model": fs.average(models.values())}
         own = models[client_id]
         others = [model for owner, model in models.items() if owner != client_id]
-        if not server.config.regime.server:  # Neighbours change, so their models are used once.
+        # In gossip, each client has a server of its own. Its neighbours change between rounds, so
+        # it uses their models once and then forgets them.
+        if not server.config.regime.server:
             server.state = {client_id: own}
         keys = [key for key, value in server.model.named_parameters() if value.requires_grad]
         # The paper's ξ are the weights of the other clients' models.
@@ -62,7 +65,7 @@ class FedAMP(fs.Algorithm):
 
     def client_update(self, client: fs.Client, message: dict[str, Any]) -> dict[str, Any]:
         """Take a proximal step from the cloud model."""
-        cloud = message["model"]
+        cloud = message["model"]  # `client.model` starts with these weights.
         trained = {name: w for name, w in client.model.named_parameters() if w.requires_grad}
 
         def loss(model: nn.Module, x: Any, y: Tensor) -> Tensor:
@@ -79,5 +82,6 @@ class FedAMP(fs.Algorithm):
 
     def eval_model(self, client: fs.Client, message: dict[str, Any]) -> nn.Module:
         """Return the client's own model or, before it has trained, its cloud model."""
+        # Loading the empty dict leaves the cloud model in place.
         client.model.load_state_dict(client.state.get("model", {}), strict=False)
         return client.model

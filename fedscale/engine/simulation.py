@@ -4,6 +4,10 @@ A `Workload` describes the computation and the messages of clients, a `Fleet` th
 devices, and the `Clock` turns both into time. From its base class, the executor has `run`, `pool`,
 the clients' sample counts `samples`, and `versions`: the older global models from which
 asynchronous clients are still training, by version number.
+
+An exchange is one pass of training, sending and aggregating; a round may have several. Workers
+report what clients did in it as `work`: arrays with one column per client and four rows, which hold
+the client's ID, its number of training loops, and the bytes that it uploaded and downloaded.
 """
 
 from __future__ import annotations
@@ -50,6 +54,8 @@ class TimedExecutor(StepExecutor):
 
         Call this after the workers' client state has been initialized or restored.
         """
+        # `dense` means that workers process all their clients at once, and only an asynchronous
+        # server has models in flight.
         if self.dense and self.run.regime._models_in_flight(self.run):
             raise SimulationError(
                 f"{self.run.regime.as_setting}: a custom component needs all clients at once, "
@@ -59,14 +65,15 @@ class TimedExecutor(StepExecutor):
             )
         clock_type = clock_class(self.run)
         self.versions = {}
-        arrays = dict(saved.simulation) if saved else {}
+        arrays = dict(saved.simulation) if saved else {}  # the result of `state`, below
         clock_state = json.loads(arrays.pop("clock").tobytes()) if arrays else None
         if clock_state:
             workload = Workload(**clock_state["initial"])
         else:
             # These clocks need a client's full cost before it trains, to decide who finishes when.
             plans_ahead = issubclass(clock_type, DeadlineClock | EventClock)
-            workload = self.pool.get(self.pool.call(0, measure_workload, plans_ahead))
+            measurement = self.pool.call(0, measure_workload, plans_ahead)  # on worker 0
+            workload = self.pool.get(measurement)
         # Each round's workload takes its operation counts from this initial measurement.
         self.initial = workload
         self.clock = clock_type(Fleet(self.run, self.samples, devices), workload, client_stats)
@@ -105,10 +112,13 @@ class TimedExecutor(StepExecutor):
     ) -> tuple[np.ndarray, Workload]:
         """Return the sorted IDs of an exchange's clients, and their computation and messages."""
         groups = [group for report in reports for group in report.work]
-        work = np.hstack([np.empty((4, 0)), *groups])  # `StageReport` describes the four rows.
+        work = np.hstack([np.empty((4, 0)), *groups])  # The empty array allows for no groups.
         order = work[0].argsort(kind="stable")  # Sort the columns by client ID.
         ids, passes, message_bytes, model_bytes = work[:, order]
+        # A message may also carry a few numbers, such as the client's loss.
         message_bytes += rows._SCALAR_BYTES * rows.extra_scalars(step, reports)
+        # `links` are transfers that differ by receiver, and `delays` are the transfers and
+        # computation that follow the exchange. Both are lists of rows.
         links = [link for report in reports for link in report.links]
         delays = sorted(delay for report in reports for delay in report.delays)
         workload = replace(
@@ -128,6 +138,7 @@ def measure_workload(worker: ClientWorker, rehearse: bool) -> Workload:
     Args:
         worker: the worker that stores client 0.
         rehearse: whether to run a trial update that also counts training loops and message bytes.
+            The largest client takes it, or all of the worker's if they must be processed at once.
     """
     context = worker.context
     run = context.run
@@ -141,15 +152,17 @@ def measure_workload(worker: ClientWorker, rehearse: bool) -> Workload:
     if not rehearse:
         return workload
 
-    step = uniform_step(1, run.data.clients, ids)
+    step = uniform_step(round=1, clients=run.data.clients, ids=ids)
     if run.algorithm is None:  # One mini-batch shows how many training loops an update has.
-        step = step.replace(step_limits=count_clients(run.data.clients, ids))
+        one_batch_each = count_clients(run.data.clients, ids)  # Each ID occurs once.
+        step = step.replace(step_limits=one_batch_each)
     trainer = worker.trainer(step)
+    # This `store` discards the trained models.
     trainer.train(ids, worker.state.row_bytes, read=worker.state.read, store=lambda *_: None)
-    _, loops, message_bytes, model_bytes = np.hstack(trainer.report.work)
+    _, passes, message_bytes, model_bytes = np.hstack(trainer.report.work)
     return replace(
         workload,
-        passes=float(np.mean(loops)),
+        passes=float(np.mean(passes)),
         message_bytes=float(np.mean(message_bytes)),
         model_bytes=float(np.mean(model_bytes)),
     )

@@ -29,6 +29,7 @@ class FedPFT(Head):
         """Reject a partition in which no client has enough samples to fit a Gaussian mixture."""
         from fedscale.heads.mixtures import CLASS_SIZE_CUTOFF
 
+        # `labels` holds the sample counts, with shape (clients, classes).
         if labels.max() <= CLASS_SIZE_CUTOFF:
             raise ValueError(
                 f"head.name=fedpft: fitting a Gaussian mixture needs more than {CLASS_SIZE_CUTOFF} "
@@ -44,10 +45,12 @@ class FedPFT(Head):
         """
         from fedscale.heads import mixtures
 
-        classes = clients.client_stats["labels"].shape[1]
+        label_counts = clients.client_stats["labels"]  # (clients, classes)
+        classes = label_counts.shape[1]
+        feature_dim = clients.model.width
         sent = []
         # An empty (features, labels) batch lets a client without samples be concatenated too.
-        empty = np.zeros((0, clients.model.width), np.float32), np.zeros(0, np.int64)
+        empty = np.zeros((0, feature_dim), np.float32), np.zeros(0, np.int64)
         for index, client in enumerate(clients.ids):
             chunks = clients.features(index)  # Batches of features h and labels y
             batches = [empty, *((h.cpu().numpy(), y.cpu().numpy()) for h, y in chunks)]
@@ -77,4 +80,5 @@ class FedPFT(Head):
 
         sent = everyone.payload[MIXTURES].cpu().numpy()
         weight, bias = mixtures.learn(sent, seed=everyone.run.seed)
+        # A single row means that every client adopts this classifier.
         return Payload({"head.weight": weight[None], "head.bias": bias[None]})

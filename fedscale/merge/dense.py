@@ -30,7 +30,7 @@ Params = dict[str, Tensor]
 DistillationBatches = Iterable[tuple[Tensor, Tensor]]
 """Batches of images with the teacher ensemble's logits."""
 Boost = Callable[..., tuple[Tensor, DistillationBatches]]
-"""A function that updates the ensemble weights and distillation batches, as in Co-Boosting."""
+"""Co-Boosting's step, which returns new ensemble weights and the batches to distill on."""
 
 NOISE_DIM = 256
 """Dimension of the generator's noise input (nz in the paper)."""
@@ -41,7 +41,8 @@ GENERATOR_BETAS = (0.5, 0.999)
 MOMENTUM = 0.9
 
 WEIGHTS, SAMPLES, ORDER, DIRECTIONS = range(4)
-"""IDs of the independent random streams that each server epoch uses."""
+"""IDs of each server epoch's independent random streams: for the generator's initial weights, its
+noise and labels, the order of the student's batches, and Co-Boosting's perturbations."""
 
 
 def draw_generator(cnn: Cnn, width: int, rng: np.random.Generator) -> Params:
@@ -171,7 +172,9 @@ def synthesise(
         rng.standard_normal((batch, NOISE_DIM)), dtype=cnn.dtype, device=cnn.device
     )
     labels = torch.tensor(rng.integers(cnn.num_classes, size=batch), device=cnn.device)
-    leaves = {**generator, "noise": noise}
+    leaves = {**generator, "noise": noise}  # the tensors to optimize
+    # This optimizer is functional: `init` returns its state, and `update` works in place, given a
+    # learning rate per tensor and the step number.
     optimizer = Adam(beta1=GENERATOR_BETAS[0], beta2=GENERATOR_BETAS[1])
     moments = optimizer.init(leaves)
     rates = dict.fromkeys(leaves, GENERATOR_LR)
@@ -209,6 +212,7 @@ def train_student(
         params = {name: value.detach().requires_grad_() for name, value in student.items()}
         loss = distillation_loss(cnn.logits(params, images)[0], teacher, temperature)
         grads = torch.autograd.grad(loss, list(params.values()))
+        # `moments` holds the momentum buffers. SGD does not use the last argument, the step number.
         optimizer.update(student, dict(zip(student, grads, strict=True)), moments, rates, 1)
 
 
@@ -266,21 +270,24 @@ def distil(
         "batch": batch,
         "seed": seed,
     }
-    pool: list[Tensor] = []
-    targets: list[Tensor] = []
+    all_images: list[Tensor] = []
+    # DENSE stores the teacher's logits for each image. Co-Boosting stores the labels instead and
+    # lets `boost` compute the logits, because they change with the ensemble weights.
+    all_targets: list[Tensor] = []
     for epoch in range(epochs):
         images, labels = synthesise(
             cnn, payload, weights, student, epoch=epoch, hard=boost is not None, **generator_options
         )
-        pool.append(images)
-        # Co-Boosting keeps the labels, because its teacher's logits change with the weights.
+        all_images.append(images)
         with torch.no_grad():
-            targets.append(labels if boost else ensemble(cnn, payload, images, weights))
-        x = torch.cat(pool)
-        y = torch.cat(targets)
+            all_targets.append(labels if boost else ensemble(cnn, payload, images, weights))
+        x = torch.cat(all_images)
+        y = torch.cat(all_targets)
         batches = shuffle_batches(len(x), batch, student_steps, seed=seed, epoch=epoch)
-        teacher_batches: DistillationBatches = ((x[rows], y[rows]) for rows in batches)
+        teacher_batches: DistillationBatches
         if boost:
             weights, teacher_batches = boost(cnn, payload, weights, x, y, batches, seed, epoch)
+        else:
+            teacher_batches = ((x[rows], y[rows]) for rows in batches)
         train_student(cnn, student, moments, teacher_batches, lr=lr, temperature=temperature)
     return student

@@ -5,6 +5,9 @@ weights each client averages. The cohort is the set of clients that take part in
 survey is a call of `collect_client_stats` on all clients. A `SparseVector` has one value per client
 and stores only the IDs and values that are not zero. In `run`, the components `local`, `merge` and
 `head` are the local update rule, the aggregation rule and the classifier head.
+
+The public methods of `Regime` are the hooks for custom protocols. Its private methods let the
+engine, the simulated clock and privacy accounting ask about the built-in ones.
 """
 
 from __future__ import annotations
@@ -120,9 +123,10 @@ class Regime(Part):
         )
 
     def _releases(self, run: RunSettings, round: int) -> tuple[int, int]:
-        """Return at most how many of the steps up to `round` (train, compute feature statistics).
+        """Return upper bounds on how often a client uses its data in the steps up to `round`.
 
-        Privacy accounting counts these. An override holds only for the `steps` of its own class.
+        The two counts are the steps that train and those that compute feature statistics. Privacy
+        accounting uses this default, and no override, for a protocol with a custom schedule.
         """
         return round, round
 
@@ -145,8 +149,8 @@ class Regime(Part):
 
     def _delivers_updates(self, run: RunSettings) -> bool:
         """Return whether each aggregation gets new updates, as `Algorithm.aggregate` expects."""
-        # `origin` is set only for a user's class; built-in protocols opt in by overriding this.
-        return bool(self.origin) and not self.cycles
+        is_custom = bool(self.origin)  # Built-in protocols opt in by overriding this method.
+        return is_custom and not self.cycles
 
     def _batches_per_round(self, run: RunSettings, largest: int) -> int:
         """Return how many mini-batches a round has if each is followed by an exchange, or else 0.
@@ -201,7 +205,8 @@ ClientsPerRound = Annotated[int, Field(ge=0, le=10**9)]
 class SamplingRegime(Regime):
     """Base class of protocols that sample each round's clients uniformly without replacement."""
 
-    if TYPE_CHECKING:  # Each subclass declares these, so a change of protocol resets them.
+    # Each subclass declares these settings itself, so that a change of protocol resets them.
+    if TYPE_CHECKING:
         participation: float
         clients_per_round: int
 
@@ -248,20 +253,27 @@ def require_plain_updates(run: RunSettings) -> None:
 
     Examples are SCAFFOLD, closed-form classifier heads and server-side distillation.
     """
-    if run.head.from_statistics:  # a closed-form head, computed from feature statistics
-        component: Part = run.head
-    # `finalize` builds the final model on the server, as in distillation.
-    elif not run.trains or overrides_hook(run.merge, "finalize"):
-        component = run.merge
-    elif run.local._synchronous_only or overrides_hook(run.local, "receive"):
-        component = run.local
-    else:
+    component = _synchronous_component(run)
+    if component is None:
         return
     raise ValueError(
         f"{component.as_setting}: this algorithm needs synchronous rounds with a server or "
         f"undirected gossip, so it does not work with {run.regime.as_setting}; use "
         "regime.name=server or gossip"
     )
+
+
+def _synchronous_component(run: RunSettings) -> Part | None:
+    """Return the first of the run's components that needs synchronous rounds, or None."""
+    component: Part | None = None
+    if run.head.from_statistics:  # a closed-form head, computed from feature statistics
+        component = run.head
+    elif not run.trains or overrides_hook(run.merge, "finalize"):
+        # The aggregation rule replaces local training, or builds the final model on the server.
+        component = run.merge
+    elif run.local._synchronous_only or overrides_hook(run.local, "receive"):
+        component = run.local
+    return component
 
 
 def sample_clients(run: RunSettings, participation: float, round: int) -> np.ndarray:
@@ -275,6 +287,7 @@ def _rounded(run: RunSettings, participation: float) -> int:
 
 
 def _sample(run: RunSettings, count: int, round: int) -> SparseVector:
+    """Return the mask of `count` distinct clients, drawn from the round's seeded generator."""
     clients = run.data.clients
     if count < clients:
         ids = np.sort(run.stream("participation", round).choice(clients, count, replace=False))

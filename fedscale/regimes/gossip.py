@@ -52,14 +52,14 @@ class Gossip(SamplingRegime):
         For example, "all clients" is included if there is no client sampling, and "lazy mixing" if
         `lazy=True`.
         """
-        is_withdrawn = {
-            "all clients": self.samples_clients,
-            "training in every round": self.train_rounds > 0,
-        }
-        offers = super().offers - {
-            capability for capability, withdrawn in is_withdrawn.items() if withdrawn
-        }
-        return offers | {"lazy mixing"} if self.lazy else offers
+        offers = super().offers
+        if self.samples_clients:
+            offers = offers - {"all clients"}
+        if self.train_rounds > 0:
+            offers = offers - {"training in every round"}
+        if self.lazy:
+            offers = offers | {"lazy mixing"}
+        return offers
 
     @property
     def correction(self) -> str:
@@ -96,14 +96,15 @@ class Gossip(SamplingRegime):
         if self.mix_after != "batch":
             return 0
         steps: int = run.local.epochs * -(-largest // run.local.batch_size)  # rounded up
-        return min(steps, run.local.steps or steps)
+        return min(steps, run.local.steps) if run.local.steps else steps
 
     def _releases(self, run: RunSettings, round: int) -> tuple[int, int]:
         """Count for privacy accounting the rounds up to `round` that (train, send statistics).
 
         Feature statistics are computed only once, in round 1.
         """
-        return min(round, self.train_rounds or round), 1
+        training_rounds = min(round, self.train_rounds) if self.train_rounds else round
+        return training_rounds, 1
 
     def steps(self, run: RunSettings, client_stats: ClientStats, start: int) -> Iterator[Step]:
         """Yield each round's plan (a `Step`): the active clients and their mixing matrix."""

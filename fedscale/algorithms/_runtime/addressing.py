@@ -56,16 +56,25 @@ class To(dict[int, Any]):
 
 def is_addressed(items: Mapping[Any, Any]) -> bool:
     """Return whether a stored update has `To` items, and no others besides "model"."""
-    return RECEIVERS in items and items.keys() - {RECEIVERS, "model"} <= items[RECEIVERS].keys()
+    if RECEIVERS not in items:
+        return False
+    addressed: Mapping[Any, Any] = items[RECEIVERS]
+    other_keys = items.keys() - {RECEIVERS, "model"}
+    return other_keys <= addressed.keys()
 
 
 def delivered(items: Mapping[Any, Any], receiver: int, is_sender: bool) -> dict[Any, Any] | None:
-    """Return the part of a stored update that reaches `receiver`, or None if nothing does."""
+    """Return the part of a stored update that reaches `receiver`, or None if nothing does.
+
+    `is_sender` means that the node receives its own update. It then always gets a dict, which
+    includes its "model" even if that is addressed only to others.
+    """
     if RECEIVERS not in items:
         return dict(items)
     result = {key: value for key, value in items.items() if key != RECEIVERS}
     for key, receivers in items[RECEIVERS].items():
-        if receiver not in receivers and not (is_sender and key == "model"):
+        is_delivered = receiver in receivers or (is_sender and key == "model")
+        if not is_delivered:
             del result[key]
         elif key != "model":  # All receivers of "model" get the same weights.
             result[key] = result[key][receiver]

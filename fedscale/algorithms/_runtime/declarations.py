@@ -31,9 +31,10 @@ else:
     ModelMetaclass = type(BaseModel)
 
 LATER_HOOKS = {"select": ("server", "candidates"), "metrics": ("client", "model", "loader")}
-"""The arguments of the hooks whose names a class may also use for a helper or a setting."""
+"""The hooks that were added in later releases, with their arguments. An older class may use their
+names for a helper or a setting."""
 PROTOCOLS = {"server": "fedavg", "gossip": "dpsgd", "push_sum": "sgp", "fedbuff": "fedbuff"}
-"""The method from whose settings a class starts, by its `protocol`."""
+"""For each `protocol` that a class may declare, the built-in method that gives its defaults."""
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
@@ -43,12 +44,15 @@ def _cached(function: Function) -> Function:
 
 
 class _ClassBody(dict[str, Any]):
-    """A class namespace that annotates `mu = 0.1` by its value; an explicit annotation wins."""
+    """The namespace in which a class body runs. It turns `mu = 0.1` into `mu: float = 0.1`.
+
+    pydantic needs the annotation to make `mu` a setting. An explicit annotation wins.
+    """
 
     def __init__(self, bases: tuple[type, ...]) -> None:
         super().__init__()
-        self.constants: set[str] = set()
-        self.fields: dict[str, Any] = {}
+        self.constants: set[str] = set()  # the inherited `ClassVar` names, such as "key"
+        self.fields: dict[str, Any] = {}  # the inherited settings
         for base in bases:
             self.constants.update(getattr(base, "__class_vars__", ()))
             self.fields.update(getattr(base, "model_fields", {}))
@@ -78,9 +82,9 @@ class AlgorithmClass(ModelMetaclass):
 class LaterHook:
     """A default hook that is hidden from pydantic, so that a setting may have the same name.
 
-    Otherwise, pydantic would warn that the setting shadows `Algorithm.metrics`. It asks `Algorithm`
-    for the attribute exactly as `fs.Algorithm.metrics(self, ...)` does, so only the caller tells
-    the two apart, and no declaration on the subclass can.
+    pydantic looks up each new setting on the base classes, and would warn that one named `metrics`
+    shadows `Algorithm.metrics`. That lookup is the same as in `fs.Algorithm.metrics(self, ...)`,
+    which must keep working, so `__get__` tells the two apart by the calling package.
     """
 
     def __init__(self, function: Any) -> None:
@@ -137,41 +141,45 @@ def has_hook(kind: type, name: str) -> bool:
     expected = LATER_HOOKS[name]
     if arguments == expected:
         return True
+    if len(arguments) != len(expected):
+        return False
     # A hook may name its arguments differently, but only a helper is called by the class itself.
-    return len(arguments) == len(expected) and f"self.{name}" not in attributes_read(kind)
+    is_helper = f"self.{name}" in attributes_read(kind)
+    return not is_helper
 
 
 def ignores_message(kind: type, name: str) -> bool:
     """Return whether a client's hook certainly never changes the tensors of its message."""
     hook = getattr(kind, name)
-    if not any(name in vars(cls) for cls in own_classes(kind)):
-        return True  # The default hooks do not.
+    is_overridden = any(name in vars(cls) for cls in own_classes(kind))
+    if not is_overridden:
+        return True  # The default hooks never change it.
     if not inspect.isfunction(hook):
         return False
     code = hook.__code__
     if code.co_argcount != 3:  # (self, client, message)
         return False
-    message = code.co_varnames[2]
+    message_name = code.co_varnames[2]
     used_names = {
         operand
         for instruction in dis.get_instructions(code)
         for operand in _operands(instruction)
         if isinstance(operand, str)
     }
-    # These built-in functions can reach the message without naming it.
-    return used_names.isdisjoint({message, "locals", "vars", "eval", "breakpoint"})
+    # The hook must use neither the argument nor a built-in function that can reach it indirectly.
+    return used_names.isdisjoint({message_name, "locals", "vars", "eval", "breakpoint"})
 
 
 def reads_own_exchanges(kind: type) -> bool:
-    """Return whether `exchanges` is a member that the class implements itself."""
-    # A class that reads `client.exchange` or declares a protocol relies on the engine to repeat its
-    # hooks. Any other class that reads `self.exchanges` runs a loop of its own.
+    """Return whether a class uses `self.exchanges` itself, so that the engine must ignore it."""
+    # A class that reads `client.exchange`, the number of the current exchange, or that declares a
+    # protocol relies on the engine to repeat its hooks. Any other class runs a loop of its own.
     expects_repeated_hooks = "exchange" in names(kind) or bool(protocol(kind))
     return "self.exchanges" in attributes_read(kind) and not expects_repeated_hooks
 
 
 def exchanges(algorithm: Any) -> Any:
-    """Return the number of exchanges per round that an algorithm, or None, declares."""
+    """Return the number of exchanges per round that an algorithm declares; 1 if it is None."""
     if algorithm is None or reads_own_exchanges(type(algorithm)):
         return 1
     return getattr(algorithm, "exchanges", 1)
@@ -190,7 +198,10 @@ def warnings(kind: type, run: Any) -> list[str]:
     preset = next((namespace["preset"] for namespace in namespaces if "preset" in namespace), None)
     if isinstance(preset, dict) and not protocol(kind):
         settings = run.flat()  # by dotted key, such as "graph.name"
-        if any(str(settings.get(key, value)) != str(value) for key, value in preset.items()):
+        run_differs = any(
+            key in settings and str(settings[key]) != str(value) for key, value in preset.items()
+        )
+        if run_differs:
             texts.append(
                 f"{kind.__name__}.preset is not applied; also declare "
                 'protocol = "server" or "gossip"'
@@ -201,8 +212,9 @@ def warnings(kind: type, run: Any) -> list[str]:
 def protocol(kind: type) -> str:
     """Return the protocol that a class declares, or ""."""
     declared = getattr(kind, "protocol", "")
+    # With an annotation, `protocol: str = "gossip"` is a pydantic field and no class attribute.
     field = getattr(kind, "model_fields", {}).get("protocol")
-    if field is not None and field.default in [*PROTOCOLS]:  # It was annotated like a setting.
+    if field is not None and field.default in [*PROTOCOLS]:
         declared = field.default
     if "self.protocol" in attributes_read(kind) or not isinstance(declared, str):
         return ""  # The class uses the name for a member of its own.

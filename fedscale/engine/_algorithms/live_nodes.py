@@ -9,8 +9,13 @@ node has its model's tensors and these encoded entries: CLIENT and SERVER (the p
 OPTIMIZERS and NODE_OPTIMIZERS (the optimizer state, or moments, of `client_update` and of
 `aggregate`), LOGS, and MASK, which marks the tensors that it sent last.
 
+Between `load` and `save`, the engine gets the arguments of each hook from `client` and `server`,
+and passes them to the `keep_*` methods afterwards. `send` and `messages` carry messages between
+workers.
+
 A party's `state`, `model` and `client` are cached properties, so `vars(party)` shows which of them
-a hook has used.
+a hook has used. A party refuses other assignments, so its private attributes are set through `vars`
+too.
 """
 
 from __future__ import annotations
@@ -87,6 +92,7 @@ class LiveNodes:
         initial = runner.models.initial
         # A placeholder for the first round's plan reveals which tensors clients send.
         sent = context.sent_entries(Step(round=1, weights=[1.0]), initial)
+        # The module's tensors must be all of a client's tensors, and all must be sent.
         is_sent_whole = set(runner.models.names) == set(initial) == set(sent)
         is_float32 = all(array.dtype == np.float32 for array in initial.values())
 
@@ -100,8 +106,9 @@ class LiveNodes:
     def load(self) -> None:
         """Read the nodes from the store."""
         ids = self.runner.context.ids
-        # Starting a session costs as much as a small step, so a worker that need not take turns
-        # with others has one for the whole round.
+        # A session restores the global random generators once at its end, not after every hook.
+        # Starting one costs as much as a small step, so a worker that has all nodes, and need not
+        # take turns with others, has one for the whole round.
         if len(ids) == self.runner.run.data.clients:
             self._session.enter_context(self.runner.hooks.session())
         block = self.store.read(ids, copy=False)
@@ -115,7 +122,8 @@ class LiveNodes:
         models = self.runner.models
 
         def row_of(name: str) -> np.ndarray:
-            rows = block.get(name, EMPTY)  # A single row belongs to all nodes.
+            # `EMPTY` is the encoding of no value. A single row belongs to all nodes.
+            rows = block.get(name, EMPTY)
             row: np.ndarray = rows[place if len(rows) > 1 else 0]
             return row
 
@@ -126,7 +134,7 @@ class LiveNodes:
         flags = zip(layout.names, row_of(MASK).tolist(), strict=True)
         sent_names = tuple(name for name, is_sent in flags if is_sent)
         module = self._modules[node_id]
-        module.parameter_groups.clear()  # They have the last round's learning rates.
+        module.parameter_groups.clear()  # This cache has the last round's learning rates.
         return Node(
             id=node_id,
             weights=FlatModel(layout, self.weights[place]),
@@ -155,7 +163,8 @@ class LiveNodes:
     def _encoded_values(self) -> dict[tuple[str, int], np.ndarray]:
         """Return the nodes' changed state and logs as rows, by entry name and node ID."""
         nodes = self.nodes.values()
-        # A changed value is either still on the device (`packed`) or already encoded (`row`).
+        # A changed value is either `packed`, with its tensors still on the device, or was too large
+        # and is already encoded as a `row` of bytes.
         packed = {
             (name, node.id): kept.packed
             for node in nodes
@@ -186,15 +195,15 @@ class LiveNodes:
         if (hook, step.wave) not in self._seeds:
             # The seeds of the next exchanges are computed in advance, because doing so between
             # two steps of training takes several times as long.
+            # If nodes mix after every mini-batch, `exchanges` counts per batch, else per round.
             wave_count = step._position.exchanges * max(1, self.runner.setting.batches_per_round)
             for wave in range(step.wave, min(wave_count, step.wave + SEEDED_EXCHANGES)):
-                round = step.replace(wave=wave).seed_round
+                round = step.replace(wave=wave).seed_round  # a distinct number for each exchange
                 self._seeds[hook, wave] = self.runner.hooks.seeds(hook, round, self.store.clients)
         return self._seeds.pop((hook, step.wave))
 
     def scratch(self, place: int) -> FlatModel:
-        """Return memory for the copies of models that one call gets, which the next overwrites."""
-        # `place` numbers the buffers that are in use at the same time.
+        """Return the model-sized buffer number `place`, which the next hook call may overwrite."""
         while len(self._scratch) <= place:
             self._scratch.append(FlatModel(self.layout, torch.empty_like(self.weights[0])))
         return self._scratch[place]
@@ -202,14 +211,16 @@ class LiveNodes:
     def client(self, node: Node, step: Step, hook: str) -> Client:
         """Return the client of a node, with its live state."""
         kept = node.kept[CLIENT]
-        client = Client(self.runner.setting, step, node.id, hook, kept.row, node.weights.views.copy)
-        vars(client)["_kept"] = kept
+        get_weights = node.weights.views.copy  # It returns a state dict of views of the weights.
+        client = Client(self.runner.setting, step, node.id, hook, kept.row, get_weights)
+        vars(client)["_kept"] = kept  # `client.state` is read from it.
         return client
 
     def server(self, node: Node, step: Step, hook: str) -> Server:
         """Return the server of a node, with its live state and module."""
         kept = node.kept[SERVER]
-        server = Server(self.runner.setting, step, kept.row, node.weights.views.copy)
+        get_weights = node.weights.views.copy
+        server = Server(self.runner.setting, step, kept.row, get_weights)
         vars(server).update(_kept=kept, _module=node.module)
         # `server.client` calls this function when a hook first reads it.
         vars(server)["_node"] = partial(self.client, node, step, hook)
@@ -232,7 +243,8 @@ class LiveNodes:
 
     def keep_moments(self, hook: str, party: Party, kept: KeptValue) -> None:
         """Keep the state of a party's optimizers, if it lasts beyond this exchange."""
-        # Either flag means that a later step continues with the same optimizer state.
+        # With the plan's flag `remember` or the user's setting `carry`, a later step continues with
+        # the same optimizer state.
         is_needed = party._step.remember or self.runner.run.optimizer.carry
         if is_needed and (moments := party._new_moments()):
             packed = self.runner.hooks.pack(hook, moments, "optimizer")
@@ -240,6 +252,7 @@ class LiveNodes:
 
     def server_entries(self, node: Node, hook: str, server: Server) -> Mapping[str, torch.Tensor]:
         """Return the checked tensors of `server.model` after a hook, under the engine's names."""
+        # If the hook has left the structure of the node's module unchanged, it needs no check.
         if entries := node.module.entries(server.model, is_returned=True):
             return entries
         state = self.runner.hooks.server_state_dict(hook, server)
@@ -251,7 +264,7 @@ class LiveNodes:
         hooks = self.runner.hooks
         server = self.server(node, step, "select")
         chosen = hooks.choice(server, id, candidates)
-        if "model" in vars(server):
+        if "model" in vars(server):  # `select` may read the model, but must not change it.
             after = self.scratch(0)
             after.write(self.server_entries(node, "select", server))
             if not after.vector.equal(node.weights.vector):
@@ -285,10 +298,11 @@ class LiveNodes:
             vectors = torch.tensor(models).to(layout.models.device, non_blocking=True)
             for vector, sender in zip(vectors, fields, strict=True):
                 names, encoded, is_update = fields[sender]
+                # `FlatModel.hand_out` has a fast path for `names is layout.names`.
                 if names == layout.names:
-                    names = layout.names  # `hand_out` recognizes a whole model by this object.
+                    names = layout.names
                 items = None
-                if encoded is not None:
+                if encoded is not None:  # the update's items besides the model
                     items = hooks.pack("aggregate", hooks.decode(encoded), "")
                 messages[sender] = Message(FlatModel(layout, vector), names, items, is_update)
         return messages

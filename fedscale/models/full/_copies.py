@@ -2,12 +2,15 @@
 
 For example, `deepcopy` shares the hook `lambda *_: model.log.append(1)` with the original, so the
 copy would write to the original's `log`. `faithful_copy` gives the copy a function of its own.
+
+`copy_faithfully` makes `deepcopy` of a module call `faithful_copy`, and `make_portable` lets the
+hooks of its parameters survive pickling.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from types import CellType, FunctionType
 from typing import Any
 
@@ -27,14 +30,10 @@ def faithful_copy(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.M
         memo = {}
     # `deepcopy` takes an object's copy from `memo` if it finds the object's ID there.
     objects = reachable(module).values()  # everything that the module refers to, at any depth
-    lazy_buffer: Any = UninitializedBuffer
-    for item in objects:
-        if is_lazy(item) and not isinstance(item, nn.Parameter):  # PyTorch cannot copy these.
-            memo[id(item)] = lazy_buffer(requires_grad=False, device=item.device, dtype=item.dtype)
-        elif isinstance(item, Tensor) and not item.is_leaf:  # Nor these.
-            memo.setdefault(id(item), item.detach().clone())
+    _copy_unsupported_tensors(objects, memo)
 
-    # The module and its functions refer to each other, so the new functions start empty.
+    # The module and its functions refer to each other, so the functions are copied in two steps:
+    # they enter `memo` empty, and are filled once the module's copy exists.
     owned = _owned(module)
     functions = [
         item
@@ -46,11 +45,13 @@ def faithful_copy(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.M
         memo[id(function)] = _empty_copy(function, cells)
 
     def copied(value: object) -> object:
+        """Copy a value that refers to the module, and share any other value."""
         if _refers_to(value, owned, seen=set()):
             return copy.deepcopy(value, memo)
         return value
 
-    copier = vars(module).pop("__deepcopy__", None)  # It would call this function again.
+    # The `__deepcopy__` that `copy_faithfully` sets would call this function again.
+    copier = vars(module).pop("__deepcopy__", None)
     try:
         result: nn.Module = copy.deepcopy(module, memo)
     finally:
@@ -62,14 +63,31 @@ def faithful_copy(module: nn.Module, memo: dict[int, Any] | None = None) -> nn.M
     # `deepcopy` has dropped the parameters' hooks, so register their copies.
     portable_hooks = vars(result).pop(_HOOKS, [])
     registered_hooks = copy.deepcopy(_parameter_hooks(module), memo)
-    for parameter, hook, post_accumulate in portable_hooks + registered_hooks:
-        if parameter.requires_grad and post_accumulate:
-            parameter.register_post_accumulate_grad_hook(hook)
-        elif parameter.requires_grad:
-            parameter.register_hook(hook)
+    _register_hooks(portable_hooks + registered_hooks)
     if copier:
         copy_faithfully(result)
     return result
+
+
+def _copy_unsupported_tensors(objects: Iterable[Any], memo: dict[int, Any]) -> None:
+    """Put copies of the tensors that `deepcopy` fails on in `memo`: lazy buffers and non-leaves."""
+    lazy_buffer: Any = UninitializedBuffer
+    for item in objects:
+        if is_lazy(item) and not isinstance(item, nn.Parameter):
+            memo[id(item)] = lazy_buffer(requires_grad=False, device=item.device, dtype=item.dtype)
+        elif isinstance(item, Tensor) and not item.is_leaf:
+            memo.setdefault(id(item), item.detach().clone())
+
+
+def _register_hooks(hooks: Iterable[tuple[Any, Callable[..., object], bool]]) -> None:
+    """Register each (parameter, hook, whether it is post-accumulate); skip frozen parameters."""
+    for parameter, hook, post_accumulate in hooks:
+        if not parameter.requires_grad:
+            continue
+        if post_accumulate:
+            parameter.register_post_accumulate_grad_hook(hook)
+        else:
+            parameter.register_hook(hook)
 
 
 def _empty_copy(function: FunctionType, cells: dict[int, CellType]) -> FunctionType:
@@ -125,7 +143,7 @@ def make_portable(module: nn.Module) -> nn.Module:
     if hooks := _parameter_hooks(module):
         vars(module)[_HOOKS] = hooks
         for parameter, *_ in hooks:
-            for registered in tensor_hooks(parameter):
+            for registered in tensor_hooks(parameter):  # PyTorch's two dicts of hooks
                 registered.clear()
     return module
 
@@ -158,7 +176,10 @@ def _globals(function: FunctionType) -> dict[str, object]:
 
 
 def _refers_to(value: object, owned: set[int], seen: set[int]) -> bool:
-    """Return whether `value` leads to an `owned` object, also through a function's global names."""
+    """Return whether `value` leads to an `owned` object, also through a function's global names.
+
+    `seen` collects the IDs of the visited objects, which are not searched again.
+    """
     objects = reachable(value, seen)
     seen |= objects.keys()
     if not owned.isdisjoint(objects):
