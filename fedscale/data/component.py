@@ -7,7 +7,11 @@ datasets that a dataset combines. Natural clients are those that the data itself
 writers or hospitals.
 
 Components are frozen, so validators store computed settings through `self.__dict__`. A component's
-`origin` is None unless its class is custom.
+`origin` is None unless its class is custom. A run that is planned on one machine may be validated
+on another that lacks its custom data; `sha256` is then set, but `dataset_metadata` is None.
+
+`Data` has four parts, in this order: the settings, the validators that inspect the dataset, loading
+and partitioning, and the checks of a whole run.
 """
 
 from __future__ import annotations
@@ -54,7 +58,12 @@ def _column_name(value: Any) -> Any:
 
 
 def _public_data(value: Any) -> Any:
+    """Convert the setting `public` to a string, in which "" stands for no public data."""
     return "" if value in (0, "0") else _column_name(value)
+
+
+def _without(settings: Mapping[str, Any], *keys: str) -> dict[str, Any]:
+    return {key: value for key, value in settings.items() if key not in keys}
 
 
 class ClientSplits(NamedTuple):
@@ -95,6 +104,7 @@ class Data(Part):
         [20, 20, 20, 20, 20]
     """
 
+    # `data.partition=NAME` selects the subclass, and `derived` lists the computed settings.
     slot: ClassVar[str] = "data"
     selector: ClassVar[str] = "partition"
     derived: ClassVar[tuple[str, ...]] = ("amounts", "masks", "public_sha256")
@@ -190,34 +200,47 @@ class Data(Part):
         """Read a custom dataset and record its content hash, unless the hash is already set."""
         # Parsing `mask_classes` and `mask_ignore` raises an error if they are malformed.
         self.read_options._encoding.ranges()
-        generated = self.name == synthetic.NAME and not (self.sha256 or loading.exists(self.name))
-        if generated or self.name in catalogue.CATALOGUE:
-            for key in ("label", "text", "client"):
-                if value := getattr(self.read_options, key):
-                    raise ValueError(
-                        f"data.{key}={value}: this setting selects a column and applies only to "
-                        "custom tables; remove it, or set data.name to a table such as a CSV file"
-                    )
-            if layout := self.read_options.layout:
-                raise ValueError(NOT_A_FOLDER.format(layout))
-            if not generated and self.sha256:
+        # A local folder named `synthetic` takes precedence over the generated dataset.
+        if self.name == synthetic.NAME and not (self.sha256 or loading.exists(self.name)):
+            self._reject_custom_data_settings()
+            self._inspect_synthetic_dataset()
+        elif self.name in catalogue.CATALOGUE:
+            self._reject_custom_data_settings()
+            if self.sha256:
                 raise ValueError(
                     f"data.sha256={self.sha256}: this hash identifies a custom dataset, but "
                     f"data.name={self.name} is built in; also set data.name to the custom "
                     "dataset, or remove data.sha256"
                 )
-            if not generated:
-                return self._resolve_scale(None)
-            if side := self.read_options.side:
+            return self._resolve_scale(None)
+        metadata = self.dataset_metadata if self.sha256 else self._inspect_custom_dataset()
+        return self._resolve_scale(metadata)
+
+    def _reject_custom_data_settings(self) -> None:
+        """Raise a ValueError if a setting selects a table's column or a folder's layout."""
+        for key in ("label", "text", "client"):
+            if value := getattr(self.read_options, key):
                 raise ValueError(
-                    f"data.image_size={side}: synthetic data has no images; remove the setting"
+                    f"data.{key}={value}: this setting selects a column and applies only to "
+                    "custom tables; remove it, or set data.name to a table such as a CSV file"
                 )
-            self.__dict__["clients"] = self.clients or synthetic.DEFAULT_CLIENTS
-            metadata = synthetic.describe(self._synthetic_parameters())
-            self.__dict__["sha256"] = metadata.sha256
-            loading.report_once(self.name, metadata, *metadata.notes)
-        if self.sha256:
-            return self._resolve_scale(self.dataset_metadata)
+        if layout := self.read_options.layout:
+            raise ValueError(NOT_A_FOLDER.format(layout))
+
+    def _inspect_synthetic_dataset(self) -> None:
+        """Record the number of clients and the hash of FedProx's synthetic dataset."""
+        if side := self.read_options.side:
+            raise ValueError(
+                f"data.image_size={side}: synthetic data has no images; remove the setting"
+            )
+        # The natural partition allows `clients=0`, which leaves their number to the dataset.
+        self.__dict__["clients"] = self.clients or synthetic.DEFAULT_CLIENTS
+        metadata = synthetic.describe(self._synthetic_parameters())
+        self.__dict__["sha256"] = metadata.sha256
+        loading.report_once(self.name, metadata, *metadata.notes)
+
+    def _inspect_custom_dataset(self) -> loading.DatasetMetadata:
+        """Read a custom dataset, record its content hash and return its metadata."""
         if not loading.exists(self.name):
             raise ValueError(
                 f"data.name={self.name!r}: this is neither a built-in dataset nor an existing "
@@ -233,7 +256,7 @@ class Data(Part):
         except loading.BadDataError as error:
             raise ValueError(f"data.name={self.name}: {error}") from None
         self.__dict__["sha256"] = metadata.sha256  # Bypasses model_fields_set: not inherited.
-        return self._resolve_scale(metadata)
+        return metadata
 
     @model_validator(mode="after")
     def _inspect_public_dataset(self) -> Data:
@@ -283,14 +306,15 @@ class Data(Part):
 
     def _names_in_data(self) -> list[str] | None:
         """Return the names of all natural clients, or None if the data is not on this machine."""
-        if not self.sha256 or self._synthetic:
+        if not self.sha256 or self._synthetic:  # Only custom data has named clients.
             return []
         return loading._client_names(self.sha256, self.read_options)
 
     def _resolve_scale(self, metadata: loading.DatasetMetadata | None) -> Data:
         """Replace `scale="auto"` by "standard" if the features need standardizing, else "none".
 
-        `metadata` is the dataset's metadata. The chosen value is not recorded as set by the user.
+        `metadata` is None for built-in images and for data that is not on this machine. The chosen
+        value is not recorded as set by the user.
         """
         if self.scale == "auto":
             # `in_scale` says that the features can be used without standardization.
@@ -322,13 +346,15 @@ class Data(Part):
         `femnist`, implies {"partition": "natural"}. So do data that is passed client by client,
         `data.client` and a `data.layout` with clients. Otherwise the result is empty.
         """
-        name = str(new["name"]) if new.get("name", self.name) != self.name else ""
-        named = _named.find(name)
-        natural = name == synthetic.NAME and not loading.exists(name)
-        if named:
-            natural = named.reading.natural
+        switches_dataset = new.get("name", self.name) != self.name
+        new_name = str(new["name"]) if switches_dataset else ""
+        if built_in_dataset := _named.find(new_name):
+            natural = built_in_dataset.reading.natural
+        else:
+            natural = new_name == synthetic.NAME and not loading.exists(new_name)
         # `divided` has the names of the in-memory datasets that were passed client by client.
-        natural |= name in loading.divided or str(new.get("client", "")) not in ("", NO_CLIENTS)
+        natural |= new_name in loading.divided
+        natural |= str(new.get("client", "")) not in ("", NO_CLIENTS)
         natural |= CLIENT in str(new.get("layout", ""))
         return {"partition": "natural"} if natural and not self.origin else {}
 
@@ -357,18 +383,19 @@ class Data(Part):
         assert isinstance(old, Data)
         found = old._built_in(("amounts", "masks")) | found
         name = new.get("name", old.name)
-        if name == old.name and old._synthetic:  # Its hash depends on the other settings.
-            found = {**found, "clients": old.clients}
-        elif name == old.name and not new.keys() & set(_READ_SETTINGS) and not cls._rereads(old):
-            return {**found, "sha256": old.sha256}
-        found = {key: value for key, value in found.items() if key != "sha256"}
-        if name != old.name and name not in catalogue.CATALOGUE:
-            return {k: v for k, v in found.items() if k not in ("train_size", "test_size")}
-        return found
+        if name != old.name:
+            if name in catalogue.CATALOGUE:
+                return _without(found, "sha256")
+            return _without(found, "sha256", "train_size", "test_size")
+        if old._synthetic:  # Its hash depends on the other settings.
+            return _without(found, "sha256") | {"clients": old.clients}
+        if new.keys() & set(_READ_SETTINGS) or cls._rereads(old):  # The data is parsed differently.
+            return _without(found, "sha256")
+        return {**found, "sha256": old.sha256}
 
     @classmethod
     def _rereads(cls, old: Data) -> bool:
-        """Return whether this partition reads the folder of `old` in its other way."""
+        """Return whether switching from `old` to this class changes what the subfolders mean."""
         if cls._keeps_natural_clients == old._keeps_natural_clients:
             return False
         # Some folders have two readings: their subfolders are natural clients or else classes.
@@ -419,7 +446,8 @@ class Data(Part):
         """
         wanted = {"amounts": amounts, "masks": masks}
         # A subclass's own field of the same name is left alone. An empty hash forces a new read.
-        changed = {k: wanted[k] for k, v in self._built_in((*wanted,)).items() if v != wanted[k]}
+        current = self._built_in(tuple(wanted))
+        changed = {key: wanted[key] for key, value in current.items() if value != wanted[key]}
         return self.model_copy(update={**changed, "sha256": ""}) if changed else self
 
     @property
@@ -481,8 +509,13 @@ class Data(Part):
             "indices per client"
         )
 
-    # `of`, `rows` and `deal` return lists, and custom subclasses may override them. Built-in
-    # schemes implement the `_partition_*` counterparts, which create no Python object per client.
+    # Partitioning passes through three levels and ends in `split`. Each level has a public method,
+    # which returns a list and which a custom subclass may override, and a private counterpart,
+    # which creates no Python object per client. The private one is the default.
+    #     input                             public    private
+    #     the training split                `of`      `_partition_split`
+    #     the labels of all domains         `rows`    `_partition_samples`
+    #     the labels of one domain          `deal`    `_partition_domain`
 
     def partition_of(self, split: catalogue.Split, seed: int) -> Partition:
         """Partition a training split among the clients.
@@ -491,7 +524,8 @@ class Data(Part):
             ValueError: the settings cannot be satisfied with these samples.
         """
         method = self._partition_split if type(self).of is Data.of else self.of
-        return split.partition(lambda units: Partition.of(method(units, seed)))
+        # Tokenized data passes its whole texts as `samples`, so that each stays on one client.
+        return split.partition(lambda samples: Partition.of(method(samples, seed)))
 
     def of(self, train: catalogue.Split, seed: int) -> Rows:
         """Partition a training split and return a list with each client's sample indices."""
@@ -520,8 +554,9 @@ class Data(Part):
         return Partition.of(method(train.labels, train.domains, seed))
 
     def _partition_samples(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Partition:
+        """Give each domain an equal share of the clients, and partition it among them."""
         method = self._partition_domain if type(self).deal is Data.deal else self.deal
-        if domains.min() == domains.max():
+        if domains.min() == domains.max():  # There is only one domain.
             labels = labels.copy() if self.origin else labels  # Custom code may modify its input.
             return Partition.of(method(labels, self.clients, seed, int(domains[0])))
         by_domain = partitioning.group_rows(domains)
@@ -543,6 +578,7 @@ class Data(Part):
     def _partition_domain(
         self, labels: np.ndarray, clients: int, seed: int, domain: int
     ) -> Partition:
+        """Call `split` for one domain, and check its result."""
         rng = seeds.component_stream(seed, type(self).__name__, 0, domain)
         arrays = [np.asarray(rows) for rows in get_hook(self, "split")(labels, clients, rng)]
         if len(arrays) != clients:
@@ -584,45 +620,12 @@ class Data(Part):
     def check(self, run: RunSettings) -> None:
         """Raise a ValueError if the dataset does not suit the run's model or other settings."""
         metadata = self.dataset_metadata
-        may_take_several = run.backbone.origin and not (
-            run.backbone.images_only or run.backbone.texts
-        )
-        if (
-            metadata
-            and (layout := InputLayout.read(metadata.preprocessing))
-            and not may_take_several
-        ):
-            raise ValueError(
-                f"{run.backbone.as_setting}: this model takes one input, but the samples have "
-                f"several ({layout}); use a custom model whose forward() takes them"
-            )
-        texts = metadata is not None and metadata.texts
-        if texts != run.backbone.texts and (metadata or not self.sha256):
-            if texts:
-                raise ValueError(
-                    f"{run.backbone.as_setting}: this model cannot process the text in "
-                    f"data.name={self.name}; use a language model (backbone.name=hf:OWNER/NAME or "
-                    "lstm)"
-                )
-            raise ValueError(
-                f"{run.backbone.as_setting}: this model needs text, but data.name={self.name} has "
-                "none that is used as input; choose a text dataset, or select a table's text "
-                "columns with data.text=NAME or data.text=PROMPT+RESPONSE"
-            )
-        if metadata and run.backbone.images_only and not metadata._image_shaped:
-            image_shape = (
-                FLAT_IMAGE_SHAPES.get(metadata.shape[0]) if len(metadata.shape) == 1 else None
-            )
-            reshape_hint = (
-                f", or data.image_size={image_shape[1]} if these are pixels" if image_shape else ""
-            )
-            if len(metadata.shape) == 2:
-                reshape_hint = ", or shape (N, 1, H, W) for grayscale images"
-            raise ValueError(
-                f"{run.backbone.as_setting}: this model needs images, but data.name={self.name} "
-                f"has {metadata.dtype} samples of shape {metadata.shape}; use backbone.name=mlp "
-                f"or a custom model{reshape_hint}"
-            )
+        if metadata:
+            self._check_number_of_inputs(run, metadata)
+        self._check_text_input(run, metadata)
+        if metadata:
+            self._check_image_input(run, metadata)
+        # Without metadata, the data is built-in images, or custom data that cannot be checked.
         is_numeric = metadata.dtype == "float32" if metadata else bool(self.sha256)
         if self.scale == "standard" and not is_numeric:
             has_images = not metadata or metadata.has_images
@@ -653,6 +656,52 @@ class Data(Part):
             self._check_client_settings(classifies=False)
         self.check_images()
 
+    def _check_number_of_inputs(self, run: RunSettings, metadata: loading.DatasetMetadata) -> None:
+        """Raise a ValueError if the samples have several inputs, but the model takes only one."""
+        may_take_several = run.backbone.origin and not (
+            run.backbone.images_only or run.backbone.texts
+        )
+        layout = InputLayout.read(metadata.preprocessing)  # None for a single input
+        if layout and not may_take_several:
+            raise ValueError(
+                f"{run.backbone.as_setting}: this model takes one input, but the samples have "
+                f"several ({layout}); use a custom model whose forward() takes them"
+            )
+
+    def _check_text_input(self, run: RunSettings, metadata: loading.DatasetMetadata | None) -> None:
+        """Raise a ValueError if only one of the data and the model is for text."""
+        if self.sha256 and not metadata:  # The data is not on this machine.
+            return
+        has_texts = metadata is not None and metadata.texts
+        if has_texts == run.backbone.texts:
+            return
+        if has_texts:
+            raise ValueError(
+                f"{run.backbone.as_setting}: this model cannot process the text in "
+                f"data.name={self.name}; use a language model (backbone.name=hf:OWNER/NAME or "
+                "lstm)"
+            )
+        raise ValueError(
+            f"{run.backbone.as_setting}: this model needs text, but data.name={self.name} has "
+            "none that is used as input; choose a text dataset, or select a table's text "
+            "columns with data.text=NAME or data.text=PROMPT+RESPONSE"
+        )
+
+    def _check_image_input(self, run: RunSettings, metadata: loading.DatasetMetadata) -> None:
+        """Raise a ValueError if the model needs images, but the samples have another shape."""
+        if not run.backbone.images_only or metadata._image_shaped:
+            return
+        reshape_hint = ""
+        if len(metadata.shape) == 1 and (image_shape := FLAT_IMAGE_SHAPES.get(metadata.shape[0])):
+            reshape_hint = f", or data.image_size={image_shape[1]} if these are pixels"
+        elif len(metadata.shape) == 2:
+            reshape_hint = ", or shape (N, 1, H, W) for grayscale images"
+        raise ValueError(
+            f"{run.backbone.as_setting}: this model needs images, but data.name={self.name} "
+            f"has {metadata.dtype} samples of shape {metadata.shape}; use backbone.name=mlp "
+            f"or a custom model{reshape_hint}"
+        )
+
     def _check_centering(self, run: RunSettings) -> None:
         """Raise a ValueError unless the run's model subtracts a mean image from this data."""
         if self.dataset_metadata and not self.dataset_metadata.has_images:
@@ -667,7 +716,10 @@ class Data(Part):
             )
 
     def _check_client_settings(self, classifies: bool = True) -> None:
-        """Raise a ValueError if the client splits or shifts do not suit each other or the data."""
+        """Raise a ValueError if the client splits or shifts do not suit each other or the data.
+
+        `classifies` is False if the run does not predict a class per sample, whatever its labels.
+        """
         splits = self.client_splits
         metadata = self.dataset_metadata
         if splits.unseen_clients and not splits.local_test:
@@ -675,31 +727,25 @@ class Data(Part):
                 f"data.unseen_clients={splits.unseen_clients}: unseen clients are scored on their "
                 "held-out samples; set data.local_test=0.25, for example"
             )
-        if splits.public_dataset == self.name or self.public_sha256 == (self.sha256 or None):
+        has_same_hash = bool(self.sha256) and self.public_sha256 == self.sha256
+        if splits.public_dataset == self.name or has_same_hash:
             raise ValueError(
                 f"data.public={splits.public}: these are the clients' own samples; give a number "
                 "of samples to hold out, such as data.public=1000, or another dataset"
             )
-        if self.sha256 and not metadata:
+        if self.sha256 and not metadata:  # The data is not on this machine.
             return
         classifies &= self.labels_are == "classes"
         classes = sum(domain.classes for domain in source_domains(self)) if classifies else 0
-        images = not metadata or (
+        can_rotate = not metadata or (
             metadata.has_images and self.labels_are in ("classes", "numbers", "several")
         )
-        self.client_shift.check(self.clients, classes, images, splits.local_test)
+        self.client_shift.check(self.clients, classes, can_rotate, splits.local_test)
 
     def check_images(self) -> None:
         """Raise a ValueError if a requested split size is invalid or too small for the clients."""
-        loading._check_masks(self.name, self.sha256)
-        for key in (
-            ("mask_classes", "mask_ignore") if self.labels_are not in ("masks", None) else ()
-        ):
-            if value := getattr(self.read_options, key):
-                raise ValueError(
-                    f"data.{key}={value}: data.name={self.name} has no segmentation masks; remove "
-                    "the setting"
-                )
+        # These checks apply to every kind of data, not only to images, and need no run.
+        self._check_mask_settings()
         self._check_client_settings()
         metadata = self.dataset_metadata
         if self.sha256 and not metadata:  # Already checked where the run was planned.
@@ -717,6 +763,18 @@ class Data(Part):
             domain.size(train=False, asked=self.test_size)  # This rejects an invalid size.
         self.with_unseen_clients().check_sizes(domains, sizes)
 
+    def _check_mask_settings(self) -> None:
+        """Raise a ValueError if masks have ambiguous classes, or mask settings have no masks."""
+        loading._check_masks(self.name, self.sha256)
+        if self.labels_are in ("masks", None):
+            return
+        for key in ("mask_classes", "mask_ignore"):
+            if value := getattr(self.read_options, key):
+                raise ValueError(
+                    f"data.{key}={value}: data.name={self.name} has no segmentation masks; remove "
+                    "the setting"
+                )
+
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
         """Raise a ValueError if there are too many or too few clients for the dataset.
 
@@ -729,6 +787,7 @@ class Data(Part):
                 f"{len(domains)}"
             )
         for index, (domain, size) in enumerate(zip(domains, sizes, strict=True)):
+            # If the clients do not divide evenly, the first domains get one more.
             clients = self.clients // len(domains) + (index < self.clients % len(domains))
             if clients * self.least > size:
                 min_size_option = ""

@@ -3,7 +3,7 @@
 `read_splits` reads every item once and returns one `RawSplit` of samples and labels per source. A
 stream is a source that can only be iterated over. `FlatInputs` marks the inputs of an item (input,
 input, …, label), which `InputArrays` stores as one array per input. Notes are messages for the
-user, such as `_RANDOM`, and `hub` handles Hugging Face datasets.
+user, such as `_RANDOM`; an empty one is ignored. `hub` handles Hugging Face datasets.
 """
 
 from __future__ import annotations
@@ -84,7 +84,8 @@ def simplify(source: Any) -> Any:
     if is_stream(source) or not torch_loaders.has_default_collate(source):
         return source
     epoch = torch_loaders.plan_epoch(source)
-    # Reading item by item keeps the sampler's note, but needs a single sample column.
+    # `epoch.note` is a warning, for example that `drop_last` omits samples. It is shown only if
+    # the loader itself is read, which is possible if its items are (sample, label) pairs.
     if epoch.note and as_pair(source.dataset[0]):
         return source
     return source.dataset.select(epoch.indices)
@@ -97,16 +98,7 @@ def read_splits(sources: Sequence[Any], disjoint: bool = False) -> list[RawSplit
     the sources may have no class in common.
     """
     splits = [_read(source) for source in sources]
-    # The size and the brightest value of each split's undecoded images
-    images = [
-        [_inspect(sample) for sample in split.samples if is_image(sample)] for split in splits
-    ]
-    brightest = max((value for split in images for _, value in split), default=0)
-    # This is the number of low bits that 16-bit images lose; `brightest` is 0 without such images.
-    shift = decoding.bits_to_drop(brightest) if brightest else 8
-    # All images get the most common size of the first split; of equally common ones, the smallest.
-    sizes = Counter(size for size, _ in images[0])
-    size = min(sizes, key=lambda candidate: (-sizes[candidate], candidate), default=None)
+    size, shift = _common_image_format(splits)
     classes = _align_classes(splits, disjoint)
     are_multi_input = any(has_several_inputs(split.samples) for split in splits)
 
@@ -117,33 +109,58 @@ def read_splits(sources: Sequence[Any], disjoint: bool = False) -> list[RawSplit
         ]
         if size:
             split.notes += warn_if_black(samples)
-        items: Any
+        inputs: Any
         if are_multi_input:
-            items = InputArrays.of_samples(samples, _stack)
+            inputs = InputArrays.of_samples(samples, _stack)
             are_tokens = False
         else:
-            items = _stack(samples)
+            inputs = _stack(samples)
             # Only sequences of tokens can be stacked although their lengths differ.
             are_tokens = len({np.shape(x) for x in samples if not isinstance(x, str)}) > 1
+        # A loader that samples with replacement reads some indices several times.
         has_repeats = split.indices is not None and len(set(split.indices)) < len(split.indices)
         raw_split = RawSplit(
-            items,
+            inputs,
             split.labels,
             classes=classes,
             tokens=are_tokens,
             indices=np.array(split.indices) if has_repeats else None,
             preprocessing={"shift": shift} if size else {},
         )
-        if not are_multi_input and isinstance(samples[0], tuple):
+        was_tuple_stacked = not are_multi_input and isinstance(samples[0], tuple)
+        if was_tuple_stacked:
             raw_split.preprocessing["stacked"] = True
-            is_float = [np.asarray(x).dtype.kind == "f" for x in samples[0]]
-            if any(is_float) and not all(is_float):
+            if _mixes_floats_and_integers(samples[0]):
                 split.notes.append(_STACKED)
         # These labels are segmentation masks, which augmentation in forward() would not move.
         if split.labels.ndim > 2:
             split.notes = [_RANDOM_WITH_MASKS if note == _RANDOM else note for note in split.notes]
         raw_splits.append(raw_split.with_notes(*split.notes))
     return raw_splits
+
+
+def _common_image_format(splits: Sequence[_Items]) -> tuple[tuple[int, int] | None, int]:
+    """Return the size to which all images are decoded, and the low bits that 16-bit ones lose.
+
+    The size is None if the first split has no PIL images or image files.
+    """
+    images_by_split = [
+        [_inspect(sample) for sample in split.samples if is_image(sample)] for split in splits
+    ]
+    # This is 0 if there are no 16-bit images.
+    brightest = max((value for images in images_by_split for _, value in images), default=0)
+    shift = decoding.bits_to_drop(brightest) if brightest else 8
+    # Take the most common size of the first split; of equally common ones, the smallest.
+    size_counts = Counter(size for size, _ in images_by_split[0])
+    size = min(
+        size_counts, key=lambda candidate: (-size_counts[candidate], candidate), default=None
+    )
+    return size, shift
+
+
+def _mixes_floats_and_integers(sample: tuple[Any, ...]) -> bool:
+    is_float = [np.asarray(x).dtype.kind == "f" for x in sample]
+    return any(is_float) and not all(is_float)
 
 
 def is_image(sample: Any) -> bool:
@@ -356,6 +373,7 @@ def _keeps_labels(dataset: Any, count: int) -> bool:
             results = _unzip(dataset, [dataset[row] for row in rows.tolist()]).labels
         else:
             labels = np.arange(count)
+            # Without a transform, `int` returns each label unchanged.
             transform = getattr(dataset, "target_transform", None) or int
             results = np.array([_to_numpy(transform(label)) for label in range(count)])
     except Exception:  # a custom transform may raise anything
@@ -372,25 +390,26 @@ def _align_classes(splits: Sequence[_Items], disjoint: bool) -> tuple[str, ...]:
     Return the shared class names, or () if they are unknown.
     """
     shared: tuple[str, ...] = ()
-    uncertain = False  # The labels may differ from the datasets' own, so they cannot be renumbered.
-    invalid = False  # They do differ, so the names do not describe them.
+    may_be_relabelled = False  # Labels that may differ from a dataset's own cannot be renumbered.
+    is_relabelled = False  # The class names do not describe labels that are known to differ.
     for split in splits:
-        groups: dict[int, tuple[Any, list[int]]] = {}  # each underlying dataset and its rows
+        # A `ConcatDataset` has several sources, each with its own class names.
+        rows_by_source: dict[int, tuple[Any, list[int]]] = {}  # id(source) → (source, rows)
+        # Without known indices, all rows are attributed to the source of item 0.
         for row, index in enumerate(split.indices or [0] * len(split.labels)):
             source, wrapped = _source_of(split.dataset, index)
-            _, rows = groups.setdefault(id(source), (source, []))
+            _, rows = rows_by_source.setdefault(id(source), (source, []))
             rows.append(row)
-            uncertain |= wrapped or split.relabelled
-        for source, rows in groups.values():
+            may_be_relabelled |= wrapped or split.relabelled
+        for source, rows in rows_by_source.values():
             names = _class_names(source)
             transformed = bool(names) and not _keeps_labels(source, len(names))
-            uncertain |= transformed
-            invalid |= transformed or split.relabelled
-            # `codes` has the shared index of each of this source's classes, or is None if they
-            # agree.
+            may_be_relabelled |= transformed
+            is_relabelled |= transformed or split.relabelled
+            # `codes` has the new index of each of the source's classes, or is None if none changes.
             shared, codes, note = match_classes(shared, names, disjoint)
             is_index_or_one_hot = np.size(split.labels[0]) in (1, len(shared))
-            if codes is not None and (uncertain or not is_index_or_one_hot):
+            if codes is not None and (may_be_relabelled or not is_index_or_one_hot):
                 raise BadDataError(
                     "the training, test or concatenated datasets number their classes "
                     "differently, and cannot be aligned because a wrapper or transform may change "
@@ -398,4 +417,4 @@ def _align_classes(splits: Sequence[_Items], disjoint: bool) -> tuple[str, ...]:
                 )
             split.labels[rows] = renumber(split.labels[rows], codes, len(shared))
             split.notes.append(note)
-    return () if invalid else shared
+    return () if is_relabelled else shared
