@@ -75,30 +75,36 @@ class L2C(fs.Algorithm):
         model = client.model
         n = client.num_samples
         count = max(1, int(self.validation * n))
+        # The validation samples are drawn in the first round and then kept.
         is_held_out = client.state.setdefault("is_held_out", torch.randperm(n) < count)
-        training = ~is_held_out if n > 1 else None  # A single sample serves both purposes.
+        # None selects all samples, so a single sample serves both purposes.
+        training = ~is_held_out if n > 1 else None
         client.train(model, loader=client.loader(indices=training))
-        client.state["buffers"] = dict(model.named_buffers())
+        client.state["buffers"] = dict(model.named_buffers())  # These are not sent or mixed.
         trained = {name: w.detach() for name, w in model.named_parameters() if w.requires_grad}
         return {"change": {name: w - message["model"][name] for name, w in trained.items()}}
 
     def aggregate(self, server: fs.Server, updates: list[fs.Update]) -> None:
         """Apply the weighted changes, and then improve the weights."""
         changes = {update.client_id: update["change"] for update in updates}
-        # In gossip, `server` is the node that aggregates, and `server.client` has its data.
+        # In gossip, `server` is the node that aggregates. `server.model` is its model from before
+        # local training, and `server.client` has its data and the state of `client_update`.
         node = server.client
         state = server.state
+        # α has one entry per node, and the softmax covers the nodes whose changes have arrived.
         alpha = state.setdefault("alpha", torch.zeros(server.num_clients)).requires_grad_()
-        weights = alpha[list(changes)].softmax(0)
+        mixing_weights = alpha[list(changes)].softmax(0)
         server.model.load_state_dict(node.state["buffers"], strict=False)
-        for name, change in fs.average(changes.values(), weights.tolist()).items():
+        for name, change in fs.average(changes.values(), mixing_weights.tolist()).items():
             server.model.get_parameter(name).detach().add_(change)
 
-        # The slopes are the gradient of the validation loss with respect to the weights.
+        # The new model is linear in the mixing weights, so ∂loss/∂weightⱼ = ∇loss · Δⱼ, the slope.
+        # Autograd carries the slopes back through the softmax to α.
         slopes = self.slopes(server, list(changes.values()))
+        # Adam is created anew in each round, and its moments are kept in `state`.
         optimizer = torch.optim.Adam([alpha], self.mixing_lr, weight_decay=self.mixing_decay)
         optimizer.load_state_dict(optimizer.state_dict() | {"state": state.get("adam", {})})
-        (alpha.grad,) = torch.autograd.grad(weights, alpha, grad_outputs=slopes)
+        (alpha.grad,) = torch.autograd.grad(mixing_weights, alpha, grad_outputs=slopes)
         optimizer.step()
         state["adam"] = optimizer.state_dict()["state"]
 
@@ -111,8 +117,10 @@ class L2C(fs.Algorithm):
         """Return the derivative of the node's validation loss along each of `changes`."""
         node = server.client
         model = server.model
-        for layer in model.modules():  # cuDNN has no backward pass of an RNN in evaluation mode.
+        # Use evaluation mode, except in RNNs, for which cuDNN has no backward pass in that mode.
+        for layer in model.modules():
             layer.training = isinstance(layer, nn.RNNBase)
+        # Every change has the same keys, which are the names of the trained parameters.
         parameters = [model.get_parameter(name) for name in changes[0]]
         is_held_out = node.state["is_held_out"]
         total = [torch.zeros_like(parameter) for parameter in parameters]

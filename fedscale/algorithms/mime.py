@@ -76,7 +76,8 @@ class Mime(fs.Algorithm):
 
     def client_update(self, client: fs.Client, message: dict[str, Any]) -> dict[str, Any]:
         """Send the full gradient in the first exchange, and the trained model in the last."""
-        # `start` is the paper's x. In the code, `x` and `y` are a batch's inputs and targets.
+        # `start` is the paper's x, which the client keeps from the first exchange to the second.
+        # In the code, `x` and `y` are a batch's inputs and targets.
         start = copy.deepcopy(self.trained(client.model))
         update: dict[str, Any] = {}
         if client.exchange == 1:
@@ -88,21 +89,25 @@ class Mime(fs.Algorithm):
         if client.exchange < self.exchanges:
             return update
 
+        # `client.train` takes plain SGD steps, so this loss has Mime's direction as its gradient:
+        #     (1 − β) g + β m = (1 − β) ∇f(model) + shift,
+        #     shift = β m + (1 − β) (c − ∇f(start)), or only β m in MimeLite.
         def loss(model: nn.Module, x: Any, y: Tensor) -> Tensor:
             shift = {name: self.beta * m for name, m in message["momentum"].items()}
-            if not self.lite:  # Both gradients of a batch get the same dropout masks.
+            if not self.lite:
                 gpus = [client.device] if client.device.type == "cuda" else []
+                # Restoring the generators gives both gradients of a batch the same dropout masks.
                 with torch.random.fork_rng(gpus):
                     start_gradient = self.gradient(client, start, x, y)
                 for name, c in message["gradient"].items():
                     shift[name] = shift.get(name, 0) + (1 - self.beta) * (c - start_gradient[name])
-            value = client.loss(client.predict(model, x), y)
+            batch_loss = client.loss(client.predict(model, x), y)
             w = self.trained(model)
-            # The surrogate's gradient is (1 − β) ∇f + shift, but only `value` is reported.
-            surrogate = (1 - self.beta) * value + sum(
+            surrogate = (1 - self.beta) * batch_loss + sum(
                 (w[name] * direction).sum() for name, direction in shift.items()
             )
-            return value.detach() + (surrogate - surrogate.detach())
+            # The result has the value of `batch_loss`, for logging, and the surrogate's gradient.
+            return batch_loss.detach() + (surrogate - surrogate.detach())
 
         client.train(client.model, loss)
         return update | {"model": client.model.state_dict()}
@@ -117,4 +122,5 @@ class Mime(fs.Algorithm):
             super().aggregate(server, updates)
             c = server.state.pop("gradient")
             m = server.state["momentum"]
+            # m ← (1 − β) c + β m
             server.state["momentum"] = {name: c[name].lerp(m[name], self.beta) for name in m}

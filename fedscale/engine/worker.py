@@ -5,6 +5,10 @@ The orchestrator calls `setup`, `probe` and `reset` first, the methods of a roun
 computes the model's outputs and gradients. A `Block` is a dict of arrays with a row per client, and
 `Rows` also carry the client IDs. Live nodes are the gossip clients of an `Algorithm` while they
 stay on the device between the exchanges of a round.
+
+The engine calls the worker's methods by name, including private ones that this file does not use.
+The stages of a round are functions in other modules that receive the worker. For example,
+`_gossip.train_all` sets its `step`, `outbox` and `sent`.
 """
 
 from __future__ import annotations
@@ -91,10 +95,11 @@ class ClientWorker:
         self.learner: Any = None
         self.test_inputs: Any = None
         self.initial: InitialState | None = None
-        self.step = NO_STEP
+        self.step = NO_STEP  # the gossip step whose messages are in `outbox`
         self.sent: dict[str, str] = {}
         self.algorithm: AlgorithmRunner | None = None
         self.nodes: LiveNodes | None = None
+        # The rounds that early stopping has chosen, or 0 until it has.
         self._best_round = 0
         self._last_round = 0
 
@@ -163,7 +168,7 @@ class ClientWorker:
     def _forget_run(self) -> None:
         """Free the previous run's data and client state before those of the next are created."""
         vars(self).pop("context", None)
-        self.state = self.outbox = ClientStore(range(0))
+        self.state = self.outbox = ClientStore(range(0))  # a store without clients
         self.discard_nodes()
         self.initial = None
         self.algorithm = None
@@ -196,12 +201,13 @@ class ClientWorker:
             # `_start` has the saved weights of a warm start.
             if context._start:
                 context.warnings.update(context._start.warnings())
-            shared = self.initial.shared
+            shared = self.initial.shared  # the initial tensors that are the same for all clients
             population = context.run.data.clients
             # A round of plain server averaging shows which tensors the clients send.
             first_step = Step(round=1, weights=np.full(population, 1 / population))
             sent = context.sent_entries(first_step, shared)
             context.initial_model = model_entries(shared)
+            # The privacy, compression and attack components must be able to act on these tensors.
             for transform in transforms(context.run):
                 transform._check_message(context.run, sent)
             if context.run.algorithm is not None:
@@ -225,7 +231,7 @@ class ClientWorker:
                 self.test_labels = torch.as_tensor(context.run.task.targets(data.test, data).copy())
                 self.test_inputs = context.inputs(data.test, np.arange(len(data.test)))
             _ = context.cached_data  # Preprocess now, so that it does not count as training time.
-            if shared is None:
+            if shared is None:  # The run starts from the beginning.
                 initial = self.initial or InitialState.probe(context)
                 initial.fill(context, self.state)
                 if self.algorithm is not None:
@@ -269,12 +275,14 @@ class ClientWorker:
         for ids in context.chunks(context.ids, self.state.row_bytes):
             with error_context("collect_client_stats", ids):
                 payload = blocks.tensors(self.state.read(ids), self.device, len(ids))
+                # `view` builds the `Clients` object that hooks receive.
                 clients = context.view(ids, payload, uses_data=True)
                 stats = call_hook(context.run.regime, "collect_client_stats", clients, adds="any")
                 results.append(blocks.arrays(stats))
         return results
 
     def _enter_round(self, round: int) -> None:
+        """Switch to the training data of `round`, which changes when an attack begins or ends."""
         with error_context(f"round {round}", self.context.clients):
             self.context._enter_round(round)
 
@@ -289,10 +297,12 @@ class ClientWorker:
         ) -> list[tuple[slice, LocalResult]]:
             return ClientUpdates(runner, inbox, step, report, ids, block).results()
 
+        # The trainer calls `update` for each group of clients, in place of the built-in training.
         return LocalTrainer(self.context, step, update, self.state.private_row_bytes)
 
     def aggregate(self, step: Step, exchange: Exchange, report: StageReport) -> Block:
         """Return the new parameters and state of the receivers in `exchange`."""
+        # With an `Algorithm`, its `aggregate` hook takes part through this wrapper.
         wrapper = partial(aggregate_updates, self.algorithm, report) if self.algorithm else None
         return aggregate(self.context, step, exchange, report, wrapper)
 
@@ -363,11 +373,13 @@ class ClientWorker:
         """Return the latest parameters and state of this worker's clients, with their IDs."""
         # Between training and aggregation, the trained models are in the outbox if clients send
         # after training (the order "adapt").
-        is_in_outbox = self.outbox.shared and self.step.order == "adapt"
+        has_outbox = bool(self.outbox.shared)  # Outside a gossip step, the outbox is empty.
+        is_in_outbox = has_outbox and self.step.order == "adapt"
         store = self.outbox if is_in_outbox else self.state
         return as_rows(store.read(self.context.ids), self.context.ids)
 
     def _join(self, snapshots: Sequence[Rows]) -> Block:
+        """Combine one snapshot from each worker into a block with a row for every client."""
         return assemble({}, np.arange(self.context.run.data.clients), snapshots)
 
     def watch(
@@ -435,6 +447,7 @@ class ClientWorker:
         session = self.algorithm.hooks.session() if self.algorithm else nullcontext()
         with error_context(f"round {round}, evaluation", context.clients), session:
             chunks, summary = self.evaluator(round).clients(ids)
+        # After running out of memory, a pass has fewer clients (`max_clients`) or fewer samples.
         if self.device != "cpu" and (context.max_clients or _memory.was_reduced()):
             context.warnings.add("the GPU ran out of memory, so the run used smaller passes")
         warnings = sorted(context.warnings) + context.side_effects.remarks(context.run.parts)

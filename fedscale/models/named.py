@@ -2,8 +2,10 @@
 
 A backbone is the run's model. These classes combine two base classes and delegate to one of them:
 `Frozen` tunes prompts on fixed weights, and `ModuleBackbone` trains the module itself, its head or
-LoRA adapters. The inherited `network` is the model's `VisionModelSpec`, and a `Problem` holds the
-loaded dataset and pretrained weights.
+LoRA adapters. A `Problem` holds the loaded dataset and pretrained weights.
+
+Each model name gets its own subclass, whose one-element tuple `source` identifies the model. For a
+vision model, the inherited property `network` returns its description, a `VisionModelSpec`.
 """
 
 from __future__ import annotations
@@ -59,8 +61,9 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
         `found` holds the old settings that this model also accepts. If `old` was used for prompt
         tuning, `train` defaults to "prompts", so that the run still tunes prompts.
         """
-        prompted = isinstance(old, Frozen) and not isinstance(old, ModuleBackbone)
-        return {"train": "prompts", **found} if prompted else found
+        # A `PretrainedBackbone` is both, and passes on its own `train` in `found`.
+        only_tunes_prompts = isinstance(old, Frozen) and not isinstance(old, ModuleBackbone)
+        return {"train": "prompts", **found} if only_tunes_prompts else found
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
         """Return the configuration sections to ignore: ("prompts",) unless `train=prompts`."""
@@ -96,6 +99,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the key under which workers cache the model and its preprocessed images."""
+        # `correction` is "" unless a subclass labels a bug fix that has changed the preprocessing.
         return *self._kind.learner_key(self, run), self.image_size, self.correction
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
@@ -109,7 +113,8 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         side = backbone.image_size
         original_size = _longest_side(problem)
         is_much_smaller = 0 < side <= original_size / 2
-        if is_much_smaller or backbone is not self:
+        is_automatic = backbone is not self  # `sized` returns a copy only if it chooses a size.
+        if is_much_smaller or is_automatic:
             text = (
                 f"{self.display_name}: images are resized to {side} × {side} pixels "
                 f"(backbone.image_size={side})"
@@ -129,14 +134,15 @@ class PretrainedVisionBackbone(PretrainedBackbone):
     def arrays(self) -> Weights:
         """Load the weights, first checking that the model supports prompts if they are used."""
         if self.train == "prompts":
-            assert self.spec  # reading it raises an error if the model cannot take prompts
+            # `spec` has a vision transformer's dimensions, and raises an error for other models.
+            assert self.spec
         return super().arrays()
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
         """Build the model for RGB images, with the given weights and a new classifier."""
-        from fedscale.models import weights as files
+        from fedscale.models import weights as weight_files
 
-        return files.build_trainable(self.network, classes, weights, self.image_size)
+        return weight_files.build_trainable(self.network, classes, weights, self.image_size)
 
     def prepare(self) -> dict[str, Any]:
         """Return the image size and normalization that the model expects."""
@@ -150,6 +156,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
             "size": (side, side) if side else None,
             "mean": network.mean,
             "std": network.std,
+            # A warning is shown for images much smaller than this; 0 means "not pretrained".
             "learned": 0 if self.weights == "random" else network.learned,
         }
 
@@ -162,9 +169,10 @@ class HuggingFaceBackbone(PretrainedBackbone):
     @model_validator(mode="before")
     @classmethod
     def _add_hub_checksum(cls, values: Any) -> Any:
+        """Add the Hub's checksum of the weights to the settings `values`, unless they have one."""
         if not isinstance(values, dict) or values.get("sha256"):
             return values
-        if values.get("weights", "pretrained") != "pretrained":
+        if values.get("weights", "pretrained") != "pretrained":  # "random", or a local file
             return values
         (spec,) = cls.source  # the description of the model that this class was created for
         try:

@@ -3,6 +3,10 @@
 The communication protocol plans each round as a `Step`, and the engine executes it. A step is
 therefore a round, or a part of one, and not a gradient step. Its per-client fields accept sparse
 values, so that a round with few active clients stays cheap in a large population.
+
+Two kinds of round are divided into several steps, which `wave` numbers. An algorithm may ask for
+several exchanges, in each of which the clients send messages once. An asynchronous round executes
+its client updates in successive batches, the waves.
 """
 
 from __future__ import annotations
@@ -39,7 +43,8 @@ class _DenseOnRead:
                 raise AttributeError(self.name)
             return self.default
         values = vars(step)
-        if hasattr(values[self.name], "toarray"):
+        is_sparse = hasattr(values[self.name], "toarray")
+        if is_sparse:
             values[self.name] = values[self.name].toarray()  # Kept, so that edits take effect.
         return values[self.name]
 
@@ -99,7 +104,7 @@ class Step:
     """Which of the round's exchanges this step is."""
 
     def __post_init__(self) -> None:
-        values = vars(self)
+        values = vars(self)  # Reading `self.weights` would make the matrix dense.
         if values["active"] is None:
             num_clients = np.shape(values["weights"])[0]
             values["active"] = np.ones(num_clients, dtype=bool)

@@ -5,6 +5,10 @@ A hook is a method of the algorithm, such as `client_update`. Its first argument
 optimizer steps in the party's `_activity`. It also converts results to the engine's forms: messages
 and state are packed (checked and measured) and then encoded as a row of bytes, and a model becomes
 a `Block`, a dict of arrays with a leading client axis.
+
+A condition is a training setting that all compared methods should follow, such as weight decay or
+the learning rate schedule (`SCHEDULE`). A call's `effort` records which ones the hook has applied
+or violated, so that the run can warn about those that the algorithm ignores.
 """
 
 from __future__ import annotations
@@ -52,12 +56,12 @@ class HookCaller:
         """Use the context managers of `engine` to seed the hooks and to locate their errors."""
         self.run: Any = setting.run
         self.algorithm: Any = self.run.algorithm
-        self.models = setting.models
-        self.conditions = setting.conditions
+        self.models = setting.models  # copies the run's model, and checks state dicts against it
+        self.conditions = setting.conditions  # observes the conditions that are `active` in the run
         self.engine = engine  # the module `fedscale.engine.hooks`
         self._watcher: checks.AttributeWatcher | None = None  # None outside a session
         self._party: Party | None = None  # the party whose hook is running
-        self._had_state = False
+        self._had_state = False  # whether the stepping optimizer had state before its step
 
     def error(self, hook: str, text: str) -> ConfigError:
         """Return the error for a mistake in a hook; `text` has the cause and the remedy."""
@@ -91,7 +95,9 @@ class HookCaller:
     @contextmanager
     def session(self) -> Iterator[None]:
         """Restore the global generators after all calls in the `with` block, not after each one."""
-        if self._watcher is not None:
+        # A session also observes optimizer steps, backward passes and the use of conditions. Its
+        # watcher detects changes to the algorithm's attributes, which all clients share.
+        if self._watcher is not None:  # An enclosing session does all this already.
             yield
             return
         self._watcher = checks.AttributeWatcher(self.algorithm)
@@ -126,12 +132,13 @@ class HookCaller:
         activity.steps += 1
         stepped = (p for group in groups for p in group["params"] if p.grad is not None)
         activity.meter.count_weights(sum(parameter.numel() for parameter in stepped))
-        if optimizer in activity.optimizers.values():
+        if optimizer in activity.optimizers.values():  # It was created from the run's settings.
             activity.record_step(self.conditions.active, optimizer)
             return
 
         # The hook has created this optimizer itself.
         self.conditions.record_own_step(optimizer)
+        # State that this step has created shows that the optimizer has started without momentum.
         activity.has_new_moments |= not self._had_state and any(optimizer.state.values())
         # Detect an optimizer that was created with this round's learning rate, but has loaded an
         # earlier one: `load_state_dict` replaces the rate of each group, but not the default.
@@ -139,8 +146,8 @@ class HookCaller:
         rate = groups[0].get("lr")
         if activity.steps == 1 and SCHEDULE in self.conditions.active and rate != created_with:
             scheduled_rate = party._rates([""])[""]  # The empty name stands for an ordinary weight.
-            is_current = created_with == scheduled_rate
-            if is_current and rate is not None and party._is_earlier_rate(rate):
+            was_created_on_schedule = created_with == scheduled_rate
+            if was_created_on_schedule and rate is not None and party._is_earlier_rate(rate):
                 activity.effort.violated.add(SCHEDULE)
 
     def call(self, hook: str, party: Party, client: int, *arguments: Any) -> Any:
@@ -169,6 +176,7 @@ class HookCaller:
         """
         self.engine._seed_generators(seed, party.device)
         self._party = party
+        # Direct the session's observations to this party's record.
         self.conditions.effort = party._activity.effort
         backward.use_meter(party._activity.meter)
         threads = torch.get_num_threads()
@@ -179,6 +187,7 @@ class HookCaller:
                 result = getattr(self.algorithm, hook)(party, *arguments)
         except Exception as error:
             _suggest_member(error)
+            # The error is raised again inside the contexts that add the hook's name to it.
             with self._checking(hook), self.engine.attribute_errors(self.algorithm, hook):
                 raise
         finally:
@@ -202,7 +211,7 @@ class HookCaller:
             raise self.error(hook, str(error)) from None
 
     def choice(self, server: Server, id: int, candidates: list[int]) -> np.ndarray:
-        """Return the sorted and checked result of `select`, which `id` seeds."""
+        """Return the sorted and checked result of `select`; `id` is the `client` of `call`."""
         found = self.call("select", server, id, list(candidates))
         # The IDs may be tensors or NumPy scalars.
         chosen = [client.item() if hasattr(client, "item") else client for client in found]
@@ -218,7 +227,7 @@ class HookCaller:
         return np.array(sorted(chosen), np.int64)
 
     def pack(self, hook: str, value: Any, name: str, is_state: bool = False) -> values.Packed:
-        """Check a hook's value and measure its size as a message; see `values.pack`."""
+        """Check a hook's value and measure its size as a message; errors call it `name`."""
         try:
             return values.pack(value, name, self.models.frozen, is_state)
         except Exception:
@@ -243,6 +252,7 @@ class HookCaller:
         """Return the encoded result of `broadcast`, and its size."""
         # The client's ID both seeds the call and is the hook's argument `client_id`.
         message = self.call("broadcast", server, client, client)
+        # In a later exchange of the round, the clients still have their models.
         if "model" not in message and server.exchange == 1:
             self._check_readers()
         return self.encode("broadcast", message, "message")
@@ -250,7 +260,7 @@ class HookCaller:
     def _check_readers(self) -> None:
         """Raise a ConfigError if a default hook would read a message that has no "model"."""
         readers = ["client_update"]
-        if self.algorithm._evaluates_separately:
+        if self.algorithm._evaluates_separately:  # Each client is scored with its own model.
             readers.append("eval_model")
         for hook in readers:
             if not overrides_hook(self.algorithm, hook):
@@ -261,7 +271,10 @@ class HookCaller:
                 )
 
     def weights(self, hook: str, items: Any, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the checked "model" of a message or update; see `Models.checked` for `like`."""
+        """Return the checked "model" of the message or update `items`.
+
+        `like` has the current shapes of tensors that change in size, such as a set of prompts.
+        """
         name = 'message["model"]' if hook == "broadcast" else 'update["model"]'
         try:
             return self.models.checked(items.get("model", {}), name, like)
@@ -297,6 +310,7 @@ class HookCaller:
 
     def server_model(self, hook: str, server: Server) -> Block:
         """Return a copy of the tensors of `server.model` under the engine's names."""
+        # `rows` renames the tensors, adds the client axis and pads them as in the initial model.
         rows = self.models.rows(self.server_state_dict(hook, server), self.models.initial)
         return {name: row.numpy() for name, row in to_host(rows).items()}
 
@@ -306,7 +320,8 @@ class HookCaller:
         Raises:
             FloatingPointError: the model is no longer finite.
         """
-        model = self.server_model(hook, server) if "model" in vars(server) else {}
+        was_model_read = "model" in vars(server)  # It is a cached property.
+        model = self.server_model(hook, server) if was_model_read else {}
         changed = {
             name: value for name, value in model.items() if not np.array_equal(value, before[name])
         }

@@ -64,7 +64,7 @@ class DirectPasses:
 
     Attributes:
         together: whether clients share a forward pass.
-        channels_last: the argument of `Kernels`.
+        channels_last: whether convolutions use the channels-last memory format.
     """
 
     def __init__(self, learner: Any, together: bool, channels_last: bool = False) -> None:
@@ -96,16 +96,21 @@ class DirectPasses:
     def sgd_steps(
         self, payload: Payload, batches: Iterator[Batch], rates: Mapping[str, float], chunk: int
     ) -> Tensor:
-        """Take plain SGD steps in place, and return the sum of each client's losses."""
+        """Take plain SGD steps in place, and return the sum of each client's losses.
+
+        `batches` yields (inputs, labels, counts) per step, and `rates` has the learning rate of
+        each parameter to update.
+        """
         clients = len(next(iter(payload.values())))
         scales = {name: -rate for name, rate in rates.items()}
+        # The steps are divided into windows, and the clients into blocks. A block takes all steps
+        # of a window before the next block starts, so that its weights stay in the CPU's cache.
         if self.together:
             client_bytes = sum(value[0].nbytes for value in payload.trained.values())
             block_size = max(1, CACHE_BYTES // client_bytes)
-        else:  # The order does not affect results, and threads need several clients.
+        else:  # Several threads need several clients to work on. The results are the same.
             block_size = 1 if passes._threads == 1 else clients
         losses = torch.zeros(clients, device=self.learner.device)
-        # A block of clients takes all steps of a window before the next block starts.
         for window in _windows(batches):
             # Clients that finish are dropped from the end, so the first step has the most.
             _, _, first_counts = window[0]
@@ -117,13 +122,14 @@ class DirectPasses:
                     if not block_counts:  # These clients have finished.
                         break
                     start = sum(counts[:first])
-                    rows = slice(start, start + sum(block_counts))
+                    samples = slice(start, start + sum(block_counts))
+                    # Adding −lr times the gradients to the parameters themselves is an SGD step.
                     loss = self.add_gradients(
                         totals=state,
                         scales=scales,
                         payload=state,
-                        inputs=inputs[rows],
-                        labels=labels[rows],
+                        inputs=inputs[samples],
+                        labels=labels[samples],
                         counts=block_counts,
                         chunk=chunk,
                     )
@@ -142,14 +148,21 @@ class DirectPasses:
     ) -> Tensor:
         """Add each client's gradients, times `scales`, to `totals`, and return the mean losses.
 
-        `totals` may be the parameters themselves if no batch needs more than one pass. The other
-        arguments are those of `Stacked.gradients`.
+        Args:
+            totals: the destinations, by parameter name and with one row per client. They may be
+                the parameters themselves if no batch needs more than one pass.
+            scales: the factor of each parameter's gradient; other parameters are skipped.
+            payload: the clients' parameters and buffers.
+            inputs, labels: the clients' mini-batches, concatenated.
+            counts: the size of each mini-batch.
+            chunk: the largest number of samples in one pass, unless batches cannot be split.
         """
         device = self.learner.device
         losses = torch.zeros(len(counts), device=device)
         groups = self._groups(counts, chunk)
         forward = (self._forward(payload, inputs, labels, counts, group) for group in groups)
         with preserve_rng_state(device, needed=self.learner.random):
+            # The forward passes run here, and their backward passes may run in other threads.
             for done, grads in passes.parallel_map(_backward, forward, device, ahead=2):
                 # With `.data`, autograd does not take this for a change to other clients' rows.
                 rows = {name: totals[name].data[done.clients] for name in scales}
@@ -171,10 +184,14 @@ class DirectPasses:
         return losses
 
     def _groups(self, counts: Sequence[int], chunk: int) -> Iterator[list[BatchSlice]]:
-        """Split the batches into passes over adjacent clients, whose weights need no copying."""
+        """Split the batches into passes over adjacent clients, whose weights need no copying.
+
+        With `together` and `chunk=64`, batches of 32, 32 and 80 samples give three passes: one for
+        the first two clients, and two of 64 and 16 samples for the third.
+        """
         group: list[BatchSlice] = []
         width = 0  # The size to which the group's batches are padded.
-        start = 0
+        start = 0  # The position of the client's first sample in the concatenated batches.
         for client, count in enumerate(counts):
             part_size = count if self.learner.uncut_batches else chunk
             # `before` is the number of the client's samples in its earlier passes.
@@ -183,6 +200,7 @@ class DirectPasses:
                 new_width = max(size, width)
                 may_share = self.together and before == 0
                 fits = (len(group) + 1) * new_width <= chunk
+                # Beyond `FREE_PADDING`, less than half of a padded batch may be padding.
                 pads_little = new_width <= FREE_PADDING or 2 * min(size, width) > new_width
                 if group and not (may_share and fits and pads_little):
                     yield group
@@ -207,17 +225,20 @@ class DirectPasses:
         network = self.network
         first = group[0].client
         clients = slice(first, first + len(group))
-        rows = clients if self.together else first  # A client that runs alone has no client axis.
+        # A client that runs alone has no client axis.
+        client_index = clients if self.together else first
         params = {
-            name: value.detach()[rows].contiguous().requires_grad_()
+            name: value.detach()[client_index].contiguous().requires_grad_()
             for name, value in payload.trained.items()
         }
         # Clients with buffers never share a pass, so the first client's are the only ones.
+        # `network.buffers` maps their payload names to their paths in the module.
         stored = {
             path: payload[name].data[first]
             for name, path in network.buffers.items()
             if name in payload
         }
+        # Where the dtype matches, `to` makes no copy, and the pass updates the payload in place.
         buffers = {
             path: stored[path].to(default.dtype) if path in stored else default.clone()
             for path, default in self.default_buffers.items()
@@ -245,6 +266,7 @@ class DirectPasses:
     def _logits(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], x: Tensor, keys: list[int]
     ) -> tuple[Tensor, list[Factors]]:
+        """Run the module with `Kernels`; return its outputs and the recorded factors."""
         kernels = Kernels(params, self.channels_last)
         # `keys` has each client's dropout seed, and is empty if the model draws no masks. `place`
         # is a client's index under vmap; None means that `x` concatenates equally large batches.

@@ -1,8 +1,9 @@
 """Tokenization and text generation for trained language models.
 
 `source` describes the pretrained model: `causal` is False for an encoder, and `longest` is the
-context length, or 0 if there is no limit. `prompts` are soft prompts, the trained embeddings that
-precede every input, and `how` holds the options for the model's `generate`.
+context length, or 0 if there is no limit. The argument `prompts` always holds soft prompts, the
+trained embeddings that precede every input; a text to answer is a question. `how` holds the options
+for the model's `generate`.
 """
 
 from __future__ import annotations
@@ -22,13 +23,14 @@ from fedscale.models.language.full import embed_with_prompts
 from fedscale.models.specs import LanguageModelSpec
 
 GENERATION_BATCH = 16
-"""Prompts that are answered together, which limits the size of the key-value cache."""
+"""Questions that are answered together, which limits the size of the key-value cache."""
 
 
 def encode_texts(source: LanguageModelSpec, texts: Sequence[Any], length: int) -> np.ndarray:
     """Tokenize texts or sentence pairs into a padded array with at most `length` columns."""
     tokenizer = library.load_tokenizer(source)
-    if len(texts) and isinstance(texts[0], tuple | list):
+    are_pairs = len(texts) > 0 and isinstance(texts[0], tuple | list)
+    if are_pairs:
         if source.causal:
             raise BadDataError(
                 "a causal language model takes single texts, not text pairs; pass a list of "
@@ -38,6 +40,7 @@ def encode_texts(source: LanguageModelSpec, texts: Sequence[Any], length: int) -
         return token_ids
     if source.causal:
         rows = [np.array(_text_ids(tokenizer, text), np.int64) for text in texts]
+        # `TokenizedTexts` holds all tokens in one array, and the position where each text ends.
         ends = np.cumsum([len(row) for row in rows])
         tokenized = tokenization.TokenizedTexts(np.concatenate(rows), ends)
     else:
@@ -94,8 +97,9 @@ def generate_answers(
 def _text_ids(tokenizer: Any, text: str) -> list[int]:
     """Tokenize a causal model's input, with one BOS token if the tokenizer adds it."""
     ids = tokenizer(text, add_special_tokens=False)["input_ids"]
-    bos = [*tokenization.bos_ids(tokenizer)]
-    return [*ids] if ids[:1] == bos else [*bos, *ids]
+    bos = [*tokenization.bos_ids(tokenizer)]  # empty if the tokenizer adds no BOS token
+    starts_with_bos = ids[:1] == bos
+    return [*ids] if starts_with_bos else [*bos, *ids]
 
 
 @torch.no_grad()
@@ -109,7 +113,7 @@ def _generate(
     """Return the continuation of each token sequence in `batch`, after the soft `prompts`."""
     tokenizer = library.load_tokenizer(source)
     text_length = max(len(ids) for ids in batch)
-    new_tokens = how.setdefault("max_new_tokens", 50) or 0
+    new_tokens = how.setdefault("max_new_tokens", 50) or 0  # The caller may have passed None.
     prompt_count = 0 if prompts is None else len(prompts)
     max_text_length = source.longest - prompt_count - new_tokens
     if source.longest > 0 and text_length > max_text_length:
@@ -121,11 +125,13 @@ def _generate(
     if prompts is None:
         prompts = model.get_input_embeddings().weight[:0]  # empty, with the right width and dtype
     tokens = [torch.tensor([ids], device=model.device) for ids in batch]
+    # Each row has the shape (soft prompts + tokens, width); the call needs a batch axis.
     rows = [embed_with_prompts(model, ids, prompts[None])[0] for ids in tokens]
     ones = [torch.ones(len(row), dtype=torch.long, device=model.device) for row in rows]
     # With padding on the left, every sequence continues from the last position.
     embeddings = nn.utils.rnn.pad_sequence(rows, batch_first=True, padding_side="left")
     mask = nn.utils.rnn.pad_sequence(ones, batch_first=True, padding_side="left")
     how = {"pad_token_id": tokenization.separator_id(tokenizer), **how}
+    # Given embeddings instead of token IDs, `generate` returns only the new tokens.
     generated = model.generate(inputs_embeds=embeddings, attention_mask=mask, **how)
     return [*tokenizer.batch_decode(generated, skip_special_tokens=True)]

@@ -76,6 +76,7 @@ def measure_step(
 
 
 def _stacked(params: Mapping[str, np.ndarray]) -> np.ndarray:
+    """Return a matrix (clients, parameters) with each client's flattened model as a row."""
     return np.concatenate([v.reshape(len(v), -1) for v in params.values()], 1, dtype=np.float64)
 
 
@@ -90,26 +91,31 @@ class Bounds:
         self, run: RunSettings, clusters: Sequence[Sequence[int]], client_stats: ClientStats
     ) -> None:
         """Precompute the constants of SSD-FL's convergence bounds for the given client clusters."""
-        regime: Any = run.regime  # The module of `Cycles` imports this one.
+        regime: Any = run.regime  # It is a `Cycles`, whose module imports this one.
         local = run.local
         self.eta = run.local.lr
         self.clusters = clusters
         self.length = regime._training_steps(run) + regime.tau_r  # rounds per cycle
+        # This is the communication graph; `part` returns a cluster of it as a `Subgraph`.
         self.partitions = Partitions(run.graph.network(run), regime.lazy)
-        inputs = formation.bound_constants(run, client_stats) | {
+        # With `mix_after=batch`, each mini-batch counts as one of the paper's τ_a instances.
+        constants = formation.bound_constants(run, client_stats) | {
             "tau_a": regime._training_steps(run)
         }
-        # The constants of the bounds, such as the learning rate `eta` and the gradient norm bound
-        # `B`.
+        unused = ("tau_r", "gradients")  # Only the clustering needs these.
+        # `problem` holds the validated constants, such as the learning rate `eta` and the gradient
+        # norm bound `B`.
         self.problem = make_score_inputs(
-            self.partitions, **{k: v for k, v in inputs.items() if k not in ("tau_r", "gradients")}
+            self.partitions, **{key: value for key, value in constants.items() if key not in unused}
         )
         self.parts = [self.partitions.part(tuple(sorted(cluster))) for cluster in clusters]
         # The bounds within clusters hold only if no links are dropped at random.
         self.fixed = not regime.half_links and not run.graph.link_drop
         # `local_steps` is the largest number of SGD steps that a client takes in one round.
-        steps = local.epochs * max(1, math.ceil(max(client_stats["samples"]) / local.batch_size))
-        self.local_steps = 1 if regime.mix_after == "batch" else min(steps, local.steps or steps)
+        batches_per_epoch = max(1, math.ceil(max(client_stats["samples"]) / local.batch_size))
+        steps = local.epochs * batches_per_epoch
+        step_limit = local.steps or steps  # `local.steps=0` sets no limit.
+        self.local_steps = 1 if regime.mix_after == "batch" else min(steps, step_limit)
         # An optimizer without this setting is given the largest momentum of `optimizer.name=mixed`.
         momentum = getattr(run.optimizer, "momentum", max(MOMENTUM))
         # The total weight that momentum gives one gradient over all later steps.
@@ -134,6 +140,14 @@ class Bounds:
         """
         return (step.round - 1) % self.length == 0
 
+    def _begin_training_phase(self, watched: Mapping[str, Any], client_losses: np.ndarray) -> None:
+        """Record the gap and the loss with which each cluster starts a training phase."""
+        self.start = watched["start_gaps"]
+        self.total = np.zeros(len(self.parts))  # the summed squared gradient norms
+        cluster_losses = [client_losses[list(part.devices)].sum() for part in self.parts]
+        self.losses = np.array(cluster_losses) + watched["coupling"]
+        self.instances = 0
+
     def columns(
         self, step: Step, watched: Mapping[str, Any], rho: float, client_stats: ClientStats | None
     ) -> dict[str, float | None]:
@@ -152,17 +166,13 @@ class Bounds:
         row: dict[str, float | None] = {**dict.fromkeys(COLUMNS), "gap": watched["gap"]}
         if not step.train:
             # The factor is 1 in the first gossip round, and shrinks by `rho` in each further one.
-            self.factor = 1.0 if self.instances else self.factor * rho
+            follows_training = self.instances > 0
+            self.factor = 1.0 if follows_training else self.factor * rho
             self.instances = 0
             return row | {"gap_bound": self.factor * self.gap}
-        if self.surveys(step):  # A training phase begins; each array has one value per cluster.
+        if self.surveys(step):
             assert client_stats is not None
-            losses = client_stats["loss"]
-            self.start = watched["start_gaps"]
-            self.total = np.zeros(len(self.parts))  # the summed squared gradient norms
-            cluster_losses = [losses[list(part.devices)].sum() for part in self.parts]
-            self.losses = np.array(cluster_losses) + watched["coupling"]
-            self.instances = 0
+            self._begin_training_phase(watched, client_stats["loss"])
         self.instances += 1
         self.gap = watched["gap"]
         self.total = self.total + watched["squares"]
@@ -170,19 +180,22 @@ class Bounds:
             "cluster_gap": float(watched["cluster_gaps"].mean()),
             "stationarity": float(self.total.mean()),
         }
-        if not self.fixed:
+        if not self.fixed:  # Links are dropped at random.
             return row
-        gaps = [self._gap(part, start) for part, start in zip(self.parts, self.start, strict=True)]
-        row["cluster_gap_bound"] = _mean(gaps)
-        if self.local_steps == 1:
-            bounds = [
+        gap_bounds = [
+            self._cluster_gap_bound(part, start)
+            for part, start in zip(self.parts, self.start, strict=True)
+        ]
+        row["cluster_gap_bound"] = _finite_mean(gap_bounds)
+        if self.local_steps == 1:  # Eq. 28 assumes one gradient step per round.
+            stationarity_bounds = [
                 stationarity_bound(self.problem, self.partitions, part, loss, self.instances)
                 for part, loss in zip(self.parts, self.losses, strict=True)
             ]
-            row["stationarity_bound"] = _mean(bounds)
+            row["stationarity_bound"] = _finite_mean(stationarity_bounds)
         return row
 
-    def _gap(self, part: Subgraph, start: float) -> float:
+    def _cluster_gap_bound(self, part: Subgraph, start: float) -> float:
         """Bound the disagreement between a cluster's models by Eq. 31 of the SSD-FL paper.
 
         `start` is the disagreement when the training phase began. The result is inf unless the
@@ -193,16 +206,18 @@ class Bounds:
         """
         eta = self.problem.eta
         q = self.instances
-        size = len(part.devices)
+        size = len(part.devices)  # the cluster's number of clients
+        # This is the second largest absolute eigenvalue of the cluster's mixing matrix.
         radius = max(part.lambda2, -part.lambda_min) if size > 1 else 0.0
         if eta >= 1 - radius:
             return math.inf
         # This replaces the paper's number of steps q, and equals it if a round has one local step.
-        counted = self.local_steps * max(q, min(q * self.local_steps, self.kept))
-        drift = 2 * eta * counted * self.problem.B * math.sqrt(size)
+        # `kept` is 1 / (1 − momentum).
+        effective_steps = self.local_steps * max(q, min(q * self.local_steps, self.kept))
+        drift = 2 * eta * effective_steps * self.problem.B * math.sqrt(size)
         return (radius + eta) ** (q - 1) * float(start) + drift / (1 - eta - radius)
 
 
-def _mean(values: Sequence[float]) -> float | None:
+def _finite_mean(values: Sequence[float]) -> float | None:
     mean = float(np.mean(values))
     return mean if math.isfinite(mean) else None

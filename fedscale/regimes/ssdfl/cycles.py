@@ -126,10 +126,13 @@ class Cycles(Regime):
         return self.tau_a * (run.local.steps if self.mix_after == "batch" else 1)
 
     def _releases(self, run: RunSettings, round: int) -> tuple[int, int]:
-        """Count for privacy accounting the steps up to `round` that (train, send statistics)."""
-        training = self._training_steps(run)
-        cycles, rest = divmod(round, training + self.tau_r)
-        return cycles * training + min(rest, training), 0
+        """Count the steps up to `round` that train, and those that send feature statistics.
+
+        Privacy accounting uses both numbers. These protocols never send statistics.
+        """
+        training_steps = self._training_steps(run)
+        full_cycles, rest = divmod(round, training_steps + self.tau_r)
+        return full_cycles * training_steps + min(rest, training_steps), 0
 
     def needs_survey(self, run: RunSettings) -> bool:
         """Return whether clustering or diagnostics need the clients' initial gradients."""
@@ -172,38 +175,39 @@ class Cycles(Regime):
         clients = run.data.clients
         # A limit of one mini-batch per step for every client.
         one_batch = SparseVector(clients, np.arange(clients), np.ones(clients, np.int64))
+        # "Intra" steps use only the links within clusters, and "inter" steps use all links.
+        # `client_stats["cluster"]` has each client's cluster index.
         intra_edges = _intra_cluster_edges(all_edges, client_stats["cluster"])
-        intra_weights, inter_weights = (
-            Mixing.of(mixing.sparse_metropolis(graph, self.lazy))
-            for graph in (intra_edges, all_edges)
-        )
-        drop = run.graph.link_drop
+        intra_weights = self._metropolis_weights(intra_edges)
+        inter_weights = self._metropolis_weights(all_edges)
+        link_drop = run.graph.link_drop
         for round in range(start, self.total(run) + 1):
-            cycle, position = divmod(round - 1, cycle_length)
-            training = position < training_steps
-            links, weights = (
-                (intra_edges, intra_weights) if training else (all_edges, inter_weights)
-            )
-            drop_probability = 0.5 if self.half_links and training else drop
+            earlier_cycles, position = divmod(round - 1, cycle_length)
+            cycle = earlier_cycles + 1
+            is_training = position < training_steps
+            edges = intra_edges if is_training else all_edges
+            weights = intra_weights if is_training else inter_weights
+            drop_probability = 0.5 if self.half_links and is_training else link_drop
             if drop_probability:
                 rng = run.stream("link_drop", round)
-                weights = Mixing.of(
-                    mixing.sparse_metropolis(links.drop_links(drop_probability, rng), self.lazy)
-                )
-            evaluate = (cycle + 1) % run.eval_every == 0 or cycle + 1 == run.rounds
+                weights = self._metropolis_weights(edges.drop_links(drop_probability, rng))
+            is_evaluated_cycle = cycle % run.eval_every == 0 or cycle == run.rounds
             yield Step(
                 round=round,
-                phase="intra" if training else "inter",
-                train=training,
+                phase="intra" if is_training else "inter",
+                train=is_training,
                 weights=weights,
-                measure=evaluate and position == cycle_length - 1,
+                measure=is_evaluated_cycle and position == cycle_length - 1,
                 # Mix the models from before training, then add each client's own update.
                 order="combine",
                 # Keep the optimizer's state until the training phase ends.
                 remember=position < training_steps - 1,
-                cycle=cycle + 1,
+                cycle=cycle,
                 step_limits=one_batch if self.mix_after == "batch" else None,
             )
+
+    def _metropolis_weights(self, edges: EdgeList) -> Mixing:
+        return Mixing.of(mixing.sparse_metropolis(edges, self.lazy))
 
 
 class SSDFL(Cycles):
@@ -308,5 +312,6 @@ def _check_batch_mixing(run: RunSettings) -> None:
 
 
 def _intra_cluster_edges(edges: EdgeList, cluster: np.ndarray) -> EdgeList:
+    """Keep the edges whose two ends have the same index in `cluster`."""
     first, second = cluster[edges.pairs].T
     return EdgeList(edges.nodes, edges.pairs[first == second])
