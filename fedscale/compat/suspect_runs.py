@@ -8,6 +8,10 @@ The conditions read a run's components, such as `run.backbone` (the model), `run
 aggregation rule), `run.regime` (the communication protocol) and `run.devices` (the simulated
 hardware). A component that the run lacks is None. Its `key` is its built-in name, and its `origin`
 is None unless its class is custom. `run.parts` lists all components.
+
+The conditions come first, then the table `_CORRECTIONS`, and then `reuse_warnings`, which applies
+the table. `stored` and `old` are pandas DataFrames with one row per stored run. Their columns are
+read with `reindex`, which gives NaN for a column that an older release did not write.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ class _Correction(NamedTuple):
     cause: str
     """The condition that completes the sentence "the stored runs are wrong if ..."."""
     stored_if: Callable[[Any], Any] = lambda stored: True
-    """A further condition, or row mask, on the `runs` table of the runs from before `release`."""
+    """A further condition on the table of runs from before `release`; one bool, or one per run."""
     needs: str = ""
     """A setting, such as "devices.name", without which a stored run is never affected."""
 
@@ -57,6 +61,7 @@ def _has_local_layers(run: RunConfig) -> bool:
 
 
 def _has_hook_that_reads_data(run: RunConfig) -> bool:
+    """Return whether a custom component defines a hook that can read the clients' data."""
     hooks = (
         "initial",
         "train",
@@ -82,10 +87,12 @@ def _downloads_differ_from_uploads(run: RunConfig) -> bool:
 def _continued_a_shorter_run(stored: Any) -> Any:
     """Return which stored runs were continued from a shorter run, as their warnings tell."""
     warnings = stored.reindex(columns=["warnings"])["warnings"]
+    # The warning reads "rounds 1 to N are those of RUN_ID".
     return warnings.map(lambda text: "are those of" in str(text))
 
 
 def _trains_custom_model(run: RunConfig) -> bool:
+    """Return whether a run trains the user's module, or a pretrained model with weight decay."""
     if not (run.trains and run.backbone.origin and isinstance(run.backbone, ModuleBackbone)):
         return False
     return not isinstance(run.backbone, PretrainedBackbone) or bool(run.optimizer.weight_decay)
@@ -111,6 +118,7 @@ def _simulates_slow_downloads(run: RunConfig) -> bool:
 
 
 def _uses_chat_template(run: RunConfig) -> bool:
+    """Return whether `backbone.template` allows a chat template and has an effect in this run."""
     if getattr(run.backbone, "template", "") not in ("auto", "chat"):
         return False
     return "template" not in run.backbone.ignored_settings(run)
@@ -125,6 +133,7 @@ def _personalizes_custom_model(run: RunConfig) -> bool:
 
 
 def _any_run_lacks_prompts(stored: Any) -> Any:
+    """Return one bool for the whole table, because such a run may have preceded any other."""
     return stored.reindex(columns=["prompts.count"]).eq(0).any(axis=None)
 
 
@@ -310,6 +319,10 @@ _CORRECTIONS = (
 """A warning names the first causes that apply, so each release lists its privacy bugs first."""
 
 
+# The next two functions wrap `sweep.dry_run.describe` and `sweep.tuning_stage.tune`, which they
+# receive as `original`. With `--tune`, a sweep has one plan for validation and one for test runs.
+
+
 def warn_in_dry_run(original: Any, plan: Any, console: Any, tuning: Any = None) -> None:
     """Describe a sweep for `--dry-run`, and name the stored runs that may be wrong."""
     original(plan, console, tuning)
@@ -337,6 +350,7 @@ def reuse_warnings(planned: Collection[RunConfig], stored: Any) -> list[str]:
     `stored` is the sweep's `runs` table. A stored run counts if it has the same components as a
     planned run, because searches and longer runs also reuse results with other run IDs.
     """
+    # A run's package versions and warnings show which release started it.
     provenances = stored.reindex(columns=["versions", "warnings"]).to_numpy()
     lines = []
     for release in sorted({correction.release for correction in _CORRECTIONS}):
@@ -372,20 +386,24 @@ def _affected_runs(
     if old.empty:
         return
     corrections = [correction for correction in _CORRECTIONS if correction.release == release]
-    masks = {correction: correction.stored_if(old) for correction in corrections}
-    corrections = [correction for correction in corrections if np.any(masks[correction])]
-    has_needed = {correction: _has_setting(old, correction.needs) for correction in corrections}
+    # The conditions on the stored runs are the same for every planned run.
+    meets_stored_if = {correction: correction.stored_if(old) for correction in corrections}
+    corrections = [correction for correction in corrections if np.any(meets_stored_if[correction])]
+    has_setting = {correction: _has_setting(old, correction.needs) for correction in corrections}
     for run in planned:
         applicable = [correction for correction in corrections if correction.may_affect(run)]
         if not applicable:
             continue
+        # The following masks have one entry per stored run.
         components = _component_settings(run)
         stored_components = old.reindex(columns=list(components))
-        is_alike = stored_components.eq(list(components.values())).all(axis=1)
-        is_same = old["run_id"].eq(run.run_id)
+        has_same_components = stored_components.eq(list(components.values())).all(axis=1)
+        is_same_run = old["run_id"].eq(run.run_id)
         for correction in applicable:
-            # `may_affect` has seen the planned run, whose other settings a similar run may lack.
-            is_affected = (is_same | (is_alike & has_needed[correction])) & masks[correction]
+            # `may_affect` has tested only the planned run. Another run with the same components
+            # counts too, unless it lacks the setting that the bug needs.
+            is_similar_run = has_same_components & has_setting[correction]
+            is_affected = (is_same_run | is_similar_run) & meets_stored_if[correction]
             for run_id in old.loc[is_affected, "run_id"]:
                 yield run_id, correction.cause
 
@@ -400,6 +418,7 @@ def _has_setting(stored: Any, key: str) -> Any:
 
 def _component_settings(run: RunConfig) -> dict[str, Any]:
     """Return the settings that identify a run's method, model and custom code."""
+    # A setting such as `merge.code` is the hash of a custom component's code.
     names = ("method", "backbone.name", "local.name")
     return {
         key: value

@@ -22,6 +22,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from datetime import datetime, timezone
 from itertools import count
+from typing import Literal
 
 from pyarrow import fs
 
@@ -63,14 +64,14 @@ def hold_lock(place: files.Place, give_way: Callable[[], None]) -> Iterator[None
     deadline = time.monotonic() + patience
     with contextlib.ExitStack() as held:
         for attempt in count():
-            is_last = time.monotonic() >= deadline
+            is_last_attempt = time.monotonic() >= deadline
             try:
                 held.enter_context(_hold(place, give_way))
                 break
             except _LeaseHeldError:
-                if is_last:
+                if is_last_attempt:
                     raise
-            if not attempt:
+            if attempt == 0:
                 name = files.display_path(place)
                 print(f"waiting up to {patience:.0f} s for the lock on {name} ...", flush=True)
             time.sleep(RENEW_SECONDS / 2)
@@ -81,15 +82,15 @@ def hold_lock(place: files.Place, give_way: Callable[[], None]) -> Iterator[None
 def _hold(place: files.Place, give_way: Callable[[], None]) -> Iterator[None]:
     """Hold the file lock or, where file locks are not supported, a lease."""
     system, folder = files.locate(place)
-    lock = _lock(folder) if system.type_name == "local" else None
-    if lock is None:
+    handle = _lock(folder) if system.type_name == "local" else None
+    if handle is None:
         with _hold_lease(system, folder, files.display_path(place), give_way):
             yield
         return
     try:
         yield
     finally:
-        os.close(lock)
+        os.close(handle)  # Closing the file releases its lock.
 
 
 def is_locked(place: files.Place) -> bool:
@@ -103,23 +104,24 @@ def is_locked(place: files.Place) -> bool:
 
 
 def _has_lock(path: str) -> bool:
+    """Return whether any writer holds the lock file at `path`, by trying to lock it briefly."""
     try:
         handle = os.open(path, os.O_RDONLY)
     except OSError as error:
         return not isinstance(error, FileNotFoundError)  # Assume that an unreadable lock is held.
     try:
-        return _try_lock(handle, fcntl.LOCK_SH) is False
+        return _try_lock(handle, fcntl.LOCK_SH) == "busy"
     finally:
         os.close(handle)
 
 
-def _try_lock(handle: int, kind: int) -> bool | None:
-    """Try to lock a file. Return False if it is already locked, None if locks are unsupported."""
+def _try_lock(handle: int, kind: int) -> Literal["acquired", "busy", "unsupported"]:
+    """Try to lock a file without waiting."""
     try:
         fcntl.flock(handle, kind | fcntl.LOCK_NB)
     except OSError as error:
-        return False if error.errno in (errno.EAGAIN, errno.EACCES) else None
-    return True
+        return "busy" if error.errno in (errno.EAGAIN, errno.EACCES) else "unsupported"
+    return "acquired"
 
 
 def _lock(folder: str) -> int | None:
@@ -133,21 +135,19 @@ def _lock(folder: str) -> int | None:
             f"{files.display_path(path)} cannot be locked ({error.strerror}); remove this lock "
             "file or choose another results folder"
         ) from None
-    # `locked` is True if this process got the lock, False if another one has it, and None if locks
-    # are unsupported.
     for _ in range(5):  # `is_locked` holds the lock briefly.
-        locked = _try_lock(handle, fcntl.LOCK_EX)
-        if locked is not False:
+        outcome = _try_lock(handle, fcntl.LOCK_EX)
+        if outcome != "busy":
             break
         time.sleep(0.05)
-    if locked:
+    if outcome == "acquired":
         with contextlib.suppress(OSError):  # a full disk
             os.ftruncate(handle, 0)
             os.pwrite(handle, _holder_name(), 0)
         return handle
     holder = os.pread(handle, 200, 0)
     os.close(handle)
-    if locked is None:
+    if outcome == "unsupported":
         return None
     raise SweepLockedError(
         f"another sweep is writing to {files.display_path(folder)}{_process_and_host(holder)}; "
@@ -178,7 +178,7 @@ def _hold_lease(
     lease = f"{folder}/_writer-{uuid.uuid4().hex}"
     files.put(system, lease, _holder_name())
     try:
-        ages = _lease_ages(system, folder, lease)
+        ages = _lease_ages(system, folder, lease)  # of the other processes' leases
         if active := {path: age for path, age in ages.items() if age < LEASE_SECONDS}:
             newest = min(active, key=active.__getitem__)
             process_and_host = _process_and_host(files.get(system, newest))
@@ -188,7 +188,7 @@ def _hold_lease(
                 f"{idle_seconds:.0f} s ago); wait for it or choose another folder; if it was "
                 f"killed, its lock expires after {LEASE_SECONDS:.0f} s"
             )
-        for expired in ages:
+        for expired in ages:  # None of them is active.
             with contextlib.suppress(files.MissingResultError), files.as_store_error(expired):
                 system.delete_file(expired)
         with _keep_renewing(system, lease, give_way):
@@ -233,6 +233,10 @@ def _renew(system: fs.FileSystem, lease: str) -> None:
 def _keep_renewing(
     system: fs.FileSystem, lease: str, give_way: Callable[[], None]
 ) -> Iterator[None]:
+    """Renew a lease in a background thread, and call `give_way` if another writer takes over.
+
+    That is the case if the lease was deleted, or if the same rival's lease remains active.
+    """
     stopped = threading.Event()
     folder = lease.rpartition("/")[0]
 
@@ -244,11 +248,12 @@ def _keep_renewing(
                 ages = _lease_ages(system, folder, lease)
                 live = {path for path, age in ages.items() if age < LEASE_SECONDS}
                 rivals = [*rivals, live][-MAX_CONTESTED_RENEWALS:]
-                if len(rivals) == MAX_CONTESTED_RENEWALS and set.intersection(*rivals):
+                persistent_rivals: set[str] = set.intersection(*rivals)
+                if len(rivals) == MAX_CONTESTED_RENEWALS and persistent_rivals:
                     give_way()
                     return
                 _renew(system, lease)
-            except files.MissingResultError:
+            except files.MissingResultError:  # Another process has deleted this lease.
                 give_way()
                 return
             except files.StoreError:

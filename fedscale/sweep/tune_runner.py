@@ -7,6 +7,8 @@ In the sweep's `Plan`, `grid` holds the unfinished (configuration, label) pairs,
 search space or None. `every` lists the configurations that stand for all runs, and `widest` is the
 one with the most workers. `study.told` holds the scores of the finished search trials. A `Problem`
 is a run's loaded data and pretrained weights, and `total_steps` its number of communication rounds.
+
+As in Ray Tune, a "sample" is a trial of a search. Its hyperparameter values are a "point".
 """
 
 from __future__ import annotations
@@ -71,7 +73,7 @@ class TuneRunner:
         self.plan = plan
         self.console = console
         self.stop = stop
-        until = plan.request.until
+        until = plan.request.until  # `--until` adds seeds until the comparisons are conclusive.
         self.adaptive_seeds = None if until is None else AdaptiveSeeds(plan, until)
         self.remaining_samples = 0
         """The number of search trials that have no result yet."""
@@ -107,6 +109,7 @@ class TuneRunner:
         """Load the data, connect to Ray and yield the stages, unless nothing is left to train."""
         plan = self.plan
         if self.adaptive_seeds:
+            # `within` is the half-width of the confidence intervals at which seeds stop.
             save_precision(plan.folder, self.adaptive_seeds.within)
             if not plan.grid:  # The initial seeds are complete.
                 plan.grid = self.adaptive_seeds.next()
@@ -122,14 +125,20 @@ class TuneRunner:
             import_tune()  # raises any error that the thread met
             with self._session():
                 self._admit(budget)
-                self.stop.check()
-                plan.clear(self.console)
-                if plan.request.fresh:
-                    plan.attempt.discarded()
+                self.stop.check()  # raises KeyboardInterrupt after Ctrl-C
+                self._delete_replaced_results()
                 self.shared = self._broadcast(problems)
                 yield from self._run_trials()
         if plan.space and plan.study.told:
+            # The report shows the best values, and warns if they were selected on the test set.
             plan.findings = [*plan.study.findings(plan.failed_points()), *plan.split_notes]
+
+    def _delete_replaced_results(self) -> None:
+        """Delete partial results that cannot resume or, with `--fresh`, all of the planned runs."""
+        plan = self.plan
+        plan.clear(self.console)
+        if plan.request.fresh:
+            plan.attempt.discarded()  # Later attempts of the same Slurm job keep the new results.
 
     def _print_machine_notes(self) -> None:
         """Mention a cluster that the sweep does not use, and a lack of disk space."""
@@ -143,6 +152,7 @@ class TuneRunner:
         """Note the runs and trials that `--no-train` does not start, for the final report."""
         plan = self.plan
         reason = "not complete, and training is turned off"
+        # `recorded` reads the stored runs, and `reasons` says why each run has no result.
         missing = {run.run_id for run, _ in plan.grid} - set(plan.recorded()["run_id"])
         plan.reasons |= dict.fromkeys(missing, reason)
         if self.remaining_samples:
@@ -154,6 +164,7 @@ class TuneRunner:
     def _search_work(self) -> tuple[int, int]:
         """Return how many runs and training rounds remain in the hyperparameter search."""
         plan = self.plan
+        # Unlike `num_samples`, `plan.samples` is limited by the size of the search space.
         points = max(0, plan.samples - len(plan.study.told)) if plan.space else 0
         runs = points * len(plan.request.seeds)
         return runs, runs * plan.base.total_steps
@@ -184,6 +195,7 @@ class TuneRunner:
         plan = self.plan
         _check_shared(plan, capacity.max_node_count(plan.address))
         self.gpus_per_worker = capacity.admit(plan.widest, plan.address, self.console.print)
+        # `base` is the first method's configuration, without any swept values.
         share = gpu_share(plan.base.gpus_per_worker)
         is_automatic = share < 0  # The setting "auto" gives -1.
         if not is_automatic and share != float(plan.base.gpus_per_worker):
@@ -191,7 +203,7 @@ class TuneRunner:
                 f"gpus_per_worker={plan.base.gpus_per_worker}: rounded to {share:g}, so that a "
                 "whole number of workers fills each GPU"
             )
-        if self.gpus_per_worker:
+        if self.gpus_per_worker:  # The runs use GPUs; `plan_gpus` decides on the final share.
             gpus = plan_gpus(plan, capacity.possible_nodes(plan.address), budget)
             self.gpus_per_worker = gpus.share
             self.console.print(gpus.description, highlight=False)
@@ -215,7 +227,7 @@ class TuneRunner:
                 plan.address,
                 share=self.gpus_per_worker,
                 needed=budget.worker_bytes,
-                require=budget.largest.require,
+                require=budget.largest.require,  # raises an error if a node has too little memory
                 tell=self.console.print,
             )
         else:
@@ -233,9 +245,11 @@ class TuneRunner:
         return self._fitting_runs(capacity.live_nodes(), self.memory_per_worker)
 
     def _fitting_runs(self, nodes: list[capacity.Machine], memory: int = 0) -> int:
+        """Return how many runs fit on `nodes` at once if each worker reserves `memory` bytes."""
         run = self.plan.widest
         workers = capacity.count_fitting_workers(nodes, run.cpus, self.gpus_per_worker, memory)
         workers_per_run = len(run.blocks())  # Each worker has one block of clients.
+        # `memory_limit` is set only if it is lower than the number that the CPUs and GPUs allow.
         return self.memory_limit or max(1, workers // workers_per_run)
 
     def _broadcast(self, problems: dict[tuple[Any, ...], Problem]) -> TrialContext:
@@ -250,7 +264,8 @@ class TuneRunner:
         plan = self.plan
         nodes = capacity.max_node_count(plan.address)
         searches_data = plan.space and any(key.startswith("data.") for key in plan.space.axes)
-        # With several nodes, `problem.sent` includes the contents of files that they lack.
+        # A search over data settings loads data in its trials, so they need the in-memory datasets
+        # (`loading.held`). With several nodes, `problem.sent` includes the files that they lack.
         return TrialContext(
             root=plan.request.results,
             sweep=plan.sweep.name,
@@ -283,6 +298,7 @@ class TuneRunner:
             mode=plan.mode,
             complete=self._on_completed,
         )
+        # Each result is also passed on to the Slurm job's record and to the experiment trackers.
         self.progress.observe = plan.attempt.observe
         self.progress.track = lambda result: self.tracking.changed([result["run_id"]])
         self.tracking.changed(plan.done & plan.run_ids)
@@ -368,7 +384,7 @@ class TuneRunner:
         `assumed`, so it is updated with the rounds that these runs actually need.
         """
         plan = self.plan
-        new = plan._unprepared(runs)
+        new = plan._unprepared(runs)  # those that are neither complete nor already prepared
         plan.prepare_runs(runs)
         remaining = sum(run.total_steps - plan.ledger.begun.get(run.run_id, 0) for run in new)
         self.progress.expect(remaining - assumed.total_steps * len(runs))
@@ -378,12 +394,13 @@ class TuneRunner:
         """Prepare and return runs with more seeds for comparisons that are still inconclusive."""
         assert self.adaptive_seeds
         self.plan.grid = self.adaptive_seeds.next(self.parallel_runs())
-        self.plan.clear(self.console)
+        self.plan.clear(self.console)  # deletes the stored results that these runs replace
         runs = [config for config, _ in self.plan.grid]
         self.progress.expect(sum(run.total_steps for run in runs), len(runs))
         return runs
 
     def _on_pruned(self, number: int, result: dict[str, Any]) -> None:
+        """Record that the search trial `number` was stopped after its evaluation `result`."""
         study = self.plan.study
         runs = self.plan.runs(study.points[number])
         self._record_pruned(runs, study.pruning_reason(number), result)
@@ -426,7 +443,7 @@ def load_problems(runs: list[RunConfig], stop: StopHandler) -> dict[tuple[Any, .
     from fedscale.engine.problems import check_partition, load_problem, problem_key
 
     problems: dict[tuple[Any, ...], Problem] = {}
-    for config in counted(runs, "loading data"):
+    for config in counted(runs, "loading data"):  # `counted` shows the loop's progress.
         key = problem_key(config)
         if key not in problems:
             problems[key] = load_problem(config)

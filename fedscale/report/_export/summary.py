@@ -3,6 +3,7 @@
 This is the table of `fedscale.compare`. `grid.cells` maps a (row, column) pair, each a tuple of
 setting values, to the runs of one configuration. A `Value` is a quantity such as the accuracy, and
 a `Sample` holds its values in one cell, by seed. Each quantity gets all of the grid's columns.
+`grid.sweeps` has the loaded results, and the methods of `grid` give the printed names of settings.
 
 A run's `row` is its record in the `runs` table, and its `selection` is the result of tuning. Stored
 baselines are results that come with a benchmark and were not trained in this sweep. A sweep is
@@ -63,13 +64,14 @@ class Summary:
 
     grid: Arrangement
     values: Sequence[Value]
-    last: int = 1
-    target: float | None = None
-    versus: str = ""
+    last: int = 1  # A run's final value is the mean of this many last evaluations.
+    target: float | None = None  # the score for the quantities "rounds and bytes to target"
+    versus: str = ""  # the baseline row, from which paired differences are given
 
     def samples(self, value: Value) -> Samples:
         """Return each cell's values of a quantity, by seed."""
         samples: Samples = {}
+        # In a table of per-client scores, a run appears once per client; otherwise this is None.
         for client in dict.fromkeys(run.client for run in self.grid.sweeps.runs):
             samples |= self._client_samples(value, client)
         return {position: samples[position] for position in self.grid.cells}
@@ -102,14 +104,18 @@ class Summary:
         return samples
 
     def _worst_clients(self, value: Value) -> dict[Hashable, float]:
-        """Return each run's lowest client score if `value` is the mean score, for `--until`."""
+        """Return each run's lowest client score if `value` is the mean score, for `--until`.
+
+        The confidence intervals of an adaptive sweep infer a score's resolution from these.
+        """
         if not self._is_adaptive:
             return {}
         rounds = self.grid.sweeps.rounds
         for score in scores.primary_metrics(rounds):
-            column = f"{score.name}_min"
-            if value.column == score.mean and column in rounds:
-                return _finals.final_values(rounds, [column], self.last)[column].to_dict()
+            # `score.mean` names the column of means over clients.
+            min_column = f"{score.name}_min"
+            if value.column == score.mean and min_column in rounds:
+                return _finals.final_values(rounds, [min_column], self.last)[min_column].to_dict()
         return {}
 
     @property
@@ -118,6 +124,7 @@ class Summary:
 
     @cached_property
     def _runs(self) -> pd.DataFrame:
+        """The `runs` table, limited to the runs in the grid."""
         return pd.DataFrame([run.row for run in self.grid.runs])
 
     @cached_property
@@ -149,29 +156,18 @@ class Summary:
         """The row that `versus` names by its values, separated by commas."""
         if not self.versus:
             return None
-        words = self.versus.split(",")
-
-        def is_named(row: Position, mark: str) -> bool:
-            known = [
-                value.removesuffix(mark) if isinstance(value, str) else value
-                for value in row
-                if value is not None
-            ]
-            is_equal = len(known) == len(words) and all(map(matches, known, words))
-            return is_equal or known == [self.versus]  # A label may contain commas.
-
         # A method that the user trained takes priority over a stored one, whose name has a mark.
         for mark in ("", STORED):
             for row in self.grid.rows:
-                if is_named(row, mark):
+                if _is_named(row, self.versus, mark):
                     return row
-        rows = [
-            ",".join(str(value) for value in row if value is not None)
+        choices = [
+            ",".join(str(setting) for setting in row if setting is not None)
             for row in self.grid.rows[:20]
         ]
         raise ConfigError(
             f"versus {self.versus}: the table has no such row; choose from "
-            f"{' or '.join(row.replace(STORED, '') for row in rows)}"
+            f"{' or '.join(choice.replace(STORED, '') for choice in choices)}"
         )
 
     @cached_property
@@ -189,20 +185,24 @@ class Summary:
 
     @cached_property
     def _notes(self) -> list[_footnotes.Note]:
-        """How each row's effort differs from that of the baseline in the same column."""
+        """How each row's effort, such as its tuning trials, differs from that of the baseline.
+
+        Rows are compared within each column, and a row's notes are then merged into one.
+        """
         grid = self.grid
         # `best` has one entry per tuning trial.
         trials = {run.row["run_id"]: len(run.selection.best) for run in grid.runs if run.selection}
         efforts = _effort.measure(grid.sweeps.rounds, self._runs, trials)
-        shown = [*grid.row_keys, *grid.column_keys]
+        shown_keys = [*grid.row_keys, *grid.column_keys]
+        # The notes by row, and then by the title of the column.
         by_row: dict[Position, dict[str, _footnotes.Note]] = {row: {} for row in grid.rows}
         for column in grid.columns:
-            rows = {
+            efforts_by_row = {
                 row: [efforts[run.row["run_id"]] for run in runs if run.is_completed]
                 for (row, other), runs in grid.cells.items()
                 if other == column
             }
-            notes = _footnotes.compare(rows, self._baseline, self._row_title, shown)
+            notes = _footnotes.compare(efforts_by_row, self._baseline, self._row_title, shown_keys)
             for row, note in notes.items():
                 by_row[row][grid.title(grid.column_keys, column)] = note
         return [_footnotes.across_columns(by_row[row]) for row in grid.rows]
@@ -215,6 +215,16 @@ class Summary:
         unit, symbol = value.unit(amounts)
         return unit, self.grid.label(value.name, capitalize(value.title)) + symbol
 
+    def _shared_heading(self, value: Value) -> tuple[float, str]:
+        """Return the unit and the title that all columns of a quantity share."""
+        means = [
+            sample.mean
+            for column in self._columns
+            if column.value is value
+            for sample in column.by_row.values()
+        ]
+        return self.heading(value, means)
+
     @cached_property
     def table(self) -> TextTable:
         """The table as it is printed."""
@@ -223,15 +233,8 @@ class Summary:
         columns = []
         for column in self._columns:
             value = column.value
-            # All columns of a quantity share one unit.
-            means = [
-                sample.mean
-                for other in self._columns
-                if other.value is value
-                for sample in other.by_row.values()
-            ]
-            unit, title = self.heading(value, means)
-            terms = map(grid.term, grid.column_keys, column.position)
+            unit, title = self._shared_heading(value)
+            terms = map(grid.term, grid.column_keys, column.position)  # such as "α = 0.1"
             headings.append((title + _ARROWS[value.best], *terms))
             columns.append(
                 format_column(
@@ -247,9 +250,10 @@ class Summary:
         rows = []
         for row, mark in zip(grid.rows, marks, strict=True):
             # The footnote's mark follows the last of the row's names.
-            *names, last = map(grid.value_title, grid.row_keys, row)
+            *names, last_name = map(grid.value_title, grid.row_keys, row)
             cells = [column.get(row, Cell("–")) for column in columns]
-            rows.append([*map(Cell, names), Cell(_footnotes.marked(last, mark)), *cells])
+            rows.append([*map(Cell, names), Cell(_footnotes.marked(last_name, mark)), *cells])
+        # The stubs are the headings of the columns that name the rows.
         stubs = [grid.key_title(key, heading=True) for key in grid.row_keys]
         caption = [*self.about_runs(), *self._about_cells([cell for row in rows for cell in row])]
         return TextTable(stubs, headings, rows, " ".join(caption), footnotes)
@@ -258,7 +262,7 @@ class Summary:
         """Yield a caption's sentences on the experiment; `final` says that it shows last values."""
         grid = self.grid
         runs = grid.runs
-        if experiment := self._experiment():
+        if experiment := self._describe_experiment():
             yield f"{experiment}."
         evaluation = _finals.reported_round(grid.sweeps.rounds, self.last).capitalize()
         seeds = (
@@ -288,7 +292,7 @@ class Summary:
             yield from grid.sweeps.stored_notes()
             yield from _caveats.sentences(run.settings["benchmark"] for run in runs)
 
-    def _experiment(self) -> str:
+    def _describe_experiment(self) -> str:
         """Return the benchmark, data, model, graph or sampling, and budget that the runs share."""
         grid = self.grid
         runs = grid.runs
@@ -301,12 +305,15 @@ class Summary:
             methods = dict.fromkeys(run.settings["method"] for run in runs)
             setup.insert(0, " or ".join(grid.value_title("method", name) for name in methods))
         settings = pd.DataFrame([run.settings for run in runs])
+        # These phrases describe the model, the graph or sampling, and the budget.
         setup += _experiment.phrases(settings, lambda name: grid.value_title("", name))
         # Only runs on a benchmark have the setting `overridden`; the others have a scale's name.
-        names = {run.settings["benchmark"] if "overridden" in run.settings else "" for run in runs}
+        benchmarks = {
+            run.settings["benchmark"] if "overridden" in run.settings else "" for run in runs
+        }
         text = ", ".join(setup)
-        if len(names) == 1 and all(names):
-            return f"Benchmark {markup.plain(names.pop())}: {text}"
+        if len(benchmarks) == 1 and all(benchmarks):
+            return f"Benchmark {markup.plain(benchmarks.pop())}: {text}"
         return text
 
     def _about_cells(self, cells: Sequence[Cell]) -> Iterator[str]:
@@ -356,9 +363,10 @@ class Summary:
             columns=index(["value", *grid.column_keys], columns),
         )
 
-    def _frame_label(self, key: str, value: object) -> object:
-        is_name = isinstance(value, str) and key != "value"
-        return markup.to_text(self.grid.value_title(key, value)) if is_name else value
+    def _frame_label(self, key: str, entry: object) -> object:
+        """Return the label of an index entry. The level "value" keeps its quantities' names."""
+        is_name = isinstance(entry, str) and key != "value"
+        return markup.to_text(self.grid.value_title(key, entry)) if is_name else entry
 
     def flat_frame(self) -> pd.DataFrame:
         """Return the table for a CSV file: each column's mean, standard deviation and seeds.
@@ -379,8 +387,23 @@ class Summary:
         return pd.DataFrame(columns).reset_index().assign(**_footnotes.as_columns(notes))
 
 
+def _is_named(row: Position, name: str, mark: str) -> bool:
+    """Return whether `name`, such as "fedprox,0.1", lists a row's settings, ignoring `mark`."""
+    words = name.split(",")
+    settings = [
+        setting.removesuffix(mark) if isinstance(setting, str) else setting
+        for setting in row
+        if setting is not None
+    ]
+    is_equal = len(settings) == len(words) and all(map(matches, settings, words))
+    return is_equal or settings == [name]  # A label may contain commas.
+
+
 def _why_missing(value: Value, runs: Sequence[Run], num_values: int) -> str:
-    """Return why only `num_values` of a cell's runs have a value, as `Sample.missing` holds it."""
+    """Return why only `num_values` of a cell's runs have a value, as `Sample.missing` holds it.
+
+    The result is "" if no value is missing, and "–" if some are missing for no known reason.
+    """
     for run in runs:
         if run.row["status"] in ("diverged", "failed"):
             return run.row["status"]
@@ -388,7 +411,7 @@ def _why_missing(value: Value, runs: Sequence[Run], num_values: int) -> str:
         return ""
     if num_values > 0:
         return "–"
-    # Otherwise, the method simply does not record this quantity.
+    # No run has a value: all have missed the target, or the method does not record this quantity.
     return "not reached" if value.column in values.TO_TARGET else ""
 
 
