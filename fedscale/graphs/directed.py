@@ -1,7 +1,8 @@
 """Directed topologies and their push-sum weights. An arc (u, v) means that u sends to v.
 
 A class's `key` is its value of `graph.name`, and `run.regime` is the communication protocol. A
-built-in topology keeps `Graph.draw`, so an override of that method identifies a custom one.
+custom topology overrides `Graph.draw` to return a NetworkX graph or a mixing matrix. The built-in
+ones never override that method.
 """
 
 from __future__ import annotations
@@ -125,10 +126,14 @@ class GivenEdges(Directed):
 
     def _for_data(self, data: Data) -> Graph:
         """Return a copy that knows the clients' names, if the dataset defines its own clients."""
+        # Clients that come from partitioning a dataset have only numbers, and so no names.
         names = data._names_in_data() if data._keeps_natural_clients else []
-        if names is None:  # Names that were found where the run was planned stay valid.
-            return self._with_names(None) if self._names == NodeNames() else self
+        if names is None:  # The data is not on this machine.
+            if self._names == NodeNames():  # the empty default
+                return self._with_names(None)
+            return self  # Names that were found where the run was planned stay valid.
         index = NameIndex(names)
+        # `data.test_client` names the clients that form the test set instead of training.
         test_names = data.client_splits._test_names if names else []
         held_out = tuple(names[index.number(name)] for name in test_names)
         training = tuple(name for name in names if name not in held_out)
@@ -142,6 +147,7 @@ class GivenEdges(Directed):
         return named
 
     def _read(self, clients: int) -> tuple[np.ndarray, list[str]]:
+        """Return the edges as (sender, receiver) rows, and the warnings about them."""
         return read_edges(self.file, self.sha256, self.edges, clients, self._names or NodeNames())
 
     @property
@@ -182,8 +188,10 @@ def _directed_arcs(run: RunSettings, round: int) -> np.ndarray | None:
     """Return a round's (sender, receiver) pairs before link failures; None if undirected."""
     graph = run.graph
     clients = run.data.clients
-    if type(graph).draw is Graph.draw:
+    is_built_in = type(graph).draw is Graph.draw
+    if is_built_in:
         return graph.arcs(clients, round) if isinstance(graph, Directed) else None
+    # A fixed graph is drawn from the same random stream in every round.
     drawn = draw_graph(graph, clients, run.stream("graph", round if graph.resample else 0))
     if not isinstance(drawn, nx.Graph):
         raise ValueError(
@@ -199,7 +207,7 @@ def push_matrix(run: RunSettings, round: int) -> csr_array:
     Each client splits its weight equally between itself and its links that have not failed.
     """
     arcs = _directed_arcs(run, round)
-    if arcs is None:
+    if arcs is None:  # Each undirected link that has not failed becomes two arcs.
         pairs = round_edges(run, round).pairs
         arcs = np.concatenate([pairs, pairs[:, ::-1]])
     elif run.graph.link_drop:
@@ -216,28 +224,27 @@ def require_strongly_connected(run: RunSettings) -> None:
 
     Otherwise, raise a ValueError that names two clients without a path between them.
     """
-    from scipy.sparse.csgraph import breadth_first_order
-
     graph = run.graph
     clients = run.data.clients
-    can_check = (
-        graph.readable if isinstance(graph, Directed) else first_custom_draw(run) is not None
-    )
+    if isinstance(graph, Directed):
+        can_check = graph.readable
+    else:
+        # The draw is None for a built-in undirected graph, and for a custom `draw` that fails.
+        can_check = first_custom_draw(run) is not None
     if not can_check:
         return
+    # `links` accumulates the arcs of successive rounds, until they connect all clients.
     links = _adjacency(clients, np.empty((0, 2), np.int64))
     for round in range(1, CONNECTING_ROUNDS + 1):
         if (arcs := _directed_arcs(run, round)) is None:
             return
         links = links + _adjacency(clients, arcs)
-        # The unheard clients have no path to client 0, and the unreached ones no path from it.
-        unheard, unreached = (
-            np.delete(np.arange(clients), breadth_first_order(matrix, 0)[0])
-            for matrix in (links, links.T)
-        )
-        if not len(unheard) and not len(unreached):
+        # A row of `links` lists a client's senders, so a search of it follows the arcs backwards.
+        no_path_to_0 = _unreachable_from_0(links, clients)
+        no_path_from_0 = _unreachable_from_0(links.T, clients)
+        if not len(no_path_to_0) and not len(no_path_from_0):
             return
-    sender, receiver = (0, unreached[0]) if len(unreached) else (unheard[0], 0)
+    sender, receiver = (0, no_path_from_0[0]) if len(no_path_from_0) else (no_path_to_0[0], 0)
     ends = f"client {sender} to client {receiver}"
     if isinstance(graph, GivenEdges) and graph._names and len(graph._names.training) == clients:
         ends = with_names(ends, graph._names.training)
@@ -249,15 +256,27 @@ def require_strongly_connected(run: RunSettings) -> None:
     )
 
 
+def _unreachable_from_0(matrix: Any, clients: int) -> np.ndarray:
+    """Return the nodes that a search from node 0 misses; sparse entry (u, v) leads from u to v."""
+    from scipy.sparse.csgraph import breadth_first_order
+
+    visited, _ = breadth_first_order(matrix, 0)
+    return np.delete(np.arange(clients), visited)
+
+
 def require_undirected(run: RunSettings) -> None:
     """Raise a ValueError if a custom topology is directed but the protocol needs two-way links.
 
     Custom protocols are not checked.
     """
-    if not run.regime.origin and type(run.graph).network is Graph.network:
-        drawn = first_custom_draw(run)
-        if hasattr(drawn, "is_directed") and drawn.is_directed():
-            raise _needs_symmetry(run)
+    if run.regime.origin:  # Only a custom class has an origin.
+        return
+    # A topology that overrides `network` need not build its graph from the result of `draw`.
+    if type(run.graph).network is not Graph.network:
+        return
+    drawn = first_custom_draw(run)  # a NetworkX graph, a matrix or None
+    if hasattr(drawn, "is_directed") and drawn.is_directed():
+        raise _needs_symmetry(run)
 
 
 def _needs_symmetry(run: RunSettings) -> ValueError:

@@ -91,6 +91,19 @@ class _Source(NamedTuple):
     hash_read: Callable[[frozenset[str]], str] | None = None
 
 
+class _Inspection(NamedTuple):
+    """The remembered result of `inspect_dataset` for one path.
+
+    Attributes:
+        expiry: the `time.monotonic()` at which the next complete check for changes is due.
+        unchanged: a quick check for changes, which is used until then.
+    """
+
+    expiry: float
+    unchanged: Callable[[], bool]
+    metadata: DatasetMetadata
+
+
 held: dict[str, UserData] = {}
 """Datasets that were passed as Python objects, keyed by content hash."""
 _regression_loaders: dict[str, Callable[[], str]] = {}
@@ -102,13 +115,11 @@ _mask_loaders: dict[str, Callable[[MaskEncoding], str]] = {}
 _mask_errors: dict[str, str] = {}
 """For in-memory masks whose classes are ambiguous, the error to raise unless they are stated."""
 _client_loaders: dict[str, Callable[[str], str]] = {}
-"""For each in-memory dataset, a function that registers it with a client column, likewise."""
+"""For each in-memory dataset, a function from a client column to the hash of that reading."""
 divided: set[str] = set()
 """The names of the in-memory datasets that were passed client by client."""
-_checked: dict[
-    tuple[str, ReadOptions, bool], tuple[float, Callable[[], bool], DatasetMetadata]
-] = {}
-"""For each inspected path: when to list it again, a quicker check until then, and its metadata."""
+_checked: dict[tuple[str, ReadOptions, bool], _Inspection] = {}
+"""The latest inspection of each (path, options, natural) that `inspect_dataset` has been given."""
 _earlier_hashes: dict[str, str] = {}
 """The current hash of each inspected folder, by the hash that earlier releases gave it."""
 _logged: set[tuple[str, str]] = set()
@@ -152,9 +163,12 @@ def register_dataset(value: Any) -> str:
 
     @cache
     def with_client(client: str) -> str:
+        """Register the data again with the column `client` as the client IDs; return its hash."""
         train, test = (
             objects.read_clients(clients) if clients else objects.read_object(value, client)
         )
+        # `train.client` is set if the reader has used the setting. Otherwise, the only valid value
+        # is `NO_CLIENTS`, and only for data that has no clients anyway.
         if not train.client and (client != NO_CLIENTS or train.clients is not None):
             raise BadDataError(
                 f"data.client={client}: the data is not a table with such a column; remove the "
@@ -175,6 +189,7 @@ def _register_splits(train: RawSplit, test: RawSplit | None) -> str:
     """Register parsed data, with the other ways in which settings may read it; return its hash."""
 
     def store(items: np.ndarray | Decoder | Texts) -> np.ndarray | Texts:
+        """Keep the samples in memory. A `Decoder` yields them in batches, which are joined."""
         return np.concatenate(list(items)) if isinstance(items, Decoder) else items
 
     @cache
@@ -189,6 +204,7 @@ def _register_splits(train: RawSplit, test: RawSplit | None) -> str:
     try:
         sha = _register(convert_splits(train, test, store)[0])
     except AmbiguousMasksError as error:  # Settings that follow may still state the classes.
+        # This provisional reading only gives the dataset a name, so its notes are dropped.
         data = convert_splits(train, test, store, encoding=ANY_VALUE)[0]
         sha = _register(data, _hash_masks(train, test))
         held[sha] = replace(held[sha], metadata=replace(held[sha].metadata, notes=()))
@@ -236,23 +252,20 @@ def inspect_dataset(
         BadDataError: the dataset is missing or invalid.
     """
     if name.startswith(ARRAYS_PREFIX):
-        sha = next((sha for sha in held if name == f"{ARRAYS_PREFIX}{sha[:12]}"), None)
-        if sha is None:
-            raise BadDataError(
-                "this dataset existed only in the memory of another process, so it cannot be "
-                "loaded by name; pass it again in Python with data=(samples, labels)"
-            )
-        metadata = _in_memory(sha, options).metadata
-        report_once("given in Python", held[sha].metadata, *metadata.notes)
-        return metadata
+        return _inspect_in_memory(name, options)
     path = name if name.startswith(HUB_PREFIX) or _named.find(name) else resolve_path(name)
     if (path, options, natural) in _checked:
         expiry, unchanged, metadata = _checked[path, options, natural]
         if time.monotonic() < expiry and unchanged() and cached_metadata(metadata.sha256, options):
             return metadata
-    open_by_name = _open_hub if name.startswith(HUB_PREFIX) else _open_named
-    is_file = os.path.isabs(path)
-    source = _open_files(path, options, natural=natural) if is_file else open_by_name(path, options)
+
+    is_path = os.path.isabs(path)
+    if is_path:
+        source = _open_files(path, options, natural=natural)
+    elif name.startswith(HUB_PREFIX):
+        source = _open_hub(path, options)
+    else:
+        source = _open_named(path, options)
     try:
         metadata = cached.ensure_cached(
             source.sha256, name, options, source.read, natural, source.hash_read
@@ -260,16 +273,27 @@ def inspect_dataset(
     except MemoryError:
         raise BadDataError(_OUT_OF_MEMORY) from None
     # The next complete check is due after 20 times its duration, so it takes about 5 % of the time.
-    _checked[path, options, natural] = (
-        time.monotonic() + 20 * source.seconds,
-        source.unchanged,
-        metadata,
-    )
+    expiry = time.monotonic() + 20 * source.seconds
+    _checked[path, options, natural] = _Inspection(expiry, source.unchanged, metadata)
     if metadata.earlier_sha256:
         _earlier_hashes[metadata.earlier_sha256] = metadata.sha256
-    shadows = name in _named.NAMED and is_file
-    notes = [f"{path} is read instead of the built-in dataset of this name"] if shadows else []
+    notes = []
+    if name in _named.NAMED and is_path:
+        notes.append(f"{path} is read instead of the built-in dataset of this name")
     report_once(name, metadata, *notes, *metadata.notes)
+    return metadata
+
+
+def _inspect_in_memory(name: str, options: ReadOptions) -> DatasetMetadata:
+    """Return the metadata of a dataset that `register_dataset` has named, and log its notes."""
+    sha = next((sha for sha in held if name == f"{ARRAYS_PREFIX}{sha[:12]}"), None)
+    if sha is None:
+        raise BadDataError(
+            "this dataset existed only in the memory of another process, so it cannot be "
+            "loaded by name; pass it again in Python with data=(samples, labels)"
+        )
+    metadata = _in_memory(sha, options).metadata
+    report_once("given in Python", held[sha].metadata, *metadata.notes)
     return metadata
 
 
@@ -286,6 +310,8 @@ def with_current_hashes(stored: Any) -> Any:
 
 def with_earlier_hashes(settings: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the forms that a run's flat settings had with those earlier hashes, if any."""
+    # Either hash may have had its earlier value, so `forms` grows to all combinations. Its first
+    # entry is the current form, which is not returned.
     forms = [dict(settings)]
     for earlier, current in _earlier_hashes.items():
         keys = [
@@ -395,6 +421,20 @@ def _in_memory(sha: str, options: ReadOptions) -> UserData:
     if options.client and sha in _client_loaders:
         sha = _client_loaders[sha](options.client)
     data = held[sha]
+    _reject_file_options(options)
+    if sha in _classification_errors and not options.amounts:
+        raise BadDataError(_classification_errors[sha])
+    if options.amounts and data.metadata.labels_are == "classes":
+        sha = _regression_loaders[sha]()
+        data = held[sha]
+    if any(options._encoding) and sha in _mask_loaders:
+        sha = _mask_loaders[sha](options._encoding)
+        data = held[sha]
+    return _resized(data, sha, options)
+
+
+def _reject_file_options(options: ReadOptions) -> None:
+    """Raise BadDataError for the settings that do not apply to Python objects."""
     if options.layout:
         raise BadDataError(NOT_A_FOLDER.format(options.layout))
     if options.label:
@@ -408,14 +448,13 @@ def _in_memory(sha: str, options: ReadOptions) -> UserData:
             "remove the setting, and either pass data=(texts, labels) or name the columns "
             "'prompt' and 'completion'"
         )
-    if sha in _classification_errors and not options.amounts:
-        raise BadDataError(_classification_errors[sha])
-    if options.amounts and data.metadata.labels_are == "classes":
-        sha = _regression_loaders[sha]()
-        data = held[sha]
-    if any(options._encoding) and sha in _mask_loaders:
-        sha = _mask_loaders[sha](options._encoding)
-        data = held[sha]
+
+
+def _resized(data: UserData, sha: str, options: ReadOptions) -> UserData:
+    """Return an in-memory dataset at the image size `options.side`; 0 keeps the original size.
+
+    A resized copy is cached in `held`, under the hash `sha` followed by the size.
+    """
     if options.side and InputLayout.read(data.metadata.preprocessing):
         raise BadDataError(
             f"data.image_size={options.side} does not apply to samples with several inputs; "
@@ -449,7 +488,7 @@ def _open_files(
     started = time.monotonic()
     if not os.path.exists(path):
         raise BadDataError("there is no such file or folder; check the path in data.name")
-    contents: dict[str, bytes] = {}
+    contents: dict[str, bytes] = {}  # `hash_files` keeps each file's digest here for `hash_read`.
     try:
         files = select(path)
         duration = time.monotonic() - started + 0.002  # plus the fixed cost of a cache look-up
@@ -465,7 +504,8 @@ def _open_files(
 
     def hash_read(paths: frozenset[str]) -> str:
         used = [file for file in files if file.path in paths]
-        if len(used) in (0, len(files)):  # The readers of single files name none.
+        # The reader of a single file reports no paths, which also means that everything was read.
+        if not used or len(used) == len(files):
             return sha
         return hashing.hash_files(path, used, cached.root(), contents)
 

@@ -57,6 +57,7 @@ def is_stream(value: Any) -> bool:
         return any(kind.__name__ == "IterableDataset" for kind in type(value).__mro__)
     from torch.utils.data import DataLoader
 
+    # A loader that overrides `__iter__` may yield something other than its sampler's indices.
     return is_stream(value.dataset) or type(value).__iter__ is not DataLoader.__iter__
 
 
@@ -137,17 +138,18 @@ def finite(values: Iterable[Any], name: str) -> Iterator[Any]:
         length = 0
     # Only the items and bytes beyond the declared length count towards the limits.
     count = 0
-    size = 0
+    sample_bytes = 0
     for position, value in enumerate(values):
         if position >= length:
             if pair := as_pair(value):
                 count += 1
-                size += getattr(pair[0], "nbytes", 0)
+                sample, _ = pair
+                sample_bytes += getattr(sample, "nbytes", 0)
             elif isinstance(value, list):  # a batch of indices
                 count += len(value)
             else:
                 count += 1
-            if count > MAX_STREAM_ITEMS or size > MAX_STREAM_BYTES:
+            if count > MAX_STREAM_ITEMS or sample_bytes > MAX_STREAM_BYTES:
                 raise BadDataError(
                     f"the {name} did not end after {count:,} items, but all data must be loaded "
                     "before training; make this iterable finite and give it a __len__ method"
@@ -159,6 +161,7 @@ def _draw(sampler: Any) -> Epoch:
     """Iterate over a PyTorch sampler for one epoch and return its batches of dataset indices."""
     batches = []
     for drawn in finite(sampler, "DataLoader's sampler"):
+        # A batch sampler yields whole batches, and any other sampler yields single indices.
         batch = drawn if isinstance(drawn, list) or np.ndim(drawn) else [drawn]
         batches.append([index.item() if hasattr(index, "item") else index for index in batch])
     return Epoch(batches)
@@ -185,15 +188,23 @@ def plan_epoch(loader: Any) -> Epoch:
         shuffled = first != second
         note = ""
         if type(sampler) is BatchSampler and sampler.drop_last:
-            # The inner sampler yields all indices, including those of the dropped batch.
+            index_sampler = sampler.sampler  # It also yields the indices of the dropped batch.
             if shuffled:  # each epoch drops other samples, so training would see all of them
-                first = _draw(sampler.sampler)
-                second = _draw(sampler.sampler)
-            elif dropped := len(_draw(sampler.sampler).indices) - len(first.indices):
+                first = _draw(index_sampler)
+                second = _draw(index_sampler)
+            elif dropped := len(_draw(index_sampler).indices) - len(first.indices):
                 note = f"the DataLoader omits its last {dropped:,} samples (drop_last=True)"
+    if shuffled or has_default_collate(loader):
+        return _sorted_epoch(first, second, batch_size, note)
     # The result of a custom `collate_fn` may depend on the batches, so fixed ones are kept.
-    if not shuffled and not has_default_collate(loader):
-        return Epoch(first.batches, note)
+    return Epoch(first.batches, note)
+
+
+def _sorted_epoch(first: Epoch, second: Epoch, batch_size: int, note: str) -> Epoch:
+    """Sort the indices of the `first` epoch and divide them into new batches.
+
+    If the `second` epoch visits other samples, a warning about that replaces `note`.
+    """
     indices = sorted(first.indices)
     if indices != sorted(second.indices):
         note = (
@@ -214,7 +225,7 @@ def collate(loader: Any, batches: list[list[Any]]) -> list[Any]:
         raw = [loader.dataset[index] for index in batch]
         if has_default_collate(loader):
             items += raw
-        elif loader.batch_sampler is None:
+        elif loader.batch_sampler is None:  # With batch_size=None, `collate_fn` gets single items.
             items += map(loader.collate_fn, raw)
         else:
             collated = loader.collate_fn(raw)
@@ -254,7 +265,8 @@ def are_columns(values: Sequence[Any], count: int) -> bool:
     """Return whether `values` has an array of `count` samples per input, not one per sample."""
     if not values or not all(getattr(value, "ndim", 0) and len(value) == count for value in values):
         return False
-    # With as many arrays as samples, only different numbers of axes show that they are inputs.
+    # With 8 samples, two arrays of length 8 are two inputs. Eight such arrays could also be the
+    # samples themselves, so they count as inputs only if their numbers of axes differ.
     return len(values) != count or len({value.ndim for value in values}) > 1
 
 

@@ -54,14 +54,19 @@ CHOICES = {
 }
 """The options that make up a rule; each can be overridden individually.
 
-accept: of the feasible partitions, `first` takes the smallest S, `score` the lowest mean of (28),
-`cycle` the lowest right-hand side of (33); ties go to the smallest S.
-split: `cut`, `maxmin`, see `Partitions.split`.
-order: `literal` is Algorithm 2; `cure` splits the cluster of lowest Φ among those below their
-threshold. If there is none, it stops (accept `first`) or continues with Algorithm 2 to produce
-more feasible candidates.
-threshold: `plain` (37) or `with_tau_a`.
-threshold_size: ⌊N/S⌋ of the `network` or N_s of the `cluster`.
+A partition is feasible if every cluster reaches its conductance threshold.
+
+accept: which feasible partition is selected. Ties go to the smallest S.
+    "first" takes the smallest S, "score" the lowest mean of the clusters' bounds (28), and "cycle"
+    the lowest bound for a whole cycle (33).
+split: where a cluster is cut.
+    "cut" takes the weakest connection, and "maxmin" maximizes the conductance of the worse half.
+order: which cluster is split next.
+    "literal" follows Algorithm 2. "cure" takes the cluster of lowest Φ among those below their
+    threshold. If there is none, it stops under accept="first", and otherwise follows Algorithm 2.
+threshold: "plain" is (37), and "with_tau_a" multiplies its gradient bound B by `tau_a`.
+threshold_size: the cluster size in (37), which is the mean ⌊N/S⌋ for "network", and the cluster's
+    own size for "cluster".
 """
 COLUMNS = (
     "S",
@@ -162,14 +167,17 @@ def _candidates(
     Return a dict for each intermediate clustering, with its clusters, conductances and score.
     """
     current, isolated = partitions.start()  # the connected components, and clients without links
-    counted = sum(len(part.devices) for part in current)  # the clients that are not isolated
+    linked_count = sum(len(part.devices) for part in current)  # the clients that are not isolated
     singletons = [partitions.part((device,)) for device in isolated]
     # Lazy mixing halves every link's weight, and so the conductance; the scale undoes that.
     scale = 2.0 if partitions.lazy else 1.0
     score = cycle_score if options["accept"] == "cycle" else stationarity_score
+    stops_when_feasible = options["order"] == "cure" and options["accept"] == "first"
     rows: list[dict[str, Any]] = []
     while current:
-        thresholds = [threshold(inputs, len(p.devices), counted, len(current)) for p in current]
+        thresholds = [
+            threshold(inputs, len(p.devices), linked_count, len(current)) for p in current
+        ]
         passing = [
             _meets_threshold(part, limit, scale)
             for part, limit in zip(current, thresholds, strict=True)
@@ -186,24 +194,38 @@ def _candidates(
             }
         )
         if any(len(part.devices) == 1 for part in current):
-            break  # Φ = 0: this and all later partitions are infeasible.
-        if all(passing) and (options["order"], options["accept"]) == ("cure", "first"):
+            break  # A single client has Φ = 0, so this and all later partitions are infeasible.
+        if all(passing) and stops_when_feasible:
             break
-        # Split one cluster. Rounding makes conductances that differ only by noise tie.
-        ascending = sorted(current, key=lambda part: (round(part.phi, 12), part.devices[0]))
-        failing = {
-            part.devices for part, passes in zip(current, passing, strict=True) if not passes
-        }
-        if options["order"] == "cure" and failing:
-            to_split = next(part for part in ascending if part.devices in failing)
-            halves = partitions.split(to_split, options["split"])
-        else:
-            to_split, halves = _algorithm2(partitions, inputs, options["split"], ascending, counted)
-        current = sorted(
-            [*(part for part in current if part is not to_split), *halves],
-            key=lambda part: part.devices[0],
-        )
+        current = _split_one(partitions, inputs, options, current, passing, linked_count)
     return rows
+
+
+def _split_one(
+    partitions: Partitions,
+    inputs: ScoreInputs,
+    options: dict[str, str],
+    current: list[Subgraph],
+    passing: list[bool],
+    linked_count: int,
+) -> list[Subgraph]:
+    """Return the next clustering, in which two halves replace one of the `current` clusters.
+
+    `passing` says whether each cluster reaches its threshold, and `linked_count` is the number of
+    clients in all of them.
+    """
+    # Rounding makes conductances that differ only by noise tie.
+    ascending = sorted(current, key=lambda part: (round(part.phi, 12), part.devices[0]))
+    failing = {part.devices for part, passes in zip(current, passing, strict=True) if not passes}
+    if options["order"] == "cure" and failing:
+        to_split = next(part for part in ascending if part.devices in failing)
+        halves = partitions.split(to_split, options["split"])
+    else:
+        to_split, halves = _algorithm2(
+            partitions, inputs, options["split"], ascending, linked_count
+        )
+    unsplit = [part for part in current if part is not to_split]
+    return sorted([*unsplit, *halves], key=lambda part: part.devices[0])
 
 
 def _algorithm2(
@@ -211,7 +233,7 @@ def _algorithm2(
     inputs: ScoreInputs,
     split: str,
     ascending: list[Subgraph],
-    counted: int,
+    linked_count: int,
 ) -> tuple[Subgraph, tuple[Subgraph, Subgraph]]:
     """Return the next cluster to split and its halves, by Algorithm 2 of the SSD-FL paper.
 
@@ -220,19 +242,20 @@ def _algorithm2(
     """
     scale = 2.0 if partitions.lazy else 1.0  # Lazy mixing halves the conductance.
     for part in ascending:
-        pieces = partitions.split(part, split)
-        limits = (threshold(inputs, len(p.devices), counted, len(ascending)) for p in pieces)
+        halves = partitions.split(part, split)
+        limits = (threshold(inputs, len(p.devices), linked_count, len(ascending)) for p in halves)
         if all(
-            scale * p.phi >= limit - TIE_TOLERANCE for p, limit in zip(pieces, limits, strict=True)
+            scale * p.phi >= limit - TIE_TOLERANCE for p, limit in zip(halves, limits, strict=True)
         ):
-            return part, pieces
+            return part, halves
     return ascending[0], partitions.split(ascending[0], split)
 
 
 def _meets_threshold(part: Subgraph, limit: float, scale: float) -> bool:
     """Return whether a cluster is connected well enough: `scale` × its conductance ≥ `limit`.
 
-    If the conductance is only estimated, the spectral gap must also satisfy SSD-FL's Eq. 35.
+    If the conductance is only estimated, the spectral gap 1 − `lambda2`, scaled likewise, must also
+    reach `limit`² / 2 (SSD-FL's Eq. 35).
     """
     if scale * part.phi < limit - TIE_TOLERANCE:
         return False
@@ -251,26 +274,27 @@ def _select(
     warnings = []
     if isolated:
         warnings.append(f"{len(isolated)} isolated device(s): each is a cluster of its own")
-    # This default applies if there are no candidates, because no client has a link.
-    best: dict[str, Any] = {"clusters": [[device] for device in isolated]}
     feasible = [row for row in rows if row["feasible"]]
-    if rows and not feasible:
+    best: dict[str, Any]
+    if not rows:  # No client has a link.
+        best = {"clusters": [[device] for device in isolated]}
+    elif not feasible:
         best = max(rows, key=lambda row: (round(min(row["conductances"]), 12), -row["S"]))
         warnings.append(
             f"no partition reaches its conductance threshold ({rows[0]['thresholds'][0]:.3g} at "
             f"{rows[0]['S']} clusters), so the clustering whose worst cluster is best connected "
             "is used"
         )
-    elif rows:
+    elif options["accept"] == "first":
         best = feasible[0]
-        if options["accept"] != "first":
-            lowest = min(row["score"] for row in feasible)
-            best = next(row for row in feasible if row["score"] <= lowest * (1 + TIE_TOLERANCE))
-            if math.isinf(lowest):
-                warnings.append(
-                    "the convergence bound is infinite for every feasible partition, so the one "
-                    "with the fewest clusters is used; a lower learning rate can make it finite"
-                )
+    else:
+        lowest = min(row["score"] for row in feasible)
+        best = next(row for row in feasible if row["score"] <= lowest * (1 + TIE_TOLERANCE))
+        if math.isinf(lowest):
+            warnings.append(
+                "the convergence bound is infinite for every feasible partition, so the one "
+                "with the fewest clusters is used; a lower learning rate can make it finite"
+            )
     for line in warnings:
         log.info("cluster formation: %s", line)
     for row in rows:
@@ -281,6 +305,7 @@ def _select(
 
 
 def _rules(rule: str, changes: dict[str, str]) -> dict[str, str]:
+    """Return the value of every option in `CHOICES`: that of `rule`, unless `changes` has one."""
     if rule not in RULES:
         raise ValueError(
             f"rule={rule!r}: this clustering rule is unknown; choose from {', '.join(RULES)}"
