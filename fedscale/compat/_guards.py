@@ -20,7 +20,8 @@ from fedscale.engine.errors import DenseLayoutError
 from fedscale.local.clients import Near
 from fedscale.payload import Payload
 
-# Attributes that follow the order of `senders`, where a rule may expect the order of client IDs.
+# These attributes of `Near` are always hidden. They follow the order of `senders`, where a rule may
+# expect the order of client IDs.
 _SENDER_AXIS = frozenset(
     {"received", "weights", "heard", "reported", "senders", "one", "sender_indices"}
 )
@@ -50,6 +51,7 @@ class _Guard:
     """
 
     def __init__(self, clients: Any, hidden: Set[str]) -> None:
+        """Wrap `clients`, whose `part` is the custom component that the errors name."""
         # `vars` bypasses `__setattr__`, which refuses all assignments.
         vars(self).update(_clients=clients, _hidden=hidden)
 
@@ -77,7 +79,8 @@ class GuardedNear(_Guard):
     """
 
     def __init__(self, neighbourhood: Near) -> None:
-        hidden = _CLIENT_DATA | _CLIENT_STATE if neighbourhood.on_server else {"loss"}
+        # In gossip, the aggregating clients may read their own data and state, but not `loss`.
+        hidden = (_CLIENT_DATA | _CLIENT_STATE) if neighbourhood.on_server else {"loss"}
         super().__init__(neighbourhood, _SENDER_AXIS | hidden)
 
     @property
@@ -87,9 +90,10 @@ class GuardedNear(_Guard):
         In gossip, reading this raises DenseLayoutError, because only the neighbours' losses are
         known.
         """
-        received = self.__getattr__("loss")
-        losses = received.new_zeros(self.run.data.clients)
-        losses[self._clients.senders] = received
+        # This property bypasses `__getattr__`, so it calls that check for hidden names itself.
+        sender_losses = self.__getattr__("loss")
+        losses = sender_losses.new_zeros(self.run.data.clients)
+        losses[self._clients.senders] = sender_losses
         return losses
 
     def mean(self, values: Payload | None = None, by: torch.Tensor | None = None) -> Payload:
@@ -108,6 +112,6 @@ class GuardedNear(_Guard):
                 )
             values = Payload(values).at(senders)
         if by is not None:
-            # The factors become (aggregating clients, senders).
+            # Broadcast to (aggregating clients, all clients), then keep the senders' columns.
             by = torch.as_tensor(by).expand(len(self._clients.ids), population)[:, senders]
         return Payload(self._clients.mean(values, by))

@@ -90,6 +90,7 @@ class Checkpointer:
         return [self.pool.get(answer) for answer in answers]
 
     def _inventories(self, mark_saved: bool) -> list[Inventory]:
+        """Return each worker's inventory. With `mark_saved`, it then forgets what has changed."""
         return self._call_all("inventory", mark_saved)
 
     def payload(self) -> PopulationPayload:
@@ -97,6 +98,7 @@ class Checkpointer:
         return self._payload(self._inventories(mark_saved=False), only_changed=False)
 
     def _payload(self, inventories: Sequence[Inventory], only_changed: bool) -> PopulationPayload:
+        """Fetch the shared arrays now, and the clients' own rows when the result is read."""
         pool = self.pool
         shared: Block = {}
         for index, inventory in enumerate(inventories):
@@ -109,7 +111,8 @@ class Checkpointer:
                 for ids in split_into_shards(clients, inventory.row_bytes):
                     yield pool.get(pool.call(index, "read", ids))
 
-        return PopulationPayload(self.layout[-1].stop, shared, shards)
+        num_clients = self.layout[-1].stop
+        return PopulationPayload(num_clients, shared, shards)
 
     def save(
         self,
@@ -131,10 +134,10 @@ class Checkpointer:
         saved = Checkpoint(
             round,
             payload,
-            past,
-            samples,
-            client_stats,
-            simulation=simulation or {},
+            past,  # the run's history, such as its start time and library versions
+            samples,  # the description of the data that is needed to rebuild the model
+            client_stats,  # every client's numbers of samples and labels
+            simulation=simulation or {},  # the simulated clock and the stale models still in use
             is_best=is_best,
         )
         # `Shards.rows` maps the existing files to their sizes; a rewrite keeps none of them.
@@ -142,7 +145,7 @@ class Checkpointer:
         self.shards = checkpoint.write(*self.location, saved, kept_shards)
 
     def _can_append(self, inventories: Sequence[Inventory]) -> bool:
-        """Return whether the shards exist, and would be mostly current with the changes added."""
+        """Return whether shards exist, and less than half would be outdated after appending."""
         if any(inventory.dropped for inventory in inventories):
             return False
         current_bytes = 0

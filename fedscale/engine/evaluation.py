@@ -9,6 +9,11 @@ The clients' models are usually evaluated together, as a `Block` of arrays with 
 run's `Algorithm` (a method in ordinary PyTorch) may instead choose an `nn.Module` for each client,
 which `module_of` returns. Unseen clients never train. Natural clients are those that the dataset
 itself defines. Models are ragged if they differ in size, such as in their number of prompts.
+
+The `ModelReader` gets the models from a `store`, which keeps one `shared` model and the rows of the
+clients that differ from it. Its `eval_parameters` returns the parameters that replace the stored
+ones in evaluation, such as Ditto's personal model or a closed-form classifier; most methods have
+none. `model_entries` selects a block's parameters and buffers, without the method's other state.
 """
 
 from __future__ import annotations
@@ -101,6 +106,11 @@ class Evaluator:
     Attributes:
         held_out: scores each client on its own samples under `data.local_test`; otherwise None.
         personal: whether the models are personal, so that `data.local_test` skips the global test.
+        algorithm: calls the hooks of the run's `Algorithm`; None if the run has none.
+        module_of: maps a client ID to the module that the algorithm chooses for it, and to the
+            `Activity` of that hook call. It is None if stacked parameters are evaluated instead.
+        tests: the test samples of this round.
+        weights: each text's token count relative to the mean; None if all samples count equally.
     """
 
     def __init__(
@@ -136,7 +146,7 @@ class Evaluator:
             self.module_of = algorithm.evaluation(round, self._state_of)
 
         self.tests = self._test_samples(inputs, labels, use_all=self.is_last or uses_all_samples)
-        self.weights = None  # Texts are weighted by their token counts.
+        self.weights = None
         counts = self.run.task.targets_per_sample(self.tests.labels)
         if counts is not None:
             self.weights = (counts.double() / counts.double().mean()).numpy()
@@ -181,22 +191,23 @@ class Evaluator:
         is_ragged = blocks.is_ragged(store.shared)
         all_equal = reader.all_equal and len(ids) > 0
 
+        # Clients that all use the shared model form one group, for which a single row is read.
         chunks = [ids] if all_equal else self.context.chunks(ids, store.row_bytes)
         for chunk in chunks:
             read_ids = chunk[:1] if all_equal else chunk
             block = store.read(read_ids, reader.names)
-            deployed = reader.eval_parameters(read_ids, block)
+            eval_overrides = reader.eval_parameters(read_ids, block)
             if self.module_of:
                 reports += [self._module_report(client, summary) for client in chunk.tolist()]
             else:
-                report = self._stacked_report(chunk, model_entries(block | deployed))
-                report["notes"] |= self._hook_columns(chunk, block | deployed, all_equal)
+                report = self._stacked_report(chunk, model_entries(block | eval_overrides))
+                report["notes"] |= self._hook_columns(chunk, block | eval_overrides, all_equal)
                 reports.append(report)
             # The consensus metrics compare the prompts, and need the true lengths of padded ones.
             names = model_entries(block) if is_ragged else block.keys() & {"prompts"}
             summary.prompts.append(as_rows({name: block[name] for name in names}, chunk))
-            if overrides_hook(self.run.head, "measure"):
-                summary.deployed.append(as_rows(deployed, chunk))
+            if overrides_hook(self.run.head, "measure"):  # It compares the clients' classifiers.
+                summary.deployed.append(as_rows(eval_overrides, chunk))
 
         if all_equal:
             summary.shared_score = float(reports[0]["score"][0])
@@ -211,7 +222,7 @@ class Evaluator:
         clients' models. `ids` lists the evaluated clients.
         """
         store = self.reader.store
-        one_client = np.arange(1)
+        one_client = np.arange(1)  # The averaged model is passed to hooks as that of client 0.
         all_equal = all(summary.shared_score is not None for summary in summaries)
         prompts = _gather(ids, (summary.prompts for summary in summaries))
         result: dict[str, Any] = metrics.consensus_metrics(prompts) | {"head_error": None}
@@ -233,24 +244,31 @@ class Evaluator:
         deployed = _gather(ids, (summary.deployed for summary in summaries))
         result |= self.run.head.measure(blocks.views(deployed), blocks.views(eval_overrides))
 
+        # After the last round, an algorithm gets warnings about tensors that it left untrained.
         outcome = Outcome.combine(summary.outcome for summary in summaries)
         if self.algorithm and self.is_last:
             checker = self.algorithm.outcomes
-            if not self.module_of:
+            if not self.module_of:  # Otherwise, `_module_report` has recorded the changes.
                 state = self.algorithm.models.state_dict(mean | eval_overrides)
                 outcome.evaluated = checker.changes(state)
             result["warnings"] = checker.warnings(outcome)
 
+        # Finally, the averaged model is scored on the test set and on the unseen clients.
         if self.module_of:
             model = self._stacked(mean | eval_overrides) if self._is_trained(mean) else None
             return result | self._module_metrics(model, outcome.evaluated)
         if all_equal and not self.held_out:  # The clients' score is that of the averaged model.
             return result | self.shared_metrics(None) | {"averaged": summaries[0].shared_score}
         if self.held_out and self.personal:  # Unseen clients have no personal model.
-            reader = ModelReader(self.context, store)
-            reader.hooks = [part for part in reader.hooks if part is not self.run.local]
-            eval_overrides = reader.eval_parameters(one_client, mean)
+            eval_overrides = self._reader_without_personal().eval_parameters(one_client, mean)
         return result | self.shared_metrics(self._stacked(mean | eval_overrides))
+
+    def _reader_without_personal(self) -> ModelReader:
+        """Return a reader in which the local update rule does not substitute a personal model."""
+        reader = ModelReader(self.context, self.reader.store)
+        # `hooks` lists the components whose `eval_parameters` the reader calls.
+        reader.hooks = [part for part in reader.hooks if part is not self.run.local]
+        return reader
 
     def _combined_moments(self, summaries: Sequence[Summary], shared: Block) -> Moments:
         """Return the mean and variance of the models of all honest clients.
@@ -306,17 +324,18 @@ class Evaluator:
                 result["unseen"] = self.held_out.unseen_score(lambda _: model)
         return result
 
-    def _module_metrics(self, model: Models | None, seen: Changes) -> dict[str, Any]:
+    def _module_metrics(self, model: Models | None, trained_changes: Changes) -> dict[str, Any]:
         """Return `shared_metrics` for an algorithm that chooses each client's module.
 
         Unseen clients have no score if they get the initial value of a tensor that the other
-        clients have trained, according to `seen`.
+        clients have trained. `trained_changes` says which tensors those clients have changed.
         """
         untrained: list[str] = []
 
         def unseen_model(client: int) -> Models:
             chosen, activity = self._module_of_client(client)
-            untrained.extend(left_untrained(self._changed_tensors(chosen, activity), seen))
+            changes = self._changed_tensors(chosen, activity)
+            untrained.extend(left_untrained(changes, trained_changes))
             return chosen
 
         result = self.shared_metrics(model, unseen_model)
@@ -325,6 +344,7 @@ class Evaluator:
         return result
 
     def _changed_tensors(self, model: ModuleModel, activity: Activity) -> Changes:
+        """Return how the tensors of a client's module differ from their initial values."""
         assert self.algorithm is not None
         return self.algorithm.outcomes.changes(model.module.state_dict(), activity.new_models)
 
@@ -369,7 +389,9 @@ class Evaluator:
             batch_size=self._batch_size,
         )
 
-    def _hook_columns(self, ids: np.ndarray, block: Block, equal: bool) -> dict[str, np.ndarray]:
+    def _hook_columns(
+        self, ids: np.ndarray, block: Block, all_equal: bool
+    ) -> dict[str, np.ndarray]:
         """Return the columns of an algorithm's `metrics` for the models in `block`."""
         if self._metrics_hook is None:
             return {}
@@ -380,7 +402,7 @@ class Evaluator:
             rows = {name: values[place:] for name, values in stacked.items()}
             return models.copy(models.state_dict(rows))  # `state_dict` reads the first row.
 
-        return self._metrics_hook.columns(ids, model_of, is_shared=equal and not self.held_out)
+        return self._metrics_hook.columns(ids, model_of, is_shared=all_equal and not self.held_out)
 
     def _module_report(self, client: int, summary: Summary) -> dict[str, Any]:
         """Return the test metrics of the module that an algorithm chooses for one client."""
@@ -408,7 +430,8 @@ class Evaluator:
         """Return what each of an algorithm's clients logged when it last trained, or NaN."""
         columns: dict[str, np.ndarray] = {}
         if self.algorithm and (stored := self.reader.store.rows(ids, [LOGS])):
-            for client, row in zip(*stored[LOGS], strict=True):
+            clients, encoded_logs = stored[LOGS]
+            for client, row in zip(clients, encoded_logs, strict=True):
                 for name, value in self.algorithm.hooks.decode(row).items():
                     columns.setdefault(name, np.full(len(ids), np.nan))[ids == client] = value
         return columns
@@ -424,6 +447,8 @@ class Evaluator:
 
     def _stacked_report(self, ids: np.ndarray, models: Block) -> dict[str, Any]:
         """Return the test metrics of a group of clients, evaluating identical models only once."""
+        # An array with a single row is shared by all clients. Of the others, `distinct` indexes one
+        # row per distinct model, and `which` gives each client's position in `distinct`.
         private = {name: rows for name, rows in models.items() if len(rows) > 1}
         if private:
             distinct, which = find_distinct_models(private)
@@ -470,9 +495,11 @@ class Evaluator:
         if self.weights is None:
             local_score = self._local_scores(ids, sample_scores, which)
         else:
+            # A weighted mean is the mean of the weighted scores divided by the mean of the weights.
             local_score = self._local_scores(ids, sample_scores * self.weights, which)
             local_score /= self._local_scores(ids, self.weights[None], np.zeros_like(which))
-            # Linearize the ratio of sums, for its confidence interval.
+            # The confidence interval needs per-sample values whose plain mean is `score`, so the
+            # weights scale each sample's deviation from it (the delta method for a ratio).
             sample_scores = score[:, None] + (sample_scores - score[:, None]) * self.weights
         clients_per_model = np.bincount(which)
         report = {
@@ -543,4 +570,5 @@ class Evaluator:
 
 
 def _gather(ids: np.ndarray, per_worker: Iterable[list[Rows]]) -> Block:
+    """Join the rows from all workers into one block with a row for each client in `ids`."""
     return assemble({}, ids, [rows for chunks in per_worker for rows in chunks])

@@ -147,14 +147,19 @@ def train(
         names = list(payload.trained)
     start = Payload({name: payload[name] for name in names})
     rates = learning_rates(local, names, round, context)
-    if context and context.step.wave:  # A client that trains again in a round gets new batches.
+    # `wave` counts a round's exchanges or batches of asynchronous updates from 0. Each later one is
+    # seeded with its own number, so that a client that trains again gets new mini-batches.
+    if context and context.step.wave:
         round = context.step.seed_round
     streams = client_streams(seed, "batches", round, clients)
+    # `schedule` has the sample indices of every step, and `load` returns their inputs and labels.
     schedule, load = plan_batches(data, active, local, streams, context)
-    # Padding affects rounding, so it must not depend on which clients train together.
-    largest = context._unrestricted.max_samples if context else 0
-    width = min(local.batch_size, max(schedule.largest, largest))
-    # The loss's reference models, such as a teacher, are reordered with the clients' state.
+    # Padding affects rounding, so it must not depend on which clients train together. It follows
+    # the largest client of the whole run, whose size a private run shows only in `_unrestricted`.
+    max_samples = context._unrestricted.max_samples if context else 0
+    width = min(local.batch_size, max(schedule.largest, max_samples))
+    # `beside` returns the loss's reference models, such as a teacher. As entries of the payload,
+    # they are reordered with the clients' state.
     if loss:
         payload |= loss.beside()
     moments = Payload(memory or optimizer.init(start, context))
@@ -162,7 +167,9 @@ def train(
         payload[DRAWS] = _dropout_seeds(seed, round, clients)
 
     training: PlainTraining | _BatchedTraining
-    if path := getattr(learner, "_plain", None):
+    if path := getattr(learner, "_plain", None):  # It lends each client a real `nn.Module`.
+        # A user's correction may expect the rows of all clients, so they must step together.
+        has_custom_correction = correct is not None and (context is None or context._is_custom)
         training = PlainTraining(
             path=path,
             schedule=schedule,
@@ -172,7 +179,7 @@ def train(
             correct=correct,
             loss=loss,
             chunk=chunk,
-            in_step=correct is not None and (context is None or context._is_custom),
+            in_step=has_custom_correction,
         )
     else:
         training = _BatchedTraining(
@@ -200,6 +207,7 @@ def _train_sorted(
     schedule = training.schedule
     steps = torch.from_numpy(schedule.steps)
     is_sorted = (np.diff(schedule.order) > 0).all()
+    # With None, `_select` copies the rows without reordering them.
     order = None if is_sorted else torch.from_numpy(schedule.order)
     state = _select(payload, order)
     for name in moments:  # Replace them one by one, which frees the initial tensors.
@@ -250,7 +258,11 @@ class _BatchedTraining:
         aligned: Mapping[str, Payload | Tensor],
         previous_steps: Tensor,
     ) -> Tensor:
-        """Update `state` and `moments` in place, and return the sum of each client's losses."""
+        """Update `state` and `moments` in place, and return the sum of each client's losses.
+
+        All arguments have one row per client, in the order of the schedule. `previous_steps` counts
+        the optimizer's steps before this round.
+        """
         device = next(iter(state.values())).device
         batches = self._batches(device)
         if self._may_fuse_steps():
@@ -262,7 +274,7 @@ class _BatchedTraining:
         has_earlier_steps = bool(previous_steps.any())
         losses = torch.zeros(len(previous_steps), device=device)
         for step, batch in enumerate(batches, 1):
-            _, _, counts = batch
+            _, _, counts = batch  # the batch size of each client that is still training
             unfinished = slice(len(counts))
             current = state.at(unfinished)
             params = Payload({name: current[name] for name in self.rates})
@@ -273,10 +285,12 @@ class _BatchedTraining:
                 arguments = {name: _select(value, unfinished) for name, value in aligned.items()}
                 grads = Payload(self.correct(grads, params, **arguments))
             grads = optimizer.decayed(params, grads)
-            count: int | Tensor = step
+            step_count: int | Tensor = step
             if has_earlier_steps:
-                count = (previous_steps[unfinished] + step).to(device, non_blocking=True)
-            optimizer._update_in_place(params, grads, moments.at(unfinished), self.rates, count)
+                step_count = (previous_steps[unfinished] + step).to(device, non_blocking=True)
+            optimizer._update_in_place(
+                params, grads, moments.at(unfinished), self.rates, step_count
+            )
             losses[unfinished] += loss
             del grads  # Free the memory for the next step's gradients.
         return losses
@@ -287,10 +301,11 @@ class _BatchedTraining:
             yield inputs.to(device), labels.to(device), counts
 
     def _may_fuse_steps(self) -> bool:
-        """Return whether `Learner._sgd_steps` would take the same steps as the general loop."""
+        """Return whether the learner's own SGD loop, `_sgd_steps`, can replace the general one."""
         if not is_plain_sgd(self.optimizer) or self.correct or self.loss or self.chunk:
             return False
-        # An inherited `_sgd_steps` would bypass an override of `gradients`.
+        # An inherited `_sgd_steps` would bypass an override of `gradients`, so the instance or
+        # class that supplies `gradients` must also define `_sgd_steps`.
         for owner in (self.learner, *type(self.learner).__mro__):
             if "gradients" in vars(owner):
                 return "_sgd_steps" in vars(owner)

@@ -42,43 +42,53 @@ def update_warnings(client: Client, sent: bool, is_unchanged: bool) -> list[str]
     Args:
         client: the client, after the call.
         sent: whether its update has a "model".
-        is_unchanged: whether that is the received one, and the client's work reaches no other hook.
+        is_unchanged: whether that model equals the received one, and the client has not left its
+            step to a later hook either.
     """
     run: Any = client.config
     # The activity counts the samples, batches, optimizers and backward passes of this call.
     activity = client._activity
     local = run.local
-    is_trained = bool(activity.optimizers) or activity.meter.passes
     # `position.batch` numbers the round's mini-batches from 1 under regime.mix_after=batch, and is
     # otherwise 0. `position.exchanges` is the number of exchanges per round or mini-batch.
     position = client._step._position
-    # One of several exchanges may well compute only a gradient.
-    if not activity.samples or not (sent or (is_trained and position.exchanges == 1)):
+    has_gradients = bool(activity.optimizers) or activity.meter.passes
+    # The warnings concern training. With several exchanges, a call that sends no model may well
+    # compute only a gradient, so it does not count as training.
+    is_training = sent or (has_gradients and position.exchanges == 1)
+    if not activity.samples or not is_training:
         return []
+
     own_loop = not activity.losses  # Only `client.train` records losses.
     num_samples = client.num_samples
+    has_read_one_epoch_at_most = activity.samples <= num_samples
+    has_read_whole_epoch = activity.samples >= num_samples
     sample_limit = local.steps * local.batch_size  # 0 for no limit
+    limit_allows_second_epoch = not 0 < sample_limit <= num_samples
+    limit_shortens_first_epoch = 0 < sample_limit < num_samples
     # A loss of zero leaves nothing to learn, as with a balanced softmax over a single class.
     is_fitted = not own_loop and max(map(abs, activity.losses)) < 1e-6
-    # Each warning maps to whether it applies. The client sets `_has_drawn_batch` when it loads the
-    # current mini-batch. `has_new_moments` means that an optimizer of the user's has started from
-    # an empty state.
+    # The client gets this attribute when it loads the current mini-batch.
+    has_drawn_current_batch = "_has_drawn_batch" in vars(client)
+
+    # Each warning maps to whether it applies.
     mistakes = {
         f"local.epochs={local.epochs}, but client_update() reads its data only once; repeat its "
         "loop client.config.local.epochs times, or set local.epochs=1": (
             own_loop
             and local.epochs > 1
-            and activity.samples <= num_samples
-            and not 0 < sample_limit <= num_samples
+            and has_read_one_epoch_at_most
+            and limit_allows_second_epoch
         ),
         f"local.steps={local.steps}, but client_update() reads more batches; use client.train(), "
         "or stop its loop after client.config.local.steps steps": (
-            own_loop and 0 < sample_limit < num_samples <= activity.samples
+            own_loop and limit_shortens_first_epoch and has_read_whole_epoch
         ),
         "regime.mix_after=batch, but client_update() trains on other batches than the current "
         "one; call client.loader() without arguments, or client.train() without a loader": (
-            position.batch and "_has_drawn_batch" not in vars(client) and activity.batches > 1
+            position.batch and not has_drawn_current_batch and activity.batches > 1
         ),
+        # `has_new_moments` means that an optimizer of the user's has started from an empty state.
         LOST_MOMENTUM: position.batch > 1 and activity.has_new_moments,
         "client_update() returned the weights that it received; return the state_dict() of the "
         "model that it trained": is_unchanged and not is_fitted,
@@ -88,6 +98,7 @@ def update_warnings(client: Client, sent: bool, is_unchanged: bool) -> list[str]
 
 def structure(model: nn.Module) -> dict[str, Any]:
     """Return what defines a model's layers besides their tensors: classes, options and hooks."""
+    # The keys are phrases for the warning, such as "server.model.0.p" or "a hook of server.model".
     found: dict[str, Any] = {}
     for path, layer in model.named_modules(prefix="server.model"):
         found[path] = type(layer)

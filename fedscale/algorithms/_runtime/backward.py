@@ -11,6 +11,10 @@ A pass is counted in three steps. `_call_module` passes each outermost module ca
 `BackwardMeter.watch`, which hooks the autograd nodes of its outputs. During the backward pass,
 these hooks (`_reach`) mark the call as reached. `_run_backward` then adds up the batch sizes of the
 reached calls in `count_pass`.
+
+A model that calls no modules, but functions such as `F.linear`, needs a fallback. Its batch size is
+read from the gradients of its first layers, which are those whose inputs are data. If it has no
+such layers either, it is assumed to process the batch that was loaded last.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ _INPUT_POSITIONS = {"AddmmBackward0": 1, "MmBackward0": 0, "ConvolutionBackward0
 
 @dataclass(eq=False, slots=True)
 class _Forward:
-    """One call of a module that no other module has made.
+    """An outermost module call, such as `model(x)`, as opposed to the calls of its layers.
 
     Attributes:
         samples: the size of its batch, or 0 if its input comes from another trainable module.
@@ -51,12 +55,15 @@ class BackwardMeter:
 
     Attributes:
         passes: the number of backward passes.
-        unclaimed: the size of the latest batch, until a module gets it. A model that has neither
-            modules nor known first layers is taken to process that batch.
-        functional_samples: the samples of the current pass in first layers, such as `F.linear`.
-        reached: the module calls through which the current backward pass has gone.
-        is_nested: whether a module or a backward pass is running.
-        first_node: the autograd node of the first trainable layer in the current module call.
+        unclaimed: the size of the batch that was loaded last, which `Activity.count` sets. It is
+            reset to 0 once a module receives data, and so a positive value enables the fallback.
+        reached: the module calls through which the current backward pass has gone, as an ordered
+            set.
+        functional_samples: the samples that the fallback has counted in the current pass.
+        is_nested: whether a module or a backward pass is running, so that a further call is not
+            an outermost one.
+        first_node: the autograd node of the earliest submodule output that needs a gradient in the
+            current module call, or None.
     """
 
     effort: Effort
@@ -100,6 +107,7 @@ class BackwardMeter:
         self.functional_samples = 0
         # Tensors that `functional_call` has derived from weights are no further weights.
         module_weights = sum([tensor.numel() for tensor in parameters.values() if tensor.is_leaf])
+        # If the modules have no weights of their own, the graph's leaf tensors are counted.
         self.count_weights(module_weights or sum(leaf.numel() for leaf in leaves_of(outputs)))
 
     def count_samples(self, count: int) -> None:
@@ -152,11 +160,12 @@ def measuring() -> Iterator[None]:
 
 
 def _call_module(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+    """Run the original `Module.__call__`, and let the meter watch an outermost call."""
     meter = _current.meter
     # A compiled function cannot take hooks, so it is counted like a model without modules.
     if meter is None or torch.compiler.is_compiling():
         return _current.call_module(module, *args, **kwargs)
-    if meter.is_nested:
+    if meter.is_nested:  # Of a submodule's call, only the output's autograd node is noted.
         outputs = _current.call_module(module, *args, **kwargs)
         if meter.first_node is None:
             meter.first_node = getattr(outputs, "grad_fn", None)
@@ -173,10 +182,12 @@ def _call_module(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
+    """Run the original backward pass, and count it unless it is nested in another call."""
     meter = _current.meter
     if meter is None or meter.is_nested:
         return _current.run_backward(outputs, *args, **kwargs)
     meter.is_nested = True  # Activation checkpointing repeats forward passes.
+    # The fallback searches the autograd graph only if no module has received the latest batch.
     layers = _first_layers(outputs) if meter.unclaimed else ()
     hooks = [node.register_prehook(meter.count_first_layer) for node in layers]
     try:
@@ -190,6 +201,7 @@ def _run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
 
 
 def _reach(forward: _Forward, gradients: Any) -> None:
+    """Mark a module call as reached; autograd calls this hook during a backward pass."""
     if _current.meter is not None:
         _current.meter.reached[forward] = None
 
@@ -207,7 +219,8 @@ def _batch_size(inputs: Any) -> int:
     # A vector of integers is taken as a batch of IDs, and a vector of floats as a single sample.
     is_batch = first.ndim > 1 or (first.ndim == 1 and not first.is_floating_point())
     size = first.shape[0] if is_batch else 1
-    # Under `vmap`, the tensor hides a further axis of samples.
+    # Under `vmap`, the tensor hides a further axis of samples. The unwrapped tensor includes that
+    # axis, so the ratio of their sizes is its length, or 1 outside `vmap`.
     return size * torch.func.debug_unwrap(first).numel() // max(1, first.numel())
 
 
@@ -241,14 +254,18 @@ def _nodes_of(outputs: Iterable[Any]) -> Iterator[Node]:
 def _first_layers(outputs: Iterable[Any]) -> list[Node]:
     """Return the nodes of the linear and convolutional layers whose inputs are data."""
     nodes = [*_nodes_of(outputs)]
-    # A linear layer folds sequences into its batch, and the view that follows it restores them.
-    views = {node.next_functions[0][0]: node for node in nodes if "ViewBackward" in node.name()}
+    # A linear layer reshapes (batch, tokens, width) to (batch · tokens, width), and a view of its
+    # output restores the batch axis. That view's gradient therefore has the true batch size.
+    # `node.next_functions[i][0]` is the node that has produced operand i of `node`.
+    view_after = {
+        node.next_functions[0][0]: node for node in nodes if "ViewBackward" in node.name()
+    }
     layers = []
     for node in nodes:
         position = _INPUT_POSITIONS.get(node.name())
         # An operand that needs no gradient, as data does not, has None in place of a node.
         if position is not None and node.next_functions[position][0] is None:
-            layers.append(views.get(node, node))
+            layers.append(view_after.get(node, node))
     return layers
 
 

@@ -5,9 +5,12 @@ several clients. Logits are computed in chunks, and only for the tokens that hav
 
 A `payload` maps names to tensors with one row per client; `payload.trained` selects the trainable
 ones. Its entry `DRAWS` has each client's dropout seed, and `PROMPT_COUNTS` each client's number of
-soft prompts if they are padded. An argument named `entries` is the payload of one pass's clients.
+soft prompts if they are padded. An argument named `params` is the payload of one pass's clients.
 In a training step, `inputs` and `labels` concatenate the clients' mini-batches, and `counts` has
-their sizes. `ahead` limits how many passes may run in parallel threads; 0 runs them serially.
+their sizes. `chunk` fixes the most sequences per pass; with None, a token limit decides.
+
+`gradients` and `evaluate` work alike: `_plan` divides the sequences into passes, `_select` takes
+the parameters of a pass's clients, and `_score` runs the model, through `_call`.
 """
 
 from __future__ import annotations
@@ -69,7 +72,7 @@ class LanguageLearner(Learner):
     """
 
     part: Any
-    """The `Language` backbone, whose module imports this one."""
+    """The `backbone.*` settings, as a `Language` component. Its module imports this one."""
     device: torch.device
     width: int
     sharing = 1  # clients per evaluation pass
@@ -89,8 +92,10 @@ class LanguageLearner(Learner):
         skeleton = library.build_skeleton(self.part.model)  # the model without weights
         # In full fine-tuning, the parameter path of each payload entry; otherwise empty.
         self.entries = full_model_entries(skeleton) if self.part.train == "all" else {}
-        # Full fine-tuning swaps the shared model's weights, so its passes cannot overlap.
-        self.ahead = 0 if self.entries else UNLIMITED_AHEAD
+        self._trains_all_weights = bool(self.entries)
+        # `ahead` limits how many passes may run in parallel threads; 0 runs them serially. Full
+        # fine-tuning swaps the shared model's weights, so its passes cannot overlap.
+        self.ahead = 0 if self._trains_all_weights else UNLIMITED_AHEAD
         self.lora = None
         if self.part.train == "lora":
             self.lora = LoRAParameters(
@@ -105,6 +110,7 @@ class LanguageLearner(Learner):
             self.width = tokens * skeleton.get_output_embeddings().weight.shape[1]
         self.pass_tokens = PASS_VALUES[hardware] // (config.hidden_size * config.num_hidden_layers)
         self.chunk_tokens = max(MIN_CHUNK_TOKENS, MAX_LOGITS[hardware] // config.vocab_size)
+        # `chunks_logits` is whether a pass computes its logits for `chunk_tokens` tokens at a time.
         # A custom loss or score needs all logits at once, so the passes must be smaller instead.
         custom_task = any(has_custom_hook(self.task, hook) for hook in ("losses", "scores"))
         self.chunks_logits = self.source.causal and not custom_task
@@ -112,14 +118,14 @@ class LanguageLearner(Learner):
             self.pass_tokens = min(self.pass_tokens, self.chunk_tokens)
 
     def _load(self) -> Any:
-        precision = "float32" if self.entries else self.precision
+        precision = "float32" if self._trains_all_weights else self.precision
         return self.part.load_model(self.source, self.weights, precision).to(self.device)
 
     @cached_property
     def shared_model(self) -> LanguageNetwork:
         """The worker's copy of the pretrained model."""
         model = self._load()
-        if not self.entries:
+        if not self._trains_all_weights:
             frozen_linear.accelerate(model)
         if self.part.gradient_checkpointing:
             layers.enable_checkpointing(model)
@@ -151,16 +157,16 @@ class LanguageLearner(Learner):
         `count`, `init` and `seed` are used only to initialize soft prompts.
         """
         if self.lora:
-            entries: Mapping[str, Tensor] = self.lora.initial
-        elif self.entries:
-            entries = {
+            params: Mapping[str, Tensor] = self.lora.initial
+        elif self._trains_all_weights:
+            params = {
                 name: self.shared_model.get_parameter(path)[None]
                 for name, path in self.entries.items()
             }
         else:
             prompts = sample_prompts(self.shared_model.model, clients, count, init, seed)
             return Payload({"prompts": prompts})
-        return Payload({name: torch.cat([value] * len(clients)) for name, value in entries.items()})
+        return Payload({name: torch.cat([value] * len(clients)) for name, value in params.items()})
 
     def gradients(
         self,
@@ -183,30 +189,30 @@ class LanguageLearner(Learner):
         )
         losses = torch.zeros(len(inputs), device=self.device)
 
-        def run(item: ForwardPass) -> tuple[ForwardPass, Payload, Tensor]:
-            entries = self._select(payload, item.clients)
-            rows = to_device(item.rows, self.device)
+        def run(planned: ForwardPass) -> tuple[ForwardPass, Payload, Tensor]:
+            params = self._select(payload, planned.clients)
+            rows = to_device(planned.rows, self.device)
             # Each pass has its own leaf tensors, so that passes can run in parallel threads.
-            leaves = Payload({name: entries[name].detach().requires_grad_() for name in grads})
-            client = item.clients[0]
-            self._seed(payload, client, offset=item.rows[0] - sum(counts[:client]))
-            tokens = inputs[rows, : item.length]
-            score = partial(self._score, entries | leaves, tokens, labels[rows], shares[rows])
-            pass_losses, _ = self._call(leaves, score)
-            return item, leaves, pass_losses
+            leaves = Payload({name: params[name].detach().requires_grad_() for name in grads})
+            client = planned.clients[0]  # With dropout, this is the only client of the pass.
+            self._seed(payload, client, offset=planned.rows[0] - sum(counts[:client]))
+            tokens = inputs[rows, : planned.length]
+            score = partial(self._score, params | leaves, tokens, labels[rows], shares[rows])
+            pass_losses, _ = self._call(leaves, score)  # This also fills each leaf's `grad`.
+            return planned, leaves, pass_losses
 
         # Dropout draws from the global generator, so its passes run one client and one at a time.
         plan = self._plan(payload, inputs, owners, chunk, separate=self.random)
         ahead = 0 if self.random else self.ahead
         with preserve_rng_state(self.device, self.random):
-            for item, leaves, loss in parallel_map(run, plan, self.device, ahead):
-                index = to_device(item.clients, self.device)
-                losses[to_device(item.rows, self.device)] = loss
+            for planned, leaves, loss in parallel_map(run, plan, self.device, ahead):
+                index = to_device(planned.clients, self.device)
+                losses[to_device(planned.rows, self.device)] = loss
                 for name in grads:
                     if (grad := leaves.pop(name).grad) is not None:
                         grads[name].index_add_(0, index, grad)
         if DRAWS in payload:
-            payload[DRAWS] += 1
+            payload[DRAWS] += 1  # The next step gets new dropout masks.
         weighted_losses = (losses * shares).split([*counts])
         return grads, torch.stack([client_losses.sum() for client_losses in weighted_losses])
 
@@ -232,22 +238,22 @@ class LanguageLearner(Learner):
         labels = labels.to(self.device)
         results = torch.zeros(2, clients, len(labels))  # losses and accuracies
 
-        def run(item: ForwardPass) -> tuple[ForwardPass, Tensor]:
-            entries = self._select(payload, item.clients)
-            rows = to_device(item.rows, self.device)
-            score = partial(self._score, entries, inputs[rows, : item.length], labels[rows])
-            return item, torch.stack(self._call(entries, score))
+        def run(planned: ForwardPass) -> tuple[ForwardPass, Tensor]:
+            params = self._select(payload, planned.clients)
+            rows = to_device(planned.rows, self.device)
+            score = partial(self._score, params, inputs[rows, : planned.length], labels[rows])
+            return planned, torch.stack(self._call(params, score))
 
         def run_all() -> None:
             # The batch is shared, so one client's plan serves every client.
             plan = list(self._plan(payload, inputs, np.zeros(len(inputs), int), chunk))
-            items = (
-                item._replace(clients=np.array([client]))
+            passes = (
+                planned._replace(clients=np.array([client]))
                 for client in range(clients)
-                for item in plan
+                for planned in plan
             )
-            for item, values in parallel_map(run, items, self.device, self.ahead):
-                results[:, int(item.clients[0]), item.rows] = values.cpu()
+            for planned, values in parallel_map(run, passes, self.device, self.ahead):
+                results[:, int(planned.clients[0]), planned.rows] = values.cpu()
 
         retry_with_smaller_passes(run_all, self.device)
         losses, accuracies = results
@@ -264,9 +270,9 @@ class LanguageLearner(Learner):
             self.shared_model.train(dropout)
 
         def run(client: int) -> Outputs:
-            entries = self._select(payload, np.array([client]))
+            params = self._select(payload, np.array([client]))
             self._seed(payload, client)
-            outputs: Outputs = self._call(entries, lambda: self._outputs(entries, inputs[client]))
+            outputs: Outputs = self._call(params, lambda: self._outputs(params, inputs[client]))
             return outputs
 
         with preserve_rng_state(self.device, dropout):
@@ -289,9 +295,9 @@ class LanguageLearner(Learner):
 
     def answer(self, payload: Payload, client: int, max_new_tokens: int) -> list[str]:
         """Generate answers to the test prompts with one client's model, using greedy decoding."""
-        entries = self._select(payload, np.array([client]))
+        params = self._select(payload, np.array([client]))
         model = self.shared_model.eval().model
-        prompts = _active_prompts(entries)
+        prompts = _active_prompts(params)
         chat = ChatFormat.choose(library.load_tokenizer(self.source), self.part.template)
         generate = partial(
             inference.generate_answers,
@@ -302,8 +308,8 @@ class LanguageLearner(Learner):
             [question.ids for question in self.questions],
             max_new_tokens=max_new_tokens,
         )
-        with layers.PassState(self._adapters(entries)).activate():
-            return [*self._call(entries, generate)]
+        with layers.PassState(self._adapters(params)).activate():
+            return [*self._call(params, generate)]
 
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
         """Prepare a saved model for inference, given one client's saved parameters (`payload`).
@@ -318,7 +324,7 @@ class LanguageLearner(Learner):
             check_shapes_match(expected, saved)
             weights = {name.removeprefix("model."): value.numpy() for name, value in fixed.items()}
             self.weights = weights or self.weights
-        elif self.entries:
+        elif self._trains_all_weights:
             self.weights = {
                 path.removeprefix("model."): payload[name][0].cpu().numpy()
                 for name, path in self.entries.items()
@@ -370,7 +376,7 @@ class LanguageLearner(Learner):
         `owners` gives each sequence's client. With `separate`, each pass contains only one client.
         """
         # Clients can share a pass only if they differ in nothing but equally shaped adapters.
-        separate |= bool(self.entries) or self.shared_model.mixes_samples
+        separate |= self._trains_all_weights or self.shared_model.mixes_samples
         separate |= any(name.startswith((BUFFERS, PROMPT_COUNTS)) for name in payload)
         lengths = (inputs >= 0).sum(1).cpu().numpy()  # padding is negative
         prompt_count = payload["prompts"].shape[1] if "prompts" in payload else 0
@@ -406,76 +412,80 @@ class LanguageLearner(Learner):
             {name: value.index_select(0, index) for name, value in payload.trained.items()}
         )
 
-    def _call(self, entries: Payload, work: Callable[[], Any]) -> Any:
+    def _call(self, params: Payload, work: Callable[[], Any]) -> Any:
         """Call the function `work`, which runs the shared model, and return its result.
 
-        In full fine-tuning, one client's weights (`entries`) replace the model's during the call.
+        In full fine-tuning, one client's weights (`params`) replace the model's during the call.
         """
-        if not self.entries:
+        if not self._trains_all_weights:
             return work()
-        weights = {path: entries[name].squeeze(0) for name, path in self.entries.items()}
+        weights = {path: params[name].squeeze(0) for name, path in self.entries.items()}
         with torch.autocast(self.device.type, torch.bfloat16, self.precision == "bfloat16"):
+            # The shared model's `forward` only calls its argument.
             return functional_call(self.shared_model, weights, (work,))
 
-    def _adapters(self, entries: Payload) -> dict[str, Any]:
-        return self.lora.adapters(entries, self.shared_model.training) if self.lora else {}
+    def _adapters(self, params: Payload) -> dict[str, Any]:
+        return self.lora.adapters(params, self.shared_model.training) if self.lora else {}
 
-    def _hidden_states(self, entries: Payload, tokens: Tensor) -> Tensor:
+    def _hidden_states(self, params: Payload, tokens: Tensor) -> Tensor:
         if self.source.causal:
             tokens = tokens[:, :-1]  # the last token is only a target
-        prompts = _active_prompts(entries)
-        return self.shared_model.hidden_states(tokens, self._adapters(entries), prompts)
+        prompts = _active_prompts(params)
+        return self.shared_model.hidden_states(tokens, self._adapters(params), prompts)
 
-    def _outputs(self, entries: Payload, tokens: Tensor) -> Outputs:
-        hidden = self._hidden_states(entries, tokens)
+    def _outputs(self, params: Payload, tokens: Tensor) -> Outputs:
+        hidden = self._hidden_states(params, tokens)
         if self.source.causal:
-            logits = self.shared_model.token_logits(hidden.flatten(0, 1), self._adapters(entries))
+            logits = self.shared_model.token_logits(hidden.flatten(0, 1), self._adapters(params))
             logits = logits.view(len(tokens), -1)
         else:
-            weight = entries["head.weight"]
-            bias = entries["head.bias"][:, None]
+            weight = params["head.weight"]
+            bias = params["head.bias"][:, None]
             hidden_by_client = hidden.unflatten(0, (len(weight), -1))
             logits = (hidden_by_client @ weight.mT + bias).flatten(0, 1)
         return Outputs(logits, hidden.flatten(1).float())
 
     def _score(
-        self, entries: Payload, tokens: Tensor, labels: Tensor, shares: Tensor | None = None
+        self, params: Payload, tokens: Tensor, labels: Tensor, shares: Tensor | None = None
     ) -> tuple[Tensor, Tensor]:
-        """Run the model with the parameters `entries`; return each sequence's loss and accuracy.
+        """Run the model with the parameters `params`; return each sequence's loss and accuracy.
 
         In training, `shares` gives each sequence's weight in its client's loss. The weighted losses
         are then backpropagated, and the token accuracy is returned as zero.
         """
         if self.source.causal:
             labels = labels[:, : tokens.shape[1] - 1]
-        if not self.chunks_logits:
-            losses = self.task.losses(self._outputs(entries, tokens).logits, labels)
+        if not self.chunks_logits:  # Only training gets here, because `evaluate` checks this too.
+            losses = self.task.losses(self._outputs(params, tokens).logits, labels)
             losses.backward(shares)
             return losses.detach(), torch.zeros_like(losses)
+
+        # From here on, `hidden` has one row for each token that has a label.
         samples, positions = (labels != NO_LABEL).nonzero().unbind(1)
-        counts = self._sample_weights(labels).clamp(min=1)
-        hidden = self._hidden_states(entries, tokens)[samples, positions]
+        token_counts = self._sample_weights(labels).clamp(min=1)
+        hidden = self._hidden_states(params, tokens)[samples, positions]
         # Each chunk is backpropagated only to `head_input`, and the transformer once at the end.
         head_input = hidden.detach().requires_grad_(shares is not None)
         losses, correct = torch.zeros(2, *labels.shape, device=self.device)
         size = pass_size(self.chunk_tokens, self.device)
         for start in range(0, len(hidden), size):
-            part = slice(start, start + size)
-            where = samples[part], positions[part]
-            logits = self.shared_model.token_logits(head_input[part], self._adapters(entries))
-            if shares is None:
+            span = slice(start, start + size)
+            where = samples[span], positions[span]
+            logits = self.shared_model.token_logits(head_input[span], self._adapters(params))
+            if shares is None:  # evaluation
                 losses[where] = F.cross_entropy(logits, labels[where], reduction="none")
                 correct[where] = (logits.argmax(1) == labels[where]).float()
             else:
-                # The backward pass of a rescaling, such as tanh, may need the original values.
+                # The logits are about to be overwritten, but the backward pass of a rescaling, such
+                # as tanh, may need their values.
                 if self.shared_model.rescales_logits:
                     logits = logits.clone()
-                weights = (shares / counts)[samples[part]]
+                weights = (shares / token_counts)[samples[span]]
                 losses[where] = _backpropagate_cross_entropy(logits, labels[where], weights)
             del logits  # free this chunk before the next one is allocated
         if head_input.grad is not None and hidden.requires_grad:
             hidden.backward(head_input.grad)
-        return losses.sum(1) / counts, correct.sum(1) / counts
+        return losses.sum(1) / token_counts, correct.sum(1) / token_counts
 
 
 def _backpropagate_cross_entropy(logits: Tensor, labels: Tensor, weights: Tensor) -> Tensor:
@@ -496,14 +506,14 @@ def _backpropagate_cross_entropy(logits: Tensor, labels: Tensor, weights: Tensor
     return (sums.log() - label_logits)[:, 0]
 
 
-def _active_prompts(entries: Payload) -> Tensor | None:
+def _active_prompts(params: Payload) -> Tensor | None:
     """Return the soft prompts among a client's parameters, or None if there are no prompts.
 
     Padding, which is added when clients have different numbers of prompts, is removed.
     """
-    prompts = entries.get("prompts")
+    prompts = params.get("prompts")
     if prompts is None or not prompts.shape[1]:
         return None
-    if PROMPT_COUNTS in entries:
-        return prompts[:, : int(entries[PROMPT_COUNTS][0])]
+    if PROMPT_COUNTS in params:
+        return prompts[:, : int(params[PROMPT_COUNTS][0])]
     return prompts

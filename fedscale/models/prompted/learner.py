@@ -144,48 +144,53 @@ class PromptLearner(Learner):
         `payload` holds the clients' stacked parameters. `inputs` and `labels` concatenate their
         batches, whose sizes are `counts`. `chunk` limits the images per forward pass.
         """
-        pad = pad or max(counts)
+        pad = pad or max(counts)  # the size to which every client's batch is padded
         chunk = chunk or _training_chunk_size(self.model, inputs, payload["prompts"].shape[1], pad)
         names = [name for name in payload if name != PROMPT_COUNTS]
         grads = Payload({name: torch.zeros_like(payload[name]) for name in names})
         losses = torch.zeros(len(counts), device=inputs.device)
-        # The vote precedes the split into chunks, which may divide a client's batch.
+        # Under `batchwise`, a client's whole batch votes on its prompts. The vote must precede the
+        # split into chunks, which may divide that batch.
         allowed = self._selectable(inputs, payload, counts, training=True)
 
-        def backward(job: tuple[slice, slice, list[int]]) -> tuple[slice, Payload, Tensor]:
+        def chunk_gradients(job: tuple[slice, slice, list[int]]) -> tuple[slice, Payload, Tensor]:
             # One chunk: its clients, its rows of `inputs`, and each client's number of these rows.
-            clients, part, sizes = job
+            clients, samples, sizes = job
             leaves = {name: payload[name][clients].detach().requires_grad_() for name in names}
             prompt_counts = (
                 payload[PROMPT_COUNTS][clients].tolist() if PROMPT_COUNTS in payload else None
             )
             features, similarity = self._features(
-                inputs[part],
+                inputs[samples],
                 leaves["prompts"],
                 sizes,
                 prompt_counts,
                 None if allowed is None else allowed[clients],
             )
+
             # Pad every client's batch to `pad` rows, so that one product applies all the heads.
-            owners, index = _padded_indices(tuple(sizes), pad, features.device)
-            rows = features.new_zeros(len(sizes) * pad, features.shape[1])
-            rows = rows.index_copy(0, index, features)
-            targets = labels.new_full((len(rows), *labels.shape[1:]), padding_label(labels))
-            targets = targets.index_copy(0, index, labels[part])
-            logits = _apply_heads(leaves, rows.view(len(sizes), pad, -1))
-            # `padded` gives the padding rows a loss of 0.
+            owners, padded_rows = _padded_indices(tuple(sizes), pad, features.device)
+            padded = features.new_zeros(len(sizes) * pad, features.shape[1])
+            padded = padded.index_copy(0, padded_rows, features)
+            targets = labels.new_full((len(padded), *labels.shape[1:]), padding_label(labels))
+            targets = targets.index_copy(0, padded_rows, labels[samples])
+            logits = _apply_heads(leaves, padded.view(len(sizes), pad, -1))
+
+            # `task.padded` returns per-sample losses, which are 0 for the padding rows.
             sample_losses = self.task.padded(logits.flatten(0, 1), targets)
             # Divide by the whole batch's size, so that the losses of its chunks add up to a mean.
             batch_sizes = on_device(tuple(counts[clients]), sample_losses.device)
             loss = sample_losses.view(len(sizes), pad).sum(1) / batch_sizes
             total = loss.sum()
-            if similarity is not None:
+            if similarity is not None:  # This term is trained, but is not in the reported loss.
                 total = total - self.pull * (similarity / batch_sizes[owners]).sum()
-            part_grads = torch.autograd.grad(total, list(leaves.values()))
-            return clients, Payload(zip(leaves, part_grads, strict=True)), loss.detach()
+            chunk_grads = torch.autograd.grad(total, list(leaves.values()))
+            return clients, Payload(zip(leaves, chunk_grads, strict=True)), loss.detach()
 
-        for clients, part_grads, loss in parallel_map(backward, chunks(counts, chunk), self.device):
-            for name, grad in part_grads.items():
+        for clients, chunk_grads, loss in parallel_map(
+            chunk_gradients, chunks(counts, chunk), self.device
+        ):
+            for name, grad in chunk_grads.items():
                 grads[name][clients] += grad
             losses[clients] += loss
         return grads, losses
@@ -239,16 +244,17 @@ class PromptLearner(Learner):
         )
 
         def features_of(job: tuple[slice, slice]) -> list[tuple[slice, int, Tensor]]:
-            part, clients = job
-            x = inputs[part].to(self.device)
+            samples, clients = job
+            x = inputs[samples].to(self.device)
             query = None
-            if self.selected:  # `inputs` appended the query as the last token
+            if self.selected:  # The method `inputs` appended the query as the last token.
                 query = x[:, -1, : self.model.width]
                 x = x[:, :-1]
+            # No prompt affects the first block's attention projections of the image tokens, so
+            # `project` appends them once for all of these clients. Wider tokens already have them.
             if x.shape[2] == self.model.width:
-                # Append the first block's queries, keys and values, which no prompt affects.
-                x = self.model.project(x)  # shared by these clients
-            rows = []
+                x = self.model.project(x)
+            results = []
             for client in range(clients.start, clients.stop):
                 active_prompts = prompts[client : client + 1, : int(prompt_counts[client])]
                 if query is not None:
@@ -258,14 +264,15 @@ class PromptLearner(Learner):
                     features = self.model.features(x, active_prompts, [len(x)])
                 if self.normalise:
                     features = normalise(features)
-                rows.append((part, client, features))
-            return rows
+                results.append((samples, client, features))
+            return results
 
-        batches = plan_evaluation_passes(
+        # Each job is a slice of the samples and a slice of the clients.
+        jobs = plan_evaluation_passes(
             len(inputs), self.scored_at_once(payload, inputs), len(prompt_counts)
         )
-        for rows in parallel_map(features_of, batches, self.device):
-            yield from rows
+        for results in parallel_map(features_of, jobs, self.device):
+            yield from results
 
     @torch.no_grad()
     def features(
@@ -276,8 +283,8 @@ class PromptLearner(Learner):
         Yield (slice of `inputs`, features). `payload` holds the clients' stacked parameters.
         """
         client_params = payload.at(slice(client, client + 1))
-        for part, _, features in self._iter_features(client_params, inputs):
-            yield part, features
+        for samples, _, features in self._iter_features(client_params, inputs):
+            yield samples, features
 
     def _features(
         self,
@@ -363,12 +370,14 @@ class PromptLearner(Learner):
         prompts = payload["prompts"]
         allowed = None
         if self.selected and PROMPT_COUNTS in payload:
-            rows = torch.arange(prompts.shape[1], device=prompts.device)
-            allowed = rows < payload[PROMPT_COUNTS].to(rows.device)[:, None]
-        if not (self.batchwise and training):
+            positions = torch.arange(prompts.shape[1], device=prompts.device)
+            allowed = positions < payload[PROMPT_COUNTS].to(positions.device)[:, None]
+        takes_vote = self.batchwise and training
+        if not takes_vote:
             return allowed
         query = inputs[:, -1, : self.model.width]
         owners, _, index = self._nearest(query, prompts, counts, allowed)
+        # `votes[client, prompt]` counts the client's images that have selected the prompt.
         votes = index.new_zeros(prompts.shape[:2])
         votes.index_put_((owners[:, None], index), index.new_ones(()), accumulate=True)
         winners = votes.argsort(dim=1, descending=True, stable=True)[:, : self.selected]
@@ -428,6 +437,7 @@ def chunks(counts: Sequence[int], size: int) -> Iterator[tuple[slice, slice, lis
     `counts` gives each client's batch size. A chunk is (client slice, sample slice, samples per
     client).
     """
+    # With counts [2, 2, 7] and size 5, the chunks have [2, 2], [5] and [2] samples per client.
     first_client = 0
     start = 0
     sizes: list[int] = []  # the samples per client in the chunk that is being filled
