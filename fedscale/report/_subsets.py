@@ -26,10 +26,12 @@ def _distinct(records: pd.DataFrame) -> list[Subset | None]:
     """Return the distinct subsets of the runs, with None for those that use the whole dataset."""
     runs = records.drop_duplicates("run_id") if "run_id" in records else records
     settings = runs.filter([*SETTINGS]).astype(object)
-    if "warnings" in runs:  # Only the sample counts in them matter.
-        pattern = r"data\.\w+_size=[^;]*"
+    if "warnings" in runs:
+        # A run that could not use the requested size gives the actual one in a warning. The other
+        # warnings are removed, so that they do not make equal subsets look different.
+        size_warning = r"data\.\w+_size=[^;]*"
         settings["warnings"] = runs["warnings"].fillna("").map(str).astype(object)
-        settings["warnings"] = settings["warnings"].str.findall(pattern).map("; ".join)
+        settings["warnings"] = settings["warnings"].str.findall(size_warning).map("; ".join)
     rows = settings.where(settings.notna(), None).drop_duplicates().to_dict("records")
     found = (subset_of({str(key): value for key, value in row.items()}) for row in rows)
     return list(dict.fromkeys(found))
@@ -39,12 +41,13 @@ def title(records: pd.DataFrame) -> str:
     """Return the part of a title that gives the sample counts of subsets, or ""."""
     found = _distinct(records)
     texts = (subset.counts(totals=False) if subset else "all samples" for subset in found)
-    counts = list(dict.fromkeys(texts))
-    if len(counts) > 2:  # A title has no room for more, so it gives their range.
-        sizes = [subset.train.used for subset in found if subset and subset.train.used]
-        if len({*sizes}) > 2:
+    distinct_texts = list(dict.fromkeys(texts))
+    if len(distinct_texts) > 2:
+        # A title has no room to list more than two training set sizes, so it gives their range.
+        sizes = {subset.train.used for subset in found if subset and subset.train.used}
+        if len(sizes) > 2:
             return f"subsets of {min(sizes):,} to {max(sizes):,} training samples"
-    return " or ".join(counts) if any(found) else ""
+    return " or ".join(distinct_texts) if any(found) else ""
 
 
 def caption(records: pd.DataFrame) -> str:
@@ -83,7 +86,8 @@ def with_counts(table: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     A cell is null if the row's runs use the whole dataset, or different subsets.
     """
     found = _distinct(runs)
-    if not any(found) or table.empty or COLUMNS[0] in table:
+    has_counts = COLUMNS[0] in table
+    if not any(found) or table.empty or has_counts:
         return table
 
     rows = [_sample_counts(found)] * len(table) if len(found) == 1 else _counts_by_row(table, runs)
@@ -96,6 +100,7 @@ def _counts_by_row(table: pd.DataFrame, runs: pd.DataFrame) -> list[list[int | N
     keys = [key for key in ("name", "case", *SETTINGS) if key in table]
     # The table names a declared baseline by its label, and any other run by its method.
     runs = runs.assign(name=runs["label"].where(runs["label"] != "", runs["method"]))
+    # A row is identified by its (column, value) pairs. Rows with equal pairs are looked up once.
     row_settings = [tuple(row.dropna().items()) for _, row in table[keys].iterrows()]
     counts = {}
     for settings in set(row_settings):

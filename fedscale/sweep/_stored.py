@@ -68,6 +68,7 @@ def outdated(benchmark: Benchmark, stored: Baselines) -> list[str]:
             name, _ = custom
             sources[name] = baseline
 
+    # One run per method is checked. The order is reversed so that its first run is written last.
     first_runs = {run["method"]: run for run in reversed(stored.runs) if run["method"] in sources}
     outdated_methods = []
     for name, run in first_runs.items():
@@ -95,12 +96,7 @@ def comparable(plan: Plan) -> Baselines | None:
 
     stored = load(request.benchmark)
     assert request.benchmark is not None
-    # `controls` maps each control experiment to whether it keeps the benchmark's conditions. One
-    # that changes them is no rival, so it appears only in the caption.
-    rivals = [name for name in stored.scores if stored.controls.get(name, True)]
-    others = stored.rows(name for name in rivals if name not in plan.sweep.methods)
-    paired = [run for run in others.runs if run["seed"] in request.seeds]
-    others = replace(others, seeds=list(request.seeds), runs=paired)
+    others = _rows_to_show(plan, stored)
     if stale := outdated(request.benchmark, others):
         raise ConfigError(
             f"{_OPTION}: {_describe_change(plan, stored)} since the results of {', '.join(stale)} "
@@ -109,18 +105,36 @@ def comparable(plan: Plan) -> Baselines | None:
     if conflict := next(_conflicts(plan, stored), None):
         raise ConfigError(f"{_OPTION}: {conflict}")
 
-    # The stored runs take the sweep's conditions, because the same data and model can have other
-    # paths here, which would split the table.
-    base_config = json.loads(plan.base.json_text())
-    shared = {slot: value for slot, value in base_config.items() if is_condition(slot)}
-    # "overridden" lists the user's changes to a benchmark. The tuned values are not among them.
-    shared["overridden"] = ""
-    runs = [{**run, "config": run["config"] | shared} for run in others.runs]
+    runs = _with_sweep_conditions(plan, others)
     sentences = list(_board_text.reference_notes(stored, request.seeds, method_title))
     sentences += _board_text.undertuned_notes(others, method_title)
     if not runs:
         return None
     return replace(others, runs=runs, notes=sentences)
+
+
+def _rows_to_show(plan: Plan, stored: Baselines) -> Baselines:
+    """Return the comparable baselines that the sweep does not train, at the sweep's seeds."""
+    seeds = plan.request.seeds
+    # A control is a further row, such as centralized training, that puts the scores in context.
+    # `controls` maps each one to whether it keeps the benchmark's conditions. One that changes them
+    # is not comparable, so it appears only in the caption.
+    rivals = [name for name in stored.scores if stored.controls.get(name, True)]
+    others = stored.rows(name for name in rivals if name not in plan.sweep.methods)
+    paired = [run for run in others.runs if run["seed"] in seeds]
+    return replace(others, seeds=list(seeds), runs=paired)
+
+
+def _with_sweep_conditions(plan: Plan, stored: Baselines) -> list[dict[str, Any]]:
+    """Return the stored runs, with the sweep's conditions written into their configurations.
+
+    The same data and model can have other paths on this machine, which would split the table.
+    """
+    base_config = json.loads(plan.base.json_text())
+    shared = {slot: value for slot, value in base_config.items() if is_condition(slot)}
+    # "overridden" lists the user's changes to a benchmark. The tuned values are not among them.
+    shared["overridden"] = ""
+    return [{**run, "config": run["config"] | shared} for run in stored.runs]
 
 
 def _differing_keys(current: Mapping[str, object], stored: Mapping[str, object]) -> list[str]:
@@ -129,7 +143,8 @@ def _differing_keys(current: Mapping[str, object], stored: Mapping[str, object])
 
 def _describe_change(plan: Plan, stored: Baselines) -> str:
     """Say what has changed, given that the stored runs no longer follow from the benchmark."""
-    # The sweep's own overrides are no change of the benchmark.
+    # `plan.base` includes the sweep's own overrides, which are not changes of the benchmark. A
+    # built-in method is therefore configured anew, from the benchmark alone.
     method = stored.runs[0]["method"]
     run = preset(method, benchmark=plan.request.benchmark) if method in METHODS else plan.base
     keys = _differing_keys(conditions(run), with_current_hashes(stored.conditions))
@@ -150,6 +165,7 @@ def _conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
         yield f"the baselines have only the seeds {seeds}, so none can be added; remove --until"
     if not set(request.seeds) <= set(stored.seeds):
         yield f"runs are paired by seed, and the baselines have only {seeds}; use --seeds {seeds}"
+    # A case is a named group of settings, and a reference is a baseline run with its own label.
     if plan.sweep.references or plan.sweep.cases_at(request.scale):
         yield "the stored runs belong to no case or reference; compare plain methods with them"
     if stored.trials and (plan.metric, plan.mode) != (stored.metric, stored.mode):

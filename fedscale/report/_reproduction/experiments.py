@@ -95,6 +95,7 @@ class Experiments:
                     f"{key}={value}: this cannot be overridden; the paper fixes the methods, and "
                     "seeds and workers are set with --seeds and --workers"
                 )
+            # The override applies to the cells whose row and column do not set this key.
             configs = [
                 self.cell(item, position).config
                 for item in items
@@ -106,37 +107,42 @@ class Experiments:
                     f"{key}={value}: {items[0].name} varies this setting; remove the argument"
                 )
             if not any(key in config.flat() for config in configs):
-                configs[-1].replace({key: value})  # raises the error that explains why
+                # Every cell's method has ignored the key. `replace` does not ignore it, but raises
+                # the error that explains why it does not apply.
+                configs[-1].replace({key: value})
 
     def _resolve(self, item: Item, position: Position) -> Cell:
-        settings: Settings = self.paper.cell_settings(item, position)
-        dataset = str(settings["data.name"])
-        datasets = {dataset}
-        if self.scale == "offline":
-            substitutes = self.paper.substitutes
-            datasets.add(substitutes.get(dataset, dataset))
-            # A dataset without a substitute runs on another one, and its claims are not judged.
-            bundled = substitutes.get(dataset) or next(iter(substitutes.values()))
-            settings = self.paper.miniature({**settings, "data.name": bundled})
+        """Build a cell from the paper's settings at this scale and the user's overrides."""
+        settings, valid_datasets = self._at_scale(self.paper.cell_settings(item, position))
         varied = item.varied(position)
         overrides = {key: value for key, value in self.overrides.items() if key not in varied}
         if settings.get("rounds") == 0:  # Such a cell only forms clusters.
             overrides.pop("rounds", None)
         config = self._config({**settings, **overrides})
-        # The content is what the run ID hashes. Layout keys, such as `workers`, only place the
-        # work.
-        content = config.content()
+        content = config.content()  # the settings that the run ID hashes
+        # Layout keys, such as `workers`, only place the work and leave the experiment unchanged.
         changes_only_layout = overrides.keys() <= {*LAYOUT_KEYS}
-        is_declared = changes_only_layout or content == self._config(settings).content()
+        is_as_declared = changes_only_layout or content == self._config(settings).content()
         return Cell(
             config=config,
             run_ids={seed: run_id_of({**content, "seed": seed}) for seed in self.seeds},
             measure=str(settings["measure"]),
             threshold=float(settings.get("threshold", 0)),
-            matches_paper=self.scale == "paper" and is_declared,
+            matches_paper=self.scale == "paper" and is_as_declared,
             # Only the user's own data has a hash.
-            matches_dataset=config.data.name in datasets and not config.data.sha256,
+            matches_dataset=config.data.name in valid_datasets and not config.data.sha256,
         )
+
+    def _at_scale(self, settings: Settings) -> tuple[Settings, set[str]]:
+        """Return a cell's settings at this scale, and the datasets that count as the paper's."""
+        dataset = str(settings["data.name"])
+        if self.scale != "offline":
+            return settings, {dataset}
+        substitutes = self.paper.substitutes
+        valid_datasets = {dataset, substitutes.get(dataset, dataset)}
+        # A dataset without a substitute borrows the first one, which does not count as the paper's.
+        bundled = substitutes.get(dataset) or next(iter(substitutes.values()))
+        return self.paper.miniature({**settings, "data.name": bundled}), valid_datasets
 
     def _config(self, settings: Settings) -> RunConfig:
         changes = sorted(
@@ -147,5 +153,5 @@ class Experiments:
 
 @lru_cache(maxsize=2048)
 def _cached_preset(method: str, scale: str, changes: tuple[tuple[str, Value], ...]) -> RunConfig:
-    # As in a sweep, a method ignores the settings that it does not have.
+    # As in a sweep, a method ignores the settings that it does not have: `spare` collects them.
     return preset(method, scale, dict(changes), spare=[])
