@@ -8,7 +8,11 @@ to arrays with one row per client, and `Rows` also pairs each array with its cli
 
 `step` is the round's plan. In its usual order, "adapt", clients train and then average the trained
 models. In the order "combine", they average the models from before training, and then add their own
-local update.
+local update. Between `train_all` and `mix`, the stores therefore hold:
+
+    order      worker.state             worker.outbox
+    adapt      models before training   trained models
+    combine    trained models           models before training
 """
 
 from __future__ import annotations
@@ -57,21 +61,24 @@ class GossipStages(Stages[None]):
         step = self.step
         run = workers.run
         final_model = {}
-        # Some methods (`serves`) build one final model from all clients' trained models.
+        # After the run's last exchange of messages, some methods (`serves`) build one final model
+        # from all clients' trained models.
         if run.serves and step.round == run.total_steps and step._position.is_last:
             final_model = workers.pool.call(0, "finalize", *workers.call_all("snapshot"))
 
         everyone = range(run.data.clients)
-        group_size = len(everyone)
-        if not workers.dense:  # Otherwise, custom components need all clients at once.
+        if workers.dense:  # Custom components need all clients at once.
+            group_size = len(everyone)
+        else:
             group_size = scheduling.receivers_at_once(step.mixing, everyone, workers.chunk)
         groups_by_worker = [scheduling.chunks(owned, group_size) for owned in workers.layout]
-        for groups in zip_longest(*groups_by_worker):
+        for groups in zip_longest(*groups_by_worker):  # A worker without further groups has None.
             # A worker runs its calls in order, so all must send before any of them starts to mix.
             calls = []
             for index, receivers in enumerate(groups):
                 if receivers is not None:
                     senders = step.mixing.neighbourhood(everyone if workers.dense else receivers)
+                    # This calls `send` on the other workers that store some of the senders.
                     messages = workers.fetch(send, senders, recipient=index)
                     calls.append((index, receivers, senders, messages))
             for index, receivers, senders, messages in calls:
@@ -89,8 +96,10 @@ def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageRep
     avoids_copies = _avoids_copies(worker, step)
 
     def store(ids: np.ndarray, block: Block, result: LocalResult) -> None:
+        """Write a group's messages to the outbox, given its tensors from before training."""
         changed = blocks.arrays(result.changed)
-        new_arrays = []  # The outbox can keep these without a copy.
+        # The outbox can take over the parameter arrays that training allocated, without a copy.
+        new_arrays = []
         if avoids_copies:
             new_arrays = [
                 name
@@ -98,8 +107,9 @@ def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageRep
                 if name in block and not np.may_share_memory(value, block[name])
             ]
 
-        # `worker.sent` maps each name in a message to the entry that supplies its value. A
-        # transform, such as compression, may substitute another entry for a tensor.
+        # `worker.sent` maps each name in a message to the outbox entry that supplies its value. The
+        # two are equal unless a transform substitutes an entry: with compression, for example,
+        # neighbours get a client's compressed estimate of a parameter under that parameter's name.
         worker.sent = {name: name for name in [*result.sent, blocks.LOSS]}
         for transform in transforms(run):
             worker.sent |= transform._stand_ins(run, step, result.sent)
@@ -113,7 +123,7 @@ def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageRep
                 if name != source or name.startswith(UPLOADS)
             }
             block |= {name: value for name, value in changed.items() if name in sent_after_training}
-        else:
+        else:  # Clients send their trained models.
             block |= changed
             if step.train:
                 block[blocks.LOSS] = result.loss
@@ -125,7 +135,7 @@ def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageRep
 
 
 def _avoids_copies(worker: ClientWorker, step: Step) -> bool:
-    """Return whether the stages may use the stored models themselves, which none of them edits."""
+    """Return whether no stage edits a stored model in place, so that views can replace copies."""
     return step.order == "adapt" and only_averages(worker.context)
 
 
@@ -149,11 +159,14 @@ def mix(worker: ClientWorker, receivers: range, senders: np.ndarray, *others: Ro
         after = worker.outbox.read(ids, copy=copy)
         if step.order == "combine":  # `train_all` has put the older models into the outbox.
             before, after = after, before
-        after.pop(blocks.LOSS, None)
+        after.pop(blocks.LOSS, None)  # The training loss is part of the message, not of the state.
 
-        # All senders are on this worker, so a view of the whole outbox saves copying their rows.
-        if not copy and not others and _reads_whole_outbox(worker, step):
+        # Selecting the senders' rows would copy them, whereas all rows together are a view. So all
+        # of the worker's clients count as senders, and the additional ones have the weight 0.
+        all_senders_are_local = not others
+        if not copy and all_senders_are_local and _can_read_whole_outbox(worker, step):
             senders = worker.context.ids
+        # `received` joins the messages from this worker and the others, with one row per sender.
         received = assemble({}, senders, [send(worker, senders, copy), *others])
         exchange = Exchange(receivers, senders, before, after, received)
         merged = worker.aggregate(step, exchange, report)
@@ -162,8 +175,8 @@ def mix(worker: ClientWorker, receivers: range, senders: np.ndarray, *others: Ro
     return report
 
 
-def _reads_whole_outbox(worker: ClientWorker, step: Step) -> bool:
-    """Return whether aggregation skips senders without a weight, so that they cost no time."""
+def _can_read_whole_outbox(worker: ClientWorker, step: Step) -> bool:
+    """Return whether additional senders with the weight 0 cost aggregation almost no time."""
     has_custom_aggregate = worker.algorithm is not None and worker.algorithm.has_custom_aggregate
     skips_zero_weights = has_custom_aggregate or mixes_by_row(step)
     return skips_zero_weights and len(worker.context.clients) <= MAX_VIEWED_CLIENTS

@@ -36,6 +36,7 @@ class HeldOutEvaluator:
         self.context = context
         self.run = context.run
         self.dataset = context.problem.dataset
+        # `parts.held_out[client]` indexes a client's held-out samples in the training set.
         self.parts = cast(ClientPartition, context.partition)
         self.test_labels = test_labels.numpy()
 
@@ -51,33 +52,38 @@ class HeldOutEvaluator:
         if not sizes.all():
             self.context.warnings.add(unscored_warning(self.run.data, self.parts))
 
+        # Each array has one value per client. `extra` has the measures beyond score and loss.
         score = np.full(len(ids), np.nan)
         loss = np.full(len(ids), np.nan)
         weight = sizes.astype(float)
-        names = task.measures.split()[1:]  # The first measure is the score.
+        extra_names = task.measures.split()[1:]  # The first measure is the score.
         if metric:
-            names.extend(metric.columns)
-        columns = {name: np.full(len(ids), np.nan) for name in names}
+            extra_names.extend(metric.columns)
+        extra = {name: np.full(len(ids), np.nan) for name in extra_names}
 
-        for place in np.flatnonzero(sizes).tolist():
-            inputs, labels = self._samples(int(ids[place]))
+        for position in np.flatnonzero(sizes).tolist():
+            inputs, labels = self._samples(int(ids[position]))
+            # Only a custom metric needs the logits, which `score` writes into this buffer.
             logits = torch.empty(1, len(labels), task.outputs(self.dataset)) if metric else None
-            raw_scores, mean_loss = model_of(place).score(inputs, labels, logits)
-            tokens = task.targets_per_sample(labels)
-            counts = np.ones(len(labels)) if tokens is None else tokens.numpy()
-            weight[place] = counts.sum()
-            loss[place] = float(mean_loss[0])
+            raw_scores, mean_loss = model_of(position).score(inputs, labels, logits)
+
+            # A sample counts once, or once per target token in next-token prediction.
+            token_counts = task.targets_per_sample(labels)
+            sample_weights = np.ones(len(labels)) if token_counts is None else token_counts.numpy()
+            weight[position] = sample_weights.sum()
+            loss[position] = float(mean_loss[0])
             sample_scores = task.final_scores(raw_scores.numpy(), self.test_labels)[0]
-            if weight[place]:
-                score[place] = sample_scores @ counts / weight[place]
+            if weight[position]:
+                score[position] = sample_scores @ sample_weights / weight[position]
+
             if logits is not None:
                 for name, value in self._custom_metric(labels, logits[0]).items():
-                    columns[name][place] = value
-            for name, values in task.pooled_measures(raw_scores.numpy()).items():
-                columns[name][place] = values[0]
-        # `notes` are the further result columns. `score_own` is the score on a client's own test
-        # samples, which is the only score here.
-        notes = columns | task.extra_measures(score, loss, self.dataset)
+                    extra[name][position] = value
+            for name, values in task.pooled_measures(raw_scores.numpy()).items():  # e.g. mean IoU
+                extra[name][position] = values[0]
+
+        notes = extra | task.extra_measures(score, loss, self.dataset)  # e.g. RMSE
+        # `score_own` is the score on a client's own test samples, which is the only score here.
         return {"score": score, "score_own": score, "loss": loss, "weight": weight, "notes": notes}
 
     def unseen_score(self, model_of: Callable[[int], Models]) -> float | None:
@@ -86,10 +92,11 @@ class HeldOutEvaluator:
         `model_of` takes a client ID. `data.eval_clients` limits how many clients are scored.
         """
         ids = unseen_clients(self.run)
-        report = self.report(ids, lambda place: model_of(int(ids[place])))
+        report = self.report(ids, lambda position: model_of(int(ids[position])))
         return weighted_mean(report["score"], report["weight"])
 
     def _samples(self, client: int) -> tuple[Tensor | OnDemand, Tensor]:
+        """Return the preprocessed inputs and the targets of a client's held-out samples."""
         cache = self.context.held_out_samples
         train = self.dataset.train
         if client not in cache:

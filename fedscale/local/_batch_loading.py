@@ -1,9 +1,11 @@
 """Plan a round's mini-batches, and load their samples.
 
-A `BatchSchedule` yields each step's sample indices for all clients together, with each client's
-batch size. `clients` is the group that the training hook received, and `local` has the settings of
-local training. `clients._unrestricted` is the same group with the training set, which a private run
-hides from custom hooks.
+A `BatchSchedule` yields each step's rows for all clients together, with each client's batch size.
+Rows are indices into a group's `CohortData`. Augmentation also needs the samples' indices in the
+whole training set, which are `clients.rows`.
+
+`clients` is the group that the training hook received. `clients._unrestricted` is the same group
+with the training set, which a run with differential privacy hides from custom hooks.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ class CohortData:
 
 
 BatchLoader = Callable[[np.ndarray, Sequence[int]], tuple[Tensor, Tensor]]
-"""A function from one step's sample indices and batch sizes to its inputs and labels."""
+"""A function from one step's rows and batch sizes to its inputs and labels."""
 
 
 def plan_batches(
@@ -51,22 +53,30 @@ def plan_batches(
     streams: Iterator[np.random.Generator],
     clients: Clients | None,
 ) -> tuple[BatchSchedule, BatchLoader]:
-    """Return a round's mini-batch schedule and the function that loads its batches."""
+    """Return a round's mini-batch schedule and the function that loads its batches.
+
+    Args:
+        data: the group's training samples.
+        active: a mask of the clients that train.
+        local: the settings of local training, such as the batch size.
+        streams: each client's random generator for shuffling.
+        clients: the group, or None for training without pooling, step limits and augmentation.
+    """
     if clients is None:
         return BatchSchedule(data.rows, active, local, streams), partial(_load_batch, data, None)
 
-    pooled_samples = None
-    # Only the centralized baseline offers "pooled data".
-    if "pooled data" in clients.run.regime.offers and active.any():
-        data, pooled_samples = _pool_data(clients._unrestricted, active)
+    is_centralized_baseline = "pooled data" in clients.run.regime.offers
+    pooled_indices = None  # If the data is pooled, these replace `clients.rows`.
+    if is_centralized_baseline and active.any():
+        data, pooled_indices = _pool_data(clients._unrestricted, active)
 
     rows = data.rows
-    # `limits` has the most steps that each client may take, as for stragglers.
-    limits = None
-    if clients.step._position.batch and active.any():  # The clients mix after every mini-batch.
+    limits = None  # the most optimizer steps that each client may take
+    mixes_after_each_batch = clients.step._position.batch > 0
+    if mixes_after_each_batch and active.any():  # The schedule then has only the next mini-batch.
         rows = _current_batches(clients, data)
         limits = np.ones(len(active), int)
-    elif clients.step.step_limits is not None:
+    elif clients.step.step_limits is not None:  # Stragglers stop early, for example.
         limits = clients.step.step_limits.at(clients.ids)
     schedule = BatchSchedule(rows, active, local, streams, limits=limits)
 
@@ -75,7 +85,7 @@ def plan_batches(
         augmenter = Augmenter(
             clients,
             positions=data.rows,
-            samples=pooled_samples or clients.rows,
+            samples=pooled_indices or clients.rows,
             order=schedule.order,
             load_inputs=partial(load_rows, data.inputs),
         )
@@ -83,8 +93,9 @@ def plan_batches(
 
 
 def _current_batches(clients: Clients, data: CohortData) -> list[np.ndarray]:
-    """Return the sample indices of the one mini-batch that each client takes in this step."""
-    # The cache belongs to `local.clients.Clients`, which imports this module.
+    """Return the rows of the one mini-batch that each client takes before the next mixing."""
+    # `_batch_orders` caches each client's shuffled order. The cast is needed because only the
+    # concrete `Clients` class declares it, and this module cannot import that class.
     orders = cast(Any, clients._unrestricted)._batch_orders
     return [
         rows[current_batch(clients.run, clients.step, client, size=len(rows), orders=orders)]
@@ -109,11 +120,11 @@ def _pool_data(clients: Clients, active: np.ndarray) -> tuple[CohortData, list[n
     """
     split = clients.dataset.train
     pooled = np.sort(clients.partition.indices)
-    samples = [pooled if trains else pooled[:0] for trains in active]
+    indices_by_client = [pooled if trains else pooled[:0] for trains in active]  # all or none
     labels = torch.as_tensor(clients.run.task.targets(split, clients.dataset)[pooled])
-    positions = [np.arange(len(rows)) for rows in samples]
-    inputs = OnDemand(split, pooled, clients.model.inputs)
-    return CohortData(inputs, labels, positions), samples
+    rows = [np.arange(len(indices)) for indices in indices_by_client]
+    inputs = OnDemand(split, pooled, clients.model.inputs)  # It preprocesses samples on access.
+    return CohortData(inputs, labels, rows), indices_by_client
 
 
 def load_rows(source: Tensor | OnDemand, rows: np.ndarray) -> Tensor:

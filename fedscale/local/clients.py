@@ -32,7 +32,7 @@ from fedscale.part import Part, RunSettings, Step, overrides_hook
 from fedscale.payload import BUFFERS, KEPT, ROWS, ClientStats, Payload, mean_merge
 
 MOMENTS = f"{KEPT}moments"
-"""Prefix of the saved optimizer state. The number of the `fit` call within its step follows."""
+"""Prefix of the saved optimizer state, as in `kept.moments.0.*` for a step's first `fit` call."""
 
 
 @with_earlier_names
@@ -40,7 +40,9 @@ MOMENTS = f"{KEPT}moments"
 class Clients(protocols.Clients):
     """The models and data of a group of C clients, which hooks receive as `clients`.
 
-    `part.Clients` documents the public interface.
+    `part.Clients` documents the public interface. `data` is a `TrainingData`: `data.rows` has each
+    client's indices into `data.inputs` and `data.labels`, and `data.stored` has the same samples in
+    the form that the learner (`model`) takes.
 
     Attributes:
         part: the component whose hook is running, which seeds `rng`.
@@ -88,10 +90,12 @@ class Clients(protocols.Clients):
 
     @property
     def _unrestricted(self) -> Clients:
+        """This group with the data that a private run hides from custom hooks."""
         return self._original or self
 
     @property
     def _is_custom(self) -> bool:
+        """Whether the running hook belongs to a component that the user wrote."""
         return self.part.origin is not None
 
     def one(self, place: int) -> Clients:
@@ -149,6 +153,8 @@ class Clients(protocols.Clients):
                 "method, store it as client state by returning its tensors from train() with the "
                 "name prefix 'kept.'"
             )
+        # The parameters in `start` are trained from the given values, and those in `fixed` are held
+        # at theirs. Any others are held at the clients' current values.
         fixed = fixed or {}
         if start is None:
             start = Payload(
@@ -161,9 +167,11 @@ class Clients(protocols.Clients):
                 "is in fixed=; pass at least one of these parameters in start=: "
                 f"{', '.join(self.trained)}"
             )
+        # The forward pass also needs the buffers and the lengths of padded entries.
         untrained = {
             name: value for name, value in self.payload.items() if name.startswith((ROWS, BUFFERS))
         }
+        # A personal model has its own buffers, which replace those of the shared model.
         if self.personalizes and personal.is_personal(start, self.payload):
             untrained |= personal.current_buffers(self.payload)
         fitted = cohort.train(
@@ -185,7 +193,7 @@ class Clients(protocols.Clients):
             context=self,
         )
         self.fits.append(fitted)
-        # The engine reads these values on the host, and hooks combine them with parameters.
+        # The engine reads `fits` on the CPU. The hook gets the values on the parameters' device.
         device = self.model.device
         return replace(
             fitted,
@@ -204,7 +212,7 @@ class Clients(protocols.Clients):
 
         Clients that have never trained get a newly initialized state.
         """
-        prefix = f"{MOMENTS}.{len(self.fits)}"
+        prefix = f"{MOMENTS}.{len(self.fits)}"  # `len(self.fits)` is the number of this `fit` call.
         if f"{prefix}.steps" not in self.payload:
             return None
         moments = self.payload.inside(prefix)
@@ -251,8 +259,8 @@ class Clients(protocols.Clients):
         for rows in index.split(batch_size):
             targets = labels[rows.to(labels.device)]
             batches = self.model.features(payload, inputs[rows.to(inputs.device)], place)
-            for part, features in batches:
-                yield features, targets[part].to(features.device)
+            for chunk, features in batches:  # The learner may split the batch into slices.
+                yield features, targets[chunk].to(features.device)
 
     @torch.no_grad()
     def losses(self, payload: Payload | None = None) -> Tensor:
@@ -266,8 +274,35 @@ class Clients(protocols.Clients):
         """
         inputs = self.data.stored.inputs
         labels = self.data.labels
-        entries = payload or Payload()
-        for name, value in entries.items():
+        replacements = payload or Payload()
+        self._check_replacements(replacements)
+        state = {
+            name: replacements.get(name, current).to(current)
+            for name, current in self.payload.items()
+        }
+        models = Payload({name: value.to(labels.device) for name, value in state.items()})
+
+        totals = torch.zeros(len(self.ids), dtype=torch.float64)
+        counts = torch.zeros_like(totals)
+        for place, samples in enumerate(self.data.rows):
+            if len(samples) == 0:
+                continue
+            model = models.at(slice(place, place + 1))
+            for rows in torch.from_numpy(samples).split(ON_DEMAND_BATCH):
+                x = inputs[rows.to(inputs.device)]
+                y = labels[rows.to(labels.device)]
+                # A batch is weighted by its samples, or by its tokens in next-token prediction.
+                token_counts = self.run.task.targets_per_sample(y)
+                count = len(y) if token_counts is None else int(token_counts.sum())
+                if count:
+                    _, mean_loss = self.model.evaluate(model, x.to(y.device), y)
+                    totals[place] += count * float(mean_loss)
+                    counts[place] += count
+        return totals / counts.clamp(min=1)
+
+    def _check_replacements(self, replacements: Payload) -> None:
+        """Reject a tensor passed to `losses` that has an unknown name or the wrong shape."""
+        for name, value in replacements.items():
             if name not in self.payload:
                 raise ValueError(
                     f"clients.losses() got a tensor named {name}, but the clients have no such "
@@ -280,24 +315,6 @@ class Clients(protocols.Clients):
                     f"clients.losses(): the tensor {name} has the shape {got}, but must have "
                     f"{expected}; pass one row per client"
                 )
-        state = {name: entries.get(name, value).to(value) for name, value in self.payload.items()}
-        models = Payload({name: value.to(labels.device) for name, value in state.items()})
-        totals = torch.zeros(len(self.ids), dtype=torch.float64)
-        counts = torch.zeros_like(totals)
-        for place, samples in enumerate(self.data.rows):
-            if len(samples) == 0:
-                continue
-            model = models.at(slice(place, place + 1))
-            for rows in torch.from_numpy(samples).split(ON_DEMAND_BATCH):
-                x = inputs[rows.to(inputs.device)]
-                y = labels[rows.to(labels.device)]
-                targets = self.run.task.targets_per_sample(y)
-                count = len(y) if targets is None else int(targets.sum())
-                if count:
-                    _, mean_loss = self.model.evaluate(model, x.to(y.device), y)
-                    totals[place] += count * float(mean_loss)
-                    counts[place] += count
-        return totals / counts.clamp(min=1)
 
     @property
     def moments(self) -> Payload:
@@ -333,7 +350,7 @@ class Clients(protocols.Clients):
                 f"clients.log(): the metric {column} has the shape {numbers.shape}; pass one "
                 "number per client in clients.ids"
             )
-        if self.trains:
+        if self.trains:  # In a training hook, only the sampled clients' values count.
             numbers = np.where(self.active, numbers, np.nan)
         self.notes[column] = numbers
 
@@ -393,6 +410,7 @@ class Near(Clients, protocols.Near):
         indices = self.weights[place].nonzero()[:, 0]
         if self.step.alike:  # With equal weights, all clients also see the same order.
             return indices
+        # Otherwise, the client's own model comes first.
         is_self = self.senders[indices] == self.ids[place]
         return torch.cat([indices[is_self], indices[~is_self]])
 
@@ -431,6 +449,7 @@ class Near(Clients, protocols.Near):
         trained = self.received.trained
         merged: dict[str, list[Tensor]] = {name: [] for name in trained}
         for client, sources in self._neighbourhoods():
+            # A peer that has received only its own model keeps it.
             alone = not self.on_server and self.senders[sources].tolist() == [client]
             for name, values in trained.items():
                 value = values[sources[0]] if alone else merge(values[sources])

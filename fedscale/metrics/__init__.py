@@ -1,6 +1,6 @@
 """Population metrics: consensus error, prompt statistics and confidence intervals.
 
-`_component` defines the metrics that users add to the evaluation of each client.
+The metrics that users add to the evaluation of each client are in the submodule `_component`.
 
 A `payload` maps names to arrays with one row per client. Names that start with `SENT` or `KEPT` are
 state, such as buffers or control variates; all others are trainable parameters.
@@ -53,16 +53,17 @@ def consensus_error(prompts: Any, start: int = 0) -> float:
         start: the client whose prompts initialize the barycenter.
     """
     prompts = prompts.detach().cpu().double() if hasattr(prompts, "detach") else prompts
-    clients = np.asarray(prompts).astype(np.float64)
-    atoms = clients[start]
+    prompt_sets = np.asarray(prompts).astype(np.float64)
+    atoms = prompt_sets[start]  # the barycenter's support points
     previous_matching = None
     for _ in range(MAX_ALTERNATIONS):
-        matching = np.stack([_match_atoms(atoms, client) for client in clients])
+        # `matching[c, a]` is the index of the prompt of client c that is matched to atom a.
+        matching = np.stack([_match_atoms(atoms, prompt_set) for prompt_set in prompt_sets])
         if previous_matching is not None and np.array_equal(matching, previous_matching):
             break
-        atoms = np.take_along_axis(clients, matching[:, :, None], axis=1).mean(axis=0)
+        atoms = np.take_along_axis(prompt_sets, matching[:, :, None], axis=1).mean(axis=0)
         previous_matching = matching
-    matched = np.take_along_axis(clients, matching[:, :, None], axis=1)
+    matched = np.take_along_axis(prompt_sets, matching[:, :, None], axis=1)
     return float(np.square(matched - atoms).sum(axis=2).mean())
 
 
@@ -104,13 +105,15 @@ def disagreement(payload: Mapping[str, np.ndarray]) -> float:
     Args:
         payload: parameter and state arrays by name, with one row per client.
     """
+    parameters = (
+        np.ascontiguousarray(array)
+        for name, array in payload.items()
+        if not name.startswith((SENT, KEPT))
+    )
+    # Each parameter contributes its variance over the clients, summed over its elements.
     variances = (
-        np.square(v - v.mean(axis=0, dtype=np.float64)).sum() / len(v)
-        for v in (
-            np.ascontiguousarray(v)
-            for key, v in payload.items()
-            if not key.startswith((SENT, KEPT))
-        )
+        np.square(rows - rows.mean(axis=0, dtype=np.float64)).sum() / len(rows)
+        for rows in parameters
     )
     return math.fsum(map(float, variances))
 
@@ -137,7 +140,7 @@ class Moments:
 
         `block` maps names to arrays with one row per client, or one row that all clients share.
         """
-        # A shared row stands for all `count` clients.
+        # The last factor is `count` for a shared row, which stands for all clients, or else 1.
         sums = {
             name: value.sum(axis=0, keepdims=True, dtype=np.float64) * (count // len(value))
             for name, value in block.items()
@@ -151,14 +154,15 @@ class Moments:
         """
         count = self.count + other.count
         share = self.count / count
-        between = math.fsum(
+        squared_distance_of_means = math.fsum(
             float(np.square(total / self.count - other.sums[name] / other.count).sum())
             for name, total in self.sums.items()
             if not name.startswith((SENT, KEPT))
         )
-        within = share * self.disagreement + (1 - share) * other.disagreement
+        within_groups = share * self.disagreement + (1 - share) * other.disagreement
+        # A state array may exist in only one of the groups.
         sums = other.sums | {k: total + other.sums.get(k, 0) for k, total in self.sums.items()}
-        variance = within + share * (1 - share) * between
+        variance = within_groups + share * (1 - share) * squared_distance_of_means
         return Moments(count, sums, self.dtypes | other.dtypes, variance)
 
     def mean(self) -> dict[str, np.ndarray]:
@@ -180,9 +184,9 @@ def prompt_spread(prompts: np.ndarray, counts: np.ndarray) -> float:
     """
     count = np.maximum(counts, 1)[:, None]
     centre = prompts.sum(axis=1, dtype=np.float64) / count
-    valid = np.arange(prompts.shape[1]) < count
-    distances = np.square(prompts - centre[:, None]).sum(axis=2) * valid
-    return float(np.sqrt(distances.sum(axis=1) / count[:, 0]).mean())
+    is_prompt = np.arange(prompts.shape[1]) < count  # False for the padding
+    squared_distances = np.square(prompts - centre[:, None]).sum(axis=2) * is_prompt
+    return float(np.sqrt(squared_distances.sum(axis=1) / count[:, 0]).mean())
 
 
 def consensus_metrics(payload: Mapping[str, np.ndarray]) -> dict[str, float | None]:

@@ -5,6 +5,10 @@ This module defines their settings; `fedscale.timing` simulates the order of cli
 A protocol is the component in the slot `regime`. `key` is the value of `regime.name` that selects a
 class, and `_supports` lists the other slots that may act on its updates ("merge" stands for robust
 aggregation rules). `run.merge` is the aggregation rule, and `run.server` the server optimizer.
+
+These protocols have no natural rounds, so each defines how many updates count as one. A client
+update is the result of one client's local training. A server update applies one or more of them to
+the global model: a full buffer in FedBuff, and a single one in FedAsync.
 """
 
 from __future__ import annotations
@@ -37,7 +41,7 @@ class Asynchronous(Regime):
                 f"{self.as_setting}: an asynchronous protocol needs a clock; set "
                 "devices.name=lognormal, uniform or csv to simulate how long each client takes"
             )
-        require_plain_updates(run)
+        require_plain_updates(run)  # It rejects SCAFFOLD and server-side distillation, for example.
 
 
 class AsyncServer(Asynchronous):
@@ -71,30 +75,35 @@ class AsyncServer(Asynchronous):
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
         """Return the settings that the chosen staleness function ignores, each with a reason."""
-        # The letters are the suffixes of `staleness_a` and `staleness_b`.
-        unused_suffixes = {"polynomial": "b", "hinge": "", "constant": "ab"}[self.staleness]
-        return {
-            f"staleness_{suffix}": f"regime.staleness={self.staleness}"
-            for suffix in unused_suffixes
+        ignored_by_function: dict[str, list[str]] = {
+            "polynomial": ["staleness_b"],
+            "hinge": [],
+            "constant": ["staleness_a", "staleness_b"],
         }
+        reason = f"regime.staleness={self.staleness}"
+        return dict.fromkeys(ignored_by_function[self.staleness], reason)
 
     def weight(self, staleness: int) -> float:
         """Return the weight of a client update that started `staleness` server updates ago."""
-        if self.staleness == "hinge":
+        function = self.staleness  # The setting names a function; the argument is the age τ.
+        if function == "constant":
+            return 1.0
+        if function == "hinge":
             return 1 / (1 + self.staleness_a * max(0, staleness - self.staleness_b))
-        return float((1 + staleness) ** -self.staleness_a) if self.staleness != "constant" else 1.0
+        return float((1 + staleness) ** -self.staleness_a)
 
     def concurrent_clients(self, run: RunSettings) -> int:
         """Return the number of clients that train at the same time."""
-        return self.concurrency or min(100, -(-int(run.data.clients) // 2))  # half, rounded up
+        return self.concurrency or min(100, (int(run.data.clients) + 1) // 2)  # half, rounded up
 
     def round_shape(self, run: RunSettings) -> tuple[int, int]:
         """Return (server updates per round, client updates aggregated in each server update)."""
         raise NotImplementedError
 
     def _updates_per_round(self, run: RunSettings) -> int:
-        updates, buffer = self.round_shape(run)
-        return updates * buffer
+        """Return the number of client updates in one round."""
+        server_updates, buffer = self.round_shape(run)
+        return server_updates * buffer
 
     def _models_in_flight(self, run: RunSettings) -> int:
         """Estimate how many older global models the clients that are still training started from.
@@ -108,7 +117,7 @@ class AsyncServer(Asynchronous):
 
     def _default_updates(self, run: RunSettings) -> int:
         """Return the default client updates per round: half the concurrency, but at most 10."""
-        return min(10, -(-self.concurrent_clients(run) // 2))
+        return min(10, (self.concurrent_clients(run) + 1) // 2)
 
     def check(self, run: RunSettings) -> None:
         """Reject too few clients, per-client initial models and unsupported aggregation rules."""
@@ -128,7 +137,7 @@ class AsyncServer(Asynchronous):
                 f"needs one initial model for all clients; set {initializer.slot}.init=shared"
             )
         # "products" averages the products B·A of LoRA's matrices.
-        if _reorders(run) or run.merge.key == "products":
+        if _reorders_prompts(run) or run.merge.key == "products":
             raise ValueError(
                 f"{run.merge.as_setting}: this aggregation rule cannot handle the stale updates of "
                 f"an asynchronous server ({self.as_setting}); use merge.name=mean or "
@@ -184,9 +193,11 @@ class FedAsync(AsyncServer):
     def check(self, run: RunSettings) -> None:
         """Reject server optimizers and aggregation rules that replace the weighted mean."""
         super().check(run)
-        if component := run.merge if overrides_hook(run.merge, "merge") else run.server:
+        replaces_mean = overrides_hook(run.merge, "merge")
+        unsupported = run.merge if replaces_mean else run.server  # None if the run has neither
+        if unsupported:
             raise ValueError(
-                f"{component.as_setting}: FedAsync ({self.as_setting}) averages one model at a "
+                f"{unsupported.as_setting}: FedAsync ({self.as_setting}) averages one model at a "
                 "time into the global model and supports no other aggregation rule or server "
                 "optimizer; use fedbuff, which supports both"
             )
@@ -211,8 +222,8 @@ class AsyncGossip(Asynchronous):
 
         Otherwise, the client pulls the models of all its neighbours and changes only its own.
         """
-        plain = not overrides_hook(run.merge, "merge")
-        return plain if self.exchange == "auto" else self.exchange == "pair"
+        uses_mean = not overrides_hook(run.merge, "merge")
+        return uses_mean if self.exchange == "auto" else self.exchange == "pair"
 
     def initial(self, clients: Clients) -> Payload:
         """Return state that records the model from which each client's local update started.
@@ -230,7 +241,7 @@ class AsyncGossip(Asynchronous):
         """
         super().check(run)
         require_undirected(run)
-        if self.in_pairs(run) and _reorders(run):
+        if self.in_pairs(run) and _reorders_prompts(run):
             raise ValueError(
                 "regime.exchange=pair: in pairwise gossip, the aggregation rule "
                 f"{run.merge.as_setting} would reorder the prompts of a neighbour that is still "
@@ -238,7 +249,7 @@ class AsyncGossip(Asynchronous):
             )
 
 
-def _reorders(run: RunSettings) -> bool:
+def _reorders_prompts(run: RunSettings) -> bool:
     """Return whether aggregation changes the number or the order of the prompts."""
     merge: Any = run.merge
     # Optimal transport ("ot") may start from a random sample of the neighbourhood's prompts.

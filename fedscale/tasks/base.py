@@ -3,6 +3,10 @@
 A task is a component (`Part`), whose annotated fields are its settings, such as `task.measures`.
 `slot` is the prefix of those settings, and `derived` lists the ones that the user does not set.
 `as_setting` is the component's name for messages, such as "task.name=regression".
+
+Training minimizes the mean of `losses`. Evaluation computes the per-sample `scores`, passes them
+through `final_scores` and averages them into the primary metric, the score. `pooled_measures` and
+`extra_measures` supply the secondary metrics.
 """
 
 from __future__ import annotations
@@ -28,6 +32,13 @@ LabelType = Literal["classes", "numbers", "several", "masks"]
 
 RESERVED_COLUMNS = {"loss", "prompts", "samples", "domain", "client", "round"}
 """Result columns that a task cannot use as metric names."""
+_LABEL_ADVICE = {
+    "classes": ("classes", "task.name=classification"),
+    "numbers": ("continuous values", "task.name=regression"),
+    "several": ("multi-label", "a custom task with target_type='multilabel'"),
+    "masks": ("segmentation masks", "task.name=segmentation"),
+}
+"""For each `LabelType`, its description in messages and the task that suits it."""
 
 
 class Task(Part):
@@ -74,25 +85,23 @@ class Task(Part):
                 f"{self.as_setting}: the metric name {reserved[0]!r} is a reserved column name in "
                 "the results; choose another name in the task's `measures` attribute"
             )
+
         primary, *secondary = self.measures.split()
-        declared = self.greater_is_better
-        if (declared.get(primary) if isinstance(declared, Mapping) else declared) is False:
+        declared = self.greater_is_better  # A subclass may also give one bool for all metrics.
+        maximizes_primary = declared.get(primary) if isinstance(declared, Mapping) else declared
+        if maximizes_primary is False:  # None means that nothing is declared.
             raise ValueError(
                 f"{self.as_setting}: the score {primary!r} is always maximized; return the negated "
                 "error from scores() instead of setting greater_is_better to False"
             )
         check_direction(declared, [primary, *secondary])
-        kind = run.data.labels_are
+
+        kind = run.data.labels_are  # a `LabelType`, or None if the dataset is not on this machine
         if kind is None or self._accepts_labels(kind):
             return
-        label_type, suitable_task = {
-            "classes": ("classes", "task.name=classification"),
-            "numbers": ("continuous values", "task.name=regression"),
-            "several": ("multi-label", "a custom task with target_type='multilabel'"),
-            "masks": ("segmentation masks", "task.name=segmentation"),
-        }[kind]
+        description, suitable_task = _LABEL_ADVICE[kind]
         raise ValueError(
-            f"{self.as_setting}: the labels of data.name={run.data.name} are {label_type}, which "
+            f"{self.as_setting}: the labels of data.name={run.data.name} are {description}, which "
             f"this task does not support; use {suitable_task}"
         )
 
@@ -102,7 +111,8 @@ class Task(Part):
 
     @property
     def _target_type(self) -> str:
-        """`target_type`, even if a subclass uses that name for a field of its own."""
+        """`target_type`, with a value of earlier releases, such as "classes", translated."""
+        # `get_hook` finds the declaration even if a subclass has a field named `target_type`.
         declared = get_hook(self, "target_type")
         return str(TARGET_TYPES.get(declared, declared))
 

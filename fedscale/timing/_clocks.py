@@ -24,10 +24,11 @@ def clock_class(run: RunSettings) -> type[Clock]:
     # A deadline or over-selection lets the server end a round without its slowest clients.
     if effective_devices(run).drops_clients:
         return DeadlineClock
-    # The clock can replace offline clients if the protocol samples clients and lets it choose them.
-    can_replace_clients = run.regime._accepts_cohorts() and "all clients" not in run.regime.offers
-    # Privacy accounting relies on the sampled cohort, so the server waits for offline clients.
-    if can_replace_clients and not run.privacy:
+    # `SamplingClock` chooses each round's clients itself, so that it can replace offline ones.
+    clock_may_choose = run.regime._accepts_cohorts()
+    samples_clients = "all clients" not in run.regime.offers
+    # Privacy accounting relies on the sampled cohort, so a private run waits for offline clients.
+    if clock_may_choose and samples_clients and not run.privacy:
         return SamplingClock
     return SynchronousClock
 
@@ -37,10 +38,12 @@ def timing_warnings(run: Any) -> list[str]:
 
     Some methods train during aggregation, e.g. by distillation, which the simulation does not time.
     """
+    if run.devices is None:  # The run does not simulate time.
+        return []
     # A custom algorithm that aggregates with a public dataset is assumed to distill on it.
     distills = run.algorithm and run.data.public and overrides_hook(run.algorithm, "aggregate")
-    # `serves` means that the server trains a final model after the last round. The aggregation rule
-    # "ntk" trains with the neural tangent kernel.
-    if run.devices is None or not (run.serves or distills or run.merge.key == "ntk"):
-        return []
-    return ["sim_seconds leaves out the training that this method does during aggregation"]
+    trains_final_model = run.serves  # on the server, after the last round
+    # The aggregation rule "ntk" trains with the neural tangent kernel.
+    if distills or trains_final_model or run.merge.key == "ntk":
+        return ["sim_seconds leaves out the training that this method does during aggregation"]
+    return []

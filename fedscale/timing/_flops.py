@@ -36,12 +36,16 @@ def _outer_product(left: torch.Tensor, right: Any) -> int:
 
     Autograd computes the matrix gradient of a matrix-vector product in this way.
     """
-    row: tuple[int, ...] = getattr(right, "shape", ())
-    # A column has the shape (…, m, 1), and a row the shape (n,) or (…, 1, n).
-    is_outer = left.ndim > 1 and left.shape[-1] == 1 and row and row[-2:-1] in ((), (1,))
-    if not is_outer or min(left.shape[-2], row[-1]) == 1:
+    right_shape: tuple[int, ...] = getattr(right, "shape", ())  # `right` may be a Python number.
+    is_column = left.ndim > 1 and left.shape[-1] == 1  # (…, m, 1)
+    if not is_column:
         return 0
-    return math.prod(torch.broadcast_shapes(left.shape, row))
+    is_row = len(right_shape) == 1 or right_shape[-2:-1] == (1,)  # (n,) or (…, 1, n)
+    if not is_row:
+        return 0
+    if left.shape[-2] == 1 or right_shape[-1] == 1:  # With m = 1 or n = 1, it only scales a vector.
+        return 0
+    return math.prod(torch.broadcast_shapes(left.shape, right_shape))
 
 
 def _trilinear(*args: Any) -> int:
@@ -51,7 +55,7 @@ def _trilinear(*args: Any) -> int:
     for shape, new_axes in zip(shapes, args[3:6], strict=True):
         for axis in sorted(new_axes):
             shape.insert(axis, 1)
-    return math.prod(map(max, *shapes))
+    return math.prod(map(max, *shapes))  # The broadcast shape has the largest size on each axis.
 
 
 _MULTIPLY_ADDS: dict[str, Callable[..., int]] = {
@@ -80,7 +84,8 @@ class _FlopCounter(TorchDispatchMode):
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
-        return False  # Importing the compiler takes seconds.
+        # With True, PyTorch would import its compiler to exclude this mode from it, taking seconds.
+        return False
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **kwargs or {})
@@ -90,8 +95,10 @@ class _FlopCounter(TorchDispatchMode):
             gradient, inputs, weight = args[:3]
             transposed = args[7]
             wanted = args[10]  # Whether to compute the gradients of (inputs, weight, bias)
-            positions = (inputs if transposed else gradient).numel()
-            self.total += 2 * positions * math.prod(weight.shape[1:]) * sum(wanted[:2])
+            # Each output value (each input value, if transposed) meets one whole filter.
+            values = (inputs if transposed else gradient).numel()
+            filter_size = math.prod(weight.shape[1:])
+            self.total += 2 * values * filter_size * sum(wanted[:2])
         elif formula := self.formulas.get(func.overloadpacket):
             self.total += formula(*args, **kwargs or {}, out_val=result)
         elif name in _MULTIPLY_ADDS:
@@ -146,27 +153,30 @@ def flops_per_sample(
     def inputs() -> torch.Tensor:
         """Preprocess the probe's samples, which can include a pass through a frozen backbone."""
         prepare: Callable[..., torch.Tensor] = learner.inputs
+        # `Promptless` caches the features of a frozen backbone, which would hide their cost. A new
+        # instance has an empty cache, so its `tokens` method runs the backbone.
         if isinstance(frozen := getattr(learner, "model", None), Promptless):
-            prepare = Promptless(frozen.model).tokens  # Bypass the feature cache.
+            prepare = Promptless(frozen.model).tokens
         return OnDemand(dataset.train, rows, prepare)[torch.arange(size)].to(learner.device)
 
-    gradient = 0
-    forward = 0
+    gradient_flops = 0
+    feature_flops = 0
     # The counter sees only the operations of this thread.
     previous_threads = passes.use_threads(1)
     try:
         if run.trains:
             with torch.compiler.set_stance("force_eager") if run.compile else nullcontext():
-                gradient = count_flops(lambda: learner.gradients(model, inputs(), labels, [size]))
-        # Such a classifier is fitted in closed form to the features of the samples.
-        if run.head.from_statistics:
-            forward = count_flops(lambda: list(learner.features(model, inputs(), 0)))
+                gradient_flops = count_flops(
+                    lambda: learner.gradients(model, inputs(), labels, [size])
+                )
+        if run.head.from_statistics:  # The classifier is fitted to the features in closed form.
+            feature_flops = count_flops(lambda: list(learner.features(model, inputs(), 0)))
     finally:
         passes.use_threads(previous_threads)
-    if run.trains and not gradient:
+    if run.trains and not gradient_flops:
         raise SimulationError(
             f"{run.backbone.as_setting}: the model has no matrix product or convolution to count; "
             "set devices.sample_flops to the FLOPs of one sample's gradient so that training time "
             "can be simulated"
         )
-    return gradient / size, forward / size
+    return gradient_flops / size, feature_flops / size

@@ -1,9 +1,13 @@
 """Client-level differential privacy with the Gaussian mechanism.
 
-The engine calls `_on_send` after local training, `_on_arrival` when the server has received the
-updates, and `_after_merge` when it has averaged them. `outgoing` holds the tensors of a group of
-clients `before` and `after` training, and the names of those that are `sent`. `run.regime` is the
-communication protocol.
+The engine calls three stages in each round:
+
+1. `_on_send` clips each client's update after local training. In local DP, it also adds the noise.
+2. `_on_arrival` clips again on a trusted server, in case another transform has changed an update.
+3. `_after_merge` adds a trusted server's noise to the average.
+
+`outgoing` holds the tensors of a group of clients `before` and `after` training, and the names of
+those that are `sent`. `run.regime` is the communication protocol.
 
 Clients can release two things. In a round (`Step`) with `train`, they send model updates. In one
 with `describe`, they send feature statistics, from which the classifier is fitted in closed form if
@@ -151,9 +155,9 @@ class Privacy(UpdateTransform):
         statistics = f"{self.clip / 10:.3g}..{self.clip * 1e4:.3g}:log"
         if not run.head.from_statistics:
             return {"clip": updates}
-        return (
-            {"clip": updates, "statistics_clip": statistics} if run.trains else {"clip": statistics}
-        )
+        if not run.trains:  # Clients send only statistics, which `clip` bounds by default.
+            return {"clip": statistics}
+        return {"clip": updates, "statistics_clip": statistics}
 
     @property
     def default_statistics_clip(self) -> float:
@@ -182,6 +186,7 @@ class Privacy(UpdateTransform):
                 f"privacy.epsilon={self.epsilon:g}: the privacy accountant cannot certify such a "
                 f"small budget; set privacy.epsilon to at least {accounting.MIN_EPSILON}"
             )
+        # The count of batches is 0 unless clients exchange models after each mini-batch.
         if run.trains and run.regime._batches_per_round(run, 1):
             raise ValueError(
                 "regime.mix_after=batch: privacy accounts for one message per round; remove the "
@@ -190,6 +195,7 @@ class Privacy(UpdateTransform):
         require_guarantee(self, run)
 
     def _warnings(self, run: RunSettings, dataset: Any) -> list[str]:
+        """Reject a protocol whose schedule reads client data, and warn about a custom `spent`."""
         require_public_schedule(run, dataset.num_classes)
         text = f"privacy_epsilon comes from the spent() of {self.as_setting} and is not verified"
         return [text] if custom_hooks(self, "spent") else []
@@ -198,19 +204,20 @@ class Privacy(UpdateTransform):
         return float(self.sampling_rate(run) * run.data.clients)
 
     def _bound(self, state: Payload) -> float:
-        """Return the clip norm of this round's updates, given the state before the round."""
+        """Return this round's clip norm, which adaptive clipping reads from the run's `state`."""
         return self.clip
 
     def _update_multiplier(self, run: RunSettings) -> float:
-        """Return the noise multiplier of updates, which is larger if they share the budget."""
+        """Return the noise multiplier of updates, which adaptive clipping increases."""
         return self.multiplier(run)
 
     def _check_message(self, run: RunSettings, sent: Sequence[str]) -> None:
         """Also raise a ConfigError if a tensor in `sent` would bypass clipping and noise."""
         super()._check_message(run, sent)
-        # Multiplying by the flag keeps or empties the list.
-        covered = parameters(sent) + statistics(sent) * run.head.from_statistics
-        if leaks := [name for name in sent if name not in (*covered, *self._protected)]:
+        covered = [*parameters(sent), *self._protected]
+        if run.head.from_statistics:
+            covered += statistics(sent)
+        if leaks := [name for name in sent if name not in covered]:
             remedy = "keep it on the client by naming it kept.* instead of sent.*"
             if leaks[0].startswith(BUFFERS):
                 remedy = (
@@ -222,24 +229,16 @@ class Privacy(UpdateTransform):
             )
 
     def _needs_average(self, run: RunSettings) -> str:
+        """Return why a custom aggregation of the separate updates is not allowed, or ""."""
         central = "it would see the updates before the server adds noise; set privacy.mode=local"
         return central if self.is_central(run) else ""
 
     def _on_send(self, outgoing: Outgoing) -> None:
         """Clip each client's update and, without a trusted server, add the client's noise."""
         clients = outgoing.clients
-        sent = outgoing.sent
         run: Any = clients.run
-        self._check_message(run, sent)
-        # A custom `not_sent` chooses the personalized layers, which must be those of round 1.
-        if any(has_custom_hook(part, "not_sent") for part in run.parts):
-            first_step = Step(round=1, weights=clients.step.mixing, active=clients.step.cohort)
-            if parameters(outgoing.sent_in(first_step)) != parameters(sent):
-                raise ConfigError(
-                    f"{self.as_setting}: the set of personalized layers returned by not_sent "
-                    "changes between rounds, so a layer trained without clipping or noise could "
-                    "be sent later; keep the same layers local in every round"
-                )
+        self._check_message(run, outgoing.sent)
+        self._check_personalized_layers(outgoing)
         if not self.multiplier(run):
             outgoing.warnings.add(
                 "updates are clipped but get no noise, so there is no privacy guarantee; set "
@@ -248,22 +247,49 @@ class Privacy(UpdateTransform):
         noisy_clients = [] if self.is_central(run) else clients.ids
         rngs = {client: run.rng(self, clients.step.round, client) for client in noisy_clients}
         if clients.step.train:
-            norms: dict[int, torch.Tensor] = {}
-            bound = self._bound(outgoing.before)
-            noise = self._update_multiplier(run)
-            mechanism = self._mechanism(outgoing, bound, noise, rngs, norms)
-            outgoing.replace(self, parameters(sent), clients.active, mechanism)
-            lengths = np.zeros(len(clients.ids))
-            lengths[clients.active] = torch.stack(list(norms.values())).tolist() if norms else 0
-            self._observe(outgoing, lengths)
-            if self._noise_to_signal(outgoing) > 1:
-                outgoing.warnings.add(TOO_MUCH_NOISE)
+            self._protect_updates(outgoing, rngs)
         if clients.step.describe:
-            bound = self.statistics_clip or self.clip
-            mechanism = self._mechanism(outgoing, bound, self.multiplier(run), rngs, {})
-            everyone = np.ones(len(clients.ids), bool)
-            outgoing.replace(self, statistics(list(outgoing.after)), everyone, mechanism)
-        outgoing.altered = np.zeros(len(clients.ids), bool)  # Every update is now within the bound.
+            self._protect_statistics(outgoing, rngs)
+        # `_on_arrival` clips only the updates that a later transform marks as altered.
+        outgoing.altered = np.zeros(len(clients.ids), bool)
+
+    def _check_personalized_layers(self, outgoing: Outgoing) -> None:
+        """Raise a ConfigError if a custom `not_sent` has changed its choice since round 1."""
+        run: Any = outgoing.clients.run
+        step = outgoing.clients.step
+        if not any(has_custom_hook(part, "not_sent") for part in run.parts):
+            return
+        first_step = Step(round=1, weights=step.mixing, active=step.cohort)
+        if parameters(outgoing.sent_in(first_step)) != parameters(outgoing.sent):
+            raise ConfigError(
+                f"{self.as_setting}: the set of personalized layers returned by not_sent "
+                "changes between rounds, so a layer trained without clipping or noise could "
+                "be sent later; keep the same layers local in every round"
+            )
+
+    def _protect_updates(self, outgoing: Outgoing, rngs: dict[int, np.random.Generator]) -> None:
+        """Clip the sampled clients' model updates, and add noise for the clients in `rngs`."""
+        clients = outgoing.clients
+        norms: dict[int, torch.Tensor] = {}  # The mechanism fills in the norms before clipping.
+        bound = self._bound(outgoing.before)
+        multiplier = self._update_multiplier(clients.run)
+        mechanism = self._mechanism(outgoing, bound, multiplier, rngs, norms)
+        outgoing.replace(self, parameters(outgoing.sent), clients.active, mechanism)
+
+        all_norms = np.zeros(len(clients.ids))  # A client that was not sampled has the norm 0.
+        if norms:
+            all_norms[clients.active] = torch.stack(list(norms.values())).tolist()
+        self._observe(outgoing, all_norms)
+        if self._noise_to_signal(outgoing) > 1:
+            outgoing.warnings.add(TOO_MUCH_NOISE)
+
+    def _protect_statistics(self, outgoing: Outgoing, rngs: dict[int, np.random.Generator]) -> None:
+        """Clip every client's feature statistics, and add noise for the clients in `rngs`."""
+        clients = outgoing.clients
+        bound = self.statistics_clip or self.clip
+        mechanism = self._mechanism(outgoing, bound, self.multiplier(clients.run), rngs, norms={})
+        everyone = np.ones(len(clients.ids), bool)
+        outgoing.replace(self, statistics(list(outgoing.after)), everyone, mechanism)
 
     def _noise_to_signal(self, outgoing: Outgoing) -> float:
         """Return the norm of the run's summed noise over the largest possible sum of its updates.
@@ -276,22 +302,26 @@ class Privacy(UpdateTransform):
         variance_reduction = (
             self._expected_cohort(run) ** 2 if self.is_central(run) else cohort_size(run)
         )
-        training_rounds = max(1, _releases(run, run.regime.total(run))[0])
+        training_rounds, _ = _releases(run, run.regime.total(run))
         return self._update_multiplier(run) * math.sqrt(
-            size / (variance_reduction * training_rounds)
+            size / (variance_reduction * max(1, training_rounds))
         )
 
     def _observe(self, outgoing: Outgoing, norms: np.ndarray) -> None:
-        """Use the update norms before clipping: warn if those of round 1 are too short."""
-        if outgoing.clients.step.round == 1:
-            largest = max(outgoing.cache.get("largest update", 0.0), norms.max())
-            outgoing.cache["largest update"] = largest
-            ratio = self._noise_to_signal(outgoing)  # It assumes updates as long as the clip norm.
-            outgoing.warnings.discard(CLIP_TOO_LARGE)  # An earlier group may have had short ones.
-            if ratio <= 1 and 0 < largest < ratio * self.clip:
-                outgoing.warnings.add(CLIP_TOO_LARGE)
+        """Warn if the `norms` of round 1, before clipping, are far below the clip norm."""
+        if outgoing.clients.step.round != 1:
+            return
+        # This runs once per group of clients, so a later group can withdraw the warning.
+        largest = max(outgoing.cache.get("largest update", 0.0), norms.max())
+        outgoing.cache["largest update"] = largest
+        ratio = self._noise_to_signal(outgoing)  # It assumes updates as long as the clip norm.
+        outgoing.warnings.discard(CLIP_TOO_LARGE)
+        # A ratio above 1 gets the warning `TOO_MUCH_NOISE` instead.
+        if ratio <= 1 and 0 < largest < ratio * self.clip:
+            outgoing.warnings.add(CLIP_TOO_LARGE)
 
     def _before_merge(self, neighbourhood: Near, hooks: Hooks) -> Payload:
+        """Make aggregation hooks fail if they read the clients' samples or statistics."""
         hide_client_data(neighbourhood)
         return Payload()
 
@@ -299,14 +329,14 @@ class Privacy(UpdateTransform):
         """Clip what a trusted server decodes, since later transforms can lengthen an update."""
         if self.is_central(outgoing.clients.run):
             bound = self._bound(outgoing.before)
-            mechanism = self._mechanism(outgoing, bound, noise=0, rngs={}, norms={})
+            mechanism = self._mechanism(outgoing, bound, multiplier=0, rngs={}, norms={})
             outgoing.replace(self, parameters(outgoing.sent), outgoing.altered, mechanism)
 
     def _mechanism(
         self,
         outgoing: Outgoing,
         bound: float,
-        noise: float,
+        multiplier: float,
         rngs: dict[int, np.random.Generator],
         norms: dict[int, torch.Tensor],
     ) -> Callable[[torch.Tensor, int], torch.Tensor]:
@@ -315,23 +345,25 @@ class Privacy(UpdateTransform):
         The function also adds noise if `rngs` has a random generator for that client's ID, and
         stores the norm before clipping in `norms`.
         """
-        scale = bound * noise
+        noise_std = bound * multiplier
         hooks = outgoing.hooks
-        custom = custom_hooks(self, "clip_update")
+        has_custom_clip = custom_hooks(self, "clip_update")
 
         def protect(update: torch.Tensor, client: int) -> torch.Tensor:
             norms[client] = _norm(update)
-            if custom:
+            if has_custom_clip:
                 update = self._call(hooks, "clip_update", update, bound)
+                norm = float(_norm(update))
+                is_within_bound = norm <= bound * ROUNDING  # False for NaN
+                if not is_within_bound:
+                    is_finite = norm < math.inf
+                    update = update * (bound / norm) if is_finite else torch.zeros_like(update)
+                    outgoing.warnings.add(UNBOUNDED)
             else:
                 update = _clip(update, norms[client], bound)
-            # A custom result is held to the bound. The negated comparison also catches NaN.
-            if custom and not (norm := float(_norm(update))) <= bound * ROUNDING:
-                update = update * (bound / norm) if norm < math.inf else torch.zeros_like(update)
-                outgoing.warnings.add(UNBOUNDED)
             if client not in rngs:
                 return update
-            return update + scale * self._call(hooks, "sample_noise", update, rngs[client])
+            return update + noise_std * self._call(hooks, "sample_noise", update, rngs[client])
 
         return protect
 
@@ -347,21 +379,20 @@ class Privacy(UpdateTransform):
             return result
         expected = self._expected_cohort(run)
         rng = run.rng(self, step.round)
-        update_noise = self._bound(neighbourhood.before) * self._update_multiplier(run)
-        statistics_noise = (self.statistics_clip or self.clip) * self.multiplier(run)
-        # Each pair is (tensor names, standard deviation). A false flag empties its list of names.
-        releases = (
-            (parameters(list(merged)) * step.train, update_noise),
-            (statistics(list(merged)) * step.describe, statistics_noise),
-        )
+        update_std = self._bound(neighbourhood.before) * self._update_multiplier(run)
+        statistics_std = (self.statistics_clip or self.clip) * self.multiplier(run)
+        update_names = parameters(list(merged)) if step.train else []
+        statistics_names = statistics(list(merged)) if step.describe else []
         with hooks.seed_hook(self, "sample_noise", neighbourhood):
-            for names, scale in releases:
-                if names:
-                    origin = 0 if statistics(names) else flatten(neighbourhood.before, names)
-                    total = (flatten(merged, names) - origin) * len(step.cohort.ids)
-                    noise = self._call(hooks, "sample_noise", total[0], rng)
-                    total += scale * noise
-                    result |= unflatten(origin + total / expected, merged, names)
+            for names, noise_std in (update_names, update_std), (statistics_names, statistics_std):
+                if not names:
+                    continue
+                # Updates are differences from the previous model; statistics are absolute values.
+                origin = 0 if statistics(names) else flatten(neighbourhood.before, names)
+                total = (flatten(merged, names) - origin) * len(step.cohort.ids)  # mean → sum
+                noise = self._call(hooks, "sample_noise", total[0], rng)
+                total += noise_std * noise
+                result |= unflatten(origin + total / expected, merged, names)
         return result
 
     def _round_columns(self, run: RunSettings, step: Step, hooks: Hooks) -> dict[str, float]:
@@ -386,7 +417,7 @@ def _clip(update: torch.Tensor, norm: torch.Tensor, bound: float) -> torch.Tenso
 
 
 def _releases(run: RunSettings, round: int) -> tuple[int, int]:
-    """Return at most how many rounds up to `round` (train, compute feature statistics)."""
+    """Return upper bounds on the (training rounds, feature-statistics rounds) up to `round`."""
     # A protocol with a custom schedule gets the base class's count, which is every round.
     kind = Regime if custom_hooks(run.regime, "steps", "_cohort_step") else type(run.regime)
     return kind._releases(run.regime, run, round)

@@ -2,7 +2,8 @@
 
 A round may consist of many exchanges of messages, such as one per mini-batch. Live nodes keep their
 tensors on the device throughout, instead of returning to the client store after each exchange.
-Runs that need more of the engine than an `Algorithm` and a weighted mean use `GossipStages`.
+This works only if nothing but an `Algorithm` and a weighted mean acts on the messages; other runs
+use `GossipStages`. For each exchange, the engine calls `select`, `train`, `aggregate` and `finish`.
 
 This code runs in the orchestrator. Strings such as "train_nodes" name methods of the workers,
 `workers.layout` has the range of client IDs of each worker, and `step` is the plan of the exchange.
@@ -26,16 +27,19 @@ class LiveGossipStages(GossipStages):
 
     @staticmethod
     def suits(workers: Workers, step: Step) -> bool:
-        """Return whether the round has several exchanges, and only an algorithm acts on them."""
+        """Return whether these stages can run `step`; the first such step creates the nodes."""
         run = workers.run
         has_several_exchanges = step._position.is_split
-        if run.algorithm is None or not (step.train and has_several_exchanges):
+        if run.algorithm is None or not step.train or not has_several_exchanges:
             return False
-        # Clients train before they aggregate ("adapt"), do not scale their updates as in push-sum,
-        # and compute no feature statistics (`describe`).
-        is_plain = step.order == "adapt" and step.update_scales is None and not step.describe
-        if not is_plain or has_server(run, step):
+        mixes_untrained_models = step.order != "adapt"
+        scales_updates = step.update_scales is not None  # as in push-sum
+        computes_feature_statistics = step.describe
+        if mixes_untrained_models or scales_updates or computes_feature_statistics:
             return False
+        if has_server(run, step):
+            return False
+        # The remaining conditions do not depend on the step, so their result is cached.
         if workers.has_live_nodes is None:
             workers.has_live_nodes = _is_plain_gossip(workers) and _prepare_nodes(workers)
         return workers.has_live_nodes
@@ -45,7 +49,7 @@ class LiveGossipStages(GossipStages):
         if self.step.wave == 0:  # `wave` is the index of the exchange in its round.
             self.reports += self.workers.call_all("load_nodes")
         self.step = selected_step(self.workers, self.step, self.reports)
-        return []
+        return []  # `train` needs no cohort, because each worker knows its nodes.
 
     def train(self, cohort: list[np.ndarray], messages: list[Future]) -> None:
         """Train the nodes; each worker keeps their messages until the neighbours fetch them."""
@@ -54,16 +58,18 @@ class LiveGossipStages(GossipStages):
     def aggregate(self, updates: None) -> list[Future]:
         """Pass the messages that cross between workers, and then aggregate on all workers."""
         workers = self.workers
-        # A parcel has the messages that one worker sends to another. A single worker needs none.
-        parcels_by_worker: list[list[Future]] = [[]]
+        # A parcel has the messages that one worker sends to another.
+        parcels_by_worker: list[list[Future]]
         if len(workers.layout) > 1:
             parcels_by_worker = [
                 workers.fetch("send_messages", self.step.mixing.neighbourhood(receivers), index)
                 for index, receivers in enumerate(workers.layout)
             ]
+        else:
+            parcels_by_worker = [[]]  # The only worker already has all messages.
         for index, parcels in enumerate(parcels_by_worker):
             self.reports.append(workers.pool.call(index, "mix_nodes", self.step, *parcels))
-        return [{}]  # The nodes share no model.
+        return [{}]  # The nodes have no shared model for `finish` to store.
 
     def finish(self, results: list[Future]) -> None:
         """Store the nodes after the round's last exchange."""
@@ -78,9 +84,13 @@ def _is_plain_gossip(workers: Workers) -> bool:
     assert run.algorithm is not None
     if type(run.merge) is not Mean:
         return False
-    # These are privacy, compression or attacks; a server optimizer; simulated time; a final
-    # training step on the server; and custom components that need all clients at once.
-    if transforms(run) or run.server or run.devices or run.serves or workers.dense:
+    if (
+        transforms(run)  # privacy, compression or an attack
+        or run.server  # a server optimizer
+        or run.devices  # simulated time
+        or run.serves  # a final training step on the server
+        or workers.dense  # custom components that need all clients at once
+    ):
         return False
     if overrides_hook(run.algorithm, "broadcast"):
         return False
