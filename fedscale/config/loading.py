@@ -1,9 +1,9 @@
 """Load custom components given as FILE.py:Class or package.module:Class.
 
 A component is a subclass of `Part`, and its hooks are the methods that fedscale calls. Loading a
-class records its `origin`, which marks it as custom. A slot may also accept other objects, such as
-a function that builds a model: `base.class_for` wraps those in a component class, and `base.others`
-describes them for messages.
+class records its `origin`, which marks it as custom. A setting may also accept other objects, such
+as a function that builds a model: `base.class_for` wraps those in a component class (or returns
+None), and `base.others` describes them for messages.
 """
 
 from __future__ import annotations
@@ -38,7 +38,12 @@ _EXITS_ON_IMPORT = (
 
 @dataclass
 class _File:
-    """A user's file loaded as a module, with the sibling modules it imports."""
+    """A user's file loaded as a module, with the sibling modules it imports.
+
+    Attributes:
+        beside: the modules from the same folder that it has imported so far, by name.
+        imported_at_load: those that it imported while it was executed, and not later in a function.
+    """
 
     module: types.ModuleType
     beside: dict[str, types.ModuleType] = field(default_factory=dict)
@@ -88,12 +93,7 @@ def load(text: str, base: type[Part]) -> type[Part]:
     module = load_module(location)
     cls = getattr(module, name, None)
     if cls is None:
-        classes = [
-            key
-            for key, member in vars(module).items()
-            if (_is_part(member, base) and member is not base)
-            or (getattr(member, "__module__", "") == module.__name__ and base.class_for(member))
-        ]
+        classes = _usable_names(module, base)
         available_classes = (
             f"it has {', '.join(classes)}" if classes else f"it has no fs.{base.__name__}"
         )
@@ -109,12 +109,23 @@ def load(text: str, base: type[Part]) -> type[Part]:
             f"{name} is not a subclass of fs.{base.__name__}{alternatives}, so it cannot be used "
             "for this setting; correct its base class or choose another class"
         )
-    if "origin" not in vars(cls):
+    if "origin" not in vars(cls):  # The class is loaded for the first time.
         check_overrides_hook(cls)
         cls.origin = Origin(f"{Path(location).name}:{name}")
+        # Record the source code of the class's module and of the siblings that it imports.
         file = _files.get(vars(module).get("__file__", "")) if location.endswith(".py") else None
         remember_source(cls, module, *(file.imported_at_load if file else ()))
     return cls
+
+
+def _usable_names(module: types.ModuleType, base: type[Part]) -> list[str]:
+    """List a module's subclasses of `base`, and the objects defined in it that `base` can wrap."""
+    return [
+        name
+        for name, member in vars(module).items()
+        if (_is_part(member, base) and member is not base)
+        or (getattr(member, "__module__", "") == module.__name__ and base.class_for(member))
+    ]
 
 
 def check_overrides_hook(kind: type[Part]) -> None:
@@ -137,30 +148,33 @@ def check_overrides_hook(kind: type[Part]) -> None:
         if hasattr(value, "__get__") and not name.startswith(("_", "model_"))
     }
     methods = {name for name, value in members.items() if isinstance(value, types.FunctionType)}
-    known = {name for base in builtin_bases if issubclass(base, Part) for name in vars(base)}
-    if methods and not members.keys() & known:
-        first = min(methods)
-        matches = difflib.get_close_matches(first, known, n=1)
-        page = "algorithms" if getattr(kind, "slot", "") == "algorithm" else "components"
-        spelling_suggestion = (
-            f"did you mean {matches[0]}?"
-            if matches
-            else f"see docs/{page}.md for the available hooks"
-        )
-        raise ConfigError(
-            f"the custom class {kind.__name__} has {', '.join(sorted(methods))}, which is never "
-            f"called because it overrides no method of the base class; {spelling_suggestion}"
-        )
+    inherited = {name for base in builtin_bases if issubclass(base, Part) for name in vars(base)}
+    overrides_nothing = members.keys().isdisjoint(inherited)
+    if methods and overrides_nothing:
+        raise _no_hook_error(kind, methods, inherited)
 
     # A method that the class never calls itself may be a misspelling of a hook that it lacks.
-    hooks = [name for name in known - members.keys() if callable(getattr(kind, name, None))]
+    hooks = [name for name in inherited - members.keys() if callable(getattr(kind, name, None))]
     referenced = {name for base in kind.__mro__ for name in names_used(base)}
-    for method in sorted(methods - known - referenced):
+    for method in sorted(methods - inherited - referenced):
         for hook in difflib.get_close_matches(method, hooks, n=1, cutoff=0.8):
             warnings.warn(
                 f"fedscale never calls {kind.__name__}.{method}(); did you mean {hook}()?",
                 stacklevel=2,
             )
+
+
+def _no_hook_error(kind: type[Part], methods: set[str], inherited: set[str]) -> ConfigError:
+    """Return the error for a class whose `methods` override none of the `inherited` members."""
+    matches = difflib.get_close_matches(min(methods), inherited, n=1)
+    page = "algorithms" if getattr(kind, "slot", "") == "algorithm" else "components"
+    advice = (
+        f"did you mean {matches[0]}?" if matches else f"see docs/{page}.md for the available hooks"
+    )
+    return ConfigError(
+        f"the custom class {kind.__name__} has {', '.join(sorted(methods))}, which is never "
+        f"called because it overrides no method of the base class; {advice}"
+    )
 
 
 def _is_part(value: Any, base: type[Part]) -> bool:
@@ -179,6 +193,7 @@ def _from_file(location: str) -> types.ModuleType:
         ) from None
     if str(path) in _files and not _files[str(path)].changed:
         return _files[str(path)].module
+
     digest = hashlib.sha256(content).hexdigest()
     module = types.ModuleType(f"{path.stem}_{digest[:12]}")
     file = _File(module)
@@ -189,6 +204,7 @@ def _from_file(location: str) -> types.ModuleType:
     # Pydantic resolves annotations through sys.modules while the classes are created.
     sys.modules[module.__name__] = module
     try:
+        # The file may import the modules in its folder, which are collected in `file.beside`.
         with modules.import_from_folder(str(path.parent), file.beside):
             try:
                 exec(compile(content, str(path), "exec", dont_inherit=True), vars(module))
@@ -232,7 +248,7 @@ def register_custom_class(kind: type[Part]) -> None:
     if "origin" in vars(kind) or kind.__module__.startswith("fedscale."):
         return
     check_overrides_hook(kind)
-    # A class with a `source` is a generated wrapper of the user's object.
-    is_unimportable = "source" in vars(kind) or kind.__module__ not in sys.modules
-    location = "" if is_unimportable or kind.__module__ == "__main__" else f"{kind.__module__}:"
+    wraps_user_object = "source" in vars(kind)  # Such a class is generated at run time.
+    module_is_importable = kind.__module__ in sys.modules and kind.__module__ != "__main__"
+    location = f"{kind.__module__}:" if module_is_importable and not wraps_user_object else ""
     kind.origin = Origin(f"{location}{kind.__qualname__}")

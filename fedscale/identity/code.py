@@ -96,8 +96,8 @@ def normalize_bytecode(code: CodeType) -> Code:
         _collect_bytecode(_with_assertions(code), lines, constants, bodies)
         # Imports are found first, because a nested function may use a name that another one
         # imports.
-        bound = {name: read for steps in bodies for name, read in _import_statements(steps)}
-        reads = dict.fromkeys(read for steps in bodies for read in _references(steps, bound))
+        imported = {name: ref for steps in bodies for name, ref in _import_statements(steps)}
+        reads = dict.fromkeys(ref for steps in bodies for ref in _references(steps, imported))
         _cache[id(code)] = code, Code("\n".join(lines), tuple(constants), tuple(reads))
     return _cache[id(code)][1]
 
@@ -134,6 +134,25 @@ def _disassemble(code: CodeType) -> tuple[list[Instruction], list[Any]]:
 
     Jump targets are given as instruction indices rather than byte offsets.
     """
+    steps, index_by_offset = _effective_instructions(code)
+    cells = {*code.co_cellvars, *code.co_freevars}
+    jumps = {dis.opname[opcode] for opcode in (*dis.hasjrel, *dis.hasjabs)}
+    for index, (name, value) in enumerate(steps):
+        if name == "LOAD_FAST" and value in cells:  # Python 3.13's form of LOAD_CLOSURE
+            steps[index] = Instruction("LOAD_CLOSURE", value)
+        elif name in jumps:
+            steps[index] = Instruction(name, index_by_offset.get(value, 0))
+    # Line breaks can affect whether the compiler collapses a jump to a jump.
+    steps = [_normalize_jump(step, steps) if step.name in jumps else step for step in steps]
+    return steps, _exception_table(code, index_by_offset, len(steps))
+
+
+def _effective_instructions(code: CodeType) -> tuple[list[Instruction], dict[int, int]]:
+    """Return the instructions without `NO_OPS` and assignments to `SOURCE_ATTRIBUTES`.
+
+    Also return the index in that list for each byte offset. The offset of an omitted instruction
+    maps to the next one that is kept.
+    """
     instructions = list(dis.get_instructions(code))
     skipped = _source_attribute_values(instructions)
     steps: list[Instruction] = []
@@ -153,17 +172,7 @@ def _disassemble(code: CodeType) -> tuple[list[Instruction], list[Any]]:
             steps.append(Instruction(name[first_end + 1 :], value[1]))
         else:
             steps.append(Instruction(name, value))
-
-    cells = {*code.co_cellvars, *code.co_freevars}
-    jumps = {dis.opname[opcode] for opcode in (*dis.hasjrel, *dis.hasjabs)}
-    for index, (name, value) in enumerate(steps):
-        if name == "LOAD_FAST" and value in cells:  # Python 3.13's form of LOAD_CLOSURE
-            steps[index] = Instruction("LOAD_CLOSURE", value)
-        elif name in jumps:
-            steps[index] = Instruction(name, index_by_offset.get(value, 0))
-    # Line breaks also affect whether the compiler collapses a jump to a jump.
-    steps = [_normalize_jump(step, steps) if step.name in jumps else step for step in steps]
-    return steps, _exception_table(code, index_by_offset, len(steps))
+    return steps, index_by_offset
 
 
 def _stores_source_attribute(instruction: dis.Instruction) -> bool:
@@ -217,7 +226,7 @@ def _exception_table(code: CodeType, index_by_offset: dict[int, int], end: int) 
         # Extend the last range if it stops where this one starts, and has the same handler.
         if merged and merged[-1][1] == start and merged[-1][2:] == handler:
             merged[-1][1] = stop
-        elif start < stop:
+        elif start < stop:  # A range is empty if all its instructions were omitted.
             merged.append([start, stop, *handler])
     return merged
 
@@ -249,22 +258,25 @@ def _import_statements(steps: Sequence[Instruction]) -> Iterator[tuple[str, Refe
             yield stored, Reference(module, (), level, top=not has_alias)
 
 
-def _references(steps: Sequence[Instruction], bound: dict[str, Reference]) -> Iterator[Reference]:
+def _references(
+    steps: Sequence[Instruction], imported: dict[str, Reference]
+) -> Iterator[Reference]:
     """Yield the globals and imported modules that `steps` load, with the attributes accessed.
 
-    `bound` maps the variables that import statements assign to what they import.
+    `imported` maps the variables that import statements assign to what they import.
     """
     for index, (name, value) in enumerate(steps):
         if name in ("LOAD_GLOBAL", "LOAD_NAME"):
-            start = bound.get(value) or Reference(value)
-        elif value in bound and name.startswith(("LOAD_FAST", "LOAD_DEREF")):
-            start = bound[value]
+            root = imported.get(value) or Reference(value)
+        elif value in imported and name.startswith(("LOAD_FAST", "LOAD_DEREF")):
+            root = imported[value]
         else:
             continue
+        # In `a.b.c`, the load of `a` is followed by one LOAD_ATTR each for `b` and `c`.
         rest = steps[index + 1 :]
         accesses = takewhile(lambda step: step.name == "LOAD_ATTR", rest)
         chain = [access.value for access in accesses]
-        yield start._replace(attributes=(*start.attributes, *chain))
+        yield root._replace(attributes=(*root.attributes, *chain))
 
         # A call such as `importlib.import_module(".helpers")` is a reference to that module.
         last_name = chain[-1] if chain else value
@@ -272,7 +284,8 @@ def _references(steps: Sequence[Instruction], bound: dict[str, Reference]) -> It
             argument = rest[len(chain)]
             if argument.name == "LOAD_CONST" and isinstance(argument.value, str):
                 module = argument.value.lstrip(".")
-                yield Reference(module, level=len(argument.value) - len(module))
+                leading_dots = len(argument.value) - len(module)
+                yield Reference(module, level=leading_dots)
 
 
 def _with_assertions(code: CodeType) -> CodeType:

@@ -30,6 +30,8 @@ SETTING_TYPES: dict[str, Any] = {
 """Maps each supported type name to the Pydantic annotation that validates its values."""
 RESERVED = {"name", "code", "weights", "sha256"}
 """Setting names that have a special meaning in stored results and run IDs."""
+_FUNCTION_NAME = "{}"
+"""The placeholder in a `denied` reason that `unsettable_reason` replaces by the function's name."""
 
 
 class CallableComponent(Part):
@@ -87,30 +89,9 @@ def component_from_callable(
         for name, parameter in _forwarded_parameters(make).items()
         if name not in declared
     }
-    # Earlier releases accepted these names as settings, so they stay available.
-    still_allowed = UNRESERVED.keys() & EARLIER_NAMES["Part"].keys()
-    # A setting must not hide an attribute of the base class.
-    reserved = {*RESERVED, *kind.model_fields, *dir(kind)} - still_allowed
-    settings: dict[str, Any] = {}
-    denied: dict[str, str] = {}  # `unsettable_reason` replaces "{}" by the function's name
-    for name, parameter in {**declared, **forwarded}.items():
-        if (
-            name in filled
-            or parameter.default is parameter.empty
-            or parameter.kind is parameter.POSITIONAL_ONLY
-        ):
-            continue
-        if name in reserved or name.startswith(("_", "model_")):  # Pydantic reserves the prefixes.
-            denied[name] = "is a reserved name; rename this parameter of {}"
-        elif (setting := _type_and_default(parameter)) is None:
-            default = getattr(parameter.default, "__name__", repr(parameter.default))
-            denied[name] = (
-                f"defaults to {default[:60]} in {{}}; "
-                "only numbers, strings and booleans can be settings"
-            )
-        else:
-            settings[name] = setting
+    settings, denied = _choose_settings(kind, {**declared, **forwarded}, filled)
     inner = make.func if isinstance(make, partial) else make
+    # Pydantic makes a field of each annotated name, as if the class body said `width: int = 16`.
     namespace = {
         "__annotations__": {name: annotation for name, (annotation, _) in settings.items()},
         **{name: default for name, (_, default) in settings.items()},
@@ -122,6 +103,38 @@ def component_from_callable(
     return _new_class(kind, make, inner.__qualname__, inner.__module__, namespace)
 
 
+def _choose_settings(
+    kind: type[CallableComponent],
+    candidates: Mapping[str, inspect.Parameter],
+    filled: tuple[str, ...],
+) -> tuple[dict[str, Any], dict[str, str]]:
+    """Decide which optional parameters become settings, leaving out those in `filled`.
+
+    Return {name: (type, default)} for the settings, and {name: reason} for the others.
+    """
+    # A setting must not hide an attribute of the base class. The exceptions are two hooks of `Part`
+    # whose current names were valid settings in earlier releases.
+    exceptions = UNRESERVED.keys() & EARLIER_NAMES["Part"].keys()
+    reserved = {*RESERVED, *kind.model_fields, *dir(kind)} - exceptions
+    settings: dict[str, Any] = {}
+    denied: dict[str, str] = {}
+    for name, parameter in candidates.items():
+        is_required = parameter.default is parameter.empty
+        if name in filled or is_required or parameter.kind is parameter.POSITIONAL_ONLY:
+            continue
+        if name in reserved or name.startswith(("_", "model_")):  # Pydantic reserves the prefixes.
+            denied[name] = f"is a reserved name; rename this parameter of {_FUNCTION_NAME}"
+        elif (setting := _type_and_default(parameter)) is None:
+            default = getattr(parameter.default, "__name__", repr(parameter.default))
+            denied[name] = (
+                f"defaults to {default[:60]} in {_FUNCTION_NAME}; "
+                "only numbers, strings and booleans can be settings"
+            )
+        else:
+            settings[name] = setting
+    return settings, denied
+
+
 def unsettable_reason(kind: type[Part], name: str) -> str:
     """Explain why the parameter `name` of a user's function cannot be set in the configuration.
 
@@ -130,8 +143,8 @@ def unsettable_reason(kind: type[Part], name: str) -> str:
     reason = kind.denied.get(name, "") if issubclass(kind, CallableComponent) else ""
     # `origin` records where a custom class was loaded from.
     function_name = kind.origin.name if kind.origin else kind.__name__
-    # str.format would fail on the braces in a default value such as a dictionary.
-    return function_name.join(reason.rsplit("{}", 1))
+    # Replace only the last pair of braces, because earlier ones belong to a quoted default value.
+    return function_name.join(reason.rsplit(_FUNCTION_NAME, 1))
 
 
 def uses_function_default(part: Part, name: str) -> bool:
@@ -140,7 +153,9 @@ def uses_function_default(part: Part, name: str) -> bool:
     This is the case for an option that the function accepts only through `**kwargs` and that the
     user has not set. `part` is the component that wraps the function.
     """
-    return isinstance(part, CallableComponent) and name in part.loose - part.model_fields_set
+    if not isinstance(part, CallableComponent):
+        return False
+    return name in part.loose and name not in part.model_fields_set
 
 
 def parameters(make: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
@@ -166,7 +181,7 @@ def _forwarded_parameters(make: Callable[..., Any]) -> Mapping[str, inspect.Para
     if inspect.Parameter.VAR_KEYWORD not in kinds:
         return {}
     inner = make.func if isinstance(make, partial) else make
-    if not isinstance(inner, type):
+    if not isinstance(inner, type):  # A function presumably passes them to the class it returns.
         target = signature.return_annotation
         return parameters(target) if isinstance(target, type) and target is not inner else {}
     with_constructor = [base for base in inner.__mro__ if "__init__" in vars(base)]

@@ -65,8 +65,7 @@ def check_hooks(kind: type[Part], base: type[Part]) -> None:
         raise ConfigError(
             f"{kind.__name__}.protocol={protocol!r} is unknown; choose from {', '.join(PROTOCOLS)}"
         )
-    # These are all attribute and global names that occur in the class's methods.
-    used_names = declarations.names(kind)
+    used_names = declarations.names(kind)  # all attribute and global names in the class's methods
     methods = {
         name: member
         for cls in reversed(own_classes(kind))  # Subclasses come last, and override their bases.
@@ -76,20 +75,27 @@ def check_hooks(kind: type[Part], base: type[Part]) -> None:
     for name, method in methods.items():
         where = f"{source_line(method)}: {kind.__name__}.{name}()"
         if name in HOOKS:
-            expected = list(inspect.signature(getattr(base, name)).parameters)
-            try:
-                inspect.signature(method).bind(*expected)
-            except TypeError:
-                raise ConfigError(
-                    f"{where} has the wrong arguments; define it as {name}({', '.join(expected)})"
-                ) from None
+            _check_signature(name, method, base, where)
         elif not name.startswith("_"):
             _check_later_hook(kind, name, method, where)
-            # The names include the client's methods, so they cannot show that `train` is a helper.
-            unused = name not in used_names or (name == "train" and "client_update" not in methods)
+            # A public method is a helper if the class calls it. Calls such as `model.train()` also
+            # use the name `train`, so that method counts as a helper only next to `client_update`.
+            is_helper = name in used_names and (name != "train" or "client_update" in methods)
             intended = _intended_hook(name, base)
-            if intended and (unused or hasattr(base, name)):
+            # A name that `base` inherits, such as `initial`, is a hook of other components only.
+            if intended and (not is_helper or hasattr(base, name)):
                 raise ConfigError(f"{where} is never called; did you mean {intended}()?")
+
+
+def _check_signature(name: str, method: Callable[..., Any], base: type[Part], where: str) -> None:
+    """Reject a hook that cannot be called with the arguments that it has in `base`."""
+    expected = list(inspect.signature(getattr(base, name)).parameters)
+    try:
+        inspect.signature(method).bind(*expected)
+    except TypeError:
+        raise ConfigError(
+            f"{where} has the wrong arguments; define it as {name}({', '.join(expected)})"
+        ) from None
 
 
 def _intended_hook(name: str, base: type[Part]) -> str:
@@ -105,14 +111,16 @@ def _intended_hook(name: str, base: type[Part]) -> str:
 
 
 def _check_later_hook(kind: type, name: str, method: Callable[..., Any], where: str) -> None:
-    """Reject an unused method that has only the name or only the arguments of a later hook."""
-    # The later hooks, `select` and `metrics`, were added after classes could use these names for
-    # helpers. A method that the class refers to itself is such a helper.
-    if name in declarations.names(kind):
+    """Reject a method that is meant as `select` or `metrics` but has the wrong name or arguments.
+
+    These two hooks (`LATER_HOOKS`) were added after classes could use their names for helpers.
+    """
+    if name in declarations.names(kind):  # The class calls the method itself, so it is a helper.
         return
     arguments = tuple(inspect.signature(method).parameters)[1:]  # without `self`
     for hook, expected in LATER_HOOKS.items():
-        is_meant = arguments == expected or (name == hook and arguments[:1] == expected[:1])
+        has_name_and_first_argument = name == hook and arguments[:1] == expected[:1]
+        is_meant = arguments == expected or has_name_and_first_argument
         if is_meant and not declarations.has_hook(kind, hook):
             signature = f"{hook}(self, {', '.join(expected)})"
             raise ConfigError(f"{where} is never called; define it as {signature}")
@@ -138,15 +146,18 @@ def check_run(algorithm: Any, run: RunSettings) -> None:
         },
     )
     features.check_features(algorithm, run)
+
     calls_train = "train" in declarations.names(type(algorithm))
     own_loop = overrides_hook(algorithm, "client_update") and not calls_train
+    has_other_local_training = run.local.key != "train" or run.local.origin
     conflicts: dict[str, object] = {
         f"client_update() replaces {run.local.as_setting}; use a method with local.name=train, "
-        "such as fedavg or dpsgd": run.local.key != "train" or run.local.origin,
+        "such as fedavg or dpsgd": has_other_local_training,
         "only client.train() can stop after a given number of steps, which devices.late=partial "
         "needs; use devices.late=drop": own_loop and getattr(run.devices, "late", "") == "partial",
     }
     refuse(algorithm, conflicts)
+
     if algorithm._has_server_hooks:
         refuse(algorithm, _server_conflicts(algorithm, run))
     if overrides_hook(algorithm, "aggregate"):
@@ -154,7 +165,7 @@ def check_run(algorithm: Any, run: RunSettings) -> None:
     if algorithm._evaluates_separately and run.data.client_splits.unseen_clients:
         cause = "without a server, unseen clients receive no message; remove data.unseen_clients"
         refuse(algorithm, {cause: not regime.server})
-    if algorithm.uploads is not None:
+    if algorithm.uploads is not None:  # The class declares the keys of its updates.
         model_tensors = ["model"] if "model" in algorithm.uploads else []
         check_upload(run, algorithm.uploads, model_tensors)
 
@@ -165,7 +176,7 @@ def unread_settings(algorithm: Part) -> list[str]:
     The result is empty if a method passes `self` on, or may read it in another indirect way.
     """
     classes = own_classes(type(algorithm))
-    # Pydantic's generated `__hash__` reads all settings.
+    # Leave out Pydantic's generated `__hash__`, which reads all settings.
     codes = [code for cls in classes for code in code_objects(cls, "__hash__")]
     names = {name for code in codes for name in code.co_names}
     names.add("exchanges")  # The engine reads this setting.
@@ -174,16 +185,23 @@ def unread_settings(algorithm: Part) -> list[str]:
         for name, field in type(algorithm).model_fields.items()
         if name not in names and vars(algorithm)[name] != field.default
     ]
-    if not unread or names & _INDIRECT_READS:
+    if not unread:
         return []
-    for cls in classes:
-        for name, member in vars(cls).items():
-            is_descriptor = not name.startswith(INTERNAL) and hasattr(member, "__get__")
-            if is_descriptor and not _is_plain_method(member):
-                return []
-    if any(_passes_self_on(code) for code in codes):
-        return []
-    return unread
+    may_read_indirectly = (
+        names & _INDIRECT_READS
+        or any(_has_opaque_member(cls) for cls in classes)
+        or any(_passes_self_on(code) for code in codes)
+    )
+    return [] if may_read_indirectly else unread
+
+
+def _has_opaque_member(cls: type) -> bool:
+    """Return whether a class has a descriptor, such as a property, that is not a plain method."""
+    for name, member in vars(cls).items():
+        is_descriptor = not name.startswith(INTERNAL) and hasattr(member, "__get__")
+        if is_descriptor and not _is_plain_method(member):
+            return True
+    return False
 
 
 def _passes_self_on(code: CodeType) -> bool:
@@ -211,7 +229,7 @@ def _server_conflicts(algorithm: Part, run: RunSettings) -> dict[str, object]:
     """Return the possible conflicts of a custom server hook, each with whether it applies."""
     hooks = [name for name in ("broadcast", "aggregate") if overrides_hook(algorithm, name)]
     hook = f"{hooks[0]}()" if hooks else "select()"
-    initializer = run.prompts or run.backbone
+    initializer = run.prompts or run.backbone  # the component that sets the initial parameters
     merge = run.merge
     # A placeholder for round 1 suffices to ask which layers the rule keeps on the clients.
     private_layers = merge.not_sent(Step(round=1, weights=[1.0]))
@@ -245,7 +263,7 @@ def _aggregate_conflicts(algorithm: Part, run: RunSettings) -> dict[str, object]
         cause = f"aggregate() replaces {part.as_setting}"
         conflicts[f"{cause}; call super().aggregate(server, updates) in it"] = not calls_default
     for transform in transforms(run):
-        if cause := transform._needs_average(run):
+        if cause := transform._needs_average(run):  # why it needs the default aggregation, or ""
             message = f"a custom aggregate() does not work with {transform.as_setting}: {cause}"
             conflicts[message] = True
     return conflicts
@@ -270,9 +288,10 @@ def check_upload(run: RunSettings, keys: Any, model: list[str]) -> None:
                 f"{transform.as_setting}: the update's {others[0]!r} would leave the clients "
                 'unprotected; upload only "model", and record numbers with client.log()'
             )
-        # Before the run, `check_run` passes only the placeholder "model", which may include
-        # prompts.
-        tensors = ["model", "prompts"] if model == ["model"] else list(model)
+        # The tensors' names are unknown before the run, so `check_run` passes a placeholder. The
+        # model that it stands for may include prompts.
+        is_placeholder = model == ["model"]
+        tensors = ["model", "prompts"] if is_placeholder else list(model)
         transform._check_message(run, tensors)
 
 

@@ -11,7 +11,9 @@ and `if x.sum(1) > 0` reads values, so both raise an `UnknownModelError`.
 
 `inspect_model` is the entry point. `_Tracer.interpret` runs a copy of a Python function whose
 globals are stand-ins, and the stand-ins report each layer call to `_Tracer.call_method` and each
-tensor operation to `_Tracer.call_function`, which apply the rules.
+tensor operation to `_Tracer.call_function`. These look up the operation's rule in `known.LAYERS` or
+`known.FUNCTIONS`. A rule takes the real arguments and returns whether the call is allowed. If it
+is, the operation runs on the real tensors, which gives the shape of its result.
 """
 
 from __future__ import annotations
@@ -82,7 +84,8 @@ def inspect_model(network: Network, module: nn.Module, inputs: Any) -> Findings:
     _check_loss(network.loss)
     findings = Findings()
     batch_size = len(tree_leaves(inputs)[0])
-    # The stand-ins report the mode; real layers only give shapes.
+    # The real layers only supply shapes, so they stay in eval mode. The model's code reads
+    # `self.training` from the stand-ins.
     network.set_mode(training=False, batch=batch_size)
     # The paths of the parameters that clients train, and of the weights with LoRA adapters.
     paths = *network.entries.values(), *network.low
@@ -97,7 +100,7 @@ def inspect_model(network: Network, module: nn.Module, inputs: Any) -> Findings:
         is_head_output = len(head_outputs) == 1 and head_outputs[0] is prediction
         findings.ends_with_head = is_head_output and not prediction._modified
     # `prediction` is that of the last mode: training, unless only the head is trained.
-    unused = [path for key, path in trained.items() if key not in prediction._sources]
+    unused = [path for weight_id, path in trained.items() if weight_id not in prediction._sources]
     if unused:
         raise UnknownModelError(f"the prediction does not use {min(unused)}")
     return findings
@@ -112,6 +115,7 @@ def _trace_prediction(
     try:
         with torch.no_grad():
             returned = tracer.call_layer(module, *args, **kwargs)
+        # The model may return several tensors. Choose among the real ones, and find its stand-in.
         prediction = select_prediction(_real(returned), shape)
         batched = (value for value in _values(returned) if value._batched)
         return next(value for value in batched if value._tensor is prediction)
@@ -122,7 +126,7 @@ def _trace_prediction(
 
 
 def _check_hooks(root: nn.Module) -> None:
-    """Reject hooks, and methods of `nn.Module` that a class or an instance replaces."""
+    """Reject hooks, tensor subclasses, parametrizations and replaced methods of PyTorch layers."""
     if has_global_hooks():
         raise UnknownModelError("global hooks are registered")
     for path, module in root.named_modules(prefix="self"):
@@ -135,13 +139,20 @@ def _check_hooks(root: nn.Module) -> None:
                 raise UnknownModelError(f"{path}.{name} is a {type(value).__name__}")
         if nn.utils.parametrize.is_parametrized(module):
             raise UnknownModelError(f"{path} has a parametrization")
-        bases = type(module).__mro__
-        torch_class = next(base for base in bases if base.__module__.startswith("torch.nn."))
-        custom_classes = bases[: bases.index(torch_class)]
-        defined = {name for base in custom_classes for name in vars(base)} - _HARMLESS
-        for name in sorted(defined | vars(module).keys()):
-            if isinstance(getattr(torch_class, name, None), FunctionType):
-                raise UnknownModelError(f"{path} replaces the method {name}")
+        if replaced := _replaced_method(module):
+            raise UnknownModelError(f"{path} replaces the method {replaced}")
+
+
+def _replaced_method(module: nn.Module) -> str:
+    """Return the name of a PyTorch method that a subclass or the instance replaces, or ""."""
+    bases = type(module).__mro__
+    torch_class = next(base for base in bases if base.__module__.startswith("torch.nn."))
+    custom_classes = bases[: bases.index(torch_class)]
+    defined = {name for base in custom_classes for name in vars(base)} - _HARMLESS
+    for name in sorted(defined | vars(module).keys()):
+        if isinstance(getattr(torch_class, name, None), FunctionType):
+            return name
+    return ""
 
 
 def _check_loss(loss: object) -> None:
@@ -205,7 +216,7 @@ class _Layer(_StandIn):
             raise tracer.unknown(f"the property {name}")
         value = getattr(module, name)
         if isinstance(value, Tensor) and name in module._parameters | module._buffers:
-            sources = frozenset({id(value)} & tracer.trained.keys())
+            sources = frozenset({id(value)} & tracer.trained.keys())  # empty unless it is trained
             return _Value(tracer, value, batched=False, sources=sources)
         return tracer.wrap(value, f"self.{name}")
 
@@ -351,6 +362,7 @@ class _Tracer:
         return _StandIn(self, name)
 
     def call_layer(self, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        """Run a layer's `forward`, and record its result in `calls`."""
         result = self.call_method(module, type(module).forward, *args, **kwargs)
         self.calls.append((module, result))
         return result
@@ -364,6 +376,12 @@ class _Tracer:
             return x
         if not function.__module__.startswith("torch."):
             return self.interpret(function, self.layers[id(module)], *args, **kwargs)
+        return self._call_torch_layer(module, function, args, kwargs)
+
+    def _call_torch_layer(
+        self, module: Any, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> _Value:
+        """Run the `forward` of one of PyTorch's layers, if its rule allows this input."""
         bases = type(module).__mro__
         kind: Any = next(base for base in bases if base.__module__.startswith("torch."))
         if function is not kind.forward or kind not in known.LAYERS:
@@ -374,8 +392,10 @@ class _Tracer:
             raise self.unknown(f"{kind.__name__}({module.extra_repr()})")
         if any(isinstance(attribute, Tensor) for attribute in vars(module).values()):
             raise self.unknown(f"an nn.{kind.__name__} with an unregistered tensor")
+
         trained = {id(parameter) for parameter in module.parameters()} & self.trained.keys()
-        if trained and not (kind is nn.Linear and id(module.weight) in trained):
+        is_trained_linear = kind is nn.Linear and id(module.weight) in trained
+        if trained and not is_trained_linear:
             self.findings.only_linear = False
         if kind in known.DROPOUT_LAYERS and self.training and module.p > 0:
             self.findings.dropout = True
@@ -391,7 +411,8 @@ class _Tracer:
             args = self._without_batch_size(args)
         leaves = tree_leaves((args, kwargs))
         for leaf in leaves:
-            if not (isinstance(leaf, _Value) or type(leaf) in (*_CONSTANTS, *_OPTIONS)):
+            is_allowed = isinstance(leaf, _Value) or type(leaf) in (*_CONSTANTS, *_OPTIONS)
+            if not is_allowed:  # It is another stand-in, such as the batch size, or an object.
                 raise self.unknown(getattr(leaf, "_name", name))
         values = _values(leaves)
         real_args, real_kwargs = _real((args, kwargs))
@@ -404,21 +425,25 @@ class _Tracer:
 
         if name in known.DROPOUTS:
             options = dict(zip(("x", "p", "training", "inplace"), args, strict=False)) | kwargs
-            self.findings.dropout |= self.training and options.get("training", True)
-            if not has_batch:
-                raise self.unknown("dropout on weights")
-            result = values[0]._tensor.clone()  # Only its shape matters.
-            in_place = options.get("inplace", False)
-            return self._wrap_result(result, values, trained=set(), in_place=in_place)
+            return self._call_dropout(values, options, has_batch)
 
-        in_place = name in _IN_PLACE or kwargs.get("inplace") is True
-        if name in known.ELEMENTWISE and any(argument is True for argument in args[1:]):
-            in_place = True  # As in `F.relu(x, True)`
+        in_place = _is_in_place(name, args, kwargs)
         if in_place and not values[0]._batched:
             raise self.unknown("an in-place operation on a weight or buffer")
         result = function(*real_args, **real_kwargs)
         if has_batch and not _keeps_samples_apart(name, values, result):
             raise self.unknown(f"{name} across samples")
+        return self._wrap_result(result, values, trained=set(), in_place=in_place)
+
+    def _call_dropout(
+        self, values: list[_Value], options: dict[str, Any], has_batch: bool
+    ) -> _Value:
+        """Record a call of a dropout function, without drawing random numbers."""
+        self.findings.dropout |= self.training and options.get("training", True)
+        if not has_batch:
+            raise self.unknown("dropout on weights")
+        result = values[0]._tensor.clone()  # Only its shape matters.
+        in_place = options.get("inplace", False)
         return self._wrap_result(result, values, trained=set(), in_place=in_place)
 
     def _without_batch_size(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -433,14 +458,20 @@ class _Tracer:
     def _wrap_result(
         self, result: object, inputs: list[_Value], trained: set[int], in_place: bool
     ) -> _Value:
-        """Return the stand-in for the result of an operation with its own `trained` parameters."""
+        """Return the stand-in for an operation's result, and record an in-place change.
+
+        `trained` has the IDs of the trained parameters that the operation itself owns, as a layer
+        does. An in-place operation overwrites `inputs[0]`.
+        """
         batched = [value._tensor for value in inputs if value._batched]
         if not isinstance(result, Tensor) or (batched and result.shape[:1] != batched[0].shape[:1]):
             raise self.unknown("an operation that changes dimension 0")
         sources = frozenset(trained).union(*(value._sources for value in inputs))
         target = inputs[0]
         if in_place:
-            if not target._sources:  # It may be the model's input, or a view of it.
+            # A tensor that depends on no trained parameter may be the input, or a view of it.
+            may_be_model_input = not target._sources
+            if may_be_model_input:
                 if sources:  # vmap cannot write each client's result into a tensor that they share.
                     raise self.unknown("an in-place operation on its input")
                 self.findings.modifies_input = True
@@ -457,7 +488,7 @@ class _Tracer:
         self._check_code(code, outside=set(code.co_freevars))
         free_variables: dict[str, Any] = {}  # the variables of enclosing functions
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            is_assigned = bool(contents(cell))
+            is_assigned = bool(contents(cell))  # An empty cell gives [].
             free_variables[name] = cell.cell_contents if is_assigned else None
 
         def traced_super(*given: Any) -> _Namespace:
@@ -469,15 +500,24 @@ class _Tracer:
         def traced_len(value: Any) -> int | _BatchSize:
             return value.shape[0] if isinstance(value, _Value) else len(value)
 
-        allowed: dict[str, object] = {builtin.__name__: builtin for builtin in _BUILTINS}
-        allowed |= {"len": traced_len, "super": traced_super}
-        # Build the same code with stand-ins as its globals, closure and defaults, and call it.
+        builtins: dict[str, object] = {builtin.__name__: builtin for builtin in _BUILTINS}
+        builtins |= {"len": traced_len, "super": traced_super}
+        traced = self._with_stand_ins(function, free_variables, builtins)
+        result = traced(*args, **kwargs)
+        self.place = caller
+        return result
+
+    def _with_stand_ins(
+        self, function: FunctionType, free_variables: dict[str, Any], builtins: dict[str, object]
+    ) -> FunctionType:
+        """Return a copy of `function` whose globals, closure and defaults are stand-ins."""
+        code = function.__code__
         names: dict[str, Any] = {"__builtins__": {}}
         for name in referenced_names(code):
             if name in function.__globals__:
                 names[name] = self._wrap_variable(function.__globals__[name], name)
             else:
-                names[name] = allowed.get(name) or _StandIn(self, name)
+                names[name] = builtins.get(name) or _StandIn(self, name)
         closure = tuple(
             CellType(self._wrap_variable(value, name)) for name, value in free_variables.items()
         )
@@ -485,9 +525,7 @@ class _Tracer:
         keywords = function.__kwdefaults__ or {}
         copy = FunctionType(code, names, argdefs=defaults, closure=closure)
         copy.__kwdefaults__ = {name: self.wrap(value, name) for name, value in keywords.items()}
-        result = copy(*args, **kwargs)
-        self.place = caller
-        return result
+        return copy
 
     def _wrap_variable(self, value: object, name: str) -> Any:
         """Wrap the value of a global or enclosing variable."""
@@ -497,7 +535,10 @@ class _Tracer:
         return wrapped
 
     def _check_code(self, code: CodeType, outside: set[str]) -> None:
-        """Reject code that keeps state, or that could catch the errors of the stand-ins."""
+        """Reject code that keeps state, or that could catch the errors of the stand-ins.
+
+        `outside` has the names of the enclosing functions' variables, which outlive a call.
+        """
         for instruction in dis.get_instructions(code):
             opname = instruction.opname
             nonlocal_store = opname == "STORE_DEREF" and instruction.argval in outside
@@ -510,13 +551,21 @@ class _Tracer:
                 self._check_code(inner, outside)
 
 
+def _is_in_place(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    """Return whether a call of the known function `name` overwrites its first argument."""
+    if name in _IN_PLACE or kwargs.get("inplace") is True:
+        return True
+    # The flag may also be positional, as in `F.relu(x, True)`.
+    return name in known.ELEMENTWISE and any(argument is True for argument in args[1:])
+
+
 def _keeps_samples_apart(name: str, operands: list[_Value], result: Tensor) -> bool:
-    """Return whether the batch is only in those operands of a function that may have it."""
+    """Return whether each row of a function's result depends on only one sample of the batch."""
     if name in known.ELEMENTWISE:
         return all(_broadcasts_per_sample(operand, result) for operand in operands)
-    if name in known.JOINS:
+    if name in known.JOINS:  # `cat` and `stack`
         return all(operand._batched for operand in operands)
-    first, *others = operands
+    first, *others = operands  # as in `F.linear(x, weight, bias)`
     return first._batched and not any(operand._batched for operand in others)
 
 

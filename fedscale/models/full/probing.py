@@ -68,8 +68,9 @@ class ModelProbe:
 
         Args:
             learner: the `Stacked` learner.
-            cached: a few samples before resizing and normalization.
-            x: the same samples after preprocessing.
+            cached: a few samples as workers cache them, before resizing and normalization. The
+                learner's methods take this form.
+            x: the same samples after preprocessing. Only their number is used.
             unused_layers: whether to warn about layers that the model's loss does not train.
         """
         self.learner = learner
@@ -92,8 +93,9 @@ class ModelProbe:
             UnsupportedModelError: the model cannot be trained.
         """
         learner = self.learner
-        stateful = False
+        stateful = False  # A model on a fast path is known to be stateless.
         if path := learner._plain:
+            # Load trial client 0 into a real module, and restore the random generators afterwards.
             with path.keeping_generators(), path.open(self.payload, 0) as client:
                 stateful = self._check_training(path, client)
         labels = self._trial_labels()[: len(self.x)]
@@ -109,11 +111,12 @@ class ModelProbe:
         labels = self._trial_labels()
         payload = self.payload | {DRAWS: torch.tensor([1, 2])}  # Any two dropout seeds
         try:
-            if not learner._direct:  # Otherwise, training does not use vmap.
+            trains_with_vmap = not learner._direct  # `_direct` replaces vmap where it is faster.
+            if trains_with_vmap:  # The second client gets the samples in reverse order.
                 inputs = torch.cat([self.cached, self.cached.flip(0)])
                 learner.gradients(payload, inputs, labels, [len(self.x)] * 2)
             learner.logits(payload, self.cached)
-        except Exception as error:  # It lacks a rule for some options of known operators.
+        except Exception as error:  # vmap lacks a rule for some options of known operators.
             return _first_sentence(error)
         return ""
 
@@ -127,13 +130,15 @@ class ModelProbe:
 
     def _check_training(self, path: PlainPath, client: ClientModule) -> bool:
         """Take a step on a real module; return whether it keeps state outside its buffers."""
-        x = self.cached
         labels = self._trial_labels()[: len(self.x)]
-        path.set_mode(client, training=True, size=len(x))
+        batch_size = len(self.cached)
+        path.set_mode(client, training=True, size=batch_size)
         before = rng_state(self.device)
         with torch.enable_grad(), _ValueReads() as reads:
-            with ClientDropout(keys=[0], place=None, parts=(len(x), 0)):
-                logits = path.forward(client.module, x, training=True)
+            # Dropout gets a generator of its own (one client, with its batch in one piece), so that
+            # only other random draws advance the global one.
+            with ClientDropout(keys=[0], place=None, parts=(batch_size, 0)):
+                logits = path.forward(client.module, self.cached, training=True)
             if not logits.requires_grad:
                 raise UnsupportedModelError(
                     "the model's output does not depend on any trainable parameter; remove "
@@ -147,6 +152,12 @@ class ModelProbe:
             loss.backward()
         if self.learner.part.pure:
             return False
+        return self._warn_after_step(path, client, uses_rng, reads_values=reads.found)
+
+    def _warn_after_step(
+        self, path: PlainPath, client: ClientModule, uses_rng: bool, reads_values: bool
+    ) -> bool:
+        """Warn about what the trial step revealed; return whether the model has hidden state."""
         entries = self.network.entries
         grads = client.gradients()
         unused = [entries[name] for name, grad in grads.items() if grad is None and name in entries]
@@ -161,7 +172,8 @@ class ModelProbe:
                 "move with them, so use local.random_crop and local.random_flip instead"
             )
         # Other batches, other random numbers or later steps may reach further layers.
-        if unused and self.unused_layers and not (state or uses_rng or reads.found):
+        may_use_them_later = state or uses_rng or reads_values
+        if unused and self.unused_layers and not may_use_them_later:
             layers = dict.fromkeys(f"self.{_layer_path(weight) or weight}" for weight in unused)
             self._warn(
                 f"{_abbreviate(list(layers))} is never trained: its output is not used, is "
@@ -175,7 +187,7 @@ class ModelProbe:
         @torch.enable_grad()
         def logits(x: Tensor) -> Tensor:
             seed_rng(0, self.device)
-            client.load(self.payload, 0)
+            client.load(self.payload, 0)  # Reset the parameters and buffers, but no other state.
             return path.forward(client.module, x, training=True).detach()
 
         return find_hidden_state(client.module, logits, self.cached)

@@ -7,11 +7,12 @@ optional function `head_input` replaces the hidden states that enter the LM head
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from fedscale.models.full.adapters import Adapter
 from fedscale.models.full.dropout import preserve_rng_state, rng_state
@@ -25,8 +26,9 @@ class LanguageNetwork(nn.Module):
 
     Attributes:
         has_dropout: whether the model draws random numbers in training mode.
-        mixes_samples: whether an adapted layer's input is not ordered by sample, as in a mixture of
-            experts or the LM head, or is an embedding's, so that clients cannot share a pass.
+        mixes_samples: whether clients need separate forward passes. This is the case if LoRA adapts
+            an embedding, or a layer whose input is not ordered by sample, such as the LM head or an
+            expert in a mixture of experts.
         rescales_logits: whether the model scales or caps the output of its LM head.
     """
 
@@ -45,28 +47,40 @@ class LanguageNetwork(nn.Module):
             "expert" in path or isinstance(layer, nn.Embedding) for path, layer in modules.items()
         )
         layers.install_hooks(model, adapted)
-        # Run a trial batch of 2 sequences with 3 tokens. An adapted layer keeps the order of the
-        # samples if its input is (batch, length, …) or (batch · length, …).
-        tokens = torch.ones(2, 3, dtype=torch.long, device=model.device)
+
+        tokens = torch.ones(2, 3, dtype=torch.long, device=model.device)  # 2 sequences of length 3
+        hooks = self._watch_sample_order(modules.values(), tokens)
+        with torch.no_grad(), preserve_rng_state(tokens.device):
+            before = rng_state(tokens.device)
+            hidden = self.train().hidden_states(tokens, adapters={})
+            self.has_dropout = rng_state(tokens.device) != before
+            self.eval()
+            for hook in hooks:
+                hook.remove()
+            self.rescales_logits = False
+            if causal:
+                self._detect_rescaling(hidden[0])
+
+    def _watch_sample_order(
+        self, modules: Iterable[nn.Module], tokens: Tensor
+    ) -> list[RemovableHandle]:
+        """Register hooks that set `mixes_samples` if an input is not ordered like `tokens`."""
+        # An input in sample order is (batch, length, width) or (batch · length, width).
         shapes_in_sample_order = (tokens.shape, (tokens.numel(),))
 
         def check_order(_: nn.Module, inputs: tuple[Tensor, ...]) -> None:
             if inputs[0].shape[:-1] not in shapes_in_sample_order:
                 self.mixes_samples = True
 
-        hooks = [layer.register_forward_pre_hook(check_order) for layer in modules.values()]
-        with torch.no_grad(), preserve_rng_state(tokens.device):
-            before = rng_state(tokens.device)
-            hidden = self.train().hidden_states(tokens, {})
-            self.has_dropout = rng_state(tokens.device) != before
-            self.eval()
-            for hook in hooks:
-                hook.remove()
-            self.rescales_logits = causal  # so that `token_logits` runs the model's own code
-            if causal:
-                large = 1000 * hidden[0]  # a soft cap hardly changes small logits
-                direct = model.get_output_embeddings()(large).float()
-                self.rescales_logits = not torch.equal(direct, self.token_logits(large))
+        return [layer.register_forward_pre_hook(check_order) for layer in modules]
+
+    def _detect_rescaling(self, hidden: Tensor) -> None:
+        """Set `rescales_logits` by comparing the LM head's output with the whole model's logits."""
+        large = 1000 * hidden  # A soft cap hardly changes small logits.
+        from_head = self.model.get_output_embeddings()(large).float()
+        self.rescales_logits = True  # This makes `token_logits` run the whole model.
+        from_model = self.token_logits(large)
+        self.rescales_logits = not torch.equal(from_head, from_model)
 
     def forward(self, work: Callable[[], Any]) -> Any:
         """Call the function `work`, which runs the language model, and return its result.
@@ -86,7 +100,7 @@ class LanguageNetwork(nn.Module):
         if not self.causal:
             with PassState(adapters).activate():
                 return pooled_features(self.model, tokens)
-        captured = []
+        captured = []  # `capture` intercepts the hidden states on their way into the LM head.
 
         def capture(hidden: Tensor) -> Tensor:
             captured.append(hidden)
@@ -95,9 +109,9 @@ class LanguageNetwork(nn.Module):
         inputs = {"input_ids": token_ids(tokens)}
         if prompts is not None:
             inputs = {"inputs_embeds": embed_with_prompts(self.model, tokens, prompts)}
-        # Padding follows the text, so the causal mask already hides it.
         body = {path: adapter for path, adapter in adapters.items() if path not in self._head_paths}
         with PassState(body, capture).activate():
+            # No attention mask is needed: padding follows the text, so the causal mask hides it.
             self.model(**inputs, use_cache=False)
         return captured[0][:, -tokens.shape[1] :]  # without the positions of the soft prompts
 
@@ -108,7 +122,8 @@ class LanguageNetwork(nn.Module):
             with PassState(head).activate():
                 logits: Tensor = self.model.get_output_embeddings()(hidden)
             return logits.float()
-        # Run the model on one dummy token, so that its own code post-processes the logits.
+        # Run the model on one dummy token and give its LM head `hidden` instead, so that the
+        # model's own code post-processes the logits.
         dummy = torch.ones(1, 1, dtype=torch.long, device=hidden.device)
         with PassState(head, lambda _: hidden[None]).activate():
             logits = self.model(input_ids=dummy, use_cache=False).logits[0]

@@ -24,16 +24,13 @@ class PromptedModel(nn.Module):
 
     def __init__(self, learner: Any, entries: Mapping[str, Tensor]) -> None:
         super().__init__()
-        self.learner = lambda: learner  # Deep copies share a function, and so the backbone.
-        # Register each entry as a parameter, and create the submodule that its name refers to.
+        # `deepcopy` does not copy functions, so copies of this model share the frozen backbone.
+        self.learner = lambda: learner
         for name, value in entries.items():
+            # "head.weight" becomes the parameter `weight` of the submodule `head`.
             path, _, leaf = name.rpartition(".")
             if path and not hasattr(self, path):
-                if path == "head":
-                    classes, width = value.shape
-                    self.add_module(path, nn.Linear(width, classes))
-                else:
-                    self.add_module(path, nn.Module())
+                self.add_module(path, _new_submodule(path, value))
             setattr(self.get_submodule(path), leaf, nn.Parameter(value.to(learner.device)))
         if not hasattr(self, "head"):
             setattr(self, OUTPUT_LAYER, False)  # This marks a model without an output layer.
@@ -44,23 +41,36 @@ class PromptedModel(nn.Module):
         learner = self.learner()
         model = cast(Any, self)  # mypy does not know the attributes that `__init__` sets by name
         logits: Tensor
-        if not hasattr(self, "head"):  # text prompts, whose class embeddings replace the head
-            # `names` lists the prompt parameters, and `vectors` encodes them as class embeddings.
+        # The learner expects a leading client dimension, which `[None]` adds.
+        if not hasattr(self, "head"):
+            # Text prompts are encoded into one embedding per class, which replaces the head.
             prompts = {name: attrgetter(name)(self)[None] for name in learner.names}
-            logits = learner.scores(learner.vectors(Payload(prompts))[0], x)
+            class_embeddings = learner.vectors(Payload(prompts))[0]
+            logits = learner.scores(class_embeddings, x)
             return logits
-        pool = model.prompts[None]  # the learner expects a leading client dimension
-        # If images select their prompts from a pool, `allowed` may restrict the choice, and
-        # `similarity` measures how well the selected ones match; otherwise both are None.
-        # `[len(x)]` gives the batch size of the only client.
-        allowed = learner._selectable(x, {"prompts": pool}, [len(x)], self.training)
-        features, similarity = learner._features(x, pool, [len(x)], None, allowed)
+
+        pool = model.prompts[None]
+        batch_sizes = [len(x)]  # one per client
+        # In some methods, each image selects a few prompts from the pool. `allowed` then masks the
+        # prompts that it may select, and `similarity` measures how well the selected ones match it.
+        # `allowed` is None if all are allowed, and `similarity` is None without selection.
+        allowed = learner._selectable(x, {"prompts": pool}, batch_sizes, self.training)
+        features, similarity = learner._features(
+            x, pool, batch_sizes, prompt_counts=None, allowed=allowed
+        )
         if similarity is not None and self.training:
-            # Pull the selected prompts toward their queries, whichever loss the caller uses.
-            # `pull` is the weight of this term.
+            # Reward this similarity with the weight `pull`, whichever loss the caller uses.
             features = _AuxiliaryLoss.apply(features, -learner.pull * similarity.mean())
         logits = model.head(features)
         return logits
+
+
+def _new_submodule(path: str, weight: Tensor) -> nn.Module:
+    """Return a linear layer of the shape of `weight` for the head, or else an empty container."""
+    if path != "head":
+        return nn.Module()
+    classes, width = weight.shape
+    return nn.Linear(width, classes)
 
 
 def resize_prompts(module: Any, state: Mapping[str, Tensor], prefix: str, *_: Any) -> None:
@@ -90,6 +100,7 @@ class PromptModules(ModuleFactory):
     def __init__(self, learner: Any, entries: Mapping[str, Tensor]) -> None:
         self.count = len(entries["prompts"])
         self.classes = len(entries.get("head.bias", ()))
+        # Only a `TextLearner` lists the `names` of its parameters.
         names = getattr(learner, "names", ("prompts", "head.weight", "head.bias"))
         # The mapping gives each parameter the same name in the module as in the payload.
         super().__init__(learner, {name: name for name in names})
@@ -97,8 +108,8 @@ class PromptModules(ModuleFactory):
     def build(self, **factory_arguments: Any) -> nn.Module:
         """Build a model with random prompts and an all-zero head."""
         check_arguments(factory_arguments, (), "a model with prompts")
-        # `spec` describes a vision transformer, and is None for a text encoder.
-        spec = getattr(self.learner, "model", self.learner).spec
+        backbone = getattr(self.learner, "model", self.learner)  # A `TextLearner` has no `model`.
+        spec = backbone.spec  # It describes a vision transformer, and is None for a text encoder.
         initial = self.learner.initial(
             [0],  # the client IDs
             count=self.count,
@@ -107,4 +118,4 @@ class PromptModules(ModuleFactory):
             init="shared",
             seed=int(torch.randint(2**31, ())),
         )
-        return PromptedModel(self.learner, initial.at(0))
+        return PromptedModel(self.learner, initial.at(0))  # without the client dimension
