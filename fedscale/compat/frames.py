@@ -12,7 +12,7 @@ from fedscale.compat import clusters, settings
 from fedscale.compat.decorators import warn_once
 
 KEPT = {f"regime.{name}" for name in clusters.CURRENT_SETTINGS}
-"""The columns from which SSD-FL's removed settings, `clusters.REMOVED_KEYS`, are derived."""
+"""The columns of the SSD-FL method's current clustering settings."""
 
 
 class Records(pd.DataFrame):
@@ -30,28 +30,32 @@ class Records(pd.DataFrame):
         return pd.DataFrame.__getitem__(_add_old_columns(self, [key]), key)
 
 
-def _add_old_columns(frame: pd.DataFrame, requested: Iterable[Any]) -> pd.DataFrame:
-    """Return the DataFrame with the `requested` columns that only older releases stored.
-
-    These columns are computed from the current ones.
-    """
-    names = []
-    for entry in requested:
-        names += list(entry) if isinstance(entry, list | tuple) else [entry]
-    for name in names:
-        if not isinstance(name, str) or name in frame.columns:
+def _add_old_columns(frame: pd.DataFrame, arguments: Iterable[Any]) -> pd.DataFrame:
+    """Return `frame` with the old columns that `arguments` name, computed from the current ones."""
+    for name in _strings_in(arguments):
+        if name in frame.columns:
             continue
         new_name = settings.current_key(name)
-        if name in clusters.REMOVED_KEYS and set(frame.columns) >= KEPT:
+        was_renamed = new_name != name
+        if name in clusters.REMOVED_KEYS and KEPT.issubset(frame.columns):
+            # `regime.rule` and `regime.accept` follow from several of the current settings.
             new_name = "regime.clustering"
             values = clusters.column(name, frame)
-        elif new_name != name and new_name in frame.columns:
+        elif was_renamed and new_name in frame.columns:
             values = settings.to_old_column(name, frame[new_name])
         else:
-            continue
+            continue  # The string names no old column, so pandas handles it as usual.
         warn_once(f"{name} is now {new_name}")
         frame = frame.assign(**{name: values})
     return frame
+
+
+def _strings_in(arguments: Iterable[Any]) -> list[str]:
+    """Return the arguments that are strings, and the strings in those that are lists or tuples."""
+    items = []
+    for argument in arguments:
+        items += list(argument) if isinstance(argument, list | tuple) else [argument]
+    return [item for item in items if isinstance(item, str)]
 
 
 def _accept_old_columns(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -38,7 +38,7 @@ class ClientPartition(Partition):
     def __init__(
         self, training: Partition, held_out: Partition, validation: Partition, data: Data, seed: int
     ) -> None:
-        seen = training[: data.clients]
+        seen = training[: data.clients]  # As a `Partition`, this object has only these M parts.
         super().__init__(seen.indices, seen.offsets)
         self.training = training
         self.held_out = held_out
@@ -58,19 +58,27 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
         ValueError: the settings cannot be satisfied with these samples.
     """
     splits = data.client_splits
-    if not (splits.local_test or splits.public_size or data.client_shift.active or validation):
+    holds_out_samples = splits.local_test or splits.public_size or validation
+    if not holds_out_samples and not data.client_shift.active:
         return data.partition_of(train, seed)
-    # Texts are divided before they are mapped to sequences, so that no text is on both sides.
+    # `train.partition` usually calls the function with `train` itself. A tokenized split passes its
+    # whole texts instead, so that no text has sequences in both a training and a held-out part.
     parts = train.partition(
         lambda examples: _with_validation(_divide(data, examples, seed), data, seed, validation)
     )
-    clients = data.clients + splits.unseen_clients
-    held_out = parts[clients : 2 * clients]
-    return ClientPartition(parts[:clients], held_out, parts[2 * clients :], data, seed)
+    clients = data.clients + splits.unseen_clients  # M + N
+    return ClientPartition(
+        training=parts[:clients],
+        held_out=parts[clients : 2 * clients],
+        validation=parts[2 * clients :],
+        data=data,
+        seed=seed,
+    )
 
 
 def public_rows(data: Data, train: Split, seed: int) -> np.ndarray:
     """Return the sorted indices of the training samples that `data.public` keeps from clients."""
+    # The public samples are the only part of a partition, which keeps tokenized texts whole.
     return train.partition(lambda examples: Partition.of([_draw_public(data, examples, seed)]))[0]
 
 
@@ -81,11 +89,12 @@ def shift_training_set(data: Data, dataset: Dataset, parts: Partition, seed: int
     if not (shift.active and len(parts.indices)):  # A saved model is rebuilt without samples.
         return dataset
     assert isinstance(parts, ClientPartition)
-    groups = np.zeros(len(dataset.train), np.int32)
-    for samples in (parts.training, parts.held_out, parts.validation):
-        groups[samples.indices] = np.repeat(parts.groups[: len(samples)], samples.sizes)
-    train = shift.apply(dataset.train, groups, classes)
-    train = shift.add_noise(train, parts.training.indices, groups, classes, seed)
+    sample_groups = np.zeros(len(dataset.train), np.int32)  # Each sample gets its client's group.
+    for partition in (parts.training, parts.held_out, parts.validation):
+        client_groups = parts.groups[: len(partition)]
+        sample_groups[partition.indices] = np.repeat(client_groups, partition.sizes)
+    train = shift.apply(dataset.train, sample_groups, classes)
+    train = shift.add_noise(train, parts.training.indices, sample_groups, classes, seed)
     return replace(dataset, train=train)
 
 
@@ -98,12 +107,14 @@ def client_names(data: Data, dataset: Dataset, parts: Partition) -> list[str]:
     names = np.asarray(dataset.client_names)
     if not (data._keeps_natural_clients and len(names)) or dataset.train.clients is None:
         return []
-    owners = np.arange(len(parts)) if len(parts) == len(names) else np.full(len(parts), -1)
+    # `owners` has each client's index in `names`, or -1 if it is unknown. If the run uses all of
+    # the data's clients, they keep their order. Otherwise, only a client's first sample tells.
+    uses_all_clients = len(parts) == len(names)
+    owners = np.arange(len(parts)) if uses_all_clients else np.full(len(parts), -1)
     has_samples = parts.sizes > 0
     first_samples = parts.indices[parts.offsets[:-1][has_samples]]
     owners[has_samples] = dataset.train.clients[first_samples]
-    # The owner -1 selects the final "".
-    texts = [*map(str, names.tolist()), ""]
+    texts = [*map(str, names.tolist()), ""]  # The index -1 selects the final "".
     return [texts[owner] for owner in owners.tolist()]
 
 
@@ -161,6 +172,7 @@ def _with_validation(parts: Partition, data: Data, seed: int, fraction: float) -
 
 
 def _joined(*partitions: Partition) -> Partition:
+    """Return one partition with the parts of all `partitions`, in order."""
     indices = np.concatenate([parts.indices for parts in partitions])
     return Partition.from_sizes(indices, np.concatenate([parts.sizes for parts in partitions]))
 
@@ -180,38 +192,48 @@ def _draw_public(data: Data, train: Split, seed: int) -> np.ndarray:
 def _divide(data: Data, train: Split, seed: int) -> Partition:
     """Return the training samples of all clients, followed by their held-out samples."""
     splits = data.client_splits
-    everyone = data.with_unseen_clients()
-    if splits.public_size:
-        private = np.delete(np.arange(len(train)), _draw_public(data, train, seed))
-        parts = everyone.partition_of(train.at(private), seed)
-        parts = Partition(private[parts.indices], parts.offsets)
-    else:
-        parts = everyone.partition_of(train, seed)
-    per_client = splits.local_test or data.client_shift.active
-    if per_client and data.origin and np.bincount(parts.indices).max(initial=0) > 1:
+    parts = _partition_private(data, train, seed)
+    needs_disjoint_parts = splits.local_test or data.client_shift.active
+    if needs_disjoint_parts and data.origin and np.bincount(parts.indices).max(initial=0) > 1:
         raise ValueError(
             f"{data.as_setting}: some samples belong to several clients, so they cannot be "
             "held out or shifted per client; assign each sample to at most one client"
         )
-    if splits.unseen_clients:  # Client IDs follow the domains, so the unseen ones are drawn.
-        order = seeds.component_stream(seed, "<unseen clients>").permutation(len(parts))
-        parts = parts[np.concatenate([np.sort(ids) for ids in np.split(order, [data.clients])])]
+    if splits.unseen_clients:
+        parts = _move_unseen_last(parts, data, seed)
     if not splits.local_test:  # Every client gets an empty held-out part.
         return Partition.from_sizes(parts.indices, np.pad(parts.sizes, (0, len(parts))))
     _check_sizes(data, parts.sizes)
     rng = seeds.component_stream(seed, "<local test>")
     parts, held_out = partitioning.hold_out_rows(parts, splits.local_test, rng)
-    if data.validation:
+    if data.validation:  # While tuning, a validation set replaces the test set, which is unused.
         parts, held_out = partitioning.hold_out_rows(parts, data.validation, rng)
     return _joined(parts, held_out)
 
 
-def _check_sizes(data: Data, sizes: np.ndarray) -> None:
-    """Reject a client that is too small to split, unless its size cannot be or is not controlled.
+def _partition_private(data: Data, train: Split, seed: int) -> Partition:
+    """Divide the samples that are not public among all M + N clients."""
+    everyone = data.with_unseen_clients()
+    if not data.client_splits.public_size:
+        return everyone.partition_of(train, seed)
+    private = np.delete(np.arange(len(train)), _draw_public(data, train, seed))
+    parts = everyone.partition_of(train.at(private), seed)
+    return Partition(private[parts.indices], parts.offsets)  # with indices into `train` again
 
-    Natural clients, and clients under `allow_empty`, then only train and are not scored.
-    """
-    if sizes.min() < 2 and data.key != "natural" and not getattr(data, "allow_empty", False):
+
+def _move_unseen_last(parts: Partition, data: Data, seed: int) -> Partition:
+    """Choose the N unseen clients at random, and move their parts to the end."""
+    # The parts are ordered by domain (source dataset), so the last N would not be representative.
+    order = seeds.component_stream(seed, "<unseen clients>").permutation(len(parts))
+    seen, unseen = np.split(order, [data.clients])
+    return parts[np.concatenate([np.sort(seen), np.sort(unseen)])]
+
+
+def _check_sizes(data: Data, sizes: np.ndarray) -> None:
+    """Reject a client that is too small to split into a training and a test set."""
+    # With natural clients or `allow_empty`, such a client only trains and is not scored.
+    allows_small_clients = data.key == "natural" or getattr(data, "allow_empty", False)
+    if sizes.min() < 2 and not allows_small_clients:
         remedy = "set data.min_size=2 or more" if hasattr(data, "min_size") else "use fewer clients"
         raise ValueError(
             f"data.local_test={data.local_test:g}: {np.count_nonzero(sizes < 2):,} of "

@@ -73,12 +73,13 @@ def report(
     rounds, runs = tuning.load_for_report(results, sweep)
     requested = [key] if isinstance(key, str) else list(key)
     keys = [name for name in requested if name in runs.columns] or varying_keys(runs)
+
     table = tuning.comparison_table(folder, rounds, runs, keys, order)
     title = f"{sweep}: {describe(runs)}"
     rows, note = best_rows(table, sweep)
     title += note
     console = terminal()
-    ordered_key = keys[0] if keys and len(order) else ""
+    ordered_key = keys[0] if keys and len(order) else ""  # the key that `order` applies to, if any
     _terminal.print_comparison(console, rows, title, ordered_key)
     written = save_table(results, sweep, table, render(rows, title, PAGE))
     # A tuned sweep also gets a plot of its best validation score against the number of trials.
@@ -87,6 +88,8 @@ def report(
         console.print("no figure: no run has completed yet")
         return written
     written += _further_tables(results, sweep, rounds, runs)
+
+    # The main figure shows the score against one setting.
     x_key = requested[0] if requested else axis_of(runs, keys)
     if x_key:
         draw = partial(figure or sweep_curve, rounds, x_key, runs=runs, order=order)
@@ -95,11 +98,12 @@ def report(
     if len(_personalization.with_local_test(rounds)):
         draw = partial(_personalization.client_figure, folder, rounds, keys)
         written += draw_figure(results, f"{sweep}_clients", draw)
-    evaluated = rounds[scores.round_scores(rounds).notna()]
-    evaluations = evaluated.groupby("run_id", observed=True).size()
-    if over_rounds and evaluations.max() > 1:
-        drawn = rounds_curve(rounds, keys, runs=runs)
-        written += save(drawn, files.join(results, "figures", f"{sweep}_rounds"))
+    # Learning curves need a run with more than one evaluated round.
+    evaluated_rounds = rounds[scores.round_scores(rounds).notna()]
+    evaluations_per_run = evaluated_rounds.groupby("run_id", observed=True).size()
+    if over_rounds and evaluations_per_run.max() > 1:
+        learning_curves = rounds_curve(rounds, keys, runs=runs)
+        written += save(learning_curves, files.join(results, "figures", f"{sweep}_rounds"))
     return written
 
 
@@ -114,7 +118,7 @@ def _further_tables(
         title = f"{sweep}: {_worst_case.TITLE}"
         _terminal.print_comparison(terminal(), worst, title, ordered_key="attack.name")
         shown = render(worst, title, PAGE)
-        worst = _state_subsets(worst, shown, runs)
+        worst = _add_subset_sizes(worst, shown, runs)
         written += save_table(results, f"{sweep}_worst_case", worst, shown)
     claimed = claims.compare(rounds, sweep)
     if len(claimed):
@@ -166,19 +170,22 @@ def show_table(
     If the summarized `runs` use a subset of their data, the table gives its sample counts.
     """
     if runs is not None:
-        table = _state_subsets(table, shown, runs)
+        table = _add_subset_sizes(table, shown, runs)
     terminal().print(shown)
     return save_table(results, name, table, shown)
 
 
-def _state_subsets(table: pd.DataFrame, shown: Table, runs: pd.DataFrame) -> pd.DataFrame:
-    """Name the runs' subsets in the caption of `shown`, and return `table` with their sizes."""
-    subset = _subsets.caption(runs)
-    if not subset:
+def _add_subset_sizes(table: pd.DataFrame, shown: Table, runs: pd.DataFrame) -> pd.DataFrame:
+    """Return `table` with sample counts if the runs use only a subset of their dataset.
+
+    The caption of `shown` is changed in place to give the counts too.
+    """
+    sentence = _subsets.caption(runs)
+    if not sentence:
         return table
     caption = str(shown.caption or "")
-    if subset not in caption:
-        shown.caption = Text(_subsets.extend_caption(caption, subset), "table.caption")
+    if sentence not in caption:
+        shown.caption = Text(_subsets.extend_caption(caption, sentence), "table.caption")
     return _subsets.with_counts(table, runs)
 
 

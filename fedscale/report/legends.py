@@ -22,6 +22,7 @@ from fedscale.config import ConfigError
 from fedscale.records import _baselines, files
 
 NAME = "_legend.json"
+"""The file in a sweep's results folder that stores the user's labels and colours."""
 _MATH_MARKER = "math:"
 """The prefix of a label whose `$…$` spans are typeset in the tables and figures for a paper."""
 
@@ -46,6 +47,7 @@ def name(text: str) -> str:
     """Return the name to show in tables and figures for a method, component or setting value."""
     legend = _legend.get()
     short = legend.parts.get(text, text)
+    # The user may have labelled the full name, such as `clipped.py:Clipped`, or the short one.
     label = legend.labels.get(text, legend.labels.get(short))
     return short if label is None else label.removeprefix(_MATH_MARKER)
 
@@ -67,8 +69,8 @@ def use_legend(place: files.Place, runs: pd.DataFrame) -> Iterator[None]:
     """
     legend = _combined([place], runs)
     # Results that come with a benchmark are marked, because this sweep did not train them.
-    stored = _baselines.read(place, with_runs=False)
-    methods = stored.scores if stored else ()
+    baselines = _baselines.read(place, with_runs=False)
+    methods = baselines.scores if baselines else ()  # The keys of `scores` are the methods' names.
     marked = {method: f"{legend.labels.get(method, method)} (stored)" for method in methods}
     token = _legend.set(legend._replace(labels={**legend.labels, **marked}))
     try:
@@ -106,20 +108,21 @@ def update_legend(place: files.Place, labels: Mapping[str, str], colors: Mapping
         StoreError: The file cannot be written.
     """
     check(colors)
-    texts = _read(place)
-    texts["labels"] |= labels
-    texts["colors"] |= colors
+    saved = _read(place)
+    saved["labels"] |= labels
+    saved["colors"] |= colors
     non_empty = {}
-    for section, entries in texts.items():
+    for section, entries in saved.items():
         non_empty[section] = {key: text for key, text in entries.items() if text}
     files.write_bytes(place, NAME, json.dumps(non_empty, ensure_ascii=False, indent=1).encode())
 
 
 def _read(place: files.Place) -> dict[str, dict[str, str]]:
+    """Return the saved "labels" and "colors", which are empty if the file does not exist."""
     content = files.read_bytes(place, NAME)
     try:
-        texts = json.loads(content or "{}")
-        return {section: {**texts.get(section, {})} for section in ("labels", "colors")}
+        saved = json.loads(content or "{}")
+        return {section: {**saved.get(section, {})} for section in ("labels", "colors")}
     except (ValueError, TypeError, AttributeError) as error:
         raise files.StoreError(
             f"{files.display_path(place)}/{NAME}: the file is damaged ({error}); delete it to "
@@ -130,12 +133,14 @@ def _read(place: files.Place) -> dict[str, dict[str, str]]:
 def _short_names(runs: pd.DataFrame) -> dict[str, str]:
     """Map custom component names such as `file.py:Name` to `Name`, where that is unambiguous."""
     # Collect the text values of all settings (the dotted columns), except for hashes.
-    words = {
+    values = {
         str(value)
         for column in map(str, runs.select_dtypes(exclude="number").columns)
         if "." in column and not column.endswith((".code", ".sha256"))
         for value in runs[column].dropna().unique()
     }
-    short = {word: word.rpartition(":")[2] for word in words if re.search(r"\.\w+:\w+$", word)}
-    names = [*short.values(), *(words - short.keys())]
-    return {word: suffix for word, suffix in short.items() if names.count(suffix) == 1}
+    references = {value for value in values if re.search(r"\.\w+:\w+$", value)}
+    short_names = {reference: reference.rpartition(":")[2] for reference in references}
+    # A short name must differ from the other short names and from all ordinary values.
+    all_names = [*short_names.values(), *(values - references)]
+    return {full: short for full, short in short_names.items() if all_names.count(short) == 1}

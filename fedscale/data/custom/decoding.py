@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from io import BytesIO
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -55,10 +55,10 @@ def decode_image(
                 f"images with 32-bit pixels (Pillow mode {image.mode}) are not supported; save the "
                 "image with 8 or 16 bits per channel"
             )
-        if shrink and size:
+        if shrink and size:  # `draft` lets the JPEG decoder scale down to at least this size.
             image.draft(None, (2 * max(size), 2 * max(size)))
         values = _values16(image)
-        if values is None:
+        if values is None:  # an 8-bit image
             image = ImageOps.exif_transpose(image)
         else:
             reduced = np.minimum(values >> shift, 255).astype(np.uint8)
@@ -125,7 +125,8 @@ def _values16(image: Any) -> np.ndarray | None:
         return _decode_as(content, "RGBA").view(">u2")[..., [0, 0, 0, 1]]
     big_endian = byte_order == "B" or (byte_order == "N" and sys.byteorder == "big")
     low = _decode_as(content, f"{channels};16{'L' if big_endian else 'B'}")
-    return _decode_as(content, mode[0]).astype(np.uint16) << 8 | low
+    raw_mode = mode[0]  # the whole match, which has the file's own byte order
+    return _decode_as(content, raw_mode).astype(np.uint16) << 8 | low
 
 
 def _decode_as(content: bytes, raw_mode: str) -> np.ndarray:
@@ -165,10 +166,9 @@ def inspect_image(source: str | bytes) -> tuple[tuple[int, int], int]:
 
 
 def _inspect(source: str | bytes) -> tuple[tuple[int, int], int, bool, bool]:
-    """Return an image file's size, largest 16-bit pixel value and whether it is 16-bit colour.
+    """Return an image file's (size, brightest value, is 16-bit colour, has several frames).
 
-    The size is (width, height) after EXIF rotation. The last value says whether the file has
-    several frames, not counting the previews in a camera's JPEG files.
+    The size is (width, height) after EXIF rotation, and the brightest value is 0 for 8-bit files.
     """
     from PIL import ExifTags, Image
 
@@ -178,8 +178,18 @@ def _inspect(source: str | bytes) -> tuple[tuple[int, int], int, bool, bool]:
         brightest = brightest_value(image)  # before getexif, which may load the pixels
         # These EXIF orientations turn the image by 90 degrees.
         rotated = image.getexif().get(ExifTags.Base.Orientation, 1) in (5, 6, 7, 8)
+        # The further frames of a camera's JPEG file (MPO) are only previews.
         frames = image.format != "MPO" and getattr(image, "is_animated", False)
         return (height, width) if rotated else (width, height), brightest, colour16, frames
+
+
+class _Scan(NamedTuple):
+    """What a pass over all files has found. A brightest value is 0 without such 16-bit images."""
+
+    sizes: Counter[tuple[int, int]]
+    brightest_grey: int = 0
+    brightest_colour: int = 0
+    multi_frame_count: int = 0
 
 
 class Decoder:
@@ -187,6 +197,10 @@ class Decoder:
 
     Attributes:
         grey: whether all images are known to be grayscale.
+        size: the (width, height) of the decoded images.
+        shift: the number of low bits that are dropped from 16-bit values.
+        resized: the number of images that are resized to the most common size.
+        notes: messages for the user.
     """
 
     def __init__(self, encoded: EncodedImages, side: int = 0) -> None:
@@ -201,39 +215,54 @@ class Decoder:
         """
         self.encoded = encoded
         self.threads = cpu_count()
+        # `_plain` is the header that all files share if the fast PNG decoder applies, or else None.
         self._plain = _plain_png.common_header(map(encoded.get, range(len(encoded))))
         if self._plain and side and self._plain.size != (side, side):
-            self._plain = None
+            self._plain = None  # The fast decoder cannot resize.
         self.grey = self._plain is not None and self._plain.mode == "L"
-        sizes = Counter({self._plain.size: len(encoded)} if self._plain else {})
-        brightest = {False: 0, True: 0}  # the largest 16-bit value, by whether it is in colour
-        multi_frame_count = 0
-        for block in () if self._plain else self._blocks(_inspect, "Checking images"):
-            for size, value, colour16, has_frames in block:
-                multi_frame_count += has_frames
-                sizes[size] += 1
-                brightest[colour16] = max(brightest[colour16], value)
-        shifts = {bits_to_drop(value) for value in brightest.values() if value}
+        scan = self._scan()
+
+        maxima = scan.brightest_grey, scan.brightest_colour
+        shifts = {bits_to_drop(maximum) for maximum in maxima if maximum}
         self.shift = max(shifts, default=8)
         # Earlier releases always dropped 8 bits from colour images. If that gives other pixels,
         # revision 1 changes the dataset's hash, so that their results are not reused.
-        self.revision = int(brightest[True] > 0 and shifts != {8})
-        self.size, most_common_count = min(sizes.items(), key=lambda item: (-item[1], item[0]))
+        self.revision = int(scan.brightest_colour > 0 and shifts != {8})
+
+        # Choose the most common size, and the smallest one in a tie.
+        self.size, most_common_count = min(scan.sizes.items(), key=lambda item: (-item[1], item[0]))
         self.resized = len(encoded) - most_common_count
         self.side = side
         if side:
             self.size = (side, side)
             self.resized = 0
+
         self.notes: list[str] = []
-        if multi_frame_count:
+        if scan.multi_frame_count:
             self.notes.append(
-                f"{multi_frame_count:,} images have several frames; only the first is used"
+                f"{scan.multi_frame_count:,} images have several frames; only the first is used"
             )
         if self.resized:
             self.notes.append(
                 f"{self.resized:,} of {len(encoded):,} images are resized to "
                 f"{self.size[0]}x{self.size[1]}, the most common size"
             )
+
+    def _scan(self) -> _Scan:
+        """Count the images of each size, and find the brightest 16-bit values."""
+        if self._plain:  # The common header already describes all files.
+            return _Scan(Counter({self._plain.size: len(self.encoded)}))
+        sizes: Counter[tuple[int, int]] = Counter()
+        brightest_grey = brightest_colour = multi_frame_count = 0
+        for block in self._blocks(_inspect, "Checking images"):
+            for size, brightest, is_colour16, has_frames in block:
+                multi_frame_count += has_frames
+                sizes[size] += 1
+                if is_colour16:
+                    brightest_colour = max(brightest_colour, brightest)
+                else:
+                    brightest_grey = max(brightest_grey, brightest)
+        return _Scan(sizes, brightest_grey, brightest_colour, multi_frame_count)
 
     def __iter__(self) -> Iterator[np.ndarray]:
         """Yield batches of decoded images as uint8 (n, H, W, 3)."""
@@ -253,7 +282,8 @@ class Decoder:
         threaded = width * height >= _MIN_THREADED_PIXELS
         for block in self._blocks(self._plain.decode, "Decoding images", threaded):
             images = np.frombuffer(b"".join(block), np.uint8).reshape(len(block), height, width, -1)
-            yield np.concatenate([images] * (channels // images.shape[3]), axis=3)
+            repeats = channels // images.shape[3]  # 3 if grey images are requested as RGB, else 1
+            yield np.concatenate([images] * repeats, axis=3)
 
     def _starts(self, title: str) -> Iterable[int]:
         """Return the first index of each block, with a progress bar in a terminal."""
@@ -283,7 +313,7 @@ class Decoder:
             for start in self._starts(title):
                 numbers = range(start, min(start + BLOCK, len(self.encoded)))
                 decoded = list(pool.map(decode, numbers) if threaded else map(decode, numbers))
-                if not broken:
+                if not broken:  # After a failure, the loop only collects the other broken files.
                     yield decoded
         if broken:
             raise BadDataError(

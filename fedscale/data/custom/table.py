@@ -35,9 +35,9 @@ class Info(str):
 
 
 REVISION = 4
-"""The number of the correction that made readers use all of the data; see `RawSplit.revision`."""
+"""The revision of the fix that made readers use all of the data."""
 LAYOUT_REVISION = 5
-"""The number of the correction that stopped readers from taking sites or splits for classes."""
+"""The revision of the fix that stopped readers from taking sites or splits for classes."""
 SAMPLES = (
     "image", "img", "images", "x", "pixel_values", "features", "tokens", "input_ids", "data",
     "inputs",
@@ -60,7 +60,9 @@ NOT_A_FOLDER = (
     "data.layout={}: this setting describes the files in a folder or archive; remove it, or set "
     "data.name to one"
 )
+"""The error for setting `data.layout`, whose value replaces "{}", on any other source."""
 TRAINS = ("train", "training")
+"""Recognized names of the training split."""
 TESTS = ("test", "testing", "validation", "valid", "val", "dev", "eval")
 """Recognized names of the evaluation split, in order of preference; case is ignored."""
 
@@ -92,32 +94,39 @@ class EncodedImages:
 class RawSplit:
     """A training or test set as parsed from its source: N samples, labels and optional client IDs.
 
-    Attributes:
-        items: an array (N, …), encoded images, texts or table columns.
+    The content:
+        items: the samples, as an array (N, …), encoded images, texts or table columns.
         labels: (N,) numbers or strings, or masks as an array or as encoded images.
         clients: (N,) client IDs of any type, or None.
-        note: a message for the user about how the split was read.
-        label: name of the label column or array, if any.
-        sample: name of the sample column, if a single column holds the samples.
         classes: the class names of the integer labels 0, 1, …
         tokens: whether the samples are known to be token IDs.
-        corrected: whether the earliest releases read these files differently. This changes the
-            dataset hash, so that their results are not reused.
-        lacks: for an unlabelled split, the error to raise unless the samples are texts.
-        revision: like `corrected`, for later corrections to the readers: the number of the latest
-            one that affects these files, or 0 if none does.
         indices: (N,) each sample's index in its source dataset, if a sampler repeated some.
         preprocessing: the conversions that the reader has already applied; see `Preprocessor`.
-        files: the paths of the files that were read, or whose omission `note` explains.
+
+    Its source:
+        sample: the name of the sample column, if a single column holds the samples.
+        label: the name of the label column or array, if any.
         client: the column or folder level that the client IDs came from, if it could be chosen.
-        unclear: if the layout may not be one of clients, the error to raise unless a run asks for
-            natural clients.
+        files: the paths of the files that were read, or whose omission `note` explains.
         built_in: whether the data is a built-in dataset, whose names and values users cannot have
             mistyped.
-        layout: the value of `data.layout` by which a folder was read.
+
+    For a folder, whose subfolders can stand for classes or for clients:
+        layout: the value of `data.layout` by which it was read.
         client_layouts: other values of `data.layout` that fit the files and name clients.
         two_readings: whether the outer folders are clients if a run asks for natural clients, and
             classes otherwise.
+
+    Messages, each of which is "" if it does not apply:
+        note: tells the user how the split was read.
+        lacks: the error that the split has no labels. It is raised later, unless the samples turn
+            out to be texts, which need none.
+        unclear: the error that the subfolders may be either clients or classes. It is raised later,
+            unless the run asks for natural clients.
+
+    Fixes to the readers, which change the dataset's hash:
+        revision: the number of the latest fix that affects these files, or 0 if none does.
+        corrected: whether one of the earliest fixes, which have no number, affects them.
     """
 
     items: Any
@@ -153,8 +162,10 @@ class RawSplit:
     def with_notes(self, *notes: str) -> RawSplit:
         """Return a copy of the split with more messages for the user about how it was read."""
         distinct = list(dict.fromkeys(filter(None, [self.note, *notes])))
+        joined = "; ".join(distinct)
+        # A note that is a plain string is a warning, and makes the joined note one too.
         are_all_info = all(isinstance(note, Info) for note in distinct)
-        return replace(self, note=(Info if are_all_info else str)("; ".join(distinct)))
+        return replace(self, note=Info(joined) if are_all_info else joined)
 
 
 def ignored_note(kind: str, found: Iterable[str], used: Container[str] = ()) -> str:
