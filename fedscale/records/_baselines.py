@@ -179,18 +179,23 @@ def encode_run(
 def _encode(column: pd.Series) -> Any:
     """Return a list, a single value for a constant column, or {position: value} if it has gaps."""
     present = column.reset_index(drop=True).dropna()
-    values = []
-    if _is_real(present):
+    values: list[Any]
+    if _is_float(present):
         # Seven significant digits, and no ".0" on whole numbers, keep the file small.
         values = [float(f"{value:.7g}") if value % 1 else int(value) for value in present]
-    values = values or present.tolist()
-    if len(values) < len(column):
+    else:
+        values = present.tolist()
+    has_gaps = len(values) < len(column)
+    if has_gaps:
         return dict(zip(map(str, present.index), values, strict=True))
+    is_constant = len(set(values)) == 1
     # The columns that identify a row always stay lists.
-    return values[0] if len(set(values)) == 1 and column.name not in ("round", "client") else values
+    if is_constant and column.name not in ("round", "client"):
+        return values[0]
+    return values
 
 
-def _is_real(column: pd.Series) -> bool:
+def _is_float(column: pd.Series) -> bool:
     return column.dtype.kind == "f"
 
 
@@ -198,24 +203,32 @@ def _decode(columns: Mapping[str, Any]) -> pd.DataFrame:
     """Rebuild one run's table from columns in any of the three forms that `_encode` returns."""
     import pandas as pd
 
-    gaps = {name: values for name, values in columns.items() if isinstance(values, dict)}
-    filled = {name: pd.Series(values).rename(int) for name, values in gaps.items()}
-    return pd.DataFrame({**columns, **filled}, index=range(len(columns.get("round", ()))))
+    with_gaps = {name: values for name, values in columns.items() if isinstance(values, dict)}
+    # JSON has turned the positions into strings, and `rename(int)` converts them back.
+    by_position = {name: pd.Series(values).rename(int) for name, values in with_gaps.items()}
+    length = len(columns.get("round", ()))
+    # pandas repeats a single value in every row, and fills the gaps with NaN.
+    return pd.DataFrame({**columns, **by_position}, index=range(length))
 
 
 def _run_row(run: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored run's row of the `runs` table, with a column for each setting."""
+    # A run that an earlier release stored lacks the settings that have been added since.
     tree = fill_added_settings(run["config"])
     row = dict[str, Any]()
     for key, value in tree.items():
-        row |= {f"{key}.{k}": v for k, v in value.items()} if type(value) is dict else {key: value}
+        if type(value) is dict:  # {"local": {"lr": 0.1}} becomes the column "local.lr".
+            row |= {f"{key}.{name}": setting for name, setting in value.items()}
+        else:
+            row[key] = value
     row |= {key: run[key] for key in _RUN_FIELDS} | {_IGNORED: run.get(_IGNORED)}
     return row | {"label": "", "config": json.dumps(tree, sort_keys=True, separators=(",", ":"))}
 
 
 def own_rows(records: pd.DataFrame) -> pd.DataFrame:
     """Return a result table without the rows that `append_stored` has added."""
-    if STORED not in records or records[STORED].dtype != bool:  # A custom metric is a number.
+    # A custom metric may be called "stored" too, but its column holds numbers.
+    if STORED not in records or records[STORED].dtype != bool:
         return records
     return records[~records[STORED]].drop(columns=STORED)
 
@@ -249,7 +262,8 @@ def append_stored(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
         table = "rounds"
     added = as_table(stored, table)
     added = added.dropna(axis=1, how="all")
-    floats = [name for name in added if name in records and _is_real(records[name])]
+    # `_encode` has written whole numbers as integers.
+    floats = [name for name in added if name in records and _is_float(records[name])]
     added = added.astype(dict.fromkeys(floats, float))
     return pd.concat(
         [records.assign(**{STORED: False}), added.assign(**{STORED: True})], ignore_index=True

@@ -26,14 +26,15 @@ from fedscale.report._export.citations import METHODS
 
 Row = TypeVar("Row")
 
-_EXACT = 0.005
-"""The relative difference from which a count differs, given the same data and seed."""
-_BYTES = 0.05
-"""The same for bytes, to which a few scalars or a private output layer make no real difference."""
+# A row differs from the baseline if the relative difference of an amount exceeds its tolerance.
+_COUNT_TOLERANCE = 0.005
+"""For gradient computations and trained weights, which the data and the seed determine."""
+_BYTES_TOLERANCE = 0.05
+"""For bytes, to which a few scalars or a private output layer make no real difference."""
+_STEPS_TOLERANCE = 0.25
+"""For steps, whose number also depends on the clients' incomplete last batches."""
 _SAMPLING_NOISE = 0.1
-"""The same for runs with other seeds or partitions, which sample clients of other sizes."""
-_STEPS = 0.25
-"""The same for steps, whose number also depends on the clients' incomplete last batches."""
+"""The least tolerance between runs with other seeds or partitions, whose clients differ in size."""
 _TRAINING_SETTINGS = (
     *("local.batch_size", "local.lr_schedule", "local.decay", "local.warmup_rounds"),
     *("local.random_crop", "local.random_flip", "optimizer.weight_decay"),
@@ -153,19 +154,23 @@ def differences(
 
     `shown` lists the settings whose values the table states itself.
     """
-    ratio = partial(_describe_ratio, runs, baseline)
-    gradients = ratio("gradients", "gradient computations", _EXACT)
-    yield from gradients
+    # `describe` returns a list with one phrase, which is empty if the amounts do not differ.
+    describe = partial(_describe_ratio, runs, baseline)
+    gradient_phrases = describe("gradients", "gradient computations", _COUNT_TOLERANCE)
+    yield from gradient_phrases
     batch_sizes = {side[0].settings.get("local.batch_size") for side in (runs, baseline)}
-    if not gradients and len(batch_sizes) == 1:  # A method may have chosen its own batch size.
-        yield from ratio("steps", "gradient steps", _STEPS)
-    yield from ratio("weights", "trained weights", _EXACT)
-    sent = ratio("sent", "bytes", _BYTES)
-    if sent == ratio("downloaded", "bytes", _BYTES):  # One phrase covers both directions.
-        yield from sent
+    # If the gradient computations and `local.batch_size` agree, only the number of steps reveals a
+    # method that has chosen its own batch size.
+    if not gradient_phrases and len(batch_sizes) == 1:
+        yield from describe("steps", "gradient steps", _STEPS_TOLERANCE)
+    yield from describe("weights", "trained weights", _COUNT_TOLERANCE)
+    sent_phrases = describe("sent", "bytes", _BYTES_TOLERANCE)
+    downloaded_phrases = describe("downloaded", "bytes", _BYTES_TOLERANCE)
+    if sent_phrases == downloaded_phrases:  # One phrase covers both directions.
+        yield from sent_phrases
     else:
-        yield from ratio("sent", "bytes sent", _BYTES)
-        yield from ratio("downloaded", "bytes downloaded", _BYTES)
+        yield from describe("sent", "bytes sent", _BYTES_TOLERANCE)
+        yield from describe("downloaded", "bytes downloaded", _BYTES_TOLERANCE)
     if runs[0].trials != baseline[0].trials:
         yield f"{counted(runs[0].trials, 'trial')} against {baseline[0].trials}"
     for key, value in runs[0].settings.items():
@@ -224,8 +229,12 @@ def ignored(runs: Iterable[Effort]) -> list[str]:
 
 def is_measured(runs: Iterable[Effort]) -> bool:
     """Return whether any of a row's runs recorded its computations and ignored conditions."""
-    # A run that an earlier release started has weights, but lacks the count of its first rounds.
-    return any(
-        run.ignored is not None and (math.isnan(run.weights) or not math.isnan(run.gradients))
-        for run in runs
-    )
+    return any(run.ignored is not None and not _is_partly_counted(run) for run in runs)
+
+
+def _is_partly_counted(run: Effort) -> bool:
+    """Return whether a run has counted gradients in some of its rounds, but not in all.
+
+    This happens if an earlier release started it. The total is then NaN, but `weights` is known.
+    """
+    return math.isnan(run.gradients) and not math.isnan(run.weights)

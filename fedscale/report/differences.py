@@ -96,6 +96,7 @@ def comparisons(runs: pd.DataFrame, keys: Sequence[str]) -> list[tuple[pd.DataFr
 def _comparisons_in_task(
     runs: pd.DataFrame, keys: Sequence[str]
 ) -> list[tuple[pd.DataFrame, pd.DataFrame]]:
+    """Return the (group, baseline runs) pairs of one task; a group may have no baseline runs."""
     references = runs[runs["reference"]]
     if len(references):
         name = references["name"].min()
@@ -106,11 +107,12 @@ def _comparisons_in_task(
             (group, group[group["reference"] & (group["name"] == name)])
             for group in _split(runs, varying)
         ]
+    # The runs of a group agree in `matching_keys`, and its configurations differ in the others.
     matching_keys = _matching_keys(runs, keys)
-    compared = ["name", *(key for key in keys if key not in matching_keys)]
-    if len(runs[compared].drop_duplicates()) < 2:
+    differing_keys = ["name", *(key for key in keys if key not in matching_keys)]
+    if len(runs[differing_keys].drop_duplicates()) < 2:  # There is nothing to compare.
         return [(runs, runs[:0])]
-    return [(group, _best(group, compared)) for group in _split(runs, matching_keys)]
+    return [(group, _best(group, differing_keys)) for group in _split(runs, matching_keys)]
 
 
 def _split(runs: pd.DataFrame, keys: list[str]) -> list[pd.DataFrame]:
@@ -128,6 +130,7 @@ def _condition_keys(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     """
     if not keys:
         return []
+    # For each key, this is the largest number of values that any one method has.
     values_per_method = runs.groupby("name")[[*keys]].nunique().max()
     per_method = [key for key in TOP_LEVEL_KEYS if key in keys and values_per_method[key] < 2]
     return [key for key in keys if key.startswith(_CONDITIONS) and key not in per_method]
@@ -143,16 +146,18 @@ def _matching_keys(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     """Return the settings that must be equal for a run to be compared with a baseline.
 
     These are the settings that define the experiment (such as the data), plus any swept setting for
-    which several methods were run at every value. If no two methods were run on the same
-    experiment, only the data settings must be equal.
+    which several methods were run at every value. For example, `local.lr` must be equal if two
+    methods share a grid of learning rates, but not if each has its own rate. If no two methods were
+    run on the same experiment, only the data settings must be equal.
     """
     conditions = _condition_keys(runs, keys)
-    if not _methods_overlap(runs, keys):
-        if runs["name"].nunique() < 2:
-            return []
-        return [key for key in conditions if key.startswith("data.")]
-    fewest_methods = {key: runs.groupby(key, dropna=False)["name"].nunique().min() for key in keys}
-    return [key for key in keys if key in conditions or fewest_methods[key] > 1]
+    if _methods_overlap(runs, keys):
+        # For each key, this is the number of methods at the value that the fewest were run with.
+        fewest = {key: runs.groupby(key, dropna=False)["name"].nunique().min() for key in keys}
+        return [key for key in keys if key in conditions or fewest[key] > 1]
+    if runs["name"].nunique() < 2:  # All configurations of a single method are compared.
+        return []
+    return [key for key in conditions if key.startswith("data.")]
 
 
 def unpaired(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
@@ -173,30 +178,33 @@ def describe_baseline(runs: pd.DataFrame, keys: Sequence[str]) -> str:
     if runs["reference"].any():
         return str(runs.loc[runs["reference"], "name"].min())
     matching_keys = _matching_keys(runs, keys)
-    compares_methods = _methods_overlap(runs, keys) and {*keys} <= {*matching_keys, *TOP_LEVEL_KEYS}
+    # A further swept setting would give a method several rows within a group.
+    has_one_row_per_method = {*keys} <= {*matching_keys, *TOP_LEVEL_KEYS}
+    compares_methods = _methods_overlap(runs, keys) and has_one_row_per_method
     best = "the best method" if compares_methods else "the best row"
     return f"{best} at the same {', '.join(matching_keys)}" if matching_keys else best
 
 
-def _best(runs: pd.DataFrame, compared: list[str]) -> pd.DataFrame:
+def _best(runs: pd.DataFrame, differing_keys: list[str]) -> pd.DataFrame:
     """Return the runs of the configuration with the best mean score.
 
     The result is empty if fewer than two configurations have a score. Means use the seeds that all
     configurations share, if any. Configurations with a failed or diverged seed rank last.
     """
-    group = runs.groupby(compared, dropna=False, sort=False).ngroup()
+    # Runs that agree in `differing_keys` are one configuration, and get the same number.
+    configuration = runs.groupby(differing_keys, dropna=False, sort=False).ngroup()
     # This table has one row per configuration and one column per seed.
-    by_seed = runs["score"].groupby([group, runs["seed"]]).mean().dropna().unstack()
+    by_seed = runs["score"].groupby([configuration, runs["seed"]]).mean().dropna().unstack()
     if len(by_seed) < 2:
         return runs[:0]
     if "status" in runs:
-        failed = by_seed.index.isin(group[runs["status"].isin(["failed", "diverged"])])
+        failed = by_seed.index.isin(configuration[runs["status"].isin(["failed", "diverged"])])
         if not failed.all():
             by_seed = by_seed[~failed]
     shared = by_seed.dropna(axis=1)
     if not shared.empty:
         by_seed = shared
-    return runs[group == by_seed.mean(axis=1).idxmax()]
+    return runs[configuration == by_seed.mean(axis=1).idxmax()]
 
 
 def _subtract(runs: pd.DataFrame, baseline: pd.DataFrame) -> pd.Series:

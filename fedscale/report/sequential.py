@@ -128,7 +128,9 @@ def judge(
     # More seeds are futile if even a mean one standard error larger would never be significant.
     optimistic_mean = abs(mean) + deviation / math.sqrt(seeds)
     is_futile = optimistic_mean < half_width(deviation, MAX_SEEDS, count)
-    if seeds >= MAX_SEEDS or (not within and is_futile):
+    # With a target width, sampling continues even then, because the interval still narrows.
+    has_target_width = bool(within)
+    if seeds >= MAX_SEEDS or (is_futile and not has_target_width):
         return Verdict("undecided", width)
     return Verdict("open", width)
 
@@ -155,21 +157,28 @@ def standings(runs: pd.DataFrame, keys: Sequence[str], within: float) -> list[St
     """
     count = count_comparisons(runs, keys)
     standings = []
-    for subset, others in comparisons(runs, keys):
-        for _, group in subset.groupby(["name", *keys], dropna=False):
-            is_unscored = group["score"].isna().all() and group["status"].eq("completed").all()
-            if others.empty or is_unscored or group.index.isin(others.index).all():
-                verdict = Verdict("", math.nan)
-            elif group["status"].isin(["diverged", "failed"]).any():
-                verdict = Verdict("not completed", math.nan)
-            else:
-                differences = [*group["difference"].dropna()]
-                both = pd.concat([group, others])
-                worst = both.get(WORST_CLIENT, both["score"])
-                resolution = score_resolution(group["score"], others["score"], worst)
-                verdict = judge(differences, within, count, resolution)
-            standings.append(Standing(group, others, verdict))
+    for comparable, baseline in comparisons(runs, keys):
+        for _, configuration in comparable.groupby(["name", *keys], dropna=False):
+            verdict = _judge_configuration(configuration, baseline, within, count)
+            standings.append(Standing(configuration, baseline, verdict))
     return standings
+
+
+def _judge_configuration(
+    runs: pd.DataFrame, baseline: pd.DataFrame, within: float, count: int
+) -> Verdict:
+    """Return the verdict on one configuration's `runs`, which is "" if there is nothing to test."""
+    is_unscored = runs["score"].isna().all() and runs["status"].eq("completed").all()
+    is_baseline = runs.index.isin(baseline.index).all()
+    if baseline.empty or is_unscored or is_baseline:
+        return Verdict("", math.nan)
+    if runs["status"].isin(["diverged", "failed"]).any():
+        return Verdict("not completed", math.nan)
+    differences = [*runs["difference"].dropna()]
+    both = pd.concat([runs, baseline])
+    worst = both.get(WORST_CLIENT, both["score"])
+    resolution = score_resolution(runs["score"], baseline["score"], worst)
+    return judge(differences, within, count, resolution)
 
 
 def score_resolution(scores: pd.Series, baseline: pd.Series, worst: pd.Series) -> float:

@@ -97,11 +97,31 @@ def parse(text: str, rounds: pd.DataFrame, objectives: Sequence[str] = ()) -> Va
     if mode not in ("", "min", "max"):
         raise ConfigError(f"value {text}: unknown direction; write {name}:min or {name}:max")
     primary_metrics = scores.primary_metrics(rounds)
-    # Users name the clients' mean scores without the suffix of their columns.
+    column = _find_column(name, rounds, [metric.name for metric in primary_metrics])
+
+    # The generic title and direction are refined for costs and scores.
+    known = measures.KNOWN.get(column)
+    title = known.title if known else column.replace("_", " ")
+    value = Value(
+        name, column, title, best=measures.direction(column), percent=scores.is_percent(column)
+    )
+    if column in _COSTS:
+        value = replace(value, title=_COSTS[column], best="min")
+    is_spread = column.endswith(("_std", "_ci"))
+    for metric in primary_metrics:
+        if column in scores.columns_of(metric) and not is_spread:
+            pattern = _SCORE_TITLES.get(column.removeprefix(f"{metric.name}_"), title)
+            value = replace(value, title=pattern.format(metric.title), best="max", is_score=True)
+
+    # The user's direction comes first, and then the one that an objective declares.
+    return replace(value, best=mode or _declared_direction(column, objectives) or value.best)
+
+
+def _find_column(name: str, rounds: pd.DataFrame, metric_names: Sequence[str]) -> str:
+    """Return the column that a user means by `name`, or raise a ConfigError if no run has it."""
+    # Users write "accuracy" for the column `accuracy_mean`, and likewise "accuracy_own".
     short_names = {
-        f"{score.name}{own}_mean": score.name + own
-        for score in primary_metrics
-        for own in ("", "_own")
+        f"{metric}{own}_mean": metric + own for metric in metric_names for own in ("", "_own")
     }
     column = f"{name}_mean" if name in short_names.values() else name
     recorded = _recorded(rounds)
@@ -110,24 +130,16 @@ def parse(text: str, rounds: pd.DataFrame, objectives: Sequence[str] = ()) -> Va
         raise ConfigError(
             f"value {name}: no completed run recorded this; choose from {', '.join(choices)}"
         )
-    # The generic title and direction are refined for costs and scores. The user's direction comes
-    # first, and then the one that an objective declares.
-    known = measures.KNOWN.get(column)
-    title = known.title if known else column.replace("_", " ")
-    value = Value(
-        name, column, title, best=measures.direction(column), percent=scores.is_percent(column)
-    )
-    if column in _COSTS:
-        value = replace(value, title=_COSTS[column], best="min")
-    for score in primary_metrics:
-        if column in scores.columns_of(score) and not column.endswith(("_std", "_ci")):
-            pattern = _SCORE_TITLES.get(column.removeprefix(f"{score.name}_"), title)
-            value = replace(value, title=pattern.format(score.title), best="max", is_score=True)
+    return column
+
+
+def _declared_direction(column: str, objectives: Sequence[str]) -> str:
+    """Return the "min" or "max" of the last objective that names `column`, or "" without one."""
     declared = {}
     for objective in objectives:
         objective_column, _, direction = objective.partition(":")
         declared[objective_column] = direction
-    return replace(value, best=mode or declared.get(column) or value.best)
+    return declared.get(column, "")
 
 
 def _recorded(rounds: pd.DataFrame) -> list[str]:
