@@ -95,8 +95,10 @@ class PartitionSummary:
 
     def _split_lines(self) -> list[str]:
         """Describe the samples that are kept out of training, and each group's shift."""
-        if not isinstance(parts := self.parts, ClientPartition):
+        parts = self.parts
+        if not isinstance(parts, ClientPartition):
             return []
+        # `len(parts)` counts only the clients that train. The unseen ones follow them.
         unused_counts = {
             "held-out samples of these clients": parts.held_out.sizes[: len(parts)].sum(),
             "unseen clients": len(parts.training) - len(parts),
@@ -104,9 +106,12 @@ class PartitionSummary:
         }
         text = ", ".join(f"{count:,} {name}" for name, count in unused_counts.items() if count)
         lines = [f"not used for training: {text}"] if text else []
-        for group in [] if self._groups is None else np.unique(self._groups).tolist():
-            ids = np.flatnonzero(self._groups == group)
-            listed = ", ".join(map(str, ids[:10])) + ", …" * (len(ids) > 10)
+        groups = self._groups
+        if groups is None:
+            return lines
+        for group in np.unique(groups).tolist():
+            ids = np.flatnonzero(groups == group)
+            listed = ", ".join(map(str, ids[:10])) + (", …" if len(ids) > 10 else "")
             lines.append(
                 f"group {group} ({self.data.client_shift.describe(group)}): clients {listed}"
             )
@@ -126,40 +131,61 @@ class PartitionSummary:
 
     def lines(self) -> list[str]:
         """Return a text summary of the dataset and the client sizes."""
+        sizes = self.counts.sum(1)
+        return [
+            *self._dataset_lines(),
+            self._class_line(),
+            *self._client_lines(sizes),
+            *self._split_lines(),
+            *_size_warnings(self.data, self.dataset, sizes),
+        ]
+
+    def _dataset_lines(self) -> list[str]:
+        """Describe the number and kind of the samples, followed by the dataset's own summary."""
         train = self.dataset.train
         test = self.dataset.test
         shapes = dict.fromkeys(images.shape[1:] for images in train.images)
         if train.has_images:
-            kind = f"images of {', '.join(f'{s[1]}x{s[0]}' for s in shapes)}"
+            kind = f"images of {', '.join(f'{s[1]}x{s[0]}' for s in shapes)}"  # width x height
         elif isinstance(train.images[0], Texts):
             kind = "texts"
         else:
             kind = f"samples of {train.images[0].dtype} {next(iter(shapes))}"
             if train.scale is not None:
                 kind += ", standardized"
-        more = f", … {self.classes[-1]}" if len(self.classes) > MAX_LISTED_CLASSES else ""
-        sizes = self.counts.sum(1)
-        classes_per_client = (self.counts > 0).sum(1)
-        column_summary = self.data.dataset_metadata.about if self.data.dataset_metadata else ""
-        noun = LABELS[self.data.labels_are or "classes"]
         lines = [
-            f"{self.dataset.name}: {len(train):,} {kind} for training, {len(test):,} for testing",
-            *filter(None, [column_summary]),
-            f"{len(self.classes)} {noun}: {', '.join(self.classes[:MAX_LISTED_CLASSES])}{more}"
-            if len(self.classes) > 1
-            else "no labels; data.label=NAME selects a column to classify or partition by",
+            f"{self.dataset.name}: {len(train):,} {kind} for training, {len(test):,} for testing"
+        ]
+        metadata = self.data.dataset_metadata
+        if metadata and metadata.about:
+            lines.append(metadata.about)
+        return lines
+
+    def _class_line(self) -> str:
+        """List the first classes and the last one, or say that the samples have no labels."""
+        noun = LABELS[self.data.labels_are or "classes"]
+        if len(self.classes) <= 1:
+            return "no labels; data.label=NAME selects a column to classify or partition by"
+        more = f", … {self.classes[-1]}" if len(self.classes) > MAX_LISTED_CLASSES else ""
+        return f"{len(self.classes)} {noun}: {', '.join(self.classes[:MAX_LISTED_CLASSES])}{more}"
+
+    def _client_lines(self, sizes: np.ndarray) -> list[str]:
+        """Summarize the clients' numbers of samples (`sizes`), and list them if they are few."""
+        classes_per_client = (self.counts > 0).sum(1)
+        summary = (
             f"{len(sizes):,} clients ({self.how}): {sizes.min():,} to {sizes.max():,} samples "
             f"each, median {np.median(sizes):g}; "
-            f"{classes_per_client.min()} to {classes_per_client.max()} classes each",
-        ]
+            f"{classes_per_client.min()} to {classes_per_client.max()} classes each"
+        )
         if isinstance(self.data, Natural) and self.data.dataset_metadata:
-            lines[-1] += f"; the dataset has {self.data.dataset_metadata.clients:,} clients"
+            summary += f"; the dataset has {self.data.dataset_metadata.clients:,} clients"
+        lines = [summary]
         if len(sizes) <= MAX_LISTED_CLIENTS:
             lines.append(f"samples of each client: {', '.join(f'{size:,}' for size in sizes)}")
         if names := self._names:
             numbered = (f"{number} = {name}" for number, name in enumerate(names))
             lines.append(f"names of the clients: {', '.join(numbered)}")
-        return lines + self._split_lines() + _size_warnings(self.data, self.dataset, sizes)
+        return lines
 
     def example(self, backbone: Any = None) -> list[str]:
         """Return printable lines that preview the dataset's first chat or sentence pair, if any."""
@@ -173,7 +199,8 @@ class PartitionSummary:
             "first example; a causal model's loss covers ⟦…⟧ (add backbone.name=hf:OWNER/NAME to "
             "apply its chat template):"
         ]
-        for message in json.loads(texts[0 if rows is None else rows[0]]):
+        first = 0 if rows is None else rows[0]  # `rows` selects a subset of the stored samples.
+        for message in json.loads(texts[first]):
             text = message["content"]
             lines.append(f"⟦{text}⟧" if message["role"] == "assistant" else text)
         return lines
@@ -185,37 +212,25 @@ class PartitionSummary:
         clients, classes = self.counts.shape
         # The size in inches grows with the numbers of clients and classes, within limits.
         width = min(12.0, max(4.5, 1.8 + 0.16 * clients))
-        figure = Figure((width, min(9.0, max(2.6, 1.1 + 0.2 * classes))), layout="constrained")
+        height = min(9.0, max(2.6, 1.1 + 0.2 * classes))
+        figure = Figure((width, height), layout="constrained")
         axes = figure.add_subplot()
         groups = self._groups
         counts = self.counts if groups is None else self.counts[np.argsort(groups, kind="stable")]
-        (_draw_bubbles if clients <= MAX_BUBBLE_CLIENTS else _draw_heat_map)(figure, axes, counts)
+        if clients <= MAX_BUBBLE_CLIENTS:
+            _draw_bubbles(figure, axes, counts)
+        else:
+            _draw_heat_map(figure, axes, counts)
         step = -(-classes // 40)  # Rounding up, so that at most 40 classes are labelled
         longest = max(len(name) for name in self.classes)
         names = [name[:18] for name in self.classes[::step]]
         axes.set_yticks(range(0, classes, step), names, parse_math=False)
-        axes.set_ylabel("class" if longest <= 3 else "")
+        axes.set_ylabel("class" if longest <= 3 else "")  # Longer names explain themselves.
         axes.set_xlabel("client" if clients <= MAX_COLUMNS else f"client ({MAX_COLUMNS:,} shown)")
         if groups is not None:
-            present, sizes = np.unique(groups, return_counts=True)
-            axes.set_xticks(sizes.cumsum() - sizes / 2 - 0.5, present.astype(str))
-            axes.set_xlabel("clients, by group")
-            for edge in sizes.cumsum()[:-1]:
-                axes.axvline(edge - 0.5, color="#555555", linewidth=0.8)
+            _label_groups(axes, groups)
         elif self._names:
-            # Names often differ only at their ends.
-            ticks = [
-                name if len(name) <= 20 else f"{name[:9]}…{name[-10:]}" for name in self._names
-            ]
-            axes.set_xticks(
-                range(clients),
-                ticks,
-                rotation=45,
-                ha="right",
-                rotation_mode="anchor",
-                parse_math=False,
-            )
-            figure.set_figheight(figure.get_figheight() + 0.06 * max(map(len, ticks)))
+            _label_clients(figure, axes, clients, self._names)
         axes.set_title(f"{self.dataset.name}: {self.how}", fontsize="medium", parse_math=False)
         return figure
 
@@ -288,6 +303,25 @@ def _unscored_clients(dataset: Dataset) -> list[str]:
         f"score ({join_first([*map(str, names)])}); set data.local_test=0.25 to hold out samples "
         "of every client"
     ]
+
+
+def _label_groups(axes: Any, groups: np.ndarray) -> None:
+    """Put a tick at the centre of each group of clients, and a line between adjacent groups."""
+    present, sizes = np.unique(groups, return_counts=True)
+    axes.set_xticks(sizes.cumsum() - sizes / 2 - 0.5, present.astype(str))
+    axes.set_xlabel("clients, by group")
+    for edge in sizes.cumsum()[:-1]:
+        axes.axvline(edge - 0.5, color="#555555", linewidth=0.8)
+
+
+def _label_clients(figure: Any, axes: Any, clients: int, names: list[str]) -> None:
+    """Write the clients' names below the x axis, and make the figure taller to fit them."""
+    # Names often differ only at their ends.
+    ticks = [name if len(name) <= 20 else f"{name[:9]}…{name[-10:]}" for name in names]
+    axes.set_xticks(
+        range(clients), ticks, rotation=45, ha="right", rotation_mode="anchor", parse_math=False
+    )
+    figure.set_figheight(figure.get_figheight() + 0.06 * max(map(len, ticks)))
 
 
 def _draw_bubbles(figure: Any, axes: Any, counts: np.ndarray) -> None:

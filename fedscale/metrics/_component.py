@@ -88,7 +88,9 @@ class Metric(Part):
                 f"keys {', '.join(self.columns)}"
             )
         for name, value in values.items():
-            if not isinstance(value, int | float | np.number) and getattr(value, "ndim", 1):
+            # An array or a tensor without dimensions counts as a number too.
+            is_scalar = isinstance(value, int | float | np.number) or not getattr(value, "ndim", 1)
+            if not is_scalar:
                 raise ValueError(
                     f"the metric {name} is {type(value).__name__}, not a number; return a single "
                     "scalar, for example the mean over samples or classes"
@@ -127,6 +129,7 @@ def _is_sklearn(function: Any) -> bool:
 
 
 def _labels_come_second(names: list[str]) -> bool:
+    """Return whether a function's parameter `names` are ordered as in `f(preds, target)`."""
     return [name in LABEL_NAMES for name in names[:2]] == [False, True]
 
 
@@ -134,15 +137,17 @@ def _labels_come_second(names: list[str]) -> bool:
 def _wrap_function(function: Any) -> type[Metric]:
     """Wrap a metric function in a `Metric` subclass that records it under the function's name.
 
-    The base class determines whether the function gets predicted classes or continuous scores. Its
-    name is part of the run ID, so results computed from one are never reused for the other.
+    The base class is one of the three adapters below, which determines whether the function gets
+    predicted classes or continuous scores. The adapter's name is part of the run ID, so results
+    computed from one are never reused for the other.
     """
     inner = _unwrap(function)
     names = list(parameters(function))
+    asks_for_scores = any(name in INPUTS for name in names[:2])
     base: type[_Function] = _Function
     if _is_sklearn(function) and inner.__name__ in SKLEARN_SCORE_METRICS:
         base = _SklearnScoreFunction
-    elif INPUTS.keys() & names[:2] or _labels_come_second(names):
+    elif asks_for_scores or _labels_come_second(names):
         base = _NamedInputFunction
     declared = getattr(function, "greater_is_better", getattr(inner, "greater_is_better", None))
     wrapper: type[Metric] = component_from_callable(
@@ -162,13 +167,15 @@ class _Function(CallableComponent, Metric):
         super().check(run)
         (function,) = self.source
         # The first parameter must take the labels; `cohen_kappa_score` calls it y1.
-        if _is_sklearn(function) and not {*LABEL_NAMES, "y1"} & set(list(parameters(function))[:1]):
+        label_names = {*LABEL_NAMES, "y1"}
+        if _is_sklearn(function) and next(iter(parameters(function)), "") not in label_names:
             raise ValueError(
                 f"the function {self.columns[0]} does not compare labels with predictions; choose "
                 "a metric that does, such as sklearn.metrics:roc_auc_score"
             )
 
     def _arguments(self, labels: np.ndarray, logits: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the function's first two arguments."""
         return labels, predictions(labels, logits)
 
     def measure(self, labels: np.ndarray, logits: np.ndarray) -> Mapping[str, float]:
@@ -194,8 +201,10 @@ class _NamedInputFunction(_Function):
     def _arguments(self, labels: np.ndarray, logits: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         names = list(parameters(self.source[0]))
         if names[0] in INPUTS or _labels_come_second(names):
-            return INPUTS.get(names[0], predictions)(labels, logits), labels
-        return labels, INPUTS[names[1]](labels, logits)
+            convert = INPUTS.get(names[0], predictions)
+            return convert(labels, logits), labels  # as in f(probs, y) or f(preds, target)
+        convert = INPUTS[names[1]]
+        return labels, convert(labels, logits)  # as in f(y, probs)
 
 
 class _SklearnScoreFunction(_Function):

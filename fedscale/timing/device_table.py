@@ -71,6 +71,7 @@ class DeviceTable(Devices):
                 "add rows or set devices.assign=sample"
             )
         natural = run.data.key == "natural"
+        # The clients of a natural partition are matched later, once the dataset is loaded.
         if self.assign == "order" and not natural:
             matched, _ = self._match(run, None)
             rows = matched[:clients]
@@ -83,7 +84,7 @@ class DeviceTable(Devices):
     def _for_dataset(self, run: RunSettings, dataset: Dataset) -> Devices:
         """Return a copy whose rows are in the order of the clients of `dataset`."""
         matched = self.model_copy()
-        matched._rows = self._match(run, dataset)[0]
+        matched._rows, _ = self._match(run, dataset)
         return matched
 
     def _warnings(self, run: RunSettings, dataset: Dataset) -> list[str]:
@@ -98,26 +99,23 @@ class DeviceTable(Devices):
         Raises:
             ValueError: the file's client IDs neither name nor number the clients.
         """
+        # The IDs are required to identify the clients if their column is called "client".
         devices, ids, _, ids_are_required = read_device_file(self.file, self.sha256)
         if self.assign == "sample" or not ids:
             return read_devices(self.file, self.sha256), ""
         names = _natural_clients(run, dataset)
-        # First, match the IDs to the clients' names, with a strict and then a lenient comparison.
-        for key in (normalize_name, _id_key):
-            keys = list(map(key, ids))
-            wanted = list(map(key, names))
-            if names and set(wanted) <= set(keys) and len(set(keys)) == len(keys):
-                rows = dict(zip(keys, devices, strict=True))
-                return [rows[name] for name in wanted], ""
-        # Second, accept IDs that count from 0 or 1. `keys` and `wanted` now come from `_id_key`.
+        # First, match the IDs to the clients' names.
+        if named := _devices_by_name(devices, ids, names):
+            return named, ""
+        # Second, accept IDs that number the clients.
         numbers = _numbers(ids)
-        known = set(keys)
-        unmatched = join_first([repr(name) for name in names if _id_key(name) not in known])
-        if numbers and min(numbers) in (0, 1) and (np.diff(sorted(numbers)) == 1).all():
+        id_keys = set(map(_id_key, ids))
+        unmatched = join_first([repr(name) for name in names if _id_key(name) not in id_keys])
+        if _count_from_0_or_1(numbers):
             note = f"no row has the ID {unmatched}, so the rows count the clients in sorted order"
             return read_devices(self.file, self.sha256), note if names else ""
         # Otherwise, the IDs are an error if they were meant to identify clients, or else ignored.
-        if known & set(wanted):
+        if any(_id_key(name) in id_keys for name in names):
             problem = f"no row has the ID {unmatched}" if unmatched else "a client ID is repeated"
             remedy = "give each client of the dataset one row"
         elif numbers and ids_are_required:
@@ -141,6 +139,23 @@ def read_devices(path: str, digest: str) -> list[Device]:
     """
     devices, ids, *_ = read_device_file(path, digest)
     return [devices[n] for n in np.argsort(numbers)] if (numbers := _numbers(ids)) else devices
+
+
+def _devices_by_name(devices: list[Device], ids: list[str], names: list[str]) -> list[Device]:
+    """Return the device of each client in `names`; [] unless all are among the distinct `ids`."""
+    for key in (normalize_name, _id_key):  # a strict comparison, and then a lenient one
+        keys = list(map(key, ids))
+        wanted = list(map(key, names))
+        are_distinct = len(set(keys)) == len(keys)
+        if names and are_distinct and set(wanted) <= set(keys):
+            device_by_key = dict(zip(keys, devices, strict=True))
+            return [device_by_key[name] for name in wanted]
+    return []
+
+
+def _count_from_0_or_1(numbers: list[int]) -> bool:
+    """Return whether the sorted numbers are 0, 1, 2, … or 1, 2, 3, …; False if there are none."""
+    return bool(numbers and min(numbers) in (0, 1) and (np.diff(sorted(numbers)) == 1).all())
 
 
 def _numbers(ids: Sequence[str]) -> list[int]:

@@ -64,7 +64,8 @@ def join_clients(
         raise BadDataError("several clients have the same name; give each a name of its own")
     training = _join({ids[name]: split for name, split in train.items()})
     if not test:
-        return training, replace(shared, clients=None) if shared else None
+        shared_test = replace(shared, clients=None) if shared else None
+        return training, shared_test
     lacking = [str(name) for name in train if name not in test]
     notes = []
     if lacking:
@@ -87,12 +88,13 @@ def extra_columns(tables: Mapping[Any, pa.Table]) -> dict[str, str]:
             owners.setdefault(name, []).append(site)
     extra = {}
     for name, sites in owners.items():
-        has_role = name_key(name) in (*LABELS, *CLIENTS)
+        has_role = name_key(name) in (*LABELS, *CLIENTS)  # It is named like a label or client ID.
         in_majority = 2 * len(sites) > len(tables)
         if not name or has_role or in_majority:
             continue
         in_minority = 2 * len(sites) < len(tables)
         columns = [tables[site][name] for site in sites]
+        # A remark is a column of text, or an empty one.
         is_remark = all(
             _is_string(column) or column.null_count == len(column) for column in columns
         )
@@ -145,11 +147,14 @@ def _join(by_client: Mapping[Any, RawSplit]) -> RawSplit:
         labels=_join_samples(client_labels),
         clients=np.repeat(client_ids(list(by_client)), sizes),
         classes=classes,
+        # `tokens` says that the samples are token IDs.
         tokens=any(split.tokens for split in splits) or _are_ragged(samples),
         indices=_join_indices(splits),
         files=frozenset().union(*(split.files for split in splits)),
         client="",
     )
+    # A split's `client` names the column or folder level that its own client IDs came from. The
+    # joined split has new IDs, so a note says that these were ignored.
     id_sources = dict.fromkeys(split.client for split in splits if split.client)
     return joined.with_notes(*notes, ignored_note("client IDs within each client", id_sources))
 
@@ -157,16 +162,17 @@ def _join(by_client: Mapping[Any, RawSplit]) -> RawSplit:
 def _check_alike(by_client: Mapping[Any, RawSplit]) -> None:
     """Raise `BadDataError` naming two clients whose samples or labels cannot be joined."""
     for role in ("samples", "labels"):
-        owners = {}  # In reverse order, each format ends up with the first client that has it.
+        # The loop runs backwards, so that each format ends up with the first client that has it.
+        client_by_format = {}
         for client, split in reversed(list(by_client.items())):
             values = split.items if role == "samples" else split.labels
-            owners[_describe(values, role)] = client
-        if len(owners) > 1:
-            *_, second_format, first_format = owners
+            client_by_format[_describe(values, role)] = client
+        if len(client_by_format) > 1:
+            # The message names two of the formats as an example.
+            *_, (other_format, other_client), (one_format, one_client) = client_by_format.items()
             raise BadDataError(
-                f"the {role} of client {owners[first_format]} are {first_format}, but those of "
-                f"client {owners[second_format]} are {second_format}; give all clients the same "
-                "format"
+                f"the {role} of client {one_client} are {one_format}, but those of "
+                f"client {other_client} are {other_format}; give all clients the same format"
             )
 
 
@@ -244,7 +250,11 @@ def _join_frames(parts: Sequence[Frame]) -> Frame:
 
 
 def _join_indices(splits: Sequence[RawSplit]) -> np.ndarray | None:
-    """Return numbers that are equal for the copies of a sample that a client's sampler repeats."""
+    """Number the samples of all clients, so that only the copies of one sample share a number.
+
+    A split has `indices`, each sample's index in its source, only if a sampler has repeated some.
+    For example, [7, 7, 9] and [7, 8] become [0, 0, 1, 3, 4].
+    """
     if all(split.indices is None for split in splits):
         return None
     joined = []
