@@ -29,6 +29,7 @@ def estimate(run: RunConfig, problem: Problem) -> MemoryEstimate:
         ConfigError: a component's `not_sent` method names a layer that does not exist.
     """
     # Real-valued hyperparameters, which sweeps vary most, do not change the payload's size.
+    # `run.flat()` has all settings; those of components have dotted keys, such as "local.lr".
     structure = [
         (key, value)
         for key, value in run.flat().items()
@@ -38,13 +39,16 @@ def estimate(run: RunConfig, problem: Problem) -> MemoryEstimate:
     key = (learner_key(run.model_copy(update={"seed": 0}), ""), *structure)
     if key not in _sizes:
         _sizes[key] = _measure_payload(run, problem)
-    weight_bytes = sum(array.nbytes for array in problem.weights.values())
+    # Pretrained weights reach the workers through shared memory, as the data does, unless each
+    # worker loads them from disk. `loaded_weight_bytes` is 0 in the first case.
+    shared_weight_bytes = sum(array.nbytes for array in problem.weights.values())
     return footprint(
         run,
         _sizes[key],
+        # Some runs with a server must keep a separate model for every client.
         dense=bool(dense_reason(run)),
-        data=_data_bytes(run, problem.dataset) + weight_bytes,
-        weights=run.backbone.loaded_weight_bytes(run) or weight_bytes,
+        data=_data_bytes(run, problem.dataset) + shared_weight_bytes,
+        weights=run.backbone.loaded_weight_bytes(run) or shared_weight_bytes,
     )
 
 
@@ -68,13 +72,14 @@ def _data_bytes(run: RunConfig, dataset: Dataset) -> int:
 
 @with_float32_default
 def _measure_payload(run: RunConfig, problem: Problem) -> PayloadSizes:
+    """Set up a worker in this process, and return the sizes of one client's initial payload."""
     worker_class = pools.import_worker()
     # With `threads=0`, the worker leaves PyTorch's thread count unchanged.
     worker = worker_class(threads=0, device="cpu")
     try:
         partition, client_stats = partition_data(run, problem.dataset)
         worker.setup(run, problem, range(run.data.clients), partition, client_stats)
-        return worker.probe(dense=False)
+        return worker.probe(dense=False)  # This initializes only a few clients.
     except ClientFailedError:  # The run itself reports and records the errors of custom code.
         return PayloadSizes(shapes={}, total=0, sent=0, private=0)
 

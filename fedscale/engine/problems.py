@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import weakref
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -29,8 +29,17 @@ from fedscale.updates._transform import active_transforms, is_faulty, transforms
 EVALUATED_CLIENTS = 1000
 """The size of the evaluated sample of clients unless `data.eval_clients` is set."""
 
-_partitions: dict[int, tuple[Any, partitioning.Partition, np.ndarray]] = {}
-"""By the `id` of a training set: the settings, samples and label counts of its last partition."""
+
+class _CachedPartition(NamedTuple):
+    """A partition, the settings that produced it, and its (clients, classes) label counts."""
+
+    settings: tuple[Any, ...]
+    parts: partitioning.Partition
+    label_counts: np.ndarray
+
+
+_partitions: dict[int, _CachedPartition] = {}
+"""The last partition of each training set, by the set's `id`."""
 _grey_datasets: dict[tuple[Any, ...], bool] = {}
 """By `problem_key`: whether all images are grayscale."""
 
@@ -94,7 +103,7 @@ def shifted_problem(
     """Return the problem with the clients' distribution shifts and the poisoning of `round`."""
     dataset = _client_splits.shift_training_set(run.data, problem.dataset, parts, run.seed)
     active = active_transforms(run, round)
-    if len(parts.indices):  # A saved model has no samples.
+    if len(parts.indices):  # The partition is empty when a saved model is loaded without its data.
         for transform in active:
             dataset = transform._change_samples(run, dataset, parts)
     return problem if dataset is problem.dataset else replace(problem, dataset=dataset)
@@ -128,6 +137,7 @@ def problem_key(run: RunConfig) -> tuple[Any, ...]:
     """Return a cache key that is equal for runs with the same dataset and pretrained weights."""
     data = run.data
     backbone = run.backbone
+    # The data and the weights are identified by their hash if they have one, and otherwise by name.
     weights = getattr(backbone, "sha256", "") or getattr(backbone, "weights", "")
     public = (data.client_splits.public_dataset, data.public_sha256)
     # Only a shift of the test samples changes the loaded data, and label noise never does.
@@ -142,13 +152,13 @@ def problem_key(run: RunConfig) -> tuple[Any, ...]:
         shift,
         data.train_size,
         data.test_size,
-        data._global_validation,
+        data._global_validation,  # the fraction of the training set that replaces the test set
         data.client_splits.test_client,
         backbone.display_name,
-        run.code("backbone"),
+        run.code("backbone"),  # This identifies a custom component's source code.
         weights,
         run.warm_start.sha256 if run.warm_start else "",
-        *backbone.reading_key(run),
+        *backbone.reading_key(run),  # the settings with which it converts, e.g. tokenizes, the data
     )
 
 
@@ -191,17 +201,17 @@ def partition_data(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Parti
     """
     train = dataset.train
     validation_fraction = run.early_stopping.fraction if run.early_stopping else 0.0
-    key = (run.data, run.code("data"), run.seed, validation_fraction)
+    settings = (run.data, run.code("data"), run.seed, validation_fraction)
     cached = _partitions.get(id(train))
     if cached is None:  # Once the training set is freed, another one may get its `id`.
         weakref.finalize(train, _partitions.pop, id(train), None)
-    if cached is None or cached[0] != key:
-        rows = _client_splits.partition_clients(run.data, train, run.seed, validation_fraction)
-        shifted = _client_splits.shift_training_set(run.data, dataset, rows, run.seed).train
-        labels = partitioning.count_labels(shifted.labels, rows, dataset.num_classes)
-        _partitions[id(train)] = (key, rows, labels)
-    _, rows, labels = _partitions[id(train)]
-    return rows, {"samples": rows.sizes.copy(), "labels": labels.copy()}
+    if cached is None or cached.settings != settings:
+        parts = _client_splits.partition_clients(run.data, train, run.seed, validation_fraction)
+        shifted = _client_splits.shift_training_set(run.data, dataset, parts, run.seed).train
+        label_counts = partitioning.count_labels(shifted.labels, parts, dataset.num_classes)
+        _partitions[id(train)] = _CachedPartition(settings, parts, label_counts)
+    _, parts, label_counts = _partitions[id(train)]
+    return parts, {"samples": parts.sizes.copy(), "labels": label_counts.copy()}
 
 
 def check_partition(run: RunConfig, dataset: Dataset) -> None:
@@ -241,6 +251,7 @@ def check_data(run: RunConfig, problem: Problem) -> Any:
     """
     from fedscale.config.user_errors import locate_user_error, wrap_component_error
 
+    # The backbone's check may return the model that it has built (`learner`), for the run to reuse.
     on_cpu = run.model_copy(update={"precision": precision_of(run, "cpu")})
     try:
         learner = run.backbone.check_data(on_cpu, problem)
@@ -261,7 +272,7 @@ def check_data(run: RunConfig, problem: Problem) -> Any:
 
 def _example_predictions(run: RunConfig, dataset: Dataset) -> tuple[np.ndarray, np.ndarray]:
     """Return test labels and made-up outputs, which predict the label of the preceding sample."""
-    if dataset.test.targets is not None:
+    if dataset.test.targets is not None:  # The task has other targets than one class per sample.
         targets = run.task.in_unit(run.task.targets(dataset.test, dataset), run.task.unit(dataset))
         return targets, np.roll(targets, 1, axis=0).reshape(len(targets), -1)
     labels = dataset.test.labels

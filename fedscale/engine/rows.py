@@ -96,9 +96,11 @@ def step_row(
     scalar_bytes = _scalar_bytes(exchanges or [(step, reports)])
     sent = sum(report.bytes_sent for report in reports) + scalar_bytes
     downloaded = sum(report.bytes_downloaded for report in reports)
-    if step.mixing.row is None:  # Neighbours receive the scalars too.
+    is_gossip = step.mixing.row is None
+    if is_gossip:  # Neighbours receive the scalars too.
         downloaded += scalar_bytes
     effort = Effort.total(report.effort for report in reports)
+    is_effort_unknown = np.isnan(effort.samples)
     return {
         **dict.fromkeys(COLUMNS),
         "round": step.round,
@@ -110,8 +112,8 @@ def step_row(
         "bytes_prompts": round(sum(report.bytes_prompts for report in reports)),
         "bytes_downloaded": round(downloaded),
         "gradient_steps": sum(report.gradient_steps for report in reports),
-        "gradient_samples": None if np.isnan(effort.samples) else effort.samples,
-        "trained_weights": None if np.isnan(effort.samples) else effort.weights,
+        "gradient_samples": None if is_effort_unknown else effort.samples,
+        "trained_weights": None if is_effort_unknown else effort.weights,
         "train_seconds": sum(report.train_seconds for report in reports),
         "merge_seconds": sum(report.merge_seconds for report in reports),
         **_mean_notes([notes for report in reports for notes in report.notes]),
@@ -126,7 +128,9 @@ def _mixing_factor(step: Step, reports: Sequence[StageReport], always: bool) -> 
         return None  # The nodes chose receivers or weights, so the matrix does not show the mixing.
     if step.mixing.row is not None:
         return 0.0  # All clients get the same model.
-    if always or step.measure or step.mixing.shape[0] <= RHO_EVERY_ROUND:
+    is_evaluated = step.measure
+    clients = step.mixing.shape[0]
+    if always or is_evaluated or clients <= RHO_EVERY_ROUND:
         return mixing.mixing_factor(step.mixing.matrix)
     return None
 
@@ -143,8 +147,8 @@ def _scalar_bytes(exchanges: Sequence[tuple[Step, Sequence[StageReport]]]) -> fl
 def extra_scalars(step: Step, reports: Sequence[StageReport]) -> int:
     """Return how many scalars a client sends besides its model, e.g. its loss."""
     count = max(report.extra_scalars for report in reports)
-    # In push-sum, each message also carries its sender's weight.
-    if step.update_scales is not None:
+    is_push_sum = step.update_scales is not None
+    if is_push_sum:  # Each message also carries its sender's weight.
         count += 1
     return count
 
@@ -176,26 +180,28 @@ def evaluation_columns(
     clients, such as the averaged model's score.
     """
     chunks = _chunks_of(reports)
-    metric = population["measure"]
+    metric = population["measure"]  # the name of the task's main metric, such as "accuracy"
     scores = _concatenated(chunks, "score")
     own_scores = _concatenated(chunks, "score_own")
     prompts = _concatenated(chunks, "prompts")
     if "weight" in chunks[0]:  # Each client was scored on its own held-out samples.
         weights = _concatenated(chunks, "weight")
-        means = _held_out_means(metric, scores, weights, chunks)
+        summaries = _held_out_means(metric, scores, weights, chunks)
+        # From here on, `scores` leaves out the clients that have no held-out samples.
         scores = np.sort(scores[weights > 0])
         worst_tenth = scores[: math.ceil(len(scores) / 10)]
-        means[f"{metric}_worst_tenth"] = float(worst_tenth.mean())
-        if "unseen" in population:
-            means[f"{metric}_unseen"] = population["unseen"]
-    else:
-        # The confidence interval is over test samples; "images" is their number in any task.
+        summaries[f"{metric}_worst_tenth"] = float(worst_tenth.mean())
+        if "unseen" in population:  # The run has clients that never train and are only evaluated.
+            summaries[f"{metric}_unseen"] = population["unseen"]
+    else:  # All clients were scored on the same test set.
+        # The confidence interval is over test samples, each with its mean score over the clients.
         per_sample = sum(chunk["score_sum_per_sample"] for chunk in chunks) / len(scores)
-        means = {f"{metric}_ci": metrics.confidence_half_width(per_sample, population["images"])}
-        means |= _mean_notes([chunk["notes"] for chunk in chunks])
+        test_size = population["images"]  # The key is the same for samples of any kind.
+        summaries = {f"{metric}_ci": metrics.confidence_half_width(per_sample, test_size)}
+        summaries |= _mean_notes([chunk["notes"] for chunk in chunks])
         if "weight_own" in chunks[0]:  # The dataset gives each client its own test samples.
             weights = _concatenated(chunks, "weight_own")
-            means[f"{metric}_own_weighted"] = weighted_mean(own_scores, weights)
+            summaries[f"{metric}_own_weighted"] = weighted_mean(own_scores, weights)
 
     copied = ("consensus_error", "disagreement", "prompt_norm", "prompt_spread", "head_error")
     return {
@@ -209,7 +215,7 @@ def evaluation_columns(
         "prompts_mean": float(prompts.mean()),
         "evaluated_clients": len(own_scores),
         "measure_seconds": population["seconds"] + sum(report["seconds"] for report in reports),
-        **means,
+        **summaries,  # With held-out samples, their weighted mean replaces the mean above.
     }
 
 
@@ -245,7 +251,10 @@ def _concatenated(chunks: Sequence[dict[str, Any]], key: str) -> np.ndarray:
 
 
 def _client_columns(chunks: Sequence[dict[str, Any]], kind: str) -> dict[str, np.ndarray]:
-    """Join the chunks' per-client values by column, with NaN where a chunk lacks the column."""
+    """Join the chunks' per-client values by column, with NaN where a chunk lacks the column.
+
+    `kind` is a key such as "notes", under which a chunk may have {column: one value per client}.
+    """
     names = dict.fromkeys(name for chunk in chunks for name in chunk.get(kind, ()))
     missing = [np.full(len(chunk["score"]), np.nan) for chunk in chunks]
     columns = {}

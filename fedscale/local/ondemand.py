@@ -84,7 +84,8 @@ def preprocess_rows(
     inputs: Tensor | None = None
     for positions, images in split.groups(rows):
         part = prepare(images)
-        if len(positions) == len(rows) and part.dtype == torch.uint8:  # It is already a copy.
+        # If one source has all rows, its bytes are already a copy and need not be copied again.
+        if len(positions) == len(rows) and part.dtype == torch.uint8:
             return part.contiguous()
         if inputs is None:
             inputs = part.new_empty((len(rows), *part.shape[1:]))
@@ -122,6 +123,7 @@ def load_inputs(
     host_bytes = min(machine.total_memory() / 3, gpu_bytes / 2)
     if cache_bytes <= gpu_share * host_bytes:
         cache = _fill_cache(inputs, first.cpu())
+        # The rows of a `HostCache` are indices into its cache instead of into the split.
         return HostCache(split, np.arange(len(rows)), prepare, cache=cache, gpu=first.device)
     warn(
         "the preprocessed inputs do not fit in a worker's share of GPU or host memory, so they are "
@@ -131,14 +133,18 @@ def load_inputs(
 
 
 def _load_on_cpu(inputs: OnDemand, first: Tensor) -> Tensor | OnDemand:
-    """Cache the inputs if `MAX_CACHE_BYTES` allows it. `first` is one preprocessed sample."""
+    """Cache the inputs if the split is small, either as raw samples or once it is preprocessed.
+
+    `first` is one preprocessed sample. The sizes are those of the whole split, not of `inputs`.
+    """
     split = inputs.split
     raw_bytes = sum(images.nbytes for images in split.images)
     if raw_bytes <= MAX_CACHE_BYTES:
-        if first.dtype == torch.uint8:  # Bytes are only copied, which is faster in batches.
+        if first.dtype == torch.uint8:  # Preprocessing only copies, which is faster in batches.
             return _fill_cache(inputs, first)
-        return preprocess_rows(split, inputs.rows, inputs.prepare)
-    if first.nbytes * len(split) <= MAX_CACHE_BYTES:
+        return preprocess_rows(split, inputs.rows, inputs.prepare)  # all samples at once
+    preprocessed_bytes = first.nbytes * len(split)
+    if preprocessed_bytes <= MAX_CACHE_BYTES:
         return _fill_cache(inputs, first)
     return inputs
 
@@ -179,10 +185,10 @@ def evaluate(
 
     Inputs that are too large to cache are preprocessed and evaluated one batch at a time.
     """
+    # `keep`, if given, is a (clients, samples, outputs) tensor that receives the logits.
     if isinstance(inputs, Tensor):
         return learner.evaluate(payload, inputs, labels, **_keep_argument(keep))
-    # `keep`, if given, is a (clients, samples, outputs) tensor that receives the logits.
-    clients = len(next(iter(payload.values())))
+    clients = len(next(iter(payload.values())))  # Each of its tensors has one row per client.
 
     def batch_results() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
         for part in iter_slices(inputs):

@@ -63,15 +63,18 @@ class TTHF(SSDFL):
             if step.train:
                 # The step's position in its cycle, from 1. A cycle ends with one server step.
                 instance = (step.round - 1) % (self._training_steps(run) + 1) + 1
-                weights = identity if instance % self.mix_every else step.mixing
+                gossips = instance % self.mix_every == 0
+                # SSD-FL's own weights, `step.mixing`, connect the clients within each cluster.
+                weights = step.mixing if gossips else identity
                 # "adapt" trains first and then mixes the trained models.
                 yield step.replace(order="adapt", weights=weights)
                 continue
+            # SSD-FL's gossip between clusters becomes a server step with one client per cluster.
             rng = run.rng(self, step.round)
             server_weights = np.zeros(run.data.clients)
             for index in np.unique(cluster):
                 members = np.flatnonzero(cluster == index)
                 server_weights[rng.choice(members)] = len(members) / len(cluster)
-            weights = Mixing.of(server_weights)
+            weights = Mixing.of(server_weights)  # A vector gives all clients the same average.
             # Only the sampled clients send a message.
             yield step.replace(phase="server", weights=weights, messages=(server_weights > 0) * 1)

@@ -97,7 +97,8 @@ class _Relay(Searcher):
         self.postponed: Stage | None = None
         self.error: BaseException | None = None
         self.context: dict[str, Any] = {}
-        """The entry of a trial's configuration that replaces the first stage's `TrialContext`."""
+        """Added to each trial's configuration: nothing in the experiment's first stage, and after
+        that {"shared": a reference to the current stage's `TrialContext`}."""
 
     def __getstate__(self) -> dict[str, Any]:
         """Return an empty state for Ray Tune to pickle; sweeps resume from their saved results."""
@@ -117,7 +118,7 @@ class _Relay(Searcher):
         return config
 
     def _join_next_stage(self) -> bool:
-        """Finish the current stage and prepare the next; return whether it runs here."""
+        """Let the generator prepare the next stage; return whether it joins this experiment."""
         if not self.stage.is_followed or self.stop.requested:
             return False
         try:
@@ -127,7 +128,7 @@ class _Relay(Searcher):
             self.error = error
             return False
         if stage is None or not stage.can_join(self.stage):
-            self.postponed = stage  # `run_stages` starts a new experiment for it.
+            self.postponed = stage  # Unless it is None, `run_stages` starts an experiment for it.
             return False
         self.stage = stage
         # The experiment was created with the first stage's `shared`, so later trials bring theirs.
@@ -155,7 +156,8 @@ def _fit(relay: _Relay, stop: StopHandler) -> None:
     """Run one Ray Tune experiment; if it aborts, keep the error for the final report."""
     first = relay.stage
     with (
-        stop.graceful(),
+        stop.graceful(),  # A signal lets Tune shut its trials down instead of raising at once.
+        # Tune may queue enough trials to fill the cluster; by default, it queues only one.
         _backlog.pending_trials(first.parallel),
         # Nothing reads Tune's own files, and only this process writes them.
         tempfile.TemporaryDirectory(prefix="fedscale-tune-") as scratch,
@@ -172,7 +174,7 @@ def _fit(relay: _Relay, stop: StopHandler) -> None:
             run_config=tune.RunConfig(
                 name="sweep",
                 storage_path=scratch,
-                stop=ShowProgress(),
+                stop=ShowProgress(),  # It only passes results to the display, and stops no trial.
                 # Runs write their own checkpoints to the results folder.
                 checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=False),
                 verbose=0,

@@ -39,6 +39,7 @@ class AdaptiveClipping(Privacy):
 
     key: ClassVar[str] = "adaptive"
     columns: ClassVar[tuple[str, ...]] = (*Privacy.columns, "privacy_clip")
+    # `Privacy` rejects a message with other entries than those that it covers, and these.
     _protected: ClassVar[tuple[str, ...]] = (UNCLIPPED,)
 
     clip: Positive = 0.1
@@ -73,7 +74,8 @@ class AdaptiveClipping(Privacy):
             ),
         }
         refuse(self, conflicts)
-        # The count has sensitivity ½, so its noise multiplier is twice its standard deviation.
+        # The count has sensitivity ½, so its noise multiplier is twice its standard deviation. That
+        # must exceed the multiplier of the whole mechanism, or no budget remains for the updates.
         if self.count_noise and 2 * self.count_noise <= (noise := self.multiplier(run)):
             raise ValueError(
                 f"privacy.count_noise={self.count_noise:g}: the count alone would use up the "
@@ -83,7 +85,11 @@ class AdaptiveClipping(Privacy):
     def _count_noise(self, run: RunSettings) -> float:
         """Return the standard deviation of the noise on the count; see `count_noise`."""
         noise = self.multiplier(run)
-        return self.count_noise or (noise and max(self._expected_cohort(run) / 20, 2 * noise))
+        if self.count_noise:
+            return self.count_noise
+        if noise == 0:  # Without noise on the updates, the count gets none either.
+            return 0.0
+        return max(self._expected_cohort(run) / 20, 2 * noise)
 
     def _update_multiplier(self, run: RunSettings) -> float:
         """Return the updates' noise multiplier, (z⁻² − (2σ)⁻²)^(−½), or 0 without noise.
@@ -91,14 +97,20 @@ class AdaptiveClipping(Privacy):
         z is the multiplier that the accounting assumes, and σ the count's noise (Theorem 1).
         """
         noise = self.multiplier(run)
-        return noise and float((noise**-2 - (2 * self._count_noise(run)) ** -2) ** -0.5)
+        if noise == 0:
+            return noise
+        return float((noise**-2 - (2 * self._count_noise(run)) ** -2) ** -0.5)
 
     def _bound(self, state: Payload) -> float:
+        """Return the clip norm of this round's updates, given the state before the round."""
         return float(state[CLIP][0])  # All rows are equal.
 
     def _observe(self, outgoing: Outgoing, norms: np.ndarray) -> None:
+        """Add each client's `UNCLIPPED` report to its message, given its update's norm."""
+        is_unclipped = norms <= self._bound(outgoing.before)
         # A client without data must add nothing to the count, or its sensitivity would double.
-        reports = ((norms <= self._bound(outgoing.before)) - 0.5) * (norms > 0)
+        has_update = norms > 0
+        reports = (is_unclipped - 0.5) * has_update
         outgoing.store(Payload({UNCLIPPED: torch.from_numpy(reports).float()}))
 
     def _after_merge(self, neighbourhood: Near, merged: Payload, hooks: Hooks) -> Payload:

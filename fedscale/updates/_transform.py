@@ -70,12 +70,13 @@ class Outgoing:
     Attributes:
         before, after: the clients' tensors before training, and with all changes so far.
         sent: the names of the tensors that the clients send.
-        sent_in: returns those names for another round.
+        sent_in: returns the names that they would send in the round that a `Step` plans.
         cache, warnings: values and messages that last as long as the run.
         altered: which clients' updates `replace` or a compressor has changed.
         changed: the tensors that the transforms have modified.
         parameter_bytes: the size of one client's encoded parameters; None if they are not encoded.
-        audience: the number of receivers of those bytes, if it exceeds the number of messages.
+        audience: how many peers get each client's encoded parameters, which can be more than get
+            its message in this round; None if only those get them.
     """
 
     clients: Clients
@@ -114,8 +115,8 @@ class Outgoing:
         with self.hooks.seed_hook(part, names[0], self.clients):
             for row in np.flatnonzero(selected).tolist():
                 # `names` holds either only statistics or only parameters.
-                origin = 0 if statistics(names) else flat_row(self.before, names, row)
-                values[row] = origin + change(values[row] - origin, int(self.clients.ids[row]))
+                start = 0 if statistics(names) else flat_row(self.before, names, row)
+                values[row] = start + change(values[row] - start, int(self.clients.ids[row]))
         self.store(unflatten(values, self.after, names))
         self.altered = self.altered | selected
 
@@ -127,9 +128,12 @@ class UpdateTransform(Part):
     """
 
     _covers_message: ClassVar[bool] = False
-    """Whether the transform must act on everything that clients send, also in an empty round."""
+    """Whether the transform must act on everything that clients send, and even in a round without
+    active clients. Differential privacy does."""
     _per_receiver: ClassVar[bool] = False
     """Whether peers with equal mixing weights can still get different aggregates."""
+
+    # What the transform requires of a run, and which clients and rounds it affects
 
     def _needs_average(self, run: RunSettings) -> str:
         """Return why the transform cannot work with a custom aggregation of raw updates, or ""."""
@@ -151,6 +155,8 @@ class UpdateTransform(Part):
         """Return whether the transform changes samples, labels or updates in `round`."""
         return True
 
+    # Stages that act on the training data
+
     def _check_samples(self, run: RunSettings, dataset: Dataset, partition: Partition) -> None:
         """Raise a ValueError if the transform cannot act on the clients' data."""
 
@@ -163,12 +169,19 @@ class UpdateTransform(Part):
     ) -> None:
         """Change training labels in place; `owners` has the client ID of each one."""
 
+    # Stages that act on the senders
+
     def _on_send(self, outgoing: Outgoing) -> None:
         """Change the updates on the clients, after local training."""
 
     def _stand_ins(self, run: RunSettings, step: Step, sent: Sequence[str]) -> dict[str, str]:
-        """Map sent tensors to the state that a client's neighbours use in their place."""
+        """Map names in `sent` to those of the tensors that neighbours aggregate in their place.
+
+        Compressed gossip, for example, maps each parameter to the neighbours' estimate of it.
+        """
         return {}
+
+    # Stages that act on the receivers
 
     def _on_arrival(self, outgoing: Outgoing) -> None:
         """Change each update on the server, before it is added to the others."""
@@ -191,6 +204,8 @@ class UpdateTransform(Part):
     def _round_columns(self, run: RunSettings, step: Step, hooks: Hooks) -> dict[str, float]:
         """Return values for the round's row of the results."""
         return {}
+
+    # Helpers with which subclasses call their users' hooks
 
     def _call(self, hooks: Hooks, method: str, vector: torch.Tensor, argument: Any) -> torch.Tensor:
         """Return `self.<method>(vector, argument)`, checked to have the shape of `vector`.
@@ -263,10 +278,9 @@ def active_transforms(run: Any, round: int) -> list[UpdateTransform]:
 
 def is_faulty(run: Any, ids: np.ndarray) -> np.ndarray:
     """Return a boolean mask of the Byzantine clients among `ids`; all False without an attack."""
-    masks = (
-        mask[ids] for transform in transforms(run) if (mask := transform._faulty(run)) is not None
-    )
-    return np.logical_or.reduce([np.zeros(len(ids), bool), *masks])
+    masks = (transform._faulty(run) for transform in transforms(run))
+    selected = [mask[ids] for mask in masks if mask is not None]
+    return np.logical_or.reduce([np.zeros(len(ids), bool), *selected])
 
 
 def count_honest(run: Any, clients: range) -> int:

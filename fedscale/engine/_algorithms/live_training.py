@@ -7,6 +7,10 @@ A live node is a gossip client whose tensors stay on the device between a round'
 messages. `step` is the plan of one exchange, and `step.cohort` marks its active nodes. A node's
 weights and the model in its message are flat vectors, whose `views` form a state dict.
 `client._activity` records what the hook has done besides returning a value, such as its losses.
+
+`LiveNodes` holds the nodes. Its `runner` has the run's settings (`run`), this worker's clients and
+warnings (`context`), the model's tensors (`models`), and the means to call the algorithm (`hooks`).
+`runner.outcomes` records what the calls have trained, for warnings about mistakes in an algorithm.
 """
 
 from __future__ import annotations
@@ -55,7 +59,7 @@ class LiveTraining:
         trains = (step.cohort.at(ids) & has_samples).tolist()
         receiver_counts = step.message_counts.at(ids).tolist()
         nodes = zip(self.live.nodes.values(), trains, receiver_counts, strict=True)
-        with self.runner.hooks.session():
+        with self.runner.hooks.session():  # The global generators are restored once, at its end.
             for node, is_training, receivers in nodes:
                 try:
                     if is_training:
@@ -67,6 +71,7 @@ class LiveTraining:
                 except Exception as error:
                     text = failure_text(f"round {step.round}", [node.id], error)
                     raise ClientFailedError(text) from error
+            # The calls must not have changed the algorithm's attributes or the frozen weights.
             self.runner.hooks.check_shared_values("client_update")
         with error_context(f"round {step.round}", ids):
             self._record_measurements(ids)
@@ -78,20 +83,24 @@ class LiveTraining:
         message = node.message
         message.items = None
         message.is_update = False
+        # The default aggregation still mixes this node's model, but a custom one gets nothing.
         if not self.runner.has_custom_aggregate:
             message.model.vector.copy_(node.weights.vector)
             self._count_bytes(node, CheckedUpdate(model={}), receivers)
 
     def _train(self, node: Node, receivers: int) -> None:
+        """Call `client_update` for a node, and make the result its message to `receivers` nodes."""
         live = self.live
         runner = self.runner
         client = live.client(node, self.step, "client_update")
         self.clients[node.id] = client
         state = node.weights.views
-        if not runner.ignores_message["client_update"]:  # The hook may change it in place.
+        # A hook that may change its message in place gets a copy, in a buffer that is reused.
+        if not runner.ignores_message["client_update"]:
             state = live.scratch(0).hand_out(node.weights, live.layout.names)
         model = runner.models.with_frozen(state) if runner.models.frozen else dict(state)
         # The client reuses the node's module, and its optimizers continue from their last state.
+        # `_delivered` lets the client notice tensors that a subclass replaces in the message.
         vars(client).update(_module=node.module, _delivered=dict(model))
         vars(client)["_moments"] = node.kept[OPTIMIZERS].value()
         # The expensive checks for mistakes apply to one node per round.
@@ -100,12 +109,14 @@ class LiveTraining:
         message = {"model": model}
         update = runner.hooks.call_among_many("client_update", client, self.seeds[node.id], message)
 
-        checked = check_update(runner, client, update, like={})
+        checked = check_update(runner, client, update, like={})  # No tensor changes its size here.
         self._write_message(node, checked)
+        # The node keeps `client.state` and the optimizers' state (moments) for its next call.
         has_state = live.keep_state("client_update", client)
         live.keep_moments("client_update", client, node.kept[OPTIMIZERS])
         has_new_structure = self._count_bytes(node, checked, receivers)
-        # An optimizer can lose its momentum only from the second mini-batch on.
+        # The search for mistakes is repeated in the round's second mini-batch, which is the first
+        # in which an optimizer can have lost its momentum.
         if has_new_structure or self.step._position.batch == 2:
             other_items = [value for key, value in update.items() if key != "model"]
             other_values = [other_items, client.state if has_state else None]
@@ -122,12 +133,15 @@ class LiveTraining:
         message.model.write(entries)
         message.names = names
         message.is_update = True
-        message.items = None
+        message.items = None  # the update's values besides "model", which only `aggregate` reads
         if update.items and self.runner.has_custom_aggregate:
             message.items = update.items.copy()
 
     def _count_bytes(self, node: Node, update: CheckedUpdate, receivers: int) -> bool:
-        """Add a node's message to the traffic, and return whether its structure is new."""
+        """Add a node's message to the traffic, and return whether its structure is new.
+
+        The structure is all that determines the message's size, which is cached in `node.traffic`.
+        """
         links = update.links  # Arrays with one value per receiver, or None if all get the same
         names = node.message.names
         addresses = None if links is None else [column.tolist() for column in links]
@@ -158,6 +172,8 @@ class LiveTraining:
         """Look for mistakes in a call; `others` are the values that it has sent or kept."""
         runner = self.runner
         names = node.message.names
+        # Sending the received weights back is no mistake if the client's step may be taken in
+        # another call (`defers_step`), as when it has sent or kept a gradient.
         is_unchanged = (
             client._activity.is_watched
             and bool(names)

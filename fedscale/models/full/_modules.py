@@ -58,6 +58,7 @@ _recent_calls = deque[_Call](maxlen=16)
 
 
 def _record_call(module: nn.Module, _: object, outputs: object) -> None:
+    """Add a forward pass to `_recent_calls`; this is a forward hook."""
     tensors = [leaf for leaf in tree_leaves(outputs) if isinstance(leaf, Tensor)]
     call = _Call(
         module=weakref.ref(module),
@@ -70,8 +71,8 @@ def _record_call(module: nn.Module, _: object, outputs: object) -> None:
 def _caller_of(outputs: object, logits: Tensor) -> nn.Module | None:
     """Return the model that returned `outputs`.
 
-    For outputs that were computed from a model's, it is the last model that likewise ran with or
-    without gradients, or else the last one of all.
+    If no model returned these very tensors, because the caller has computed them from its outputs,
+    choose the last model that matches `logits` in `requires_grad`, or else the last one of all.
     """
     # None is left out, because that is also what a dead weak reference gives.
     given = {id(leaf) for leaf in tree_leaves(outputs) if leaf is not None}
@@ -92,17 +93,18 @@ class StackedModules(ModuleFactory):
         network: Network = learner.network
         self.channels_last = False
         super().__init__(learner, tensor_paths(network))
-        if network.convolutions and learner.device.type == "cpu" and not self._is_unknown:
+        if network.convolutions and learner.device.type == "cpu" and not self._must_stay_as_built:
             self.channels_last = self._supports_channels_last()
 
     @property
-    def _is_unknown(self) -> bool:
-        """Whether the model must stay exactly as its factory built it."""
-        # This is "" if the model takes a fast path. A `pure` model is declared to be stateless.
+    def _must_stay_as_built(self) -> bool:
+        """Whether nothing may be assumed about the model, so that no optimization is safe."""
+        # `plain_reason` says why the learner runs one real module per client. It is "" if the
+        # learner knows the model well enough to batch the clients, which is called a fast path.
         reason = self.learner.plain_reason
-        if reason == "fast_paths=false":
+        if reason == "fast_paths=false":  # The user has turned the optimizations off.
             return True
-        return bool(reason) and not self.learner.part.pure
+        return bool(reason) and not self.learner.part.pure  # `pure` declares a stateless model.
 
     @property
     def copyable(self) -> bool:
@@ -114,18 +116,19 @@ class StackedModules(ModuleFactory):
         network: Network = self.learner.network
         if network.deep:
             return self._build_head()
-        module: nn.Module = self.learner._new_module()
+        module: nn.Module = self.learner._new_module()  # It already has the run's frozen weights.
         per_client = network._client_paths
         frozen = {
             id(value): value for path, value in module.named_parameters() if path not in per_client
         }
         for path in network.entries.values():
             module.get_parameter(path).requires_grad_()
+        # A `FrozenParameter` cannot be unfrozen, and deep copies of the model share its memory.
         for layer in module.modules():
             for name, value in list(layer.named_parameters(recurse=False, remove_duplicate=False)):
                 if id(value) in frozen:
                     setattr(layer, name, _modules.FrozenParameter(value.data, requires_grad=False))
-        return self._prepared(module, network.head, persist=True)
+        return self._prepared(module, network.head, persist_buffers=True)
 
     @torch.enable_grad()
     def _supports_channels_last(self) -> bool:
@@ -136,7 +139,7 @@ class StackedModules(ModuleFactory):
             try:
                 for training in (False, True):
                     inputs = self.inputs(self.learner.examples)
-                    with RejectFaultyKernel():
+                    with RejectFaultyKernel():  # It raises if a convolution needs channels-first.
                         outputs = self.call(model.train(training), inputs)
                     self.logits(outputs).sum().backward()
             except Exception:  # The user's code may raise anything.
@@ -157,24 +160,27 @@ class StackedModules(ModuleFactory):
             return self._build_head()
         # `few` is a small batch, from which the model takes its input shape.
         module: nn.Module = part.new_module(learner.few, learner.classes, learner.weights)
-        if part.source and isinstance(part.source[0], nn.Module):  # A copy of the user's instance
+        # `source` holds what the user passed as the backbone. A module, unlike a function or a
+        # class, is only copied, so the copy needs new initial weights.
+        if part.source and isinstance(part.source[0], nn.Module):
             for layer in module.modules():
                 _reset_parameters(layer)
         module.to(learner.device)
         head = network.head
         trainable = network._client_paths
-        if factory_arguments:  # The architecture may differ.
+        if factory_arguments:  # The architecture may differ from the one that `network` describes.
             trainable |= {name for name, value in module.named_parameters() if value.requires_grad}
             trainable |= dict(module.named_buffers()).keys()
             head = self._find_head(module)
-        _modules.share_tensors(module, network.module, trainable, copy=self._is_unknown)
-        return self._prepared(module, head, persist=not factory_arguments)
+        # All other tensors use the memory of the run's frozen ones.
+        _modules.share_tensors(module, network.module, trainable, copy=self._must_stay_as_built)
+        return self._prepared(module, head, persist_buffers=not factory_arguments)
 
-    def _prepared(self, module: nn.Module, head: str | None, persist: bool) -> nn.Module:
+    def _prepared(self, module: nn.Module, head: str | None, persist_buffers: bool) -> nn.Module:
         """Apply the run's settings, such as LoRA and the precision, to a new module."""
         learner = self.learner
         network: Network = learner.network
-        if persist:  # A buffer that training changes belongs in the state dict.
+        if persist_buffers:  # A buffer that training changes belongs in the state dict.
             for buffer in network.buffers.values():
                 path, _, name = buffer.rpartition(".")
                 module.get_submodule(path)._non_persistent_buffers_set.discard(name)
@@ -192,8 +198,8 @@ class StackedModules(ModuleFactory):
             module.register_forward_hook(_record_call)
             # `_caller_of` can then return this module even before its first forward pass.
             _record_call(module, (), ())
-        if self._is_unknown or not self.copyable:
-            copy_faithfully(module)
+        if self._must_stay_as_built or not self.copyable:
+            copy_faithfully(module)  # This copies nothing yet; it sets the module's `__deepcopy__`.
         module.train()
         return module
 
@@ -236,7 +242,11 @@ class StackedModules(ModuleFactory):
         return output_layer_name(calls, outputs, logits)
 
     def _control_modes(self, module: nn.Module) -> None:
-        """Apply the rules of `Network.set_mode`, whichever mode the caller selects."""
+        """Make parts of a module ignore the mode that a method selects, as `Network.set_mode` does.
+
+        Frozen BatchNorm layers stay in eval mode, and so does a model that trains only its head.
+        `ForwardContext` registers hooks that run each forward pass inside a context manager.
+        """
         network: Network = self.learner.network
         if network.train == "head":
             _modules.keep_in_eval_mode(module)
@@ -246,7 +256,7 @@ class StackedModules(ModuleFactory):
                     _modules.keep_in_eval_mode(layer)
                 else:
                     ForwardContext(layer, _running_statistics_for_one_sample)
-        if network.dropout_in_eval:
+        if network.dropout_in_eval:  # The model applies dropout even in eval mode.
             ForwardContext(
                 module, lambda model, _: nullcontext() if model.training else NoDropout()
             )
@@ -351,6 +361,7 @@ class CNNModules(ModuleFactory):
         if not isinstance(limit, int) or limit < 1:
             raise ValueError(f"new_model(width={limit!r}): the width must be a positive integer")
         limited = tuple(min(width, limit) for width in widths)
+        # The learner is a dataclass that derives its parameters' `shapes` from its `widths`.
         shapes = replace(learner, widths=limited).shapes
         module = ConvNet(shapes, half=learner.half, fast=not learner.plain_reason)
         return module.to(learner.device, learner.dtype)
