@@ -52,13 +52,18 @@ class Assignment:
     """The roles of a dataset's files, as stated by a pattern or found automatically.
 
     Attributes:
-        stated: whether `data.layout` gave them.
-        revision: see `RawSplit`, likewise for `unclear`, `two_readings` and `client_layouts`.
+        entries: each file with its roles.
+        stated: whether `data.layout` gave the roles.
+        revision: the number of the latest correction to the readers that affects these files, or 0.
         level: the folder level of the clients, if `data.client` can choose it.
         numeric_clients: whether clients that are all named by numbers are sorted as numbers.
-        lists: the files that list the samples of each split.
+        lists: the paths of the files that list the samples of each split.
         doubt: why the automatic reading may be wrong, or "".
         note: a message for the user.
+        unclear: if the folders may not be clients, the error to raise unless a run asks for natural
+            clients, which are those that the data itself defines.
+        two_readings: whether the outer folders are clients in such a run, and classes otherwise.
+        client_layouts: other values of `data.layout` that fit the files and name clients.
     """
 
     entries: Sequence[Entry]
@@ -81,10 +86,11 @@ class Assignment:
 
     def splits(self) -> tuple[list[Entry], list[Entry]]:
         """Return the training and test files. A validation set stands in for a missing test set."""
-        train, test, _ = choose_splits({entry.split for entry in self.entries})
+        # A name is "" if no file belongs to that split.
+        train_name, test_name, _ = choose_splits({entry.split for entry in self.entries})
         return (
-            [entry for entry in self.entries if entry.split == train],
-            [entry for entry in self.entries if test and entry.split == test],
+            [entry for entry in self.entries if entry.split == train_name],
+            [entry for entry in self.entries if test_name and entry.split == test_name],
         )
 
     def describe(self, train: RawSplit) -> RawSplit:
@@ -144,6 +150,7 @@ class _Pattern:
 
     def __init__(self, text: str) -> None:
         self.text = text
+        # What each group of the expression captures: `CLIENT`, `LABEL`, `SPLIT` or "*".
         self.fields: list[str] = []
         # Both map a name in a path to "train", "test" or "val": first the names that the pattern
         # states, as in {split:test=fold5}, and then all names, including the usual ones.
@@ -152,7 +159,8 @@ class _Pattern:
         path = normalize("NFC", text).replace("\\", "/").removeprefix("./")
         if path.endswith("/"):
             path += "*"
-        # Literal texts are at the even positions, and fields and wildcards at the odd ones.
+        # Literal texts are at the even positions, and fields and wildcards at the odd ones:
+        # "a/{label}/*" gives ["a/", "{label}", "/", "*", ""].
         tokens = _TOKEN.split(path)
         if not path or re.search("[{}]", "".join(tokens[::2])):
             raise BadDataError(
@@ -162,13 +170,18 @@ class _Pattern:
         expression = re.escape(tokens[0])
         for index in range(1, len(tokens), 2):
             before, token, after = tokens[index - 1 : index + 2]
-            is_name = before.endswith("/") or (index == 1 and not before)
+            is_first = index == 1 and not before
             is_last = index == len(tokens) - 2 and not after
-            expression += self._group(token, after, is_name and is_last) + re.escape(after)
+            is_file_name = is_last and (is_first or before.endswith("/"))
+            expression += self._group(token, after, is_file_name) + re.escape(after)
         self._expression = re.compile(expression + _EXTENSION, re.S)
 
     def _group(self, token: str, after: str, is_file_name: bool) -> str:
-        """Return the expression for a field or wildcard that the literal text `after` follows."""
+        """Return the expression for a field or wildcard, and add any group of it to `fields`.
+
+        `after` is the literal text that follows the token. `is_file_name` says that the token is
+        the whole last name of the pattern, where a * also matches subfolders.
+        """
         if token == "**/":
             return "(?:[^/]+/)*?"
         if token.startswith("*"):
@@ -177,6 +190,10 @@ class _Pattern:
         if token in (CLIENT, LABEL):
             self.fields.append(token)
             return "([^/]+?)"
+        return self._split_group(token, after)
+
+    def _split_group(self, token: str, after: str) -> str:
+        """Return the expression for a field such as {split:test=fold5}, and record its names."""
         field_name, *statements = token[1:-1].split(":")
         if field_name != "split" or SPLIT in self.fields:
             raise BadDataError(
@@ -190,7 +207,7 @@ class _Pattern:
         defaults = {word: split for split in unstated for word in ROLES[split]}
         self._splits = defaults | self.stated_splits
         names = "|".join(map(re.escape, sorted(self._splits, key=len, reverse=True)))
-        boundary = "" if after[:1].isalpha() else "(?![a-z])"  # val is no split in valley
+        boundary = "" if after[:1].isalpha() else "(?![a-z])"  # "val" must not match in "valley".
         return f"((?i:{names})){boundary}"
 
     def split_name(self, path: str) -> str:
@@ -201,11 +218,13 @@ class _Pattern:
         return found.groups()[self.fields.index(SPLIT)].casefold()
 
     def match(self, file: File, name: str) -> Entry | None:
+        """Return a file with its roles if its normalized path `name` matches, or else None."""
         found = self._expression.fullmatch(name)
         if found is None:
             return None
         split = "train"
         rest = ""
+        # A repeated field joins its distinct texts: {label}/{label}/* can give "animal/cat".
         parts: dict[str, list[str]] = {CLIENT: [], LABEL: []}
         for field, text in zip(self.fields, found.groups(), strict=True):
             if field == SPLIT:
@@ -224,7 +243,8 @@ def _split_names(token: str, statements: Sequence[str]) -> dict[str, str]:
         split, _, names = statement.partition("=")
         split = "val" if split == "validation" else split
         for name in names.casefold().split("+"):
-            if split not in ROLES or not name or stated.setdefault(name, split) != split:
+            has_other_meaning = stated.setdefault(name, split) != split
+            if split not in ROLES or not name or has_other_meaning:
                 raise BadDataError(
                     f"data.layout has the malformed field {token}; give each name one meaning, as "
                     "in {split:train=fold1+fold2:val=fold3:test=holdout}"

@@ -59,22 +59,31 @@ class ClientFinder:
         if hasattr(value, "load_partition") and hasattr(value, "load_split"):
             return _from_federated_dataset(value)
         sides = self._sides(value)
-        if sides is None:  # The clients are the outer level, as in {client: (train, test)}.
-            members = self._members(value)
-            return None if members is None else self._from_members(members, value)
+        if sides is not None:
+            return self._from_sides(sides)
 
-        # The splits are the outer level, as in ({client: train}, {client: test}).
+        # The clients are the outer level, as in {client: (train, test)}.
+        members = self._members(value)
+        if members is None:
+            return None
+        clients = self._from_members(members)
+        if isinstance(value, list) and len(value) == 3 and not clients.test:
+            clients.notes.append(_THREE_CLIENTS)
+        return clients
+
+    def _from_sides(self, sides: _Sides) -> Clients | None:
+        """Return the clients of data such as ({client: train}, {client: test}), or None."""
         train_members = self._members(sides.train, side=True)
         if train_members is None:
             return None
         clients = self._from_members(train_members)
         clients.notes.append(sides.note)
         test_members = self._members(sides.test, side=True)
-        if test_members is None:
-            if sides.test is not None and not self._is_single(sides.test):
-                return None
-            clients.shared = sides.test
-            return clients
+        if test_members is None:  # The test side is not divided among clients.
+            if sides.test is None or self._is_single(sides.test):
+                clients.shared = sides.test
+                return clients
+            return None
 
         test_clients = self._from_members(test_members)
         has_inner_splits = clients.test or test_clients.test
@@ -91,21 +100,13 @@ class ClientFinder:
     def _sides(self, value: Any) -> _Sides | None:
         """Return the training and the test side, or None if the outer level is not the splits."""
         if isinstance(value, Mapping):
-            train, test, note = choose_splits([str(key) for key in value])
-            return _Sides(value[train], value.get(test), note) if train else None
+            # A key is "" if the dictionary lacks that split. The note lists any unused splits.
+            train_key, test_key, note = choose_splits([str(key) for key in value])
+            return _Sides(value[train_key], value.get(test_key), note) if train_key else None
         if not isinstance(value, tuple | list) or len(value) not in (2, 3):
             return None
-        if isinstance(value, list):
-            # A list holds splits only if its first entry is itself a collection of clients.
-            if not isinstance(value[0], list | Mapping) or not self._members(value[0], side=True):
-                return None
-            if self._is_client(value[0]):  # That entry could also be one client's splits.
-                if len(value) == 3:
-                    return None
-                raise BadDataError(
-                    "two lists of two datasets could be clients or splits; pass a dictionary of "
-                    "(train, test) pairs by client"
-                )
+        if isinstance(value, list) and not self._holds_sides(value):
+            return None
         if len(value) == 3 and all(self._members(member, side=True) for member in value):
             raise BadDataError(
                 "three splits were passed for the clients, but only two are supported; pass "
@@ -113,20 +114,42 @@ class ClientFinder:
             )
         return _Sides(value[0], value[1]) if len(value) == 2 else None
 
+    def _holds_sides(self, value: list[Any]) -> bool:
+        """Return whether a list of two or three entries holds splits, as [[a, b, c, d], test] does.
+
+        That requires its first entry to be a collection of clients.
+        """
+        first = value[0]
+        is_collection = isinstance(first, list | Mapping) and self._members(first, side=True)
+        if not is_collection:
+            return False
+        # A short entry, such as [a, b], could also be one client's splits.
+        if not self._is_client(first):
+            return True
+        if len(value) == 3:  # A list of three is then read as three clients.
+            return False
+        raise BadDataError(
+            "two lists of two datasets could be clients or splits; pass a dictionary of "
+            "(train, test) pairs by client"
+        )
+
     def _members(self, value: Any, side: bool = False) -> dict[Any, Any] | None:
         """Return each client's part of a collection by ID, or None for any other value.
 
-        Two datasets in a list are a (train, test) pair, unless they are one `side` of such a pair.
+        `side` says that the value is already known to be one split. The list [a, b] then holds two
+        clients; otherwise it is a (train, test) pair.
         """
         if is_partitioner(value):
             return _from_partitioner(value)
         if isinstance(value, Mapping):
-            if any(_splits_in(key) & set(TRAINS) for key in value) or _names_arrays(value):
+            has_training_key = any(_splits_in(key) & set(TRAINS) for key in value)
+            if has_training_key or _names_arrays(value):
                 return None
             members = dict(value)
         # A tuple of two or three entries holds splits, so only a longer one holds clients.
         elif isinstance(value, list) or (isinstance(value, tuple) and len(value) > 3):
-            if len(value) == 2 and not side and not self._has_splits(value[0]):
+            is_train_test_pair = len(value) == 2 and not side and not self._has_splits(value[0])
+            if is_train_test_pair:
                 return None
             # Three entries suffice to rule out a long list of samples.
             if not any(self._is_client(member) for member in value[:3]):
@@ -134,6 +157,7 @@ class ClientFinder:
             members = dict(enumerate(value))
         else:
             return None
+
         # A collection has at least two clients, and nothing else but empty entries.
         others = {key: member for key, member in members.items() if not self._is_client(member)}
         if len(members) - len(others) < 2 or not all(map(_is_empty, others.values())):
@@ -143,10 +167,11 @@ class ClientFinder:
             raise BadDataError(f"client {names} has no samples; leave it out of the data")
         return members
 
-    def _from_members(self, members: Mapping[Any, Any], value: Any = None) -> Clients:
-        """Sort the `members` of the collection `value` into training and test data."""
+    def _from_members(self, members: Mapping[Any, Any]) -> Clients:
+        """Sort the members of a collection into training and test data."""
         clients = Clients()
         for key, member in members.items():
+            # A member named "test" is the shared test set, but a name like "a_test" is ambiguous.
             is_named_test = whole_split(str(key)) in TESTS
             if is_named_test and clients.shared is None and self._is_single(member):
                 clients.shared = member
@@ -158,10 +183,10 @@ class ClientFinder:
             elif self._is_single(member):
                 clients.train[key] = member
             elif isinstance(member, Mapping):
-                train, test, note = choose_splits([str(name) for name in member])
-                clients.train[key] = member[train]
-                if test:
-                    clients.test[key] = member[test]
+                train_key, test_key, note = choose_splits([str(name) for name in member])
+                clients.train[key] = member[train_key]
+                if test_key:
+                    clients.test[key] = member[test_key]
                 clients.notes.append(note)
             elif len(member) == 2:
                 clients.train[key], clients.test[key] = member
@@ -170,8 +195,6 @@ class ClientFinder:
                     f"client {key} has three splits, but only two are supported; pass (train, "
                     "test), and set data.validation if you need a validation set"
                 )
-        if isinstance(value, list) and len(value) == 3 and not clients.test:
-            clients.notes.append(_THREE_CLIENTS)
         return clients
 
     def _is_client(self, value: Any) -> bool:
@@ -193,15 +216,20 @@ class ClientFinder:
             return self.is_dataset(value)
         if _are_items(value):
             return True
-        if len(value) != 2:
-            return False
+        return len(value) == 2 and self._is_samples_and_labels(value)
 
-        # Tell (samples, labels) from (train, test) by whether the second entry can be labels.
-        samples, labels = value
+    def _is_samples_and_labels(self, pair: tuple[Any, ...] | list[Any]) -> bool:
+        """Return whether a pair is (samples, labels), as opposed to (train, test) for example."""
+        samples, labels = pair
         if self.is_dataset(labels) or isinstance(labels, tuple | Mapping):
             return False
-        if isinstance(labels, list) and (isinstance(value, list) or not _are_scalars(labels)):
-            return False
+        if isinstance(labels, list):
+            # A list counts as labels only in a tuple and if it holds scalars, as in (x, [0, 1, 1]).
+            is_label_list = isinstance(pair, tuple) and _are_scalars(labels)
+            if not is_label_list:
+                return False
+
+        # The samples may consist of several arrays, each of which needs one row per label.
         if isinstance(samples, Mapping):
             inputs = list(samples.values())
         elif isinstance(samples, tuple):
@@ -255,6 +283,7 @@ def _names_arrays(value: Mapping[Any, Any]) -> bool:
 
 
 def _is_empty(value: Any) -> bool:
+    """Return whether a value is None, has length 0, or is a tuple of only such values."""
     parts = value if isinstance(value, tuple) else [value]
     with suppress(TypeError):
         return all(part is None or len(part) == 0 for part in parts)
@@ -302,6 +331,7 @@ def _from_partitioner(partitioner: Any) -> dict[Any, Any]:
 
 
 def _name_partitions(partitioner: Any, parts: list[Any]) -> dict[Any, Any]:
+    """Return the partitions by natural ID, or else by number. Reject empty partitions."""
     if empty := [str(number) for number, part in enumerate(parts) if not len(part)]:
         raise BadDataError(f"partition {join_first(empty)} is empty; use fewer partitions")
     names = getattr(partitioner, "partition_id_to_natural_id", None) or {}

@@ -9,6 +9,9 @@ The argument `label` names a table's label column, and `client` names its client
 level (`LEVELS`, "1" or "2"). Each split is returned as a `RawSplit`, whose `corrected` and
 `revision` mark data that earlier releases read differently. `TRAINS` and `TESTS` are the recognized
 names of splits, with "train" and "test" first.
+
+`read` tries three sources of labels in turn: the user's layout (`_from_layout`), label tables
+(`_from_tables`), and class folders (`_from_folders`).
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -58,6 +61,9 @@ from fedscale.data.custom.table import (
     join_first,
     normalize_name,
 )
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 AUXILIARY_EXTENSIONS = (
     "",
@@ -100,8 +106,15 @@ def read(
     The layout is CLASS/FILE.png, or train/CLASS/FILE.png and test/CLASS/FILE.png.
 
     CLASS may be replaced by clients/CLIENT/CLASS. Without class folders, the labels come from
-    labels.csv, or from train.csv and test.csv. `_guessing` knows other layouts with clients, and
-    `readers.read_path` describes the arguments.
+    labels.csv, or from train.csv and test.csv. `_guessing` knows other layouts with clients.
+
+    Args:
+        files: all files of the folder.
+        label: the name of a table's label column; empty to use the recognized names.
+        client: the column or folder level of the client IDs; empty to detect it.
+        layout: the user's pattern, if any.
+        natural: whether the run asks for the data's own clients, which decides how A/B/FILE is
+            read.
 
     Raises:
         BadDataError: the folder has none of these layouts, or an image has no class.
@@ -113,9 +126,20 @@ def read(
     ]
     if layout:
         return _from_layout(image_files, tables, files, label, layout)
-    images = strip_enclosing_folders(image_files)
     if tables and (labelled := _from_tables(image_files, tables, label, client)):
         return labelled
+    return _from_folders(image_files, tables, files, client, natural)
+
+
+def _from_folders(
+    image_files: Sequence[File],
+    tables: Sequence[File],
+    files: Sequence[File],
+    client: str,
+    natural: bool,
+) -> tuple[RawSplit, RawSplit | None]:
+    """Read images whose classes, and perhaps splits and clients, are guessed from their folders."""
+    images = strip_enclosing_folders(image_files)  # Their names lose the common outer folders.
 
     # `assign_roles` calls `guess` itself, so that it can add the patterns that would fit to any
     # `LayoutError`. It returns only the roles, so `guess` reports its second result in `is_plain`:
@@ -124,23 +148,29 @@ def read(
 
     def guess() -> Assignment:
         nonlocal is_plain
-        found, is_plain = guess_samples(image_files, files, client, natural)
-        is_plain = is_plain and CLIENT not in found.pattern
-        return _check_class_folders(found, files, images) if is_plain else found
+        guessed, is_simple_layout = guess_samples(image_files, files, client, natural)
+        is_plain = is_simple_layout and CLIENT not in guessed.pattern
+        return _check_class_folders(guessed, files, images) if is_plain else guessed
 
     roles = assign_roles(image_files, "images", None, guess)
     train, test = read_samples(roles, _read_split)
-    if test or not is_plain:
-        return train, test
+    if is_plain and not test:
+        return _find_test_set(train, images, tables)
+    return train, test
 
-    # Images outside the class folders may be a test set whose labels are in a table.
+
+def _find_test_set(
+    train: RawSplit, images: Sequence[File], tables: Sequence[File]
+) -> tuple[RawSplit, RawSplit | None]:
+    """Return `train`, and the images outside it as a test set if a table has their labels."""
     unused = [file for file in images if file.path not in train.files]
     if not unused:
         return train, None
     with suppress(BadDataError):
-        test = _from_label_tables(unused, tables, "")[0]
+        test, _ = _from_label_tables(unused, tables, label="")
         # Early releases ignored these images, unless they were in a test folder's subfolder.
-        return replace(train, corrected=split_files(images)[1] is None), test
+        _, test_folder_images = split_files(images)
+        return replace(train, corrected=test_folder_images is None), test
     note = f"{len(unused):,} images outside {TRAINS[0]}/ have no label and are ignored"
     return replace(train.with_notes(note), files=paths_of(images)), None
 
@@ -152,9 +182,12 @@ def _from_tables(
     if sites := _from_site_tables(image_files, tables, label, client):
         return sites
     images = strip_enclosing_folders(image_files)
-    train, _ = split_files(images)
-    top_folders = {file.name.rpartition("/")[0].partition("/")[0].lower() for file in train}
-    if not images or top_folders == {CLIENTS_FOLDER.strip("/")}:
+    training_images, _ = split_files(images)  # Their names lose a leading train/.
+    # An image that is in no folder contributes "".
+    top_folders = {
+        file.name.rpartition("/")[0].partition("/")[0].lower() for file in training_images
+    }
+    if not images or top_folders == {CLIENTS_FOLDER.strip("/")}:  # clients/CLIENT/CLASS/FILE
         return None
     names_client_column = client not in ("", NO_CLIENTS, *LEVELS)
     class_folders = top_folders - GENERIC_FOLDERS - {""}
@@ -163,11 +196,11 @@ def _from_tables(
 
     # Beside class folders, a table counts only if it labels most images, and does so differently.
     with suppress(BadDataError):
-        rows, test_rows = _from_label_tables(images, tables, label, client)
-        count = len(rows.labels) + (len(test_rows.labels) if test_rows else 0)
-        if 2 * count > len(images) and _contradicts_folders(rows):
-            note = f"the classes come from column {rows.label}, not from the folder names"
-            return replace(rows.with_notes(note), corrected=True), test_rows
+        train, test = _from_label_tables(images, tables, label, client)
+        labelled_count = len(train.labels) + (len(test.labels) if test else 0)
+        if 2 * labelled_count > len(images) and _contradicts_folders(train):
+            note = f"the classes come from column {train.label}, not from the folder names"
+            return replace(train.with_notes(note), corrected=True), test
     return None
 
 
@@ -179,6 +212,7 @@ def _from_layout(
     layout: Layout,
 ) -> tuple[RawSplit, RawSplit | None]:
     """Read the images that match a pattern. Without a {label}, tables give their labels."""
+    # Given a layout, `assign_roles` never calls the function that guesses.
     roles = assign_roles(images, "images", layout, lambda: Assignment([]))
     if not layout.has(LABEL):
         return _label_by_tables(roles, images, tables, label, layout)
@@ -186,11 +220,11 @@ def _from_layout(
     # Unless the pattern names the splits, files such as clipart_train.txt may list their images.
     split_by_name, list_files = listed_splits(inside, () if layout.has(SPLIT) else files)
     if split_by_name:
-        splits = {
+        split_by_path = {
             file.path: split_by_name[file.name] for file in inside if file.name in split_by_name
         }
-        known = (entry for entry in roles.entries if entry.file.path in splits)
-        entries = [entry._replace(split=splits[entry.file.path]) for entry in known]
+        listed = (entry for entry in roles.entries if entry.file.path in split_by_path)
+        entries = [entry._replace(split=split_by_path[entry.file.path]) for entry in listed]
         roles = replace(roles, entries=entries, lists=list_files)
     return read_samples(roles, _read_split)
 
@@ -198,32 +232,31 @@ def _from_layout(
 def _label_by_tables(
     roles: Assignment, images: Sequence[File], tables: Sequence[File], label: str, layout: Layout
 ) -> tuple[RawSplit, RawSplit | None]:
-    """Read the images of `roles` with labels from tables. Each lists those below its own folder."""
-    found: dict[str, tuple[Any, str]] = {}  # the label and the split of each image, by its path
+    """Read the images of `roles` with labels from tables, which may also give their splits."""
+    label_by_path: dict[str, Any] = {}
+    split_by_path: dict[str, str] = {}
     notes = []
-    used = []
-    column = ""
+    used_tables = []
+    label_column = ""
     for table in tables:
-        folder = table.name.removesuffix(os.path.basename(table.name))
-        below = [
-            entry.file._replace(name=entry.file.name.removeprefix(folder))
-            for entry in roles.entries
-            if entry.file.name.startswith(folder)
-        ]
-        by_name = _index_by_name(below or [entry.file for entry in roles.entries])
+        by_name = _index_by_name(_images_for_table(table, roles.entries))
         try:
             rows = _read_label_table(table, by_name, label, NO_CLIENTS)
         except BadDataError as error:
-            notes.append(f"{table.name} is ignored: {str(error).partition(';')[0]}")
+            notes.append(_ignored_table_note(table.name, error))
             continue
-        split = split_from_name(os.path.basename(table.name)) or TRAINS[0]
-        found |= {rows.items.get(n): (value, split) for n, value in enumerate(rows.labels)}
+        split_name = split_from_name(os.path.basename(table.name)) or TRAINS[0]
+        # `items.get(n)` is the path of the image in row n.
+        table_labels = {rows.items.get(n): value for n, value in enumerate(rows.labels)}
+        label_by_path |= table_labels
+        split_by_path |= dict.fromkeys(table_labels, split_name)
         notes.append(rows.note)
-        used.append(table)
-        column = rows.label
-    entries = [entry for entry in roles.entries if entry.file.path in found]
+        used_tables.append(table)
+        label_column = rows.label
+
+    entries = [entry for entry in roles.entries if entry.file.path in label_by_path]
     if not layout.has(SPLIT):
-        entries = [entry._replace(split=found[entry.file.path][1]) for entry in entries]
+        entries = [entry._replace(split=split_by_path[entry.file.path]) for entry in entries]
     if not any(entry.split in TRAINS for entry in entries):
         raise BadDataError(
             f"data.layout has no {LABEL}, and no table has labels for the training images; add "
@@ -231,12 +264,29 @@ def _label_by_tables(
         )
 
     def read_split(members: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
-        split, origins = _read_split(members)
-        labels = np.array([found[entry.file.path][0] for entry in members], object)
-        return replace(split, labels=labels, label=column), origins
+        split, entry_indices = _read_split(members)
+        labels = np.array([label_by_path[entry.file.path] for entry in members], object)
+        return replace(split, labels=labels, label=label_column), entry_indices
 
-    train, test = read_samples(replace(roles, entries=entries, lists=paths_of(used)), read_split)
+    labelled_roles = replace(roles, entries=entries, lists=paths_of(used_tables))
+    train, test = read_samples(labelled_roles, read_split)
     return train.with_notes(*notes), test
+
+
+def _images_for_table(table: File, entries: Sequence[Entry]) -> list[File]:
+    """Return the images below a table's folder, named relative to it, or all if there are none."""
+    folder = table.name.removesuffix(os.path.basename(table.name))
+    below = [
+        entry.file._replace(name=entry.file.name.removeprefix(folder))
+        for entry in entries
+        if entry.file.name.startswith(folder)
+    ]
+    return below or [entry.file for entry in entries]
+
+
+def _ignored_table_note(name: str, error: BadDataError) -> str:
+    """Return a note with the reason in `error`, without the advice that follows its semicolon."""
+    return f"{name} is ignored: {str(error).partition(';')[0]}"
 
 
 def _no_classes(files: Sequence[File], images: Sequence[File]) -> BadDataError:
@@ -268,6 +318,7 @@ def _check_class_folders(
     train, test = guess.splits()
     if not any(entry.label for entry in train):
         raise _no_classes(files, images)
+    # A training entry's name is CLASS/FILE, so the rest of its path is the parent of the classes.
     root = train[0].file.path.removesuffix(train[0].file.name)
     used_folders = {entry.label for entry in train}
     with os.scandir(root) as entries:
@@ -288,7 +339,7 @@ def _check_class_folders(
         )
     # A folder such as test/images/ is no class.
     test_folders = {entry.label.lower() for entry in test}
-    if test and not test_folders - GENERIC_FOLDERS:
+    if test and test_folders <= GENERIC_FOLDERS:
         return replace(guess, entries=train)
     return guess
 
@@ -305,18 +356,11 @@ def _from_site_tables(
     images: Sequence[File], tables: Sequence[File], label: str, client: str
 ) -> tuple[RawSplit, RawSplit | None] | None:
     """Read folders that each have their own images and label tables as clients, or return None."""
-    sites: dict[str, tuple[list[File], list[File]]] = {}  # each folder's images and tables
     inside = strip_enclosing_folders([*strip_enclosing_folders(images), *tables])
-    for file in inside:
-        site, _, name = file.name.removeprefix(CLIENTS_FOLDER).partition("/")
-        own_images, own_tables = sites.setdefault(site, ([], []))
-        if name.lower().endswith(IMAGE_EXTENSIONS):
-            own_images.append(file._replace(name=name))
-        else:
-            own_tables.append(file._replace(name=name))
-    sites = {site: files for site, files in sites.items() if files[0]}  # those with images
+    sites = _files_by_site(inside)
     has_generic_name = any(site.lower() in GENERIC_FOLDERS for site in sites)
-    if len(sites) < 2 or has_generic_name or client not in ("", "1"):
+    asks_for_other_clients = client not in ("", "1")  # The sites are the folders of level 1.
+    if len(sites) < 2 or has_generic_name or asks_for_other_clients:
         return None
 
     splits_by_site = {}
@@ -331,7 +375,7 @@ def _from_site_tables(
     site_labels = [set(train.labels.tolist()) for train, _ in splits_by_site.values()]
     all_labels = set().union(*site_labels)
     if sum(len(labels) for labels in site_labels) == len(splits_by_site) == len(all_labels):
-        return None  # Each folder is one class.
+        return None  # Each folder has a single label of its own, so it is a class.
     if errors:
         raise BadDataError(errors[0])
     train, test = join_clients(
@@ -339,18 +383,37 @@ def _from_site_tables(
         {site: testing for site, (_, testing) in splits_by_site.items() if testing},
     )
 
-    # Record the pattern of the paths, so that the user sees how they were read.
+    # `describe` attaches the pattern of the paths and any warning, which the user then sees.
+    return _site_roles(images, inside).describe(train), test
+
+
+def _files_by_site(files: Sequence[File]) -> dict[str, tuple[list[File], list[File]]]:
+    """Return the images and the tables of each site that has images, named relative to the site."""
+    sites: dict[str, tuple[list[File], list[File]]] = {}
+    for file in files:
+        site, _, name = file.name.removeprefix(CLIENTS_FOLDER).partition("/")
+        images, tables = sites.setdefault(site, ([], []))
+        if name.lower().endswith(IMAGE_EXTENSIONS):
+            images.append(file._replace(name=name))
+        else:
+            tables.append(file._replace(name=name))
+    return {site: (images, tables) for site, (images, tables) in sites.items() if images}
+
+
+def _site_roles(images: Sequence[File], inside: Sequence[File]) -> Assignment:
+    """Return the roles in which each image's site is its client.
+
+    `inside` has the same images without their common outer folders, followed by the tables.
+    """
     entries = []
-    # `inside` has the same images with shortened names, followed by the tables, which `zip` omits.
-    for image, file in zip(images, inside, strict=False):
+    for image, file in zip(images, inside, strict=False):  # `zip` omits the tables.
         site, _, name = file.name.removeprefix(CLIENTS_FOLDER).partition("/")
         prefix = literal(image.name.removesuffix(f"{site}/{name}"))
         entries.append(Entry(file, TRAINS[0], site, "", f"{prefix}{CLIENT}/*"))
     guess = Assignment(entries, revision=LAYOUT_REVISION, level="1")
     # `assign_roles` reviews the guess, for example for sites that are named like splits. The kind
-    # is "unlabelled" because the classes come from tables, not from the paths. `describe` returns
-    # `train` with the pattern and any warning attached.
-    return assign_roles(images, "unlabelled", None, lambda: guess).describe(train), test
+    # is "unlabelled" because the classes come from tables, not from the paths.
+    return assign_roles(images, "unlabelled", None, lambda: guess)
 
 
 def _from_label_tables(
@@ -371,7 +434,7 @@ def _from_label_tables(
         except BadDataError as error:
             if len(tables) == 1:
                 raise BadDataError(f"{name}: {error}") from None
-            notes.append(f"{name} is ignored: {str(error).partition(';')[0]}")
+            notes.append(_ignored_table_note(name, error))
             continue
         split = TRAINS[0]  # A single table is the training set, whatever its name.
         if len(tables) > 1:
@@ -407,7 +470,8 @@ def _contradicts_folders(table: RawSplit) -> bool:
     assert isinstance(table.items, EncodedImages)
     folders = [table.items.name(number).partition("/")[0] for number in range(len(table.items))]
     pairs = set(zip(folders, table.labels.tolist(), strict=True))
-    return not len(pairs) == len(set(folders)) == len(set(table.labels.tolist()))
+    is_one_to_one = len(pairs) == len(set(folders)) == len(set(table.labels.tolist()))
+    return not is_one_to_one
 
 
 def _index_by_name(images: Sequence[File]) -> dict[str, File | None]:
@@ -429,52 +493,70 @@ def _read_label_table(
 ) -> RawSplit:
     """Read a CSV file of image names, labels and optionally clients."""
     cells, notes, _ = delimited.read_cells(file.path, label)
-    by_folder = client in LEVELS and client not in cells.column_names
-    if not by_folder and split_from_name(os.path.basename(file.name)) not in TESTS:
+    is_folder_level = client in LEVELS and client not in cells.column_names
+    # Only a training table must have the column that `data.client` names.
+    if not is_folder_level and split_from_name(os.path.basename(file.name)) not in TESTS:
         check_client(cells.column_names, client)
-    label_name, client_name = find_label_and_client(cells.column_names, label, client)
+    label_column, client_column = find_label_and_client(cells.column_names, label, client)
 
-    # The column of file names is the one that names the most images.
-    image_of_row: list[File | None] = []
-    column = ""
-    for name in cells.column_names:
-        if name != label_name:
-            matches = [_find_image(cell, by_name) for cell in cells[name].to_pylist()]
-            if len(matches) - matches.count(None) > len(image_of_row) - image_of_row.count(None):
-                image_of_row = matches
-                column = name
+    image_column, image_of_row = _find_image_column(cells, label_column, by_name)
     if image_of_row.count(None) >= 0.5 * len(cells):
         raise BadDataError(
             "no column matches the names of the image files in the label table, whose columns are "
             f"{join_first(cells.column_names, 9)}; add a column with each image's file name"
         )
 
-    exists = np.array([row is not None for row in image_of_row])
-    if lacking := int((~exists).sum()):
-        first = cells[column].to_pylist()[int(np.argmin(exists))]
+    has_image = np.array([image is not None for image in image_of_row])
+    if lacking := int((~has_image).sum()):
+        first = cells[image_column].to_pylist()[int(np.argmin(has_image))]
         notes.append(f"{lacking:,} rows are ignored because their images are missing ({first})")
-    used = "", column, label_name, client_name or ""  # A nameless column holds row numbers.
-    if note := ignored_note(f"columns of {file.name}", cells.column_names, used):
+    # The nameless column "" holds row numbers, and needs no note.
+    used_columns = "", image_column, label_column, client_column or ""
+    if note := ignored_note(f"columns of {file.name}", cells.column_names, used_columns):
         notes.append(note)
 
-    files = [row for row in image_of_row if row is not None]
-    owners = None
+    images = [image for image in image_of_row if image is not None]
+    client_ids = None
+    client_source = ""  # the column or folder level that gives the IDs
     revision = 0
-    if client_name:
-        clients, revision = parsing.parse_clients(cells[client_name])
-        owners = np.array(clients.to_pylist(), object)[exists]
-    if by_folder:
-        owners = folder_clients(files, int(client))
-        client_name = client
+    if client_column:
+        parsed_ids, revision = parsing.parse_clients(cells[client_column])
+        client_ids = np.array(parsed_ids.to_pylist(), object)[has_image]
+        client_source = client_column
+    if is_folder_level:
+        client_ids = folder_clients(images, int(client))
+        client_source = client
     return RawSplit(
-        EncodedImages(len(files), lambda n: files[n].path, lambda n: files[n].name),
-        np.array(parsing.parse_labels(cells[label_name]).to_pylist(), object)[exists],
-        owners,
-        "; ".join(notes),
-        label_name,
+        items=EncodedImages(len(images), lambda n: images[n].path, lambda n: images[n].name),
+        labels=np.array(parsing.parse_labels(cells[label_column]).to_pylist(), object)[has_image],
+        clients=client_ids,
+        note="; ".join(notes),
+        label=label_column,
         revision=revision,
-        client=client_name or "",
+        client=client_source,
     )
+
+
+def _find_image_column(
+    cells: pa.Table, label_column: str, by_name: dict[str, File | None]
+) -> tuple[str, list[File | None]]:
+    """Return the column that names the most images, and each row's image or None.
+
+    The result is ("", []) if no column names any image.
+    """
+    best_column = ""
+    best_matches: list[File | None] = []
+    best_count = 0
+    for column in cells.column_names:
+        if column == label_column:
+            continue
+        matches = [_find_image(cell, by_name) for cell in cells[column].to_pylist()]
+        count = len(matches) - matches.count(None)
+        if count > best_count:
+            best_column = column
+            best_matches = matches
+            best_count = count
+    return best_column, best_matches
 
 
 def _find_image(cell: str, by_name: dict[str, File | None]) -> File | None:
