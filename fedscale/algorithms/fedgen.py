@@ -65,35 +65,38 @@ class FedGen(fs.Algorithm):
 
         def loss(model: nn.Module, x: Any, y: Tensor) -> Tensor:
             with torch.no_grad():
-                _, z, labels = generator(message["prior"])
-            generated = F.cross_entropy(head(z), labels)
-            return client.loss(client.predict(model, x), y) + self.lam * generated
+                _, features, labels = generator(message["prior"])
+            generated_loss = F.cross_entropy(head(features), labels)
+            return client.loss(client.predict(model, x), y) + self.lam * generated_loss
 
+        # In round 1 there is no trained generator, and None selects the ordinary loss.
         client.train(client.model, loss if "generator" in message else None)
         return {"model": client.model.state_dict(), "counts": client.label_counts.float()}
 
     def aggregate(self, server: fs.Server, updates: list[fs.Update]) -> None:
         """Average the models, and train the generator on the ensemble of their classifiers."""
         super().aggregate(server, updates)
-        model = copy.deepcopy(server.model)
+        model = copy.deepcopy(server.model)  # A scratch model for extracting the classifiers.
         heads = []
         for update in updates:
             model.load_state_dict(update["model"])
             head = copy.deepcopy(fs.output_layer(model))
             heads.append(head.requires_grad_(requires_grad=False))
-        counts = torch.stack([update["counts"] for update in updates])
+        counts = torch.stack([update["counts"] for update in updates])  # (clients, classes)
         prior = counts.sum(0) / counts.sum()
         shares = counts / counts.sum(0).clamp(min=1)  # each client's share of each class
 
         generator = Generator(server, server.state)
         optimizer = torch.optim.Adam(generator.parameters(), self.lr)
         for _ in range(self.steps):
-            noise, z, y = generator(prior)
+            noise, features, y = generator(prior)
             # The logits (clients, batch, classes) are weighted by each client's share of the label.
-            logits = (torch.stack([head(z) for head in heads]) * shares[:, y, None]).sum(0)
-            # The diversity loss rewards different features for different noise.
-            spread = (z[:, None] - z).abs().mean(2) * (noise[:, None] - noise).square().mean(2)
-            loss = F.cross_entropy(logits, y) + (-spread.mean()).exp()
+            logits = (torch.stack([head(features) for head in heads]) * shares[:, y, None]).sum(0)
+            # The diversity loss rewards different features for different noise, over all pairs.
+            feature_distances = (features[:, None] - features).abs().mean(2)
+            noise_distances = (noise[:, None] - noise).square().mean(2)
+            diversity = feature_distances * noise_distances
+            loss = F.cross_entropy(logits, y) + (-diversity.mean()).exp()
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
@@ -109,6 +112,8 @@ class Generator(nn.Module):
         self.hidden = nn.Linear(NOISE + party.num_classes, HIDDEN)
         self.output = nn.Linear(HIDDEN, head.in_features)
         self.to(party.device)
+        # `stored` is the client's message or the server's state. In round 1 it has no generator, so
+        # the weights stay random.
         self.load_state_dict(stored.get("generator", {}), strict=False)
 
     def forward(self, prior: Tensor) -> tuple[Tensor, Tensor, Tensor]:

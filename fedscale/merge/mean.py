@@ -48,7 +48,7 @@ class Mean(Merge):
         rounded mean does not depend on how the clients are split among workers.
         """
         precision = torch.float64 if exact else torch.float32
-        if exact:  # The product of two single-precision numbers needs no rounding.
+        if exact:  # The product of two single-precision numbers is exact in double precision.
             weights = weights.astype(np.float32)
         for name, values in models.items():
             _check_averageable(name, values)
@@ -78,12 +78,14 @@ class Mean(Merge):
     def _mix_rows(weights: torch.Tensor, received: torch.Tensor) -> torch.Tensor:
         """Compute `_mix` for a few senders per receiver, without reading the other senders' rows.
 
-        `embedding_bag` adds weighted rows in one pass. It is fastest for short rows.
+        `embedding_bag` adds weighted rows of a table in one pass. It is fastest for short rows, so
+        each sender's tensor is cut into pieces, which become the rows of that table.
         """
         size = received.shape[1:].numel()
         matrix = weights.numpy()
-        # Each sender's tensor is cut into pieces, which become the rows of the embedding table.
         pieces = size // _piece_size(size)
+        # `senders` and `factors` list each receiver's senders and their weights. These first values
+        # are final if there is a single receiver, and all of its weights are non-zero.
         senders = np.arange(len(received))[None]
         factors = matrix.astype(np.float32)
         if len(matrix) > 1 or not factors.all():
@@ -93,7 +95,8 @@ class Mean(Merge):
             senders = np.argsort(matrix == 0, axis=1, kind="stable")[:, :count]
             factors = np.take_along_axis(factors, senders, 1)
             senders = np.where(factors != 0, senders, senders[:, :1])
-        # One bag per receiver and piece holds that piece of each of the receiver's senders.
+        # Piece p of sender s is the table's row s · pieces + p. `indices` is (receivers, pieces,
+        # senders), so that each bag holds one piece of all of a receiver's senders.
         indices = senders[:, None] * pieces + np.arange(pieces)[:, None]
         mixed = torch.nn.functional.embedding_bag(
             torch.from_numpy(indices).flatten(0, 1),
@@ -112,6 +115,7 @@ def _piece_size(size: int) -> int:
 
 
 def _check_averageable(name: str, values: torch.Tensor) -> None:
+    """Reject client state that is sent (prefix `SENT`) but is not a floating-point tensor."""
     if name.startswith(SENT) and not values.is_floating_point():
         raise TypeError(
             f"the client state {name} is {values.dtype} and is averaged; initialize it with 1.0, "
@@ -145,9 +149,10 @@ class Products(Merge):
         """
         prefix = SHARED_RESIDUAL if clients.run.regime.server else RESIDUAL
         changes = Payload()
-        for name in _weights(clients.payload):
-            b, a = (clients.payload[f"{LORA}{name}.{half}"] for half in "ba")
-            changes[f"{prefix}{name}"] = a.new_zeros(len(b), b.shape[1], *a.shape[2:])
+        for matrix_name in _weights(clients.payload):
+            b, a = (clients.payload[f"{LORA}{matrix_name}.{factor}"] for factor in "ba")
+            # The residual has the shape of b·a: (clients, out, in, …).
+            changes[f"{prefix}{matrix_name}"] = a.new_zeros(len(b), b.shape[1], *a.shape[2:])
         return changes
 
     def not_sent(self, step: Step) -> tuple[str, ...]:
@@ -159,6 +164,10 @@ class Products(Merge):
         return (*super().not_sent(step), SHARED_RESIDUAL)
 
     def _downloads(self, step: Step, name: str) -> bool | None:
+        """Return True for the residuals, which a server sends although no client uploads them.
+
+        None selects the default, by which clients download a tensor if they upload it.
+        """
         return True if name.startswith(SHARED_RESIDUAL) else None
 
     def merge(self, neighbourhood: Near) -> Payload:
@@ -168,23 +177,23 @@ class Products(Merge):
         factors.
         """
         changes = Payload()
-        alone = (neighbourhood.weights != 0).sum(1) == 1
-        for name in _weights(neighbourhood.payload):
-            prefix = (
-                SHARED_RESIDUAL if f"{SHARED_RESIDUAL}{name}" in neighbourhood.payload else RESIDUAL
-            )
-            b, a = (neighbourhood.received[f"{LORA}{name}.{half}"] for half in "ba")
-            earlier_residual = neighbourhood.payload[f"{prefix}{name}"]
-            if prefix == RESIDUAL:
+        has_one_sender = (neighbourhood.weights != 0).sum(1) == 1
+        for matrix_name in _weights(neighbourhood.payload):
+            is_shared = f"{SHARED_RESIDUAL}{matrix_name}" in neighbourhood.payload
+            residual_name = f"{SHARED_RESIDUAL if is_shared else RESIDUAL}{matrix_name}"
+            b, a = (neighbourhood.received[f"{LORA}{matrix_name}.{factor}"] for factor in "ba")
+            earlier_residual = neighbourhood.payload[residual_name]
+            if not is_shared:  # In gossip, the senders' accumulated residuals are averaged too.
                 earlier_residual = mean_merge(
-                    neighbourhood.weights, neighbourhood.received[f"{prefix}{name}"]
+                    neighbourhood.weights, neighbourhood.received[residual_name]
                 )
+            # `flatten(2)` turns the factors of a convolution into matrices.
             product_of_means = torch.bmm(
-                *(mean_merge(neighbourhood.weights, x.flatten(2)) for x in (b, a))
+                *(mean_merge(neighbourhood.weights, factor.flatten(2)) for factor in (b, a))
             )
             residual = _mean_of_products(neighbourhood.weights, b, a.flatten(2)) - product_of_means
-            residual[alone.to(residual.device)] = 0  # A single sender leaves no residual.
-            changes[f"{prefix}{name}"] = earlier_residual + residual.view(earlier_residual.shape)
+            residual[has_one_sender.to(residual.device)] = 0  # One sender leaves no residual.
+            changes[residual_name] = earlier_residual + residual.view(earlier_residual.shape)
         return changes
 
 
@@ -202,6 +211,7 @@ def _mean_of_products(weights: torch.Tensor, b: torch.Tensor, a: torch.Tensor) -
 
     The senders' factors are concatenated, so that one matrix product computes the sum.
     """
+    # Receivers with equal weights share one product.
     distinct_rows, row_index = weights.unique(dim=0, return_inverse=True)
     products = []
     for row in distinct_rows:

@@ -300,10 +300,9 @@ class Prompts(Part):
         from fedscale.models.prompted.learner import PromptLearner
 
         model = with_prompts(module, run.backbone.spec, precision, device)
-        # `origin` says where a custom class or a named model, such as timm:NAME, came from. It is
-        # None for the built-in backbones.
-        # Without prompts, a sample's features never change, so `Promptless` computes them once.
+        # Only a custom class or a named model, such as timm:NAME, has an `origin`.
         if run.backbone.origin and not self.held:
+            # Without prompts, a sample's features never change, so `Promptless` computes them once.
             from fedscale.models.prompted.promptless import Promptless
 
             # Runs share the cached features if the backbone's name, settings and code hash match.
@@ -364,6 +363,7 @@ class BackboneWithWeights(Backbone):
     @model_validator(mode="before")
     @classmethod
     def _add_checksum(cls, values: Any) -> Any:
+        """If a weights file is given without a checksum, make its path absolute and hash it."""
         if not isinstance(values, dict) or values.get("sha256"):
             return values
         weights = values.get("weights")
@@ -378,14 +378,14 @@ class BackboneWithWeights(Backbone):
         A checksum requires a weights file, and the path must not be a special file such as a pipe.
         """
         super().check(run)
-        builtin = self.weights in ("pretrained", "random")
-        # Without a weights file, only the downloaded weights of a `sealed` class have a checksum.
-        if builtin and self.sha256 and not (self.sealed and self.weights == "pretrained"):
+        has_weights_file = self.weights not in ("pretrained", "random")
+        may_have_checksum = has_weights_file or (self.sealed and self.weights == "pretrained")
+        if self.sha256 and not may_have_checksum:
             raise ValueError(
                 f"backbone.sha256={self.sha256}: a checksum applies only to a weights file; "
                 f"it must be empty when backbone.weights={self.weights}"
             )
-        if not builtin and _is_special_file(self.weights):
+        if has_weights_file and _is_special_file(self.weights):
             raise ValueError(
                 f"backbone.weights={self.weights}: the path is neither a file nor a folder; "
                 "give a safetensors file"
@@ -393,6 +393,7 @@ class BackboneWithWeights(Backbone):
 
     def unchanged(self) -> None:
         """Raise an error if the weights file has changed since the configuration was created."""
+        # The hash is "" if `weights` is not a readable file, which does not count as a change.
         if self.sha256 and file_sha256(self.weights) not in ("", self.sha256):
             raise WeightsUnavailableError(
                 f"backbone.weights={self.weights}: the file no longer matches "
@@ -417,6 +418,8 @@ class Frozen(BackboneWithWeights):
         """The input image size in pixels; 0 means the size used in pretraining."""
         return 0
 
+    # Each of the next three descriptions is derived from the one before it. `model` is the entry in
+    # the registry, `network` is the same under this backbone's name, and `spec` has its dimensions.
     @property
     def model(self) -> ModelSpec:
         """The `ModelSpec`, which says how to build the model and where its weights are."""
@@ -445,10 +448,10 @@ class Frozen(BackboneWithWeights):
 
         Its parameters share memory with the arrays in `weights`, which are loaded if omitted.
         """
-        from fedscale.models import weights as files
+        from fedscale.models import weights as weight_loading
 
         arrays = self.arrays() if weights is None else weights
-        return files.build_frozen(self.network, arrays, self.side)
+        return weight_loading.build_frozen(self.network, arrays, self.side)
 
     def arrays(self) -> Weights:
         """Verify and load the weights as NumPy arrays."""
@@ -589,11 +592,11 @@ class CNN(Backbone):
 
         # Images are resized to 32 × 32 pixels unless they are all squares of one size.
         # `images` has one array (samples, height, width, 3) per source dataset.
-        sides = {images.shape[1:3] for images in problem.dataset.train.images}
-        side = sides.pop() if len(sides) == 1 else (32, 32)
+        shapes = {images.shape[1:3] for images in problem.dataset.train.images}
+        shape = shapes.pop() if len(shapes) == 1 else (32, 32)
         return Cnn(
             num_classes=run.task.outputs(problem.dataset),
-            image_size=side[0] if side[0] == side[1] else 32,
+            image_size=shape[0] if shape[0] == shape[1] else 32,
             channels=1 if problem.grey else 3,
             widths=tuple(int(word) for word in self.channels.split("-")),
             device=torch.device(device),

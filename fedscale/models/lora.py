@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Collection, Iterable, Sequence, Set
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 from pydantic import BeforeValidator
 
@@ -19,14 +19,14 @@ from fedscale.part import NotNegative, Part, Probability, RunSettings
 ALL_LINEAR = "all-linear"
 _EXPERT_LAYERS = ("gate_proj", "up_proj", "down_proj", "w1", "w2", "w3")
 """The names by which PEFT selects the fused weights of a mixture of experts."""
-_FREE_RANK = 1024
-"""The rank up to which an adapter may be larger than all layers, which PEFT allows."""
+_ALWAYS_ALLOWED_RANK = 1024
+"""Ranks up to this one are accepted even if they exceed every layer's full rank, as PEFT allows."""
 
 
 def _check_rank(rank: int, shapes: Iterable[Sequence[int]]) -> None:
     """Raise a ValueError if a LoRA rank is far too large for weights of the given shapes."""
     full_rank = max((min(shape[0], math.prod(shape[1:])) for shape in shapes), default=1)
-    if rank > max(full_rank, _FREE_RANK):
+    if rank > max(full_rank, _ALWAYS_ALLOWED_RANK):
         raise ValueError(
             f"backbone.rank={rank}: no adapted layer has a rank above {full_rank:,}, so a larger "
             f"adapter only takes memory; use a rank of at most {full_rank:,}"
@@ -59,6 +59,33 @@ def _normalize_targets(value: Any) -> Any:
     else:
         names = re.split(r"[+,\s]+", str(value))
     return "+".join(sorted(set(names) - {""}))
+
+
+class _PeftLayer(NamedTuple):
+    """How PEFT sees a module that it can adapt."""
+
+    names: list[str]
+    """The paths by which a target can select the module."""
+    adapted_path: str
+    """The path of the layer that receives the adapter."""
+    is_linear: bool
+    """Whether `all-linear` selects the module, unless it is the output layer."""
+
+
+def _as_peft_layer(path: str, module: Any) -> _PeftLayer | None:
+    """Describe the `nn.Module` at `path`, or return None if it has no weight to adapt."""
+    matrices = {name for name, value in module.named_parameters(recurse=False) if value.ndim > 1}
+    # `Conv1D` is the linear layer of GPT-2 in `transformers`.
+    class_names = {kind.__name__ for kind in type(module).__mro__}
+    is_linear = bool(class_names & {"Linear", "Conv1D"}) and "weight" in matrices
+    if "MultiheadAttention" in class_names:  # Its output projection stands for the whole module.
+        return _PeftLayer([path], f"{path}.out_proj", is_linear)
+    if path.endswith("experts") and matrices:  # a fused mixture of experts
+        # PEFT selects the experts' weights by the names that they had before fusion.
+        return _PeftLayer([f"{path}.{name}" for name in _EXPERT_LAYERS], path, is_linear=True)
+    if "weight" in matrices:
+        return _PeftLayer([path], path, is_linear)
+    return None
 
 
 class LoRA(Part):
@@ -103,35 +130,26 @@ class LoRA(Part):
         return [name for name in targets.split("+") if name]
 
     def _check_covered(self, model: Any, covered: Collection[str]) -> None:
-        """Raise a ValueError if PEFT would adapt a module whose path is not in `covered`."""
+        """Raise a ValueError if PEFT would adapt a layer of the `nn.Module` that fedscale misses.
+
+        `covered` holds the paths of the layers that fedscale adapts, trains or never runs.
+        """
         head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
-        for path, layer in model.named_modules():
-            matrices = {
-                name for name, value in layer.named_parameters(recurse=False) if value.ndim > 1
-            }
-            class_names = {kind.__name__ for kind in type(layer).__mro__}
-            is_linear = bool(class_names & {"Linear", "Conv1D"}) and "weight" in matrices
-            peft_names = [path]  # the names by which a target can select this layer
-            adapted_path = path
-            if "MultiheadAttention" in class_names:
-                adapted_path = f"{path}.out_proj"  # Its output projection stands for the layer.
-            elif path.endswith("experts") and matrices:  # a fused mixture of experts
-                is_linear = True
-                # PEFT selects the experts' weights by the names that they had before fusion.
-                peft_names = [f"{path}.{name}" for name in _EXPERT_LAYERS]
-            elif "weight" not in matrices:
+        for path, module in model.named_modules():
+            layer = _as_peft_layer(path, module)
+            if layer is None:
                 continue
             if self.target_modules == ALL_LINEAR:
-                selected = is_linear and layer is not head
+                selected = layer.is_linear and module is not head
             else:
                 selected = any(
-                    _matches(target, name) for target in self._targets for name in peft_names
+                    _matches(target, name) for target in self._targets for name in layer.names
                 )
-            if selected and adapted_path not in covered:
+            if selected and layer.adapted_path not in covered:
                 raise ValueError(
                     f"lora.target_modules={self.target_modules}: PEFT would also adapt "
-                    f"{adapted_path}, but fedscale would not; leave that layer out of the targets, "
-                    "or, if it is a standard layer, unfreeze it and name it"
+                    f"{layer.adapted_path}, but fedscale would not; leave that layer out of the "
+                    "targets, or, if it is a standard layer, unfreeze it and name it"
                 )
 
     def select(self, layers: Collection[str], linear: Collection[str] | None = None) -> list[str]:

@@ -71,7 +71,7 @@ def parallel_map(
         with torch.set_grad_enabled(grad_enabled):
             return work(item)
 
-    def oldest() -> Result:
+    def pop_oldest_result() -> Result:
         pending[0].result()  # Keep it queued until it finishes, in case of an interrupt.
         return pending.popleft().result()
 
@@ -79,9 +79,9 @@ def parallel_map(
         for item in items:
             pending.append(_pool(os.getpid(), _threads).submit(with_grad_mode, item))
             if len(pending) > min(ahead, _threads):
-                yield oldest()
+                yield pop_oldest_result()
         while pending:
-            yield oldest()
+            yield pop_oldest_result()
     finally:  # Leave no work running after an error.
         wait([future for future in pending if not future.cancel()])
 
@@ -146,13 +146,13 @@ def score(  # noqa: PLR0917 (a released signature)
     clients = len(next(iter(payload.values())))
 
     def score_batch(batch: tuple[slice, slice]) -> tuple[slice, slice, Tensor, Tensor]:
-        rows, group = batch
-        y = labels[rows].to(learner.device)
-        logits = learner.logits(payload.at(group), inputs[rows].to(learner.device))
+        sample_slice, client_slice = batch
+        y = labels[sample_slice].to(learner.device)
+        logits = learner.logits(payload.at(client_slice), inputs[sample_slice].to(learner.device))
         if keep is not None:
-            keep[group, rows] = logits.to(keep)
-        y = y.expand(len(logits), *y.shape)
-        return rows, group, learner.task.scores(logits, y), losses(logits, y)
+            keep[client_slice, sample_slice] = logits.to(keep)
+        y = y.expand(len(logits), *y.shape)  # All clients get the same labels.
+        return sample_slice, client_slice, learner.task.scores(logits, y), losses(logits, y)
 
     batches = plan_evaluation_passes(len(labels), chunk, clients, sharing)
     scored = parallel_map(score_batch, batches, learner.device, ahead)
@@ -175,18 +175,19 @@ def collect_scores(
         clients, samples: the total numbers. The losses are NaN if there are no samples.
         device: the device on which the passes ran.
     """
-    # Preallocate: keeping many small results would fragment the heap and grow the process.
+    # Preallocate: keeping many small results would fragment the heap and grow the process. The
+    # first pass determines the final dtypes, and any further dimensions of the scores.
     scores = torch.zeros(clients, samples, dtype=torch.bool, device=device)
     loss = torch.zeros(clients, device=device)
-    for rows, group, pass_scores, sums in scored:
+    for sample_slice, client_slice, pass_scores, loss_sums in scored:
         if scores.ndim < pass_scores.ndim:  # The task keeps several numbers per sample.
             scores = pass_scores.new_zeros(
                 (clients, samples, *pass_scores.shape[2:]), device=device
             )
         scores = scores.to(pass_scores.dtype)
-        loss = loss.to(sums.dtype)
-        scores[group, rows] = pass_scores
-        loss[group] += sums
+        loss = loss.to(loss_sums.dtype)
+        scores[client_slice, sample_slice] = pass_scores
+        loss[client_slice] += loss_sums
     return scores.cpu(), (loss / samples).cpu()
 
 
@@ -207,7 +208,8 @@ def plan_evaluation_passes(
 class BatchSlice(NamedTuple):
     """The part of one client's batch that is processed in a single forward pass.
 
-    `before` is the number of samples in the client's batch that precede this part.
+    `start` and `stop` index the concatenated batches of all clients. `before` is the number of
+    samples in the client's batch that precede this part.
     """
 
     client: int
@@ -240,19 +242,20 @@ def plan_training_passes(
             offset += chunk
         if offset < stop:
             by_size[stop - offset].append(BatchSlice(client, offset, stop, before=offset - start))
+
     # Then fill each pass with slices of similar size.
     group: list[BatchSlice] = []
-    width = 0  # the group's largest batch, to which the others are padded
+    width = 0  # the size of the group's first and largest slice, to which the others are padded
     for size in sorted(by_size, reverse=True):
-        for batch in by_size[size]:
-            # Less than half of a padded batch may be padding.
-            fits = size == width if whole else 2 * size > width
-            if group and (not fits or (len(group) + 1) * width > chunk):
+        for batch_slice in by_size[size]:
+            # Less than half of a padded slice may be padding.
+            is_similar = size == width if whole else 2 * size > width
+            if group and (not is_similar or (len(group) + 1) * width > chunk):
                 yield group
                 group = []
             if not group:
                 width = size
-            group.append(batch)
+            group.append(batch_slice)
     if group:
         yield group
 
@@ -287,22 +290,29 @@ def group_adjacent_batches(counts: Sequence[int], chunk: int) -> Iterator[tuple[
     """Group consecutive clients that have equal batch sizes into shared forward passes.
 
     `counts` gives each client's batch size. Yield (client slice, sample slice, batch size) for each
-    pass.
+    pass. For example, counts=[2, 2, 7] and chunk=4 give (0:2, 0:4, 2), (2:3, 4:8, 4) and
+    (2:3, 8:11, 3).
     """
-    first = 0  # the group is the clients from `first` up to, but excluding, `stop`
-    start = 0  # the group's first sample
-    while first < len(counts):
-        count = counts[first]
-        stop = first + 1
-        while stop < len(counts) and counts[stop] == count and (stop + 1 - first) * count <= chunk:
-            stop += 1
-        clients = stop - first
-        total = clients * count
+    first_client = 0
+    first_sample = 0
+    while first_client < len(counts):
+        # Add the following clients to the group while their batches fit into the same pass.
+        batch_size = counts[first_client]
+        stop_client = first_client + 1
+        while (
+            stop_client < len(counts)
+            and counts[stop_client] == batch_size
+            and (stop_client + 1 - first_client) * batch_size <= chunk
+        ):
+            stop_client += 1
+        clients = stop_client - first_client
+        samples = clients * batch_size
+
         # Several clients always fit into one pass; a single client's batch may need several.
-        step = total if clients > 1 else min(count, chunk)
-        for done in range(0, total, step):
-            size = min(step, total - done)
-            rows = slice(start + done, start + done + size)
-            yield slice(first, stop), rows, size // clients
-        first = stop
-        start += total
+        samples_per_pass = samples if clients > 1 else min(batch_size, chunk)
+        for done in range(0, samples, samples_per_pass):
+            size = min(samples_per_pass, samples - done)
+            sample_slice = slice(first_sample + done, first_sample + done + size)
+            yield slice(first_client, stop_client), sample_slice, size // clients
+        first_client = stop_client
+        first_sample += samples

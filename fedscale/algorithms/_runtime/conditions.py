@@ -33,12 +33,14 @@ class _WatchedSetting:
         self.report = report
 
     def __get__(self, part: Any, kind: type) -> Any:
+        # The descriptor is on a base class, so it also sees components that lack the setting.
         if part is None or self.name not in vars(part):
             raise AttributeError(self.name)
         if id(part) in self.watched:
             self.report()
         return vars(part)[self.name]
 
+    # Only a descriptor with `__set__` takes precedence over the value in the instance's `__dict__`.
     def __set__(self, part: Any, value: Any) -> None:
         vars(part)[self.name] = value
 
@@ -55,7 +57,7 @@ class ConditionWatcher:
     def __init__(self, run: Any) -> None:
         self.run = run
         self.active = active_conditions(run)
-        # `HookCaller` replaces this before every call of a hook.
+        # `HookCaller` replaces this record before every call of a hook.
         self.effort = Effort()
         # Hooks get copies, so that the engine's own use of a setting does not count.
         parts = {"optimizer": run.optimizer.model_copy(), "local": run.local.model_copy()}
@@ -64,39 +66,44 @@ class ConditionWatcher:
         self.batch_config = run.model_copy(update=parts | {"local": one_batch})
         self._settings = self._watched_settings()
 
-    def _watched_settings(self) -> list[tuple[type, _WatchedSetting]]:
-        """Return a descriptor for each watched setting, with the class on which it is installed."""
-        condition_of = {"local.lr": LEARNING_RATE}  # the condition for which each setting stands
+    def _conditions_by_setting(self) -> dict[str, str]:
+        """Map the key of each setting to watch to the condition that reading it applies."""
+        condition_of = {"local.lr": LEARNING_RATE}
         for condition in self.active:
             if condition == SCHEDULE:
                 condition_of |= {f"local.{name}": condition for name in _SCHEDULE_SETTINGS}
             elif condition == "optimizer.name":
-                # The optimizer's own settings, such as Adam's `beta1`, stand for this condition.
-                own_settings = (
+                # Reading a setting of this particular optimizer, such as Adam's `beta1`, counts.
+                specific_settings = (
                     type(self.run.optimizer).model_fields.keys() - Optimizer.model_fields.keys()
                 )
-                condition_of |= {f"optimizer.{name}": condition for name in own_settings}
-            else:
+                condition_of |= {f"optimizer.{name}": condition for name in specific_settings}
+            else:  # The condition is a single setting, such as "optimizer.weight_decay".
                 condition_of[condition] = condition
-        settings: list[tuple[type, _WatchedSetting]] = []
-        for setting, condition in condition_of.items():
-            slot, name = setting.split(".")
+        return condition_of
+
+    def _watched_settings(self) -> list[tuple[type, _WatchedSetting]]:
+        """Return a descriptor for each watched setting, with the class on which it is installed."""
+        descriptors: list[tuple[type, _WatchedSetting]] = []
+        for key, condition in self._conditions_by_setting().items():
+            slot, name = key.split(".")  # The slot is "local" or "optimizer".
             parts = [getattr(config, slot) for config in (self.config, self.batch_config)]
-            watched = _WatchedSetting(name, parts, self._reporter(condition))
-            settings.append((Local if slot == "local" else Optimizer, watched))
-        return settings
+            descriptor = _WatchedSetting(name, parts, self._reporter(condition))
+            descriptors.append((Local if slot == "local" else Optimizer, descriptor))
+        return descriptors
 
     def _reporter(self, key: str) -> Callable[[], None]:
+        """Return a function that marks the condition `key` as applied in the current `effort`."""
         return lambda: self.effort.applied.add(key)
 
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Watch the settings and gradient clipping in the `with` block."""
         with ExitStack() as undo:
-            for base, setting in self._settings:
-                if setting.name not in vars(base):
-                    setattr(base, setting.name, setting)
-                    undo.callback(delattr, base, setting.name)
+            for base, descriptor in self._settings:
+                if descriptor.name not in vars(base):  # An enclosing block may have installed one.
+                    setattr(base, descriptor.name, descriptor)
+                    undo.callback(delattr, base, descriptor.name)
             if "optimizer.max_grad_norm" in self.active:
                 clip = torch.nn.utils.clip_grad_norm_
                 torch.nn.utils.clip_grad_norm_ = self._watched_clipping(clip)
@@ -104,6 +111,8 @@ class ConditionWatcher:
             yield
 
     def _watched_clipping(self, clip: Callable[..., Any]) -> Any:
+        """Wrap `clip_grad_norm_`, so that clipping to the run's norm counts as applied."""
+
         def watched(parameters: Any, max_norm: float, *args: Any, **kwargs: Any) -> Any:
             if max_norm == self.run.optimizer.max_grad_norm:
                 self.effort.applied.add("optimizer.max_grad_norm")
@@ -113,15 +122,16 @@ class ConditionWatcher:
 
     def record_own_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Record the conditions that the step of an optimizer from the user's code has applied."""
-        settings = self.run.optimizer
+        configured = self.run.optimizer  # The run's settings, which `optimizer` is compared with.
         applied = self.effort.applied
         for group in optimizer.param_groups:
             for name in "weight_decay", "momentum":
                 # `vars` bypasses the descriptor, which would count this read as an application.
-                if group.get(name) == vars(settings).get(name):
+                if group.get(name) == vars(configured).get(name):
                     applied.add(f"optimizer.{name}")
-        if isinstance(optimizer, torch.optim.Adam) and type(settings) in (Adam, AdamW):
+        if isinstance(optimizer, torch.optim.Adam) and type(configured) in (Adam, AdamW):
             # Adam and AdamW differ only in weight decay, so without it either one matches.
             is_decoupled = bool(optimizer.defaults.get("decoupled_weight_decay"))
-            if is_decoupled == (type(settings) is AdamW) or not settings.weight_decay:
+            is_same_variant = is_decoupled == (type(configured) is AdamW)
+            if is_same_variant or not configured.weight_decay:
                 applied.add("optimizer.name")

@@ -59,18 +59,19 @@ def min_batch(image: torch.Size, weight: torch.Size, padding: Pair) -> float:
     row_frequencies = (width + padding[1]) // 2 + 1
     frequencies = (height + padding[0]) * row_frequencies
     taps = kernel_height * kernel_width
-    spectrum = 2 * frequencies * inputs * outputs  # The real values of the transformed weight.
+    spectrum_values = 2 * frequencies * inputs * outputs  # real numbers in the transformed weight
 
     # Count the multiplications per sample. A complex product takes 4 real ones and a real-complex
     # product 2. The forward column transform runs twice (for x and i·x), which gives the 8.
     transform = inputs * height * (2 * row_frequencies * width + 8 * frequencies)
-    product = 2 * spectrum
+    product = 2 * spectrum_values
     inverse = outputs * out_height * (2 * row_frequencies * out_width + 4 * frequencies)
     direct = out_height * out_width * taps * inputs * outputs
     saved = direct / MIN_SAVING - (transform + product + inverse)
-    if saved <= 0 or taps < MIN_TAPS or spectrum > MAX_SPECTRUM_VALUES:
+    if saved <= 0 or taps < MIN_TAPS or spectrum_values > MAX_SPECTRUM_VALUES:
         return math.inf
-    return spectrum * taps / saved  # The kernel is transformed once per batch.
+    # The kernel is transformed once per batch, so the savings of all samples must pay for that.
+    return spectrum_values * taps / saved
 
 
 def conv2d(images: Tensor, weight: Tensor, bias: Tensor | None, padding: Pair) -> Tensor:
@@ -84,15 +85,15 @@ def conv2d(images: Tensor, weight: Tensor, bias: Tensor | None, padding: Pair) -
     # (row frequency, complex part · image row, sample · input channel)
     x = x.view(-1, 2 * height, batch * inputs)
     row_frequencies = len(x)
-    taps = weight.permute(2, 3, 1, 0).reshape(-1, inputs * outputs)
+    flat_kernel = weight.permute(2, 3, 1, 0).reshape(-1, inputs * outputs)  # one row per tap
     x, x_times_i = (  # (frequency, complex part · sample, input channel)
         torch.bmm(matrix.expand(row_frequencies, -1, -1), x).view(-1, 2 * batch, inputs)
         for matrix in (matrices.columns, matrices.columns_times_i)
     )
 
     # Multiply by the kernel's spectrum a + ib with real products: x · a + ix · b.
-    real = (matrices.kernel_real @ taps).view(-1, inputs, outputs)
-    imaginary = (matrices.kernel_imaginary @ taps).view(-1, inputs, outputs)
+    real = (matrices.kernel_real @ flat_kernel).view(-1, inputs, outputs)
+    imaginary = (matrices.kernel_imaginary @ flat_kernel).view(-1, inputs, outputs)
     y = torch.bmm(x, real).baddbmm_(x_times_i, imaginary)
 
     # Transform back along the columns, and then along the rows.
@@ -113,7 +114,10 @@ def _waves(period: int, positions: np.ndarray) -> np.ndarray:
 
 
 def _as_real(matrix: np.ndarray) -> np.ndarray:
-    """Return a complex matrix (m, n) as the real linear map (m, output part, input part, n)."""
+    """Return a complex matrix (m, n) as the real linear map (m, output part, input part, n).
+
+    Part 0 is the real part and part 1 the imaginary part, so a + ib becomes [[a, −b], [b, a]].
+    """
     to_real = np.stack([matrix.real, -matrix.imag], axis=1)
     to_imaginary = np.stack([matrix.imag, matrix.real], axis=1)
     return np.stack([to_real, to_imaginary], axis=1)
@@ -122,13 +126,17 @@ def _as_real(matrix: np.ndarray) -> np.ndarray:
 def _axis_transforms(
     size: int, kernel: int, padding: int
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the complex transforms along one axis: of the image, back, and of the kernel."""
+    """Return the complex transforms along one axis: of the image, back, and of the kernel.
+
+    Their shapes are (frequency, image position), (output position, frequency) and (frequency, tap).
+    """
     period = size + padding  # The padding of opposite edges shares its zeros.
     out_size = size + 2 * padding - kernel + 1
     forward = _waves(period, -np.arange(size))
     back = _waves(period, np.arange(out_size)).T / period
-    taps = _waves(period, np.arange(kernel) - padding)
-    return forward, back, taps
+    # The sign is opposite to that of `forward`, because `F.conv2d` is a cross-correlation.
+    kernel_forward = _waves(period, np.arange(kernel) - padding)
+    return forward, back, kernel_forward
 
 
 @lru_cache(maxsize=64)
@@ -136,23 +144,23 @@ def _axis_transforms(
 def _transforms(image: Pair, kernel: Pair, padding: Pair) -> _Transforms:
     """Return the matrices for one shape."""
     height, width = image
-    columns, columns_back, column_taps = _axis_transforms(height, kernel[0], padding[0])
-    rows, rows_back, row_taps = _axis_transforms(width, kernel[1], padding[1])
+    columns, columns_back, kernel_columns = _axis_transforms(height, kernel[0], padding[0])
+    rows, rows_back, kernel_rows = _axis_transforms(width, kernel[1], padding[1])
 
     # Half the frequencies of a real row are the conjugates of the others. They are left out, and
     # their partners count twice in the inverse.
     period = len(rows)
-    half = np.arange(period // 2 + 1)
-    has_partner = 2 * half % period != 0
-    rows_back = rows_back[:, half] * np.where(has_partner, 2, 1)
+    kept = np.arange(period // 2 + 1)
+    has_partner = 2 * kept % period != 0  # The frequencies 0 and period / 2 have none.
+    rows_back = rows_back[:, kept] * np.where(has_partner, 2, 1)
     # f and g are the row and column frequencies; u and v are the kernel's row and column.
-    spectrum = np.einsum("fv,gu->fguv", row_taps[half], column_taps)
+    spectrum = np.einsum("fv,gu->fguv", kernel_rows[kept], kernel_columns)
     spectrum = spectrum.reshape(-1, kernel[0] * kernel[1])
 
-    # Index 0 is the real part: the images have no other, and only that part of the result is
-    # needed.
-    from_real_input = _as_real(rows[half])[:, :, 0]
-    to_real_output = _as_real(rows_back)[:, 0].transpose(0, 2, 1)
+    # Order the axes as `conv2d` stores its values. The images and the result have only a real part.
+    from_real_input = _as_real(rows[kept])[:, :, 0]  # (f, output part, image column)
+    to_real_output = _as_real(rows_back)[:, 0].transpose(0, 2, 1)  # (output column, f, input part)
+    # (output part, output row, g, input part)
     parts_first = _as_real(columns_back).transpose(1, 0, 3, 2)
     return _Transforms(
         rows=_tensor(from_real_input.reshape(-1, width)),

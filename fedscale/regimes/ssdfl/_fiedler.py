@@ -57,54 +57,65 @@ def spectrum(A: Matrix) -> Spectrum:
         A: (n, n), dense or sparse. A row of zeros is an isolated node.
     """
     n = A.shape[0]
-    B, root = _normalised(A)  # `root` holds the square roots of A's row sums.
+    B, sqrt_degrees = _normalised(A)
     # The centred node indices are a fixed reference vector, which makes the result reproducible.
-    index = np.arange(n) - (n - 1) / 2
+    reference = np.arange(n) - (n - 1) / 2
     if n == 1:
         return Spectrum(1.0, 1.0, np.zeros(1, dtype=int))
-    extremes = _lanczos(B, index) if n > LANCZOS else None
+    extremes = _lanczos(B, reference) if n > LANCZOS else None
     if extremes is None:
-        # `u` is the eigenvector of the trivial eigenvalue 1.
-        u = root / np.linalg.norm(root) if root.any() else np.full(n, n**-0.5)
-        dense = B.toarray() if issparse(B) else B
-        values, vectors = np.linalg.eigh(dense - _DEFLATED * np.outer(u, u))
-        # `values` ascends. The shifted trivial eigenvalue is first, so the smallest proper one is
-        # second, and λ₂ is last.
-        extremes = float(values[-1]), float(values[1]), vectors[:, values > values[-1] - _TIE]
+        extremes = _full_decomposition(B, sqrt_degrees)
     lambda2, lambda_min, eigenspace = extremes
-    vector = np.divide(_direction(eigenspace, index), root, out=np.zeros(n), where=root > 0)
-    entries = np.round(vector / (np.linalg.norm(vector) or 1.0), 9)
+    eigenvector = _direction(eigenspace, reference)
+    # Multiplying by D^(−½) undoes the normalization. Isolated nodes get the entry 0.
+    fiedler = np.divide(eigenvector, sqrt_degrees, out=np.zeros(n), where=sqrt_degrees > 0)
+    entries = np.round(fiedler / (np.linalg.norm(fiedler) or 1.0), 9)
     # `lexsort` sorts by its last key first.
     return Spectrum(lambda2, lambda_min, np.lexsort((np.arange(n), entries)))
 
 
 def _normalised(A: Matrix) -> tuple[Matrix, np.ndarray]:
     """Return the normalized matrix D^(−½) A D^(−½) and diag(D^½), where D holds A's row sums."""
-    root = np.sqrt(np.asarray(A.sum(axis=1)).ravel())
+    sqrt_degrees = np.sqrt(np.asarray(A.sum(axis=1)).ravel())
     # An isolated node gets a self-loop of weight 1 instead of a division by zero.
-    isolated = root == 0
-    scale = 1 / np.where(isolated, 1.0, root)
-    if issparse(A):
-        entries = A.tocoo()
-        rows, columns = entries.coords
-        data = entries.data * scale[rows] * scale[columns]
-        loops = np.flatnonzero(isolated)
-        positions = np.concatenate([rows, loops]), np.concatenate([columns, loops])
-        return csr_array((np.concatenate([data, isolated[loops]]), positions), shape=A.shape), root
-    return A * scale[:, None] * scale + np.diag(isolated.astype(float)), root
+    isolated = sqrt_degrees == 0
+    scale = 1 / np.where(isolated, 1.0, sqrt_degrees)
+    if not issparse(A):
+        return A * scale[:, None] * scale + np.diag(isolated.astype(float)), sqrt_degrees
+
+    entries = A.tocoo()
+    rows, columns = entries.coords
+    scaled = entries.data * scale[rows] * scale[columns]
+    loops = np.flatnonzero(isolated)
+    positions = np.concatenate([rows, loops]), np.concatenate([columns, loops])
+    values = np.concatenate([scaled, isolated[loops]])  # Each True becomes a weight of 1.
+    return csr_array((values, positions), shape=A.shape), sqrt_degrees
 
 
-def _lanczos(B: Matrix, index: np.ndarray) -> tuple[float, float, np.ndarray] | None:
+def _full_decomposition(B: Matrix, sqrt_degrees: np.ndarray) -> tuple[float, float, np.ndarray]:
+    """Return B's second largest and smallest eigenvalues, and all eigenvectors of the former."""
+    n = B.shape[0]
+    # `u` is the unit eigenvector of the trivial eigenvalue 1. Without edges, any vector is one.
+    u = sqrt_degrees / np.linalg.norm(sqrt_degrees) if sqrt_degrees.any() else np.full(n, n**-0.5)
+    dense = B.toarray() if issparse(B) else B
+    values, vectors = np.linalg.eigh(dense - _DEFLATED * np.outer(u, u))
+    # `values` ascends. The shifted trivial eigenvalue is first, so the smallest proper one is
+    # second, and λ₂ is last.
+    return float(values[-1]), float(values[1]), vectors[:, values > values[-1] - _TIE]
+
+
+def _lanczos(B: Matrix, reference: np.ndarray) -> tuple[float, float, np.ndarray] | None:
     """Return B's second largest and smallest eigenvalues, and the eigenvector of the former.
 
-    Lanczos iteration starts from the vector `index`. Return None if it does not converge or the
+    Lanczos iteration starts from the vector `reference`. Return None if it does not converge or the
     second largest eigenvalue is repeated.
     """
-    n = len(index)
+    n = len(reference)
     perturbation = np.cos(np.arange(n) + 1.0)
     # Lanczos only finds eigenspaces that overlap the start vector. The perturbation exposes those
     # that are orthogonal to the node indices.
-    start = index / np.linalg.norm(index) + 1e-6 * perturbation / np.linalg.norm(perturbation)
+    unit_reference = reference / np.linalg.norm(reference)
+    start = unit_reference + 1e-6 * perturbation / np.linalg.norm(perturbation)
     try:
         # "BE" asks for both ends of the spectrum: the three smallest and three largest eigenvalues.
         values, vectors = eigsh(
@@ -113,23 +124,27 @@ def _lanczos(B: Matrix, index: np.ndarray) -> tuple[float, float, np.ndarray] | 
     except ArpackError:
         return None
     order = np.argsort(values)
-    # λ₂ is `values[order[-2]]`. It is repeated if it equals the next smaller one or the trivial 1.
-    if values[order[-2]] - values[order[-3]] < _TIE or values[order[-2]] > 1 - _TIE:
+    lambda_min = values[order[0]]
+    lambda2 = values[order[-2]]  # The largest eigenvalue is the trivial 1.
+    lambda3 = values[order[-3]]
+    is_repeated = lambda2 - lambda3 < _TIE or lambda2 > 1 - _TIE
+    if is_repeated:
         return None
-    return float(values[order[-2]]), float(values[order[0]]), vectors[:, order[[-2]]]
+    return float(lambda2), float(lambda_min), vectors[:, order[[-2]]]
 
 
-def _direction(space: np.ndarray, index: np.ndarray) -> np.ndarray:
+def _direction(space: np.ndarray, reference: np.ndarray) -> np.ndarray:
     """Choose a unit eigenvector that does not depend on the basis that the eigensolver returned.
 
-    The columns of `space` span an eigenspace. The result is the projection of the centred node
-    indices `index` onto that space, or of a coordinate axis if the former is zero. In a
-    one-dimensional eigenspace, the sign is chosen so that the cubed entries have a positive sum.
+    The columns of `space` span an eigenspace. The result is the projection of `reference` onto that
+    space, or of a coordinate axis if the former is zero. In a one-dimensional eigenspace, the sign
+    is chosen so that the cubed entries have a positive sum.
     """
-    vector = space @ (space.T @ index)
-    if np.linalg.norm(vector) < _TIE * np.linalg.norm(index):
-        first = np.flatnonzero(np.linalg.norm(space, axis=1) > _TIE)[0]
-        vector = space @ space[first]
+    vector = space @ (space.T @ reference)
+    if np.linalg.norm(vector) < _TIE * np.linalg.norm(reference):
+        # Project the first coordinate axis that is not orthogonal to the space.
+        axis = np.flatnonzero(np.linalg.norm(space, axis=1) > _TIE)[0]
+        vector = space @ space[axis]
     vector = vector / np.linalg.norm(vector)
     skew = float((vector**3).sum())
     return -vector if space.shape[1] == 1 and skew < -_TIE else vector

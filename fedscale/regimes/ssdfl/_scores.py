@@ -6,7 +6,7 @@ The names follow the paper, which calls clients devices. `eta` is the learning r
 `tau_r` are the training and gossip steps per cycle, `B` bounds the gradient norms, and `gamma`
 holds the smoothness constants. A `part` is one cluster as a `Subgraph`: its `devices`, and the
 second largest and smallest eigenvalues of its mixing matrix. `Partitions` holds the graph; its
-`remembered` caches one value per cluster.
+`devices` is the number of clients, and its `remembered` caches one value per cluster.
 """
 
 from __future__ import annotations
@@ -32,10 +32,16 @@ _CHUNK_COLUMNS = 65536
 class ScoreInputs:
     """The constants in SSD-FL's convergence bounds, such as the learning rate `eta`.
 
-    The bounds are used to compare clusterings of clients. Attributes that are not listed here are
-    described under the arguments of `form_clusters`.
+    The bounds are used to compare clusterings of clients.
 
     Attributes:
+        eta: the learning rate.
+        tau_a, tau_r: the intra-cluster training steps and the global gossip steps per cycle.
+        B: a bound on the norm of a client's gradient.
+        gamma, loss: each client's smoothness constant, and its loss at the initial model.
+        tolerance: the tolerated disagreement between models.
+        with_tau_a, per_cluster: two variants of the formula in `threshold`.
+        optimizers: each client's (name, proximal coefficient, momentum); None if all are equal.
         divergences: how much the data of the two clients on each edge differ; None means 0.
         gram: the pairwise inner products of the clients' initial gradients, if available.
     """
@@ -74,8 +80,9 @@ def make_score_inputs(
 ) -> ScoreInputs:
     """Validate and collect the constants of SSD-FL's convergence bounds.
 
-    `form_clusters` describes the arguments. `cycle=True` also computes the inner products of the
-    clients' initial `gradients`, which `cycle_score` needs.
+    Most arguments become the attributes of `ScoreInputs` with the same names. Each client's class
+    `labels` and input `samples` give the `divergences`. `cycle=True` also computes the inner
+    products of the clients' initial `gradients`, which `cycle_score` needs.
 
     Raises:
         ValueError: an argument has an invalid value or length.
@@ -140,8 +147,8 @@ def amplification(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -
             optimizers = [inputs.optimizers[device] for device in part.devices]
             factor += heterogeneity.optimizer_score(optimizers)
         if inputs.divergences is not None:
-            inside = partitions.inside(part.devices)
-            factor += heterogeneity.data_score(inputs.divergences[inside])
+            inner_edges = partitions.inside(part.devices)
+            factor += heterogeneity.data_score(inputs.divergences[inner_edges])
         return factor
 
     return partitions.remembered("amplification", part, compute)
@@ -174,12 +181,13 @@ def cycle_score(inputs: ScoreInputs, partitions: Partitions, parts: Sequence[Sub
     tau_r = inputs.tau_r
     B = inputs.B
     total = 0.0
-    components, _ = partitions.start()
+    components, _isolated_clients = partitions.start()
     for component in components:
         members = set(component.devices)
         clusters = [part for part in parts if part.devices[0] in members]
         size = len(component.devices)
-        gamma = _effective(inputs, component.devices, min(part.lambda_min for part in clusters))
+        lambda_min = min(part.lambda_min for part in clusters)
+        gamma = _effective_smoothness(inputs, component.devices, lambda_min)
         smoothness_constants = [smoothness(inputs, part) for part in clusters]
         noise_factor = max(amplification(inputs, partitions, part) for part in clusters)
         # The remaining lines evaluate the right-hand side of Eq. 33 for this component.
@@ -228,19 +236,23 @@ def stationarity_bound(
         instances: the number of training steps whose squared gradient norms are summed.
     """
     eta = inputs.eta
-    constant = smoothness(inputs, part)
-    denominator = eta - amplification(inputs, partitions, part) * eta * eta * constant / 2
-    numerator = loss + ALPHA * instances * eta * eta * constant / 2
+    cluster_smoothness = smoothness(inputs, part)
+    noise_factor = amplification(inputs, partitions, part)
+    denominator = eta - noise_factor * eta * eta * cluster_smoothness / 2
+    numerator = loss + ALPHA * instances * eta * eta * cluster_smoothness / 2
     return numerator / denominator if denominator > 0 else math.inf
 
 
 def smoothness(inputs: ScoreInputs, part: Subgraph) -> float:
     """Return the smoothness constant of a cluster's objective, Eq. 29 of the SSD-FL paper."""
     sqrt_size = math.sqrt(len(part.devices))
-    return _effective(inputs, part.devices, part.lambda_min) + inputs.tau_a * inputs.B * sqrt_size
+    gamma = _effective_smoothness(inputs, part.devices, part.lambda_min)
+    return gamma + inputs.tau_a * inputs.B * sqrt_size
 
 
 def _stationarity(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float:
+    """Return a cluster's `stationarity_bound` for the `tau_a` steps from the initial model."""
+
     def compute() -> float:
         loss = float(inputs.loss[list(part.devices)].sum())
         return stationarity_bound(inputs, partitions, part, loss, inputs.tau_a)
@@ -248,7 +260,7 @@ def _stationarity(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -
     return partitions.remembered("stationarity", part, compute)
 
 
-def _effective(inputs: ScoreInputs, devices: Sequence[int], lambda_min: float) -> float:
+def _effective_smoothness(inputs: ScoreInputs, devices: Sequence[int], lambda_min: float) -> float:
     """Return the effective smoothness constant of Eqs. 24 and 26 of the SSD-FL paper.
 
     It is the devices' largest smoothness + 1 + (1 − `lambda_min`) / learning rate, where
@@ -295,6 +307,7 @@ def _positive(name: str, value: float) -> float:
 
 
 def _per_device(name: str, values: float | Sequence[float], n: int) -> np.ndarray:
+    """Validate a scalar or one value per client, and return an array for all `n` clients."""
     array = np.asarray(values, dtype=np.float64)
     if array.shape not in ((), (n,)) or not (np.isfinite(array).all() and (array >= 0).all()):
         raise ValueError(
@@ -305,6 +318,7 @@ def _per_device(name: str, values: float | Sequence[float], n: int) -> np.ndarra
 
 
 def _gram(partitions: Partitions, gradients: np.ndarray | None) -> np.ndarray:
+    """Validate the gradients, and return their Gram matrix, centred per connected component."""
     if gradients is None:
         raise ValueError(
             "gradients=None: the clustering option accept='cycle' needs the clients' initial "
@@ -317,5 +331,5 @@ def _gram(partitions: Partitions, gradients: np.ndarray | None) -> np.ndarray:
             "value; pass one row of finite, flattened gradients for each of the "
             f"{partitions.devices} clients"
         )
-    components, _ = partitions.start()
-    return gram_matrix(array, [part.devices for part in components])
+    components, _isolated_clients = partitions.start()
+    return gram_matrix(array, [component.devices for component in components])
