@@ -221,13 +221,14 @@ class AliasFinder(MetaPathFinder):
             if type(spec.loader) is SourceFileLoader:
                 spec.loader = _SourceLoader(fullname, spec.origin)
             return spec
-        if name not in MODULES and not _moved_from(name):
+        if not _is_old_module(name):
             return None
         is_package = any(other.startswith(f"{name}.") for other in MODULES)
         return ModuleSpec(fullname, _AliasLoader(), is_package=is_package)
 
 
 def _with_old_names(module: ModuleType) -> ModuleType:
+    """Give a module `resolve_old_name` as its `__getattr__`, unless it already has one."""
     vars(module).setdefault(
         "__getattr__", partial(resolve_old_name, module.__name__.partition(".")[2])
     )
@@ -267,21 +268,26 @@ def resolve_old_name(module: str, name: str) -> Any:
     old_path = f"{module}.{name}"
     if name == "__all__" and _is_alias(module):
         return _public_names(module)
-    if not name.startswith("__"):
-        if old_path in MODULES or _moved_from(old_path):
-            return _import(old_path)
-        # The first candidate is used.
-        for home, current_name in _candidates(module, name):
-            if not home.startswith("compat."):
-                warn_once(f"{PACKAGE}.{old_path} is now {PACKAGE}.{home}.{current_name}")
-            return attrgetter(current_name)(_import(home))
-        if module in MODULES and module not in RENAMED_MODULES and _is_alias(module):
-            new_modules = " and ".join(f"{PACKAGE}.{home}" for home in _replacements(module))
-            raise ImportError(
-                f"{PACKAGE}.{old_path} no longer exists because its module was reorganized; look "
-                f"for a replacement in {new_modules}"
-            )
-    raise AttributeError(f"module '{PACKAGE}.{module}' has no attribute {name!r}")
+    not_found = f"module '{PACKAGE}.{module}' has no attribute {name!r}"
+    if name.startswith("__"):
+        raise AttributeError(not_found)
+    if _is_old_module(old_path):  # The name is that of a submodule.
+        return _import(old_path)
+
+    # The first candidate is used.
+    for home, current_name in _candidates(module, name):
+        if not home.startswith("compat."):
+            warn_once(f"{PACKAGE}.{old_path} is now {PACKAGE}.{home}.{current_name}")
+        return attrgetter(current_name)(_import(home))
+
+    was_reorganized = module in MODULES and module not in RENAMED_MODULES
+    if was_reorganized and _is_alias(module):
+        new_modules = " and ".join(f"{PACKAGE}.{home}" for home in _replacements(module))
+        raise ImportError(
+            f"{PACKAGE}.{old_path} no longer exists because its module was reorganized; look "
+            f"for a replacement in {new_modules}"
+        )
+    raise AttributeError(not_found)
 
 
 def _candidates(module: str, name: str) -> Iterator[Location]:
@@ -298,11 +304,21 @@ def _candidates(module: str, name: str) -> Iterator[Location]:
         namespace = vars(_import(home))
         if name in namespace:
             yield home, name
-        for location in (current_location(*old) for old in successors() if old[1] == name):
-            # The module re-exports a definition that was renamed elsewhere.
-            source = getattr(sys.modules.get(f"{PACKAGE}.{location[0]}"), "__dict__", {})
-            if location[1] in namespace and source.get(location[1]) is namespace[location[1]]:
-                yield location
+        # A definition of this name may have been renamed in another module. It counts if `home`
+        # imports it under its new name.
+        for old_module, old_name in successors():
+            if old_name == name:
+                location = current_location(old_module, old_name)
+                if _is_imported_into(namespace, location):
+                    yield location
+
+
+def _is_imported_into(namespace: dict[str, Any], location: Location) -> bool:
+    """Return whether a module's namespace holds the object at `location`, under the same name."""
+    module, name = location
+    # A module that has not been loaded counts as empty, and is not imported for this check.
+    definitions = getattr(sys.modules.get(f"{PACKAGE}.{module}"), "__dict__", {})
+    return name in namespace and definitions.get(name) is namespace[name]
 
 
 def _public_names(module: str) -> list[str]:
@@ -323,7 +339,13 @@ def _moved_from(module: str) -> list[str]:
     return [name for home, name in successors() if home == module]
 
 
+def _is_old_module(module: str) -> bool:
+    """Return whether a module was removed, or has definitions that were renamed or moved."""
+    return module in MODULES or bool(_moved_from(module))
+
+
 def _is_alias(module: str) -> bool:
+    """Return whether importing a module gives an empty alias module instead of a source file."""
     return isinstance(_import(module).__loader__, _AliasLoader)
 
 

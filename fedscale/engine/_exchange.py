@@ -59,13 +59,13 @@ class Exchange:
 
         receiver = self.receivers[row]
         senders = self.senders if all_senders else step.mixing.neighbourhood(receiver)
-        # This selects the rows of `senders`.
+        # `as_rows` labels each row with its sender's ID, and `assemble` keeps those of `senders`.
         received = assemble({}, senders, [as_rows(self.received, self.senders)])
         return Exchange(receiver, senders, row_of(self.before), row_of(self.after), received)
 
 
 def aggregates_alone(run: RunConfig) -> bool:
-    """Return whether aggregation needs the separate updates of one receiver at a time."""
+    """Return whether aggregation must handle one receiver at a time, with unaveraged updates."""
     if run.algorithm is not None and overrides_hook(run.algorithm, "aggregate"):
         return True
     return any(transform._reads_all_updates() for transform in transforms(run))
@@ -79,27 +79,30 @@ def needs_all_messages(run: RunConfig) -> bool:
 def mixes_by_row(step: Step) -> bool:
     """Return whether a step adds each client's few neighbours instead of multiplying by a matrix.
 
-    Rounds with one exchange keep the rounding of the matrix product.
+    The two methods round differently. Rounds with one exchange always use the matrix product.
     """
-    # The round must have several exchanges, and the receivers must not share one row of weights.
-    if not step._position.is_split or step.mixing.row is not None:
+    if not step._position.is_split:  # The round has a single exchange.
         return False
-    sender_counts = np.diff(step.mixing.matrix.indptr)
+    if step.mixing.row is not None:  # All receivers share one row of weights, as with a server.
+        return False
+    sender_counts = np.diff(step.mixing.matrix.indptr)  # the entries per row of the CSR matrix
     return bool(sender_counts.max() <= MAX_ROW_SENDERS)
 
 
 def only_averages(context: RunContext) -> bool:
-    """Return whether no component but an algorithm acts on the models that clients receive.
+    """Return whether the received models are only averaged, apart from an `Algorithm`'s hooks.
 
-    Aggregation then changes none of its inputs, and an algorithm separates the receivers itself.
+    Aggregation then modifies none of its inputs. It can also take all receivers in one call,
+    because an algorithm's `aggregate` hook is still called for each of them separately.
     """
     run = context.run
     if run.local is not None and overrides_hook(run.local, "receive"):
         return False
     if overrides_hook(run.merge, "merge") or transforms(run):
         return False
-    # `dense` means that all of a worker's clients are processed at once.
-    return not (has_custom_hooks(context) or context.dense)
+    if has_custom_hooks(context):
+        return False
+    return not context.dense  # `dense` means that all of a worker's clients are processed at once.
 
 
 def has_custom_hooks(context: RunContext) -> bool:

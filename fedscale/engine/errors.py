@@ -72,6 +72,8 @@ def failure_text(activity: str, clients: Any, error: Exception) -> str:
 
     `activity` describes the stage, such as "round 3, aggregation". `clients` holds sorted IDs.
     """
+    # The line has the form "round 3, aggregation, clients 0–7: TEXT". If the text starts with
+    # the failed component, a comma takes the place of the colon.
     if isinstance(error, ComponentError):  # Its text starts with the component, or with a client.
         text = str(error)
         separator = ", "
@@ -81,13 +83,14 @@ def failure_text(activity: str, clients: Any, error: Exception) -> str:
         if error.__cause__ is not None:
             text += f": {describe_exception(error.__cause__)}"
 
+    # Without `host=True`, `is_out_of_memory` recognizes only failed allocations on a GPU.
     if is_out_of_memory(error):
         text = f"the GPU ran out of memory; {_memory_advice(activity)}"
         separator = ": "
     elif is_out_of_memory(error, host=True):
         text += "; main memory ran out, so lower local.batch_size or use smaller inputs or models"
 
-    if text.startswith("client "):
+    if text.startswith("client "):  # The text already names the one client that failed.
         return f"{activity}, {text}"
     who = f"clients {clients[0]}–{clients[-1]}" if len(clients) > 1 else f"client {clients[0]}"
     return f"{activity}, {who}{separator}{text}"
@@ -100,7 +103,7 @@ def _memory_advice(activity: str) -> str:
     share = reserved_share("cuda")
     if share < 1:
         return f"this worker may use {share:.0%} of it, so set gpus_per_worker=1"
-    if activity.removeprefix("round ").isdigit():  # Local training
+    if activity.removeprefix("round ").isdigit():  # "round 3" alone means local training.
         return "lower local.batch_size, or set precision=bfloat16"
     return "set precision=bfloat16, or choose a smaller backbone"
 

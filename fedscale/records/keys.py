@@ -36,8 +36,10 @@ ALWAYS_OMITTED: dict[str, Any] = {
     "optimizer.weight_decay": 0.0,
     "prompts.start": "noise",
 }
-"""The keys of `LATER` that release ad9028a omitted from run IDs even when a custom component
-declared them. Do not add to this table."""
+"""Settings that run IDs omit at these values, even if a custom component declares them.
+
+The table keeps the run IDs of release ad9028a valid. Add new settings to `LATER` instead.
+"""
 
 LATER: dict[str, Any] = {
     **ALWAYS_OMITTED,
@@ -82,8 +84,8 @@ LATER: dict[str, Any] = {
 }
 """Settings added after the first release, each with the value that gives the previous behaviour.
 
-At that value the setting is omitted from the run ID, so stored runs keep their IDs. A field of the
-same name that a custom component declares is never omitted.
+At that value the setting is omitted from the run ID, so stored runs keep their IDs. Outside
+`ALWAYS_OMITTED`, a custom component's unrelated field of the same name is never omitted.
 """
 
 ONLY_FOR: dict[str, tuple[str, ...]] = {
@@ -95,7 +97,10 @@ ONLY_FOR: dict[str, tuple[str, ...]] = {
     "regime.clients_per_round": ("server", "gossip"),
     "regime.mix_after": ("gossip", "ssdfl", "sdfl", "pdfl", "stc", "cstc", "tthf"),
 }
-"""For keys of `LATER` that only some components of a slot have: the names of those components."""
+"""For keys of `LATER` that only some components of a slot have: the names of those components.
+
+`fill_added_settings` adds the setting only for them, and so never if the tuple is empty.
+"""
 
 OPTIONAL_SLOTS = (
     "lora",
@@ -153,12 +158,15 @@ def fill_added_settings(config: dict[str, Any]) -> dict[str, Any]:
         slot, _, name = key.partition(".")
         if not name:  # a top-level setting
             result.setdefault(key, value)
-        elif slot in result or slot not in SOMETIMES_EMPTY_SLOTS:
-            settings = result.get(slot, {})
-            # The name of the selected component, such as "gossip" for `regime.name`.
-            component = settings.get(selector_key(slot).partition(".")[2])
-            if key not in ONLY_FOR or component in ONLY_FOR[key]:
-                result[slot] = {name: value, **settings}
+            continue
+        if slot in SOMETIMES_EMPTY_SLOTS and slot not in result:
+            continue  # The run has no component in this slot.
+        settings = result.get(slot, {})
+        # The name of the selected component, such as "gossip" for `regime.name`.
+        component = settings.get(selector_key(slot).partition(".")[2])
+        if key in ONLY_FOR and component not in ONLY_FOR[key]:
+            continue
+        result[slot] = {name: value, **settings}  # A stored value takes precedence.
     return result
 
 

@@ -72,7 +72,7 @@ def _scatter(
     missing = np.ones(len(ids), bool)
     for owners, values in pieces:
         positions = np.searchsorted(ids, owners).clip(max=len(ids) - 1)
-        wanted = ids[positions] == owners
+        wanted = ids[positions] == owners  # False for the owners that are not in `ids`
         placed.append((positions[wanted], values if wanted.all() else values[wanted]))
         missing[positions[wanted]] = False
     if missing.any():
@@ -169,7 +169,7 @@ class ClientStore:
         elsewhere, so the store may keep them instead of copies.
         """
         for name, (ids, values) in select(rows, self.clients).items():
-            if name not in self.shared:
+            if name not in self.shared:  # A new entry is zero for all other clients.
                 self.shared[name] = np.zeros((1, *values.shape[1:]), values.dtype)
             if name not in self.private:
                 self.private[name] = self._new_table(values)
@@ -177,27 +177,32 @@ class ClientStore:
                 isinstance(table := self.private[name], MemoryTable)
                 and values[:1].nbytes > table.row_bytes
             ):
-                self._spill(name, values)
+                self._spill_if_too_large(name, values)  # The table's rows are about to grow.
             table = self.private[name]
             # `_adopt` takes over the array without a copy, if it has a row for every client.
-            if not (name in owned and isinstance(table, MemoryTable) and table._adopt(values)):
+            is_adopted = name in owned and isinstance(table, MemoryTable) and table._adopt(values)
+            if not is_adopted:
                 table.write(ids - self.clients.start, values)
             self._changed[ids - self.clients.start] = True
 
     def _new_table(self, values: np.ndarray) -> RowTable:
-        resident = sum(t.row_bytes for t in self.private.values() if isinstance(t, MemoryTable))
-        size = len(self.clients)
-        if self._file and (resident + values[:1].nbytes) * size > MEMORY_BUDGET:
-            return DiskTable(size, values, self._file)
-        return MemoryTable(size, values)
+        """Return an empty table for rows like `values`, on disk if it would exceed the budget."""
+        bytes_per_client = sum(
+            table.row_bytes for table in self.private.values() if isinstance(table, MemoryTable)
+        )
+        clients = len(self.clients)
+        if self._file and (bytes_per_client + values[:1].nbytes) * clients > MEMORY_BUDGET:
+            return DiskTable(clients, values, self._file)
+        return MemoryTable(clients, values)
 
-    def _spill(self, name: str, values: np.ndarray) -> None:
-        """Move a table to disk if its rows grow to the size of `values` and no longer fit."""
-        table = self.private.pop(name)
-        if isinstance(new := self._new_table(values), DiskTable):
+    def _spill_if_too_large(self, name: str, values: np.ndarray) -> None:
+        """Move a table to disk if rows of the size of `values` would exceed the memory budget."""
+        table = self.private.pop(name)  # `_new_table` must not count the old rows as well.
+        replacement = self._new_table(values)
+        if isinstance(replacement, DiskTable):
             for positions in split_into_shards(np.flatnonzero(table.present), table.row_bytes):
-                new.write(positions, table.read(positions))
-            table = new
+                replacement.write(positions, table.read(positions))
+            table = replacement
         self.private[name] = table
 
     def rows(self, ids: np.ndarray, names: Iterable[str] | None = None, copy: bool = True) -> Rows:
@@ -205,23 +210,24 @@ class ClientStore:
 
         Without `copy`, the rows must not be modified, and are valid until they are written again.
         """
-        positions = (
-            ids[(ids >= self.clients.start) & (ids < self.clients.stop)] - self.clients.start
-        )
+        in_range = (ids >= self.clients.start) & (ids < self.clients.stop)
+        positions = ids[in_range] - self.clients.start
         result = {}
         for name in self.shared if names is None else names:
             table = self.private.get(name)
-            if table is not None and len(stored := positions[table.present[positions]]):
-                result[name] = (
-                    stored + self.clients.start,
-                    (table.read if copy else table._view)(stored),
-                )
+            if table is None:
+                continue
+            with_row = positions[table.present[positions]]
+            if len(with_row):
+                values = table.read(with_row) if copy else table._view(with_row)
+                result[name] = with_row + self.clients.start, values
         return result
 
     def read(self, ids: np.ndarray, names: Sequence[str] | None = None, copy: bool = True) -> Block:
         """Return the given clients' parameters and state by name, with one array row per client.
 
-        A tensor that all of them share has a single row. `copy` is as in `rows`.
+        A tensor that all of them share has a single row. Without `copy`, the arrays must not be
+        modified, and are valid until these clients are written again.
         """
         return assemble(self.shared, ids, [self.rows(ids, names, copy)], names)
 
@@ -284,7 +290,7 @@ class PopulationPayload(Mapping[str, np.ndarray]):
         The store must contain all clients of the run.
         """
         payload = cls(len(store.clients), store.shared, store.shards)
-        payload.store = store
+        payload.store = store  # This fills the cached property, so that nothing is loaded again.
         return payload
 
     @classmethod
@@ -320,7 +326,9 @@ class PopulationPayload(Mapping[str, np.ndarray]):
             return {
                 name: np.require(value, requirements=["C", "W"]) for name, value in self.items()
             }
-        return self.from_store(store) if store.private else dict(self)
+        if store.private:  # The large state stays in the store, which may keep it on disk.
+            return self.from_store(store)
+        return dict(self)  # Every array is a broadcast view of one shared row.
 
     def __getitem__(self, name: str) -> np.ndarray:
         return broadcast(self.store.read(np.arange(self.clients), [name]), self.clients)[name]

@@ -50,18 +50,29 @@ def is_rising(seeds: Sequence[Curve]) -> bool:
     """
     if not seeds or min(len(x) for x, _ in seeds) < _MIN_EVALUATIONS:
         return False
-    rounds = seeds[0][0]
-    for x, _ in seeds[1:]:
-        rounds = np.intersect1d(rounds, x)
-    # The last half of training must contain enough evaluations that all seeds share.
-    if len(rounds) < _MIN_EVALUATIONS or rounds[-_MIN_EVALUATIONS] < max(1, rounds[-1] / 2):
+    window = _late_rounds(seeds)
+    if window is None:
         return False
-    window = rounds[rounds >= min(0.75 * rounds[-1], rounds[-_MIN_EVALUATIONS])]
-    values = np.unique([y[np.isin(x, window)] for x, y in seeds], axis=0)  # Repeats count once.
+    # `values` is (seeds, evaluations). Seeds with identical scores count once.
+    values = np.unique([y[np.isin(x, window)] for x, y in seeds], axis=0)
     blocks = np.array_split(np.arange(len(window)), min(_MAX_BLOCKS, len(window)))
     time = np.array([np.log2(window[block]).mean() for block in blocks])
     values = np.column_stack([values[:, block].mean(axis=1) for block in blocks])
     return _has_significant_slope(time - time.mean(), values - values.mean(axis=1, keepdims=True))
+
+
+def _late_rounds(seeds: Sequence[Curve]) -> NDArray[np.float64] | None:
+    """Return the window's rounds that all seeds have evaluated, or None if there are too few."""
+    rounds, _ = seeds[0]
+    for x, _ in seeds[1:]:
+        rounds = np.intersect1d(rounds, x)
+    if len(rounds) < _MIN_EVALUATIONS:
+        return None
+    last_round = rounds[-1]
+    latest_start = rounds[-_MIN_EVALUATIONS]  # A later start would leave too few evaluations.
+    if latest_start < max(1, last_round / 2):  # The window must lie in the last half of training.
+        return None
+    return rounds[rounds >= min(0.75 * last_round, latest_start)]
 
 
 def _has_significant_slope(time: NDArray[np.float64], values: NDArray[np.float64]) -> bool:
@@ -87,24 +98,34 @@ def _has_significant_slope(time: NDArray[np.float64], values: NDArray[np.float64
 def rising_rows(rounds: pd.DataFrame, runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     """Return the names of the summary table's rows whose score still rises at the last round.
 
-    The score is the objective if that is a version of the task's score, such as the local one.
+    `keys` are the settings by which the table distinguishes its rows.
     """
-    values = scores.round_scores(rounds)
+    curve_by_id = curves(rounds, _scores_to_test(rounds))
+    if max((len(x) for x, _ in curve_by_id.values()), default=0) < _MIN_EVALUATIONS:
+        return []
+    # `by_run` has one row per run. Its `name` and the varied settings identify a row of the table.
+    by_run, varied_keys = tables.compared_runs(rounds, keys, runs)
+    setting_keys = tables.setting_keys(varied_keys)  # without "method"
+    run_ids_by_row = by_run.groupby(["name", *setting_keys], dropna=False)["run_id"]
+    titles = []
+    for (name, *settings), run_ids in run_ids_by_row:
+        if is_rising([curve_by_id[run_id] for run_id in run_ids if run_id in curve_by_id]):
+            titles.append(_row_title(name, dict(zip(setting_keys, settings, strict=True))))
+    return titles
+
+
+def _scores_to_test(rounds: pd.DataFrame) -> pd.Series:
+    """Return the task's score in each round, or the variant of it that the sweep maximizes.
+
+    For example, a sweep may rank its runs by `accuracy_own_mean` instead of `accuracy_mean`.
+    """
+    task_scores = scores.round_scores(rounds)
     # The objective is the column by which the sweep ranks its runs; `sign` is 1 if it is maximized.
     objective = _objective.current(rounds)
-    versions = scores.columns_of(scores.primary_metrics(rounds)[0])
-    if objective and objective.sign > 0 and objective.column in {*versions} & {*rounds}:
-        values = rounds[objective.column].astype(float)
-    by_id = curves(rounds, values)
-    if max((len(x) for x, _ in by_id.values()), default=0) < _MIN_EVALUATIONS:
-        return []
-    by_run, keys = tables.compared_runs(rounds, keys, runs)
-    keys = tables.setting_keys(keys)
-    names = []
-    for (name, *settings), run_ids in by_run.groupby(["name", *keys], dropna=False)["run_id"]:
-        if is_rising([by_id[run_id] for run_id in run_ids if run_id in by_id]):
-            names.append(_row_title(name, dict(zip(keys, settings, strict=True))))
-    return names
+    variants = scores.columns_of(scores.primary_metrics(rounds)[0])
+    if objective and objective.sign > 0 and objective.column in {*variants} & {*rounds}:
+        return rounds[objective.column].astype(float)
+    return task_scores
 
 
 def _row_title(name: object, settings: Mapping[str, object]) -> str:

@@ -98,6 +98,7 @@ class Trial(tune.Trainable):
         output.ignore_write_errors()
         self._use_context(shared)
         self.shared_reference: Any = None
+        """Ray's object reference to `shared`, once a later stage of the sweep has replaced it."""
         self.pool: pools.Pool | None = None
         self.pool_key: tuple[Any, ...] = ()
         self.failed = False
@@ -126,14 +127,17 @@ class Trial(tune.Trainable):
         """Forget the previous trial, and take the runs of the trial with this configuration."""
         import ray
 
+        # `setup` receives the context of the sweep's first stage. Trials of later stages bring a
+        # reference to their own.
         reference: Any = config.get("shared")
-        if reference != self.shared_reference:  # A later stage has begun.
+        if reference != self.shared_reference:
             self.shared_reference = reference
             context: Any = ray.get(reference)
             self._use_context(context)
         self.waiting: list[RunConfig] = list(config["runs"])
         """The trial's unfinished runs. The first is the current one."""
         self.restarted = bool(config.get("restarted"))
+        """Whether Tune has restarted this trial after an error."""
         self.scores: list[float] = []
         """The final scores of the trial's finished runs."""
         self.conclusive = True
@@ -175,13 +179,15 @@ class Trial(tune.Trainable):
         return self.pool
 
     def _load(self, config: RunConfig) -> Problem:
-        """Load the data that a search has chosen. Saved weights may exist only on the driver."""
+        """Load a problem that the driver has not shared, because a search chose its data."""
         import ray
 
+        # The weights file of a warm start may exist only on the driver. Take the weights from any
+        # shared problem whose `problem_key` contains their checksum.
         for key, reference in self.shared.problems.items():
             if config.warm_start and config.warm_start.sha256 in key:
-                sent: Problem = ray.get(reference)
-                return load_problem(config, sent.saved_weights)
+                shared_problem: Problem = ray.get(reference)
+                return load_problem(config, shared_problem.saved_weights)
         return load_problem(config)
 
     def _discard_workers(self, uses_ray: bool) -> None:
@@ -207,7 +213,7 @@ class Trial(tune.Trainable):
         which says nothing about the hyperparameters. Printed output goes to the run's log file.
         """
         config = self.waiting[0]
-        self.traceback = ""
+        self.traceback = ""  # `_advance` sets this if the run fails.
         try:
             with self.capture.active():
                 return self._advance(config)
@@ -222,7 +228,7 @@ class Trial(tune.Trainable):
     def _advance(self, config: RunConfig) -> dict[str, Any]:
         """Train a run up to its next evaluation. An error in the run ends it, but not the trial."""
         seed_index = len(self.scores)
-        metric = self.shared.metric or config.task.main_measure.mean
+        metric = self.shared.metric or config.task.main_measure.mean  # such as "accuracy_mean"
         status = "running"
         reason = ""
         rounds_before = 0
@@ -230,25 +236,22 @@ class Trial(tune.Trainable):
         try:
             if self.current is None:
                 self.current = self._start_run(config)
-                self.latest = math.nan
+                self.latest = math.nan  # the current run's most recent score
             run = self.current
             rounds_before = run.committed
             if not run.done:
                 run.advance()
-            score = run.last().get(metric)
-            if score is not None and not math.isnan(score):
-                self.latest = float(score)
-            elif score is not None and run.done:  # an undefined final score ranks last
-                self.latest = math.nan
+            self._update_latest(run, metric)
             reached = run.committed
             if run.done:
                 status = "completed"
         except (RayError, pools.WorkerStartError):  # a node was lost; Tune reschedules the trial
             raise
-        except RUN_ERRORS as error:
+        except RUN_ERRORS as error:  # these have a complete message for the user
             reason = str(error)
             status = "diverged" if isinstance(error, DivergedError) else "failed"
             self.traceback = traceback.format_exc() if status == "failed" else ""
+            # The other errors, such as a lost worker, say nothing about the hyperparameters.
             self.conclusive &= isinstance(error, DivergedError | ClientFailedError)
         except Exception as error:  # retrying would raise it again
             self.traceback = traceback.format_exc()
@@ -258,14 +261,14 @@ class Trial(tune.Trainable):
 
         self.failed |= status == "failed"
         value = self.shared.penalty if status in ("failed", "diverged") else self.latest
-        scores = [*self.scores, value]
+        scores_so_far = [*self.scores, value]
         has_ended = status != "running"
         if has_ended:
             self.scores.append(value)
             self.current = None
             self.waiting.pop(0)
         return {
-            "score": sum(scores) / len(scores),
+            "score": sum(scores_so_far) / len(scores_so_far),
             "metric": metric,
             "latest": value,
             "run_id": config.run_id,
@@ -278,6 +281,19 @@ class Trial(tune.Trainable):
             "seed_index": seed_index,
             "done": has_ended and not self.waiting,
         }
+
+    def _update_latest(self, run: RoundOrchestrator, metric: str) -> None:
+        """Set `latest` to the run's current score, if it has one.
+
+        NaN counts only at the end of the run, so that an undefined final score ranks last.
+        """
+        score = run.last().get(metric)
+        if score is None:
+            return
+        if not math.isnan(score):
+            self.latest = float(score)
+        elif run.done:
+            self.latest = math.nan
 
     def cleanup(self) -> None:
         """Shut down the worker processes that train this trial's clients."""

@@ -4,6 +4,10 @@ An `Axis` is the range of one setting if it is `searched`, and otherwise a list 
 maps keys to one trial's values. A key such as `local.lr` starts with the slot of a component
 (`Part`), and `BASES` maps the slots to their base classes. `run.replace(changes, [])` ignores the
 settings that the run does not have.
+
+The default ranges come from the components (`_declared_axes`) or from a benchmark
+(`_benchmark_axes`). `_default_axes` drops the settings that the user has fixed, and
+`TuningSpace.around` adds the user's own ranges.
 """
 
 from __future__ import annotations
@@ -52,7 +56,8 @@ class TuningSpace(Space):
         axes = _default_axes(base, overrides, benchmark)
         # `offers` contains "lora" if the model is trained with LoRA.
         if "lora" in base.backbone.offers and any(key.startswith("lora.") for key in ranges):
-            # LoRA's options apply even if none is set. The default alpha, 0, stands for the rank.
+            # The run needs a `lora` component for these ranges to apply. Setting alpha to its
+            # effective value creates one; the default alpha, 0, stands for the rank.
             alpha = setting_value(base, "lora.alpha") or setting_value(base, "backbone.rank")
             base = base.replace({"lora.alpha": alpha})
         axes |= {key: axis for key, axis in ranges.items() if key in axes or has_setting(base, key)}
@@ -128,13 +133,17 @@ class TuningSpace(Space):
             low = _on_scale(axis, axis.low)
             high = _on_scale(axis, axis.high)
             position = _on_scale(axis, value)
-            margin = 0 if is_integer else EDGE * (high - low)
-            # Each end is (bound, distance of the value from it, sign of a step out of the range).
-            ends = ((axis.low, position - low, -1), (axis.high, high - position, 1))
-            for bound, distance, outward in ends:
-                beyond = (
-                    bound + outward if is_integer else math.nextafter(bound, outward * math.inf)
-                )
+            # `below` and `above` are the nearest values outside the range.
+            if is_integer:
+                margin = 0.0
+                below = axis.low - 1
+                above = axis.high + 1
+            else:
+                margin = EDGE * (high - low)
+                below = math.nextafter(axis.low, -math.inf)
+                above = math.nextafter(axis.high, math.inf)
+            for distance, beyond in ((position - low, below), (high - position, above)):
+                # `error` returns "" for a valid value.
                 if distance <= margin and not self.error({key: beyond}):
                     keys.append(key)
         return keys
@@ -170,7 +179,8 @@ def _default_axes(
 def _untuned_value(run: RunConfig, key: str) -> Any:
     """Return the value that the setting `key` has in effect, even if `run` lacks its component.
 
-    A 0 stands for the component's property `default_NAME`, if there is one.
+    The value 0 means "use the default" if the component has a property `default_NAME` for the
+    setting NAME. That property is then returned.
     """
     slot, _, name = key.partition(".")
     value = setting_value(run, key)
@@ -194,7 +204,8 @@ def _is_set_by_alias(run: RunConfig, overrides: Mapping[str, Any], key: str, axi
     }
     if not aliases or not axis.searched:
         return False
-    # If an alias sets `key`, it overwrites both bounds with the same value.
+    # Set `key` to each bound in turn and then apply the aliases. If one of them stands for `key`,
+    # it overwrites both bounds with the same value.
     values = set()
     for bound in (axis.low, axis.high):
         with_aliases = run.replace({key: bound}, []).replace(aliases, [])
@@ -261,17 +272,22 @@ def _declared_axes(run: RunConfig) -> Iterator[tuple[str, Axis]]:
             value = _untuned_value(run, key)
             if is_foreign and not _accepts_value(run, key, value):
                 continue  # The run cannot have the other component.
-            if not axis.searched:
-                # Applying a choice converts it to the setting's type.
-                choices = [
-                    setting_value(run.replace({key: choice}, []), key) for choice in axis.values
-                ]
-                axis = Axis(tuple(dict.fromkeys((value, *choices))))
-            elif type(value) in (int, float) and (value > 0 or not axis.log):
-                axis = replace(axis, low=min(axis.low, value), high=max(axis.high, value))
-            yield key, axis
+            yield key, _widen(axis, run, key, value)
+
+
+def _widen(axis: Axis, run: RunConfig, key: str, value: Any) -> Axis:
+    """Return the axis of the setting `key`, extended to include `value` if that is possible."""
+    if not axis.searched:
+        # Applying a choice converts it to the setting's type.
+        choices = [setting_value(run.replace({key: choice}, []), key) for choice in axis.values]
+        return Axis(tuple(dict.fromkeys((value, *choices))))
+    # A logarithmic range can include only positive numbers.
+    if type(value) in (int, float) and (value > 0 or not axis.log):
+        return replace(axis, low=min(axis.low, value), high=max(axis.high, value))
+    return axis
 
 
 def _accepts_value(run: RunConfig, key: str, value: Any) -> bool:
+    """Return whether a run stays valid when a search sets `key` to `value`."""
     space = Space({run.method: run}, {key: Axis((value,))})
     return not space.error({key: value})

@@ -23,12 +23,12 @@ from fedscale.local.ondemand import OnDemand
 from fedscale.part import Part, has_custom_hook
 from fedscale.updates._guarantee import _Hidden
 
+# The remedies that the placeholders' errors suggest.
 _OWN_DATA = (
     "use only the client's own, such as clients.data or "
     'clients.client_stats["samples"][clients.ids]'
 )
 _NO_DATA = "initialize the model without them"
-"""These two texts are the remedies that the placeholders' errors suggest."""
 
 
 def needs_isolation(part: Part, method: str, clients: Clients) -> bool:
@@ -43,14 +43,15 @@ def needs_isolation(part: Part, method: str, clients: Clients) -> bool:
 def own_data(clients: Clients) -> Clients:
     """Return a view of a single client that has no other client's samples or statistics."""
     stored = clients.data.stored
-    rows = clients.data.rows[0]
+    rows = clients.data.rows[0]  # The group has only this client.
     index = torch.from_numpy(rows)
     # `OnDemand` inputs are loaded only when they are indexed, so only their rows are narrowed.
     if isinstance(inputs := stored.inputs, OnDemand):
         inputs = replace(inputs, rows=inputs.rows[rows])
     else:
         inputs = inputs[index.to(inputs.device)]
-    data = CohortData(inputs, stored.labels[index.to(stored.labels.device)], [np.arange(len(rows))])
+    labels = stored.labels[index.to(stored.labels.device)]
+    data = CohortData(inputs, labels, [np.arange(len(rows))])  # The client has all of these rows.
     client_stats = {
         key: _OwnRow(key, values, clients.ids[0]) for key, values in clients.client_stats.items()
     }
@@ -58,7 +59,10 @@ def own_data(clients: Clients) -> Clients:
 
 
 def without_data(clients: Clients) -> Clients:
-    """Return a view of clients for creating their initial model, which gets no noise."""
+    """Return a view of clients that hides all data, for creating their initial model.
+
+    No privacy noise is added to that model, so it must not depend on any client's data.
+    """
     client_stats = {
         key: _Hidden(f'clients.client_stats["{key}"]', values.shape, _NO_DATA)
         for key, values in clients.client_stats.items()
@@ -70,11 +74,15 @@ def without_data(clients: Clients) -> Clients:
 
 
 def _restricted(clients: Clients, **members: Any) -> Clients:
-    """Return `clients` with other `members`, and with placeholders for the whole training set."""
+    """Return a copy of `clients` that hides the training set and its partition among clients.
+
+    `members` are further attributes to replace.
+    """
     for name in ("partition", "max_samples"):
         members[name] = _Hidden(f"clients.{name}", remedy=_OWN_DATA)
     dataset = replace(clients.dataset, train=_Hidden("clients.dataset.train", remedy=_OWN_DATA))
-    # Built-in code still reaches the whole training set through `_original`.
+    # Built-in code still reaches the whole training set through `_original`. `_unrestricted` is
+    # `clients` itself or, if that is already a restricted copy, its original.
     return replace(clients, **members, dataset=dataset, _original=clients._unrestricted)
 
 
@@ -87,9 +95,9 @@ class _OwnRow(_Hidden):
         self._client = client
 
     def __getitem__(self, index: Any) -> Any:
-        rows = index[0] if isinstance(index, tuple) else index
-        if isinstance(rows, slice):
-            rows = range(len(self))[rows]
-        if np.all(np.asarray(rows) == self._client):
+        client_ids = index[0] if isinstance(index, tuple) else index
+        if isinstance(client_ids, slice):
+            client_ids = range(len(self))[client_ids]
+        if np.all(np.asarray(client_ids) == self._client):
             return self._values[index]
-        return self._read()
+        return self._read()  # This raises the placeholder's error.

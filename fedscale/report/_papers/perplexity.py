@@ -25,15 +25,21 @@ def perplexity_by_bytes(rounds: pd.DataFrame, key: str = "method", **_: object) 
     final = _finals.until_best(progress(rounds)).groupby("run_id", observed=True).tail(1)
     if final.empty:
         raise ValueError(_NOTHING_TO_DRAW)
-    figure, panels = canvas(describe(final), shared=False)
+    figure, panels = canvas(describe(final), shared=False)  # Each panel has its own x axis.
+    perplexity_axes, accuracy_axes = panels
+
+    # Each name gets its own color and marker.
     groups = final.assign(name=run_names(final)).groupby("name", sort=False, observed=True)
-    styles = zip(cycle(COLORS_AND_STYLES), cycle("osD^v"))
-    for ((color, _style), marker), (name, runs) in zip(styles, groups, strict=False):
-        for axes, values in zip(panels, (runs["perplexity"], 100 * runs["score"]), strict=True):
-            axes.plot(runs["sent"], values, marker, color=color, label=name)
-    for axes, title in zip(panels, ("perplexity", "token accuracy (%)"), strict=True):
+    colors = cycle(color for color, _line_style in COLORS_AND_STYLES)
+    markers = cycle("osD^v")
+    for (name, runs), color, marker in zip(groups, colors, markers, strict=False):
+        perplexity_axes.plot(runs["sent"], runs["perplexity"], marker, color=color, label=name)
+        accuracy_axes.plot(runs["sent"], 100 * runs["score"], marker, color=color, label=name)
+
+    split = scores.split_name(final)  # such as "test" or "validation"
+    for axes, metric in zip(panels, ("perplexity", "token accuracy (%)"), strict=True):
         axes.set_xscale("symlog", linthresh=0.1)  # A method may send nothing.
         # The margins keep the markers at 0 and at the maximum inside the panel.
         axes.set_xlim(-0.03, 3 * max(1, final["sent"].max()))
-        axes.set(xlabel="MB sent by all clients", ylabel=f"{scores.split_name(final)} {title}")
-    return finish(figure, panels[0], "one point per seed", "")
+        axes.set(xlabel="MB sent by all clients", ylabel=f"{split} {metric}")
+    return finish(figure, perplexity_axes, title="one point per seed", note="")

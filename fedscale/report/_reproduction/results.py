@@ -79,20 +79,8 @@ class Results:
             if status in ("diverged", "failed")
         }
         finals = results._read_rounds(folder)
-        # Runs without rounds only form clusters.
-        if untrained := runs.loc[runs["rounds"] == 0, "run_id"].tolist():
-            clusters = reading.load(folder, "clusters", {"run_id": untrained})
-            for run_id, rows in clusters.groupby("run_id", observed=True):
-                scores = rows.set_index("S")["score"].rename_axis("number of clusters")
-                results.histories[str(run_id)] = scores.to_frame("best_clusters")
-        for item in experiments.paper.items:
-            for position in item.positions:
-                cell = experiments.cell(item, position)
-                for run_id in cell.run_ids.values():
-                    if statuses.get(run_id) == "completed" and run_id in results.histories:
-                        value = results._measure(cell, run_id, finals)
-                        stored = results.values.setdefault(run_id, {})
-                        stored[cell.quantity] = value if math.isfinite(value) else None
+        results._read_cluster_scores(folder, runs)
+        results._measure_cells(statuses, finals)
         return results
 
     def pending(self, items: Iterable[Item]) -> list[RunConfig]:
@@ -110,7 +98,7 @@ class Results:
 
     def failure(self, cell: Cell) -> str:
         """Return "diverged" or "failed" if one of a cell's runs did, and otherwise ""."""
-        # Any status sorts after "".
+        # In alphabetical order, "failed" takes precedence over "diverged", and both over "".
         return max(self.failures.get(run_id, "") for run_id in cell.run_ids.values())
 
     def curves(self, cell: Cell) -> list[pd.Series]:
@@ -119,6 +107,7 @@ class Results:
         return [self._curve(run_id, cell.measure) for run_id in ended]
 
     def _curve(self, run_id: str, column: str) -> pd.Series:
+        """Return the finite values in one column of a run's history."""
         values = self.histories[run_id][column].astype(float)
         return values[np.isfinite(values)]
 
@@ -130,9 +119,12 @@ class Results:
         rounds = reading.load(folder)
         rounds = rounds[rounds["run_id"].isin(declared)].copy()
         self.notes = _transport.notes(rounds[rounds["status"] == "completed"])
+
+        # Convert to the units of `MEASURES`: percent, and seconds per client.
         rounds[_PERCENTAGES] *= 100
         for name in ("train_seconds", "merge_seconds"):
             rounds[name] /= rounds["active_clients"].clip(lower=1)
+
         ended = rounds.loc[rounds["status"] != "running", ["run_id", "round", "cycle", *_FINALS]]
         for run_id, rows in ended.groupby("run_id", observed=True):
             x_axis = "cycle" if rows["cycle"].any() else "round"
@@ -141,7 +133,29 @@ class Results:
         finals["round_seconds"] = finals["train_seconds"] + finals["merge_seconds"]
         return {name: finals[name] for name in finals.columns}
 
+    def _read_cluster_scores(self, folder: str, runs: pd.DataFrame) -> None:
+        """Add the `histories` of the runs with `rounds=0`, which only form clusters."""
+        untrained = runs.loc[runs["rounds"] == 0, "run_id"].tolist()
+        if not untrained:
+            return
+        clusters = reading.load(folder, "clusters", {"run_id": untrained})
+        for run_id, rows in clusters.groupby("run_id", observed=True):
+            scores = rows.set_index("S")["score"].rename_axis("number of clusters")
+            self.histories[str(run_id)] = scores.to_frame("best_clusters")
+
+    def _measure_cells(self, statuses: Mapping[str, str], finals: Mapping[str, pd.Series]) -> None:
+        """Fill `values` from the completed runs of every cell, given each run's status."""
+        for item in self.experiments.paper.items:
+            for position in item.positions:
+                cell = self.experiments.cell(item, position)
+                for run_id in cell.run_ids.values():
+                    if statuses.get(run_id) == "completed" and run_id in self.histories:
+                        value = self._measure(cell, run_id, finals)
+                        run_values = self.values.setdefault(run_id, {})
+                        run_values[cell.quantity] = value if math.isfinite(value) else None
+
     def _measure(self, cell: Cell, run_id: str, finals: Mapping[str, pd.Series]) -> float:
+        """Return a cell's value in one run, which may be infinite or NaN."""
         if cell.measure == "cycles":
             return first_crossing(self._curve(run_id, "accuracy_averaged"), cell.threshold)
         if cell.measure == "best_clusters":
@@ -156,5 +170,6 @@ def first_crossing(curve: pd.Series, threshold: float) -> float:
     reached = np.flatnonzero(curve.round(9) >= threshold)
     if not len(reached):
         return math.inf
+    # Interpolate between the first point that reaches the threshold and its predecessor, if any.
     segment = curve.iloc[max(reached[0] - 1, 0) : reached[0] + 1]
     return float(np.interp(threshold, segment, segment.index))
