@@ -1,4 +1,8 @@
-"""Partition any dataset with a partitioner of Flower Datasets, without importing that package."""
+"""Partition any dataset with a partitioner of Flower Datasets, without importing that package.
+
+`class_for` creates a subclass of `FlowerPartition` around the user's partitioner. For each run, a
+copy of the partitioner gets a table of labels and sample indices, and divides its rows.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class FlowerPartition(Data):
     """The partition that a partitioner of Flower Datasets makes from the labels."""
 
     source: ClassVar[tuple[Any, ...]] = ()
-    """A one-element tuple with the partitioner, which has no dataset."""
+    """A one-element tuple with the user's partitioner, set by `make_component_class`."""
 
     def _partition_samples(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Partition:
         """Shuffle the samples with the run's seed, as `FederatedDataset` does, and divide them."""
@@ -33,11 +37,13 @@ class FlowerPartition(Data):
 
         order = seeds.stream(seed, "partition").permutation(len(labels))
         # The partitioner may ask for any of the usual names of a label column, so all are provided.
-        columns = dict.fromkeys(filter(None, [*LABELS, self.label]), labels[order])
+        label_names = filter(None, [*LABELS, self.label])
+        columns = dict.fromkeys(label_names, labels[order])
         partitioner = deepcopy(self.source[0])
         try:
             partitioner.dataset = Dataset.from_dict({**columns, _ROW: order})
             count = partitioner.num_partitions
+            # Slicing a Hugging Face dataset with `[:]` gives a dict of its columns.
             rows = [partitioner.load_partition(number)[:][_ROW] for number in range(count)]
         except (KeyError, ValueError) as error:
             raise ValueError(
@@ -65,7 +71,8 @@ def class_for(value: Any) -> type[Data] | None:
             f"data.partition={type(value).__name__}: the partitioner already has a dataset; pass "
             "it as data=partitioner to use that dataset, or pass a new partitioner"
         )
-    # The public `num_partitions` needs a dataset. A wrong default is reported when partitioning.
+    # The property `num_partitions` needs a dataset, so the count is read from the attributes. If
+    # that fails, `_partition_samples` later tells the user the right value of `data.clients`.
     count = getattr(value, "_num_partitions", None) or vars(value).get("num_partitions")
     # These class attributes make the partitioner's count the default of `data.clients`.
     clients_field = {"clients": count, "__annotations__": {"clients": Annotated[int, Field(ge=1)]}}

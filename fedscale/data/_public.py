@@ -22,6 +22,7 @@ def as_public_split(public: Dataset, dataset: Dataset, grey: bool) -> Split:
     """Return the training samples of `public` in the format of the clients' `dataset`.
 
     The labels of another dataset mean nothing to the model, so they become `NO_LABEL` or NaN.
+    With `grey`, colour images are converted to grayscale.
 
     Raises:
         ValueError: the samples are of a different kind or shape.
@@ -31,16 +32,14 @@ def as_public_split(public: Dataset, dataset: Dataset, grey: bool) -> Split:
     images = split.images
     shape = reference.images[0].shape[1:]
     if split.has_images and reference.has_images:
-        if {array.shape[1:] for array in images} != {shape}:  # The model resizes non-square ones.
+        if {array.shape[1:] for array in images} != {shape}:
+            # Squares also suit non-square client images, because the model resizes its inputs.
             images = tuple(resize_to_square(array, max(shape[:2])) for array in images)
         if grey and not split.grey:
             luma = (np.einsum("...c,c", array, _LUMA).round().astype(np.uint8) for array in images)
             images = tuple(np.repeat(array[..., None], 3, -1) for array in luma)
-    # Tokenized text, which has a vocabulary, is exempt from this comparison.
-    elif not dataset.vocabulary and (
-        (images[0].dtype, images[0].shape[1:]) != (reference.images[0].dtype, shape)
-        or public.preprocessing != dataset.preprocessing
-    ):
+    # Other samples cannot be converted. Only tokenized text, which has a vocabulary, may differ.
+    elif not dataset.vocabulary and not _have_same_format(public, dataset):
         raise ValueError(
             f"its samples do not have the shape and encoding of those in {dataset.name}; choose a "
             "matching dataset, or give a number of training samples to hold out"
@@ -51,3 +50,14 @@ def as_public_split(public: Dataset, dataset: Dataset, grey: bool) -> Split:
         targets = np.broadcast_to(missing, (len(split), *reference.targets.shape[1:]))
     labels = np.full(len(split), NO_LABEL)
     return replace(split, images=images, labels=labels, targets=targets, scale=reference.scale)
+
+
+def _have_same_format(public: Dataset, dataset: Dataset) -> bool:
+    """Return whether two datasets' samples have the same dtype, shape and preprocessing."""
+    first = public.train.images[0]
+    second = dataset.train.images[0]
+    return (
+        first.dtype == second.dtype
+        and first.shape[1:] == second.shape[1:]
+        and public.preprocessing == dataset.preprocessing
+    )

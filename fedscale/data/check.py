@@ -61,6 +61,7 @@ def domains(names: Sequence[str]) -> list[tuple[str, Domain]]:
                 domains.append((label, domain))
         else:
             source = SOURCES[name]
+            # A source on its own has no default training and test sizes, so both are 0.
             domains.append((name, Domain(name, source.classes, 0, 0, source.about)))
     return domains
 
@@ -79,11 +80,13 @@ def check(names: Sequence[str]) -> Iterator[CheckResult]:
 
 
 def _check_domain(label: str, domain: Domain) -> CheckResult:
-    is_bundled = domain.name not in SOURCES
-    folder = None if is_bundled else sources.find(domain.name)
-    if not is_bundled and folder is None:
+    """Verify one source dataset, and report the result under the display name `label`."""
+    if domain.name not in SOURCES:  # It is bundled, so it needs no download.
+        return _check_images(label, domain, folder=None)
+    folder = sources.find(domain.name)
+    if folder is None:
         return CheckResult(label, ok=False, text=f"missing: {sources.how_to_get(domain.name)}")
-    if folder is not None and SOURCES[domain.name].read is None:
+    if SOURCES[domain.name].read is None:  # Only image datasets have this reader.
         return _check_files(label, domain.name, folder)
     return _check_images(label, domain, folder)
 
@@ -96,7 +99,7 @@ def _check_files(label: str, name: str, folder: Path) -> CheckResult:
         text = problem
     elif algorithm:
         text = f"ok: {algorithm} verified"
-    elif SOURCES[name].rows:
+    elif SOURCES[name].rows:  # The published number of rows is known.
         text = "ok: size verified"
     else:
         text = "ok"
@@ -106,21 +109,22 @@ def _check_files(label: str, name: str, folder: Path) -> CheckResult:
 def _check_images(label: str, domain: Domain, folder: Path | None) -> CheckResult:
     """Read both splits of an image dataset. A bundled dataset has no `folder`."""
     problems: list[str] = []
-    splits = []
+    summaries = []
     for train in (True, False):
         try:
             images = catalogue.read(domain, train)
         except catalogue.DataUnavailableError as error:
             return CheckResult(label, ok=False, text=str(error))
-        size = domain.size(train)
-        text, incomplete = _describe_split(domain, train, images)
-        splits.append(text)
-        problems += incomplete
-        if shortage := catalogue.describe_shortage(domain, train, size, images):
+        needed = domain.size(train)  # The number of images that a run uses by default
+        summary, missing = _describe_split(domain, train, images)
+        problems += missing
+        if shortage := catalogue.describe_shortage(domain, train, needed, images):
             problems.append(shortage)
-        if not incomplete and (note := catalogue.describe_imbalance(domain, train, size, images)):
-            splits[-1] += f", of which a balanced subset has {note}"
-    text = f"{', '.join(splits)}; "
+        # Small classes are no failure, but they shrink the class-balanced subset of a run.
+        if not missing and (note := catalogue.describe_imbalance(domain, train, needed, images)):
+            summary += f", of which a balanced subset has {note}"
+        summaries.append(summary)
+    text = f"{', '.join(summaries)}; "
     if folder is None:
         text += "ships with fedscale and the packages it depends on"
     else:
@@ -162,6 +166,7 @@ def _verify_checksums(name: str, folder: Path) -> tuple[str, list[str]]:
     """Return the kind of a dataset's checksums ("" without any), and the files that fail them."""
     # A source's `kind` is the name under which its download is listed.
     known = checksums(SOURCES[name].kind)
+    # `known` maps file names to digests, and the first digest tells the hash function of all.
     algorithm = next(map(_algorithm, known.values()), "")
 
     def digest_of(file: str) -> str:

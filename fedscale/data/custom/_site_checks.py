@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import Iterator
 from itertools import combinations
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -34,6 +35,17 @@ _MAX_CODES = 4
 _RECORD_NUMBER = re.compile(
     r"(patient|subject|record|case|sample|mrn)[\W_]*(no|nr|number)?\.?", re.I
 )
+
+
+class _Findings(NamedTuple):
+    """The result of comparing one column across the sites."""
+
+    is_id: bool
+    """Whether the column numbers the rows or records."""
+    difference: str
+    """How two sites differ in their units or codes, or ""."""
+    distinct: list[frozenset[Any]]
+    """The values that occur at each site."""
 
 
 def dropped_clients_note(owners: np.ndarray, clients: np.ndarray) -> str:
@@ -90,17 +102,21 @@ def compare_sites(
 
 def _different_codes(values: dict[str, frozenset[str]]) -> str:
     """Describe two sites whose sets of values look like two codings of the same thing, or ""."""
-    # Each distinct set of values stands for the first site that has it. A subset of another
-    # site's values is label skew, not another coding.
-    sites = {codes: site for site, codes in reversed(values.items())}
-    codings = [codes for codes in reversed(sites) if not any(codes < other for other in sites)]
+    # Reversing makes the first site with a set of values overwrite the later ones.
+    site_with = {codes: site for site, codes in reversed(values.items())}
+    # A proper subset of another site's values is label skew, not another coding.
+    codings = [
+        codes for codes in reversed(site_with) if not any(codes < other for other in site_with)
+    ]
     if len(codings) > _MAX_CODINGS:
         return ""
     for first, second in combinations(codings, 2):
-        replaced = len(codings) == 2 and len(first) == len(second)  # as 0, 1 beside 1, 2
-        if max(len(first), len(second)) > 1 and (replaced or not first & second):
+        has_several_values = max(len(first), len(second)) > 1
+        is_recoded = len(codings) == 2 and len(first) == len(second)  # as 0, 1 beside 1, 2
+        if has_several_values and (is_recoded or first.isdisjoint(second)):
             return " but ".join(
-                f"{sites[codes]} has {join_first(sorted(codes), 4)}" for codes in (first, second)
+                f"{site_with[codes]} has {join_first(sorted(codes), 4)}"
+                for codes in (first, second)
             )
     return ""
 
@@ -117,37 +133,18 @@ def _compare_columns(samples: Samples, sites: dict[str, np.ndarray]) -> Iterator
     for column in samples.preprocessing.get("columns", ()):
         categories = column["categories"]
         if categories is None:
-            width = 1
-            values = {site: table[:, start] for site, table in tables.items()}
-            # Only a date column has an `origin`, and consecutive days are no row numbers.
-            is_id = column["origin"] is None and all(
-                _are_row_numbers(samples.items[rows, start]) for rows in sites.values()
-            )
-            distinct = [frozenset(numbers.tolist()) for numbers in values.values()]
-            if max(map(len, distinct)) > _MAX_CODES:
-                is_id |= bool(_RECORD_NUMBER.fullmatch(column["name"]))
-                difference = _different_units(values)
-            else:
-                codes = {site: _integers(numbers) for site, numbers in values.items()}
-                codes = {site: found for site, found in codes.items() if found}
-                difference = _different_codes(codes)
+            findings = _compare_numeric(column, start, samples, sites, tables)
+            start += 1
         else:
-            width = len(categories)
-            present = {}
-            for site, table in tables.items():
-                occurs = table[:, start : start + width].any(0)
-                present[site] = frozenset(np.compress(occurs, categories))
-            is_id = False
-            difference = _different_codes(present)
-            distinct = list(present.values())
-        start += width
+            findings = _compare_categorical(categories, start, tables)
+            start += len(categories)
 
-        is_constant_per_site = all(len(found) == 1 for found in distinct)
-        identifies_sites = is_constant_per_site and len(set(distinct)) == len(sites)
-        if is_id or identifies_sites:
+        is_constant_per_site = all(len(found) == 1 for found in findings.distinct)
+        identifies_sites = is_constant_per_site and len(set(findings.distinct)) == len(sites)
+        if findings.is_id or identifies_sites:
             identifiers.append(column["name"])
-        elif difference:
-            differences.append(f"{column['name']} ({difference})")
+        elif findings.difference:
+            differences.append(f"{column['name']} ({findings.difference})")
     if identifiers:
         yield (
             f"these columns identify rows or clients, but are used as features: "
@@ -156,6 +153,43 @@ def _compare_columns(samples: Samples, sites: dict[str, np.ndarray]) -> Iterator
     if differences:
         listed = join_first(differences)
         yield f"these columns may have other units or codes at some clients: {listed}"
+
+
+def _compare_numeric(
+    column: dict[str, Any],
+    feature: int,
+    samples: Samples,
+    sites: dict[str, np.ndarray],
+    tables: dict[str, np.ndarray],
+) -> _Findings:
+    """Compare the numeric column at the index `feature`, as a measurement or as a code.
+
+    `sites` has the indices of all of a site's `samples`, and `tables` the features of some of them.
+    """
+    values = {site: table[:, feature] for site, table in tables.items()}
+    is_date = column["origin"] is not None  # Consecutive days are no row numbers.
+    is_id = not is_date and all(
+        _are_row_numbers(samples.items[rows, feature]) for rows in sites.values()
+    )
+    distinct = [frozenset(numbers.tolist()) for numbers in values.values()]
+    if max(map(len, distinct)) > _MAX_CODES:
+        is_id |= bool(_RECORD_NUMBER.fullmatch(column["name"]))
+        return _Findings(is_id, _different_units(values), distinct)
+    codes = {site: _integers(numbers) for site, numbers in values.items()}
+    codes = {site: found for site, found in codes.items() if found}
+    return _Findings(is_id, _different_codes(codes), distinct)
+
+
+def _compare_categorical(
+    categories: list[str], start: int, tables: dict[str, np.ndarray]
+) -> _Findings:
+    """Compare the column whose one-hot features begin at the index `start` of each site's table."""
+    present: dict[str, frozenset[str]] = {}
+    for site, table in tables.items():
+        occurs = table[:, start : start + len(categories)].any(0)
+        present[site] = frozenset(np.compress(occurs, categories))
+    distinct = list(present.values())
+    return _Findings(is_id=False, difference=_different_codes(present), distinct=distinct)
 
 
 def _integers(values: np.ndarray) -> frozenset[str]:
@@ -178,7 +212,8 @@ def _different_units(columns: dict[str, np.ndarray]) -> str:
     low = min(varying, key=lambda site: varying[site].max())
     high = max(varying, key=lambda site: varying[site].min())
     gap = varying[high].min() - varying[low].max()
-    # Unless the ranges are far apart, compare the interquartile ranges.
+    # A gap that is wider than one of the two ranges suffices as evidence. Otherwise, `low` and
+    # `high` become the sites with the smallest and the largest interquartile range.
     if gap <= min(np.ptp(varying[low]), np.ptp(varying[high])):
         spreads = {}
         for site, values in varying.items():

@@ -102,7 +102,8 @@ def read_path(  # noqa: PLR0917 (released signature)
     settings = _Settings(label, text, masks, client, layout, natural)
     if os.path.isdir(place):
         train, test = _read_folder(files, settings)
-        return train.with_notes(unread_note(files, train.files | (test or train).files)), test
+        were_read = train.files | (test or train).files
+        return train.with_notes(unread_note(files, were_read)), test
     ending = delimited.file_extension(place)
     if ending in (".zip", ".tar", ".tgz"):
         return _read_archive(place, settings)
@@ -112,7 +113,8 @@ def read_path(  # noqa: PLR0917 (released signature)
     if ending == ".csv" and (names := _next_character.find_columns(place)):
         target = columns.find_column(names, [name_key(label)] if label else LABELS)
         _, _, character_column = names
-        if target == character_column or not (target or label or text):
+        has_other_use = target or label or text  # The file or a setting names a label or a text.
+        if target == character_column or not has_other_use:
             return _next_character.read_csv(place, names, client)
     if ending == text_files.EXTENSION and not label and text_files.is_prose(place):
         return text_files.read(files)
@@ -126,34 +128,35 @@ def read_path(  # noqa: PLR0917 (released signature)
 def _read_images(files: Sequence[File], settings: _Settings, layout: Layout | None) -> Tables:
     """Read images with their masks if the task is segmentation, and otherwise by their classes."""
     images = [file for file in files if file.name.lower().endswith(IMAGE_EXTENSIONS)]
-    is_segmentation = settings.masks
-    client = settings.client
+    if settings.masks:
+        return _read_segmentation(images, settings.client, layout)
     try:
-        pairs = read_pairs(images, client, layout)  # the splits, if the images have masks
+        with_masks = read_pairs(images, settings.client, layout)  # None if there are no masks
     except BadDataError:
-        if is_segmentation:
-            raise
-        pairs = None
-    if is_segmentation and not pairs:
-        folders = sorted({file.name.rpartition("/")[0] or "." for file in images})
-        raise BadDataError(
-            f"segmentation needs pairs such as images/a.jpg and masks/a.png, but the files are in "
-            f"{join_first(folders, 4)}; name the two folders images and masks, or link to them "
-            "under these names from a new folder"
-        )
-    if not (pairs and is_segmentation):
-        try:
-            train, test = image_folders.read(files, "", client, layout, settings.natural)
-        except BadDataError:
-            if pairs:  # The task's own check then asks for segmentation.
-                return pairs
-            raise
-        note = (
-            "every image has a mask of the same name, but the masks are read as samples; for "
-            "segmentation, set task.name=segmentation (data.masks=true in `fedscale data show`)"
-        )
-        return train.with_notes(note if pairs else ""), test
-    return pairs
+        with_masks = None
+    try:
+        train, test = image_folders.read(files, "", settings.client, layout, settings.natural)
+    except BadDataError:
+        if with_masks:  # The task's own check then asks for segmentation.
+            return with_masks
+        raise
+    note = (
+        "every image has a mask of the same name, but the masks are read as samples; for "
+        "segmentation, set task.name=segmentation (data.masks=true in `fedscale data show`)"
+    )
+    return train.with_notes(note if with_masks else ""), test
+
+
+def _read_segmentation(images: list[File], client: str, layout: Layout | None) -> Tables:
+    """Read images with their masks. Raise BadDataError if they do not form pairs."""
+    if with_masks := read_pairs(images, client, layout):
+        return with_masks
+    folders = sorted({file.name.rpartition("/")[0] or "." for file in images})
+    raise BadDataError(
+        f"segmentation needs pairs such as images/a.jpg and masks/a.png, but the files are in "
+        f"{join_first(folders, 4)}; name the two folders images and masks, or link to them "
+        "under these names from a new folder"
+    )
 
 
 def _select(files: Sequence[File], settings: _Settings, layout: Layout) -> list[File]:
@@ -201,24 +204,15 @@ def _read_folder(listed: Sequence[File], settings: _Settings) -> Tables:
     has_images = any(file.name.lower().endswith(IMAGE_EXTENSIONS) for file in chosen)
     others = [file for file in chosen if not file.name.lower().endswith(IMAGE_EXTENSIONS)]
 
-    def having(*extensions: str) -> list[File]:
-        return [file for file in others if delimited.file_extension(file.path) in extensions]
-
-    if leaf.is_dataset(having(".json"), beside_images=has_images):
-        return leaf.read(having(".json"), files, layout)
-    if has_images and label:
+    if leaf.is_dataset(_having(others, ".json"), beside_images=has_images):
+        return leaf.read(_having(others, ".json"), files, layout)
+    if has_images and label:  # A table holds the images' labels.
         return image_folders.read(files, label, client, layout, settings.natural)
     if has_images:
         return _read_images(files, settings, layout)
-    texts = having(text_files.EXTENSION)
-    # Tables are taken from the first of these that exists: CSV, Parquet or Arrow files; JSON Lines
-    # or .data files; JSON files; or .txt files if a label column is named.
-    secondary = (*table_files.JSON_LINES, ".data")
-    tables = having(*secondary) or having(".json")
-    if len(texts) > len(tables) and not label:  # the tables only describe the texts
-        tables = []
-    tables = having(*TABLE_EXTENSIONS) or tables or (texts if label else [])
-    arrays = having(".npz") or having(".npy")
+    texts = _having(others, text_files.EXTENSION)
+    tables = _choose_tables(others, texts, label)
+    arrays = _having(others, ".npz") or _having(others, ".npy")
     if not (tables or arrays or texts):
         return image_folders.read(chosen, label)  # Its error describes what the folder contains.
     try:
@@ -227,9 +221,26 @@ def _read_folder(listed: Sequence[File], settings: _Settings) -> Tables:
         if len(texts) >= max(len(arrays), 1):
             return text_files.read(chosen, client, layout, settings.natural)
     except BadDataError:
-        if not arrays or tables != having(".json"):  # A JSON file may only describe the arrays.
+        # The JSON files, or the texts in a folder without any, may only describe the arrays.
+        may_describe_arrays = arrays and tables == _having(others, ".json")
+        if not may_describe_arrays:
             raise
     return _array_folders.read_folder(arrays, label, client, layout)
+
+
+def _choose_tables(files: list[File], texts: list[File], label: str) -> list[File]:
+    """Return the files to read as tables, given the .txt files among them as `texts`."""
+    # The first of these groups that exists is used: CSV, Parquet or Arrow files; JSON Lines or
+    # .data files; JSON files; or .txt files if a label column is named.
+    secondary = _having(files, *table_files.JSON_LINES, ".data") or _having(files, ".json")
+    if len(texts) > len(secondary) and not label:  # These tables only describe the texts.
+        secondary = []
+    return _having(files, *TABLE_EXTENSIONS) or secondary or (texts if label else [])
+
+
+def _having(files: list[File], *extensions: str) -> list[File]:
+    """Return the files that have one of the extensions."""
+    return [file for file in files if delimited.file_extension(file.path) in extensions]
 
 
 def _read_archive(place: str, settings: _Settings) -> Tables:
