@@ -64,7 +64,8 @@ def load(
     has_code = any(name.endswith(".code") for name in records.columns)
     evaluation_keys = [key for key in ("eval_every", "data.eval_size") if key in records.columns]
     evaluation_varies = (records[evaluation_keys].nunique() > 1).any()
-    if replaced or not (has_code or evaluation_varies):
+    may_have_reruns = has_code or evaluation_varies
+    if replaced or not may_have_reruns:
         return records
     content = files.read_bytes(path_or_uri, PREFERRED)
     runs = drop_superseded(
@@ -82,10 +83,16 @@ def prefer_code(folder: Place, configs: Iterable[str]) -> None:
         folder: The sweep's folder.
         configs: JSON configurations of the sweep's runs.
     """
-    if codes := sorted({code for c in configs for code in (RerunKey.of(c).code, _evaluation(c))}):
-        content = files.read_bytes(folder, PREFERRED)
-        earlier = [code for code in (json.loads(content) if content else ()) if code not in codes]
-        files.write_bytes(folder, PREFERRED, json.dumps(earlier + codes).encode())
+    # A version is a string that describes either a run's code hashes or its evaluation settings.
+    versions: set[str] = set()
+    for config in configs:
+        versions.update((RerunKey.of(config).code, _evaluation(config)))
+    if not versions:
+        return
+    content = files.read_bytes(folder, PREFERRED)
+    saved = json.loads(content) if content else ()
+    earlier = [version for version in saved if version not in versions]
+    files.write_bytes(folder, PREFERRED, json.dumps(earlier + sorted(versions)).encode())
 
 
 def drop_superseded(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.DataFrame:
@@ -101,19 +108,23 @@ def drop_superseded(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.D
     """
     import pandas as pd
 
-    keys = pd.DataFrame(map(RerunKey.of, runs["config"]), runs.index, RerunKey._fields)
-    # `preferred` lists both code hashes and evaluation settings; -1 below means unlisted.
-    priority = {code: number for number, code in enumerate(preferred)}
+    # `kept` has the index of `runs`, and the columns "settings", "seed" and "code".
+    kept = pd.DataFrame(map(RerunKey.of, runs["config"]), runs.index, RerunKey._fields)
+    # A more recently used version has a higher rank, and an unlisted one gets -1 below.
+    rank = {version: number for number, version in enumerate(preferred)}
+
     # First, keep only the most recently used code for each combination of settings.
-    keys = keys.assign(used=keys["code"].map(priority).fillna(-1), start=runs["start"])
-    keys = keys.sort_values(["used", "start"], kind="stable")
-    keys = keys[keys["code"] == keys.groupby("settings")["code"].transform("last")]
+    kept = kept.assign(code_rank=kept["code"].map(rank).fillna(-1), start=runs["start"])
+    kept = kept.sort_values(["code_rank", "start"], kind="stable")
+    kept = kept[kept["code"] == kept.groupby("settings")["code"].transform("last")]
+
     # Then keep one run per settings and seed. The preferred one sorts last.
-    complete = runs["status"].eq("completed").reindex(keys.index)
-    evaluation_priority = runs["config"].map(lambda text: priority.get(_evaluation(text), -1))
-    keys = keys.assign(complete=complete, asked=evaluation_priority)
-    keys = keys.sort_values(["complete", "asked", "start"], kind="stable")
-    return runs[runs.index.isin(keys.drop_duplicates(["settings", "seed"], keep="last").index)]
+    complete = runs["status"].eq("completed").reindex(kept.index)
+    evaluation_rank = runs["config"].map(lambda text: rank.get(_evaluation(text), -1))
+    kept = kept.assign(complete=complete, evaluation_rank=evaluation_rank)
+    kept = kept.sort_values(["complete", "evaluation_rank", "start"], kind="stable")
+    kept = kept.drop_duplicates(["settings", "seed"], keep="last")
+    return runs[runs.index.isin(kept.index)]
 
 
 def _evaluation(config: str) -> str:

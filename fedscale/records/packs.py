@@ -9,7 +9,7 @@ of `runs` lists it. Until then its per-run files are authoritative, which makes 
 safe. `clean_up` removes the leftovers.
 
 The tables are `runs`, `rounds`, `clients` and `clusters`. A `Listing` holds a sweep's files by
-table: its `packs` by file name, and its per-run files (`run_files`).
+table: its `packs` by file name, and its per-run files (`run_files`). `system` is the filesystem.
 """
 
 from __future__ import annotations
@@ -76,19 +76,23 @@ def pack(
         unpacked &= set(run_ids)
     if alone:
         for run_id in unpacked:
-            name = f"run-{run_id}.parquet"
-            ended = _read_finished(listing, [run_id])
-            earlier_status = ""
-            if ended and name in listing.packs["runs"]:
-                with suppress(DamagedFileError):  # it is replaced
-                    earlier_status = _status(read_file(system, "runs", listing.packs["runs"][name]))
-            if earlier_status == "completed" and _status(*ended[run_id]["runs"]) != "completed":
-                # Keep the completed attempt's pack, and discard the new results.
-                _remove(system, [f"{folder}/{LIVE}/{run_id}"])
-            else:
-                write_pack(system, folder, name, set(), ended)
+            _pack_alone(system, folder, listing, run_id)
         return len(unpacked)
     return Packer(listing).add(listing, unpacked) if unpacked else 0
+
+
+def _pack_alone(system: fs.FileSystem, folder: str, listing: Listing, run_id: str) -> None:
+    """Move a finished run into its own pack, unless only an earlier attempt there has completed."""
+    name = f"run-{run_id}.parquet"
+    ended = _read_finished(listing, [run_id])
+    earlier_status = ""
+    if ended and name in listing.packs["runs"]:
+        with suppress(DamagedFileError):  # A damaged pack is replaced.
+            earlier_status = _status(read_file(system, "runs", listing.packs["runs"][name]))
+    if earlier_status == "completed" and _status(*ended[run_id]["runs"]) != "completed":
+        _remove(system, [f"{folder}/{LIVE}/{run_id}"])  # Discard the new results.
+    else:
+        write_pack(system, folder, name, set(), ended)
 
 
 class Packer:
@@ -100,11 +104,13 @@ class Packer:
     def __init__(self, listing: Listing) -> None:
         self.system = listing.system
         self.folder = listing.folder
-        before = members(listing)
-        self.packed = set[str]().union(*before.values())
-        self.number = last_number(before)
-        self.last = before.get(f"pack-{self.number:05d}.parquet", set())
-        """The runs in the pack with the highest number."""
+        runs_by_pack = members(listing)
+        self.packed = set[str]().union(*runs_by_pack.values())
+        """The IDs of the runs in all packs."""
+        self.number = last_number(runs_by_pack)
+        """The number of the last pack, to which runs are appended."""
+        self.last = runs_by_pack.get(f"pack-{self.number:05d}.parquet", set())
+        """The IDs of the runs in that pack."""
 
     def add_live(self, run_ids: Collection[str]) -> int:
         """Pack the finished runs among `run_ids` without listing the files of any other run."""
@@ -115,8 +121,8 @@ class Packer:
         # A killed process may have packed these runs without deleting their per-run files.
         _remove(self.system, (f"{self.folder}/{LIVE}/{run_id}" for run_id in run_ids & self.packed))
         ended = _read_finished(listing, sorted(run_ids - self.packed))
-        # Start a new pack if there is none yet or the last one is full.
-        if ended and not 0 < len(self.last) < SIZE:
+        needs_new_pack = not self.last or len(self.last) >= SIZE
+        if ended and needs_new_pack:
             self.number += 1
             self.last = set()
         write_pack(self.system, self.folder, f"pack-{self.number:05d}.parquet", self.last, ended)
@@ -138,7 +144,9 @@ def write_pack(
     their results. `there` holds the IDs of the runs to keep from the existing files; any other rows
     were left by an interrupted write and are dropped.
     """
-    for table in ORDER if ended else ():
+    if not ended:
+        return 0
+    for table in ORDER:
         path = f"{folder}/{table}/{name}"
         rows = [part for run in ended.values() for part in run[table]]
         with files.as_store_error(path):
@@ -164,6 +172,7 @@ def _read_finished(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows
                 by_run[file.run_id][table].append(file)
 
     def rows(run_id: str) -> Rows:
+        """Return a run's results, or {} if it is to be skipped."""
         try:
             tables = {
                 table: [
@@ -280,6 +289,7 @@ def unpack_run(
             run_rows = with_run_id(
                 run_rows, pa.array([name] * len(run_rows)).cast(run_rows["run_id"].type)
             )
+        # The name of a file with per-round rows states its first and last round.
         rounds = (1, pc.max(run_rows["round"]).as_py()) if "round" in ROW_KEYS[table] else ()
         write(system, f"{folder}/{file_name(table, *rounds)}", run_rows)
 

@@ -5,8 +5,9 @@ gives each row a `Note`, and `write` turns the notes into marks and footnotes su
 FedAvg: ᵃ 2.0 times the bytes." A summary table, which has one row per configuration, carries its
 notes in columns: `add_columns` stores them and `from_columns` reads them back.
 
-A reference is a run that the sweep declares as a baseline; only references have a `label`. Stored
-baselines are results that come with a benchmark and were not trained in this sweep.
+The baseline is the row with which the others are compared. A reference is a run that the sweep
+declares as one. `of_baselines` is named after something else: the stored results of a benchmark,
+which it marks like any other table.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ class Note(NamedTuple):
     text: str = ""
     """Such as "2.0 times the gradient computations; ignores weight decay"; "" for an equal row."""
     baseline: str = ""
+    """The printed name of the baseline; "" if the row's effort equals that of the baseline."""
     is_measured: bool = True
+    """Whether the effort of the row's runs was measured."""
 
 
 def compare(
@@ -69,9 +72,9 @@ def compare(
     for row, runs in rows.items():
         parts = [*_effort.differences(runs, rows[baseline], shown)]
         compared_with = baseline_title if parts else ""
-        # A row that ignores a condition is marked even if it is the baseline, or has none.
-        if conditions := _effort.ignored(runs):
-            parts.append(f"ignores {' and '.join(conditions)}")
+        # A row that ignores a shared setting, such as weight decay, is marked in any case.
+        if ignored := _effort.ignored(runs):
+            parts.append(f"ignores {' and '.join(ignored)}")
         notes[row] = Note("; ".join(parts), compared_with, _effort.is_measured(runs))
     return notes
 
@@ -82,8 +85,9 @@ def across_columns(notes: Mapping[str, Note]) -> Note:
     for title, note in notes.items():
         titles_by_note.setdefault(Note(note.text, note.baseline), []).append(title)
     is_measured = all(note.is_measured for note in notes.values())
-    if len(titles_by_note) < 2:
-        return next(iter(titles_by_note), Note())._replace(is_measured=is_measured)
+    if len(titles_by_note) < 2:  # All columns agree.
+        common = next(iter(titles_by_note), Note())
+        return common._replace(is_measured=is_measured)
     texts = [
         f"{note.text} ({', '.join(titles)})" for note, titles in titles_by_note.items() if note.text
     ]
@@ -125,7 +129,7 @@ def of_baselines(
     """Return the marked name of each stored method of a benchmark, and the footnotes."""
     rounds = _baselines.as_table(stored, "rounds")
     runs = _baselines.as_table(stored, "runs")
-    # "best" has one entry per tuning trial.
+    # A selection is a method's tuning result, whose list "best" has one entry per trial.
     counts = {name: len(selection["best"]) for name, selection in stored.selections.items()}
     trials = {run["run_id"]: counts.get(run["method"], 0) for run in stored.runs}
     rows: dict[str, list[Effort]] = {name: [] for name in stored.scores}
@@ -164,7 +168,7 @@ def as_columns(notes: Sequence[Note]) -> dict[str, list[Any]]:
 
 def from_columns(table: pd.DataFrame) -> list[Note]:
     """Return the note of each row of a summary table to which `add_columns` was applied."""
-    is_measured = table.attrs.get(MEASURED, True)
+    is_measured = table.attrs.get(MEASURED, True)  # The value of all rows, if there is no column
     return [
         Note(row.get(NOTE, ""), row.get(BASELINE, ""), row.get(MEASURED, is_measured))
         for row in table.filter(["name", NOTE, BASELINE, MEASURED]).to_dict("records")
@@ -180,11 +184,12 @@ def add_columns(
 ) -> None:
     """Add the rows' notes to a summary table of the results.
 
-    A row is compared within the group of conditions in which its score is compared.
+    The effort of a row is compared with the same rows as its score is.
 
     Args:
         table: The result of `sweep_table`, or a table whose columns include some of its keys.
-        rounds, runs, keys: As in `sweep_table`.
+        rounds, runs: The sweep's result tables, with one row per round and per run.
+        keys: The names of the settings that distinguish configurations.
         trials: The number of tuning trials behind each tuned run, by run ID.
     """
     if table.empty:
@@ -195,13 +200,14 @@ def add_columns(
     # These columns identify a row, both in `table` and in `by_run`, which has one row per run.
     index = [name for name in ("reference", "name", *keys) if name in table]
     notes: dict[Position, Note] = {}
-    for group, baseline in differences.comparisons(by_run, keys):
+    for group, baseline_runs in differences.comparisons(by_run, keys):
         rows: dict[Position, list[Effort]] = {}
         for row, run_id in zip(_positions(group, index), group["run_id"], strict=True):
             row_efforts = rows.setdefault(row, [])
             if run_id in efforts:
                 row_efforts.append(efforts[run_id])
-        declared = _positions(baseline[baseline["reference"]], index)
+        # Without a reference, `compare` chooses the baseline itself.
+        declared = _positions(baseline_runs[baseline_runs["reference"]], index)
         reference = declared[0] if declared else None
         notes |= compare(rows, reference, title=partial(_title, index, rows), shown=keys)
     in_order = [notes.get(row, Note()) for row in _positions(table, index)]

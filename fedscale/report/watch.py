@@ -30,6 +30,8 @@ from fedscale.tasks import measures
 BARS = "▁▂▃▄▅▆▇█"
 MAX_ROWS = 8
 """Maximum number of rows in each status table."""
+_NEVER = "9"
+"""A time that follows every date, because ISO dates are compared as text."""
 
 
 def watch(results: files.Place, names: Sequence[str], every: float, once: bool) -> None:
@@ -62,7 +64,7 @@ def render_status(results: files.Place, names: Sequence[str]) -> RenderableType:
 def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     """Return a sweep's run counts and its running, best and failed runs, ready to print."""
     runs = load(place, "runs")
-    # `replaced` also includes runs that a rerun has superseded.
+    # `replaced=True` also includes runs that a rerun has superseded.
     rounds = load(place, replaced=True)
     running = load(place, "runs", {"status": "running"}, replaced=True)
     plan = _plan(place)
@@ -79,20 +81,38 @@ def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     parts: list[RenderableType] = [Text(f"{name}: {len(runs)}{planned} runs: {counts}{remaining}")]
 
     evaluated = rounds.assign(score=scores.round_scores(rounds)).dropna(subset="score")
-    listed = {"running" if is_active else "unfinished": running}
-    listed |= _best_runs(place, runs, rounds, evaluated)
+    runs_by_title = {"running" if is_active else "unfinished": running}
+    runs_by_title |= _best_runs(place, runs, rounds, evaluated)
+    parts += _run_tables(runs_by_title, runs, rounds, evaluated)
+
+    for _, run in runs[runs["status"].isin(["failed", "diverged"])].tail(MAX_ROWS).iterrows():
+        parts.append(Text(f"{run['run_id']}: {run['status']}: {run['reason']}"))
+    return parts
+
+
+def _run_tables(
+    runs_by_title: dict[str, pd.DataFrame],
+    runs: pd.DataFrame,
+    rounds: pd.DataFrame,
+    evaluated: pd.DataFrame,
+) -> list[RenderableType]:
+    """Return a table of progress and scores for each non-empty group in `runs_by_title`.
+
+    `runs` and `rounds` cover the whole sweep, and `evaluated` holds the rounds that have a `score`.
+    """
     keys = varying_keys(runs)[:3]  # More settings would not fit a terminal.
     score_heading = " or ".join(map(scores.title, scores.primary_metrics(runs)))
     curves = evaluated.groupby("run_id")["score"].agg(list)
     last_rounds = rounds.groupby("run_id")["round"].max()
-    for title, chosen in listed.items():
+    tables: list[RenderableType] = []
+    for title, chosen in runs_by_title.items():
         if len(chosen) == 0:
             continue
         more = f" ({len(chosen) - MAX_ROWS} more)" if len(chosen) > MAX_ROWS else ""
         headings = ["run", *keys, "round", score_heading, "curve"]
         table = Table(*headings, title=title + more, caption=Text(_subsets.caption(chosen)))
         for _, run in chosen.head(MAX_ROWS).iterrows():
-            curve = curves.get(run["run_id"], [])
+            curve = curves.get(run["run_id"], [])  # The run's score at each evaluation
             add_row(
                 table,
                 run["run_id"],
@@ -102,11 +122,8 @@ def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
                 scores.format_score(measures.score(dict(run)), curve[-1]) if curve else "–",
                 sparkline(curve),
             )
-        parts.append(table)
-
-    for _, run in runs[runs["status"].isin(["failed", "diverged"])].tail(MAX_ROWS).iterrows():
-        parts.append(Text(f"{run['run_id']}: {run['status']}: {run['reason']}"))
-    return parts
+        tables.append(table)
+    return tables
 
 
 def _best_runs(
@@ -118,6 +135,8 @@ def _best_runs(
     """
     with _objective.use(folder=place):
         objective = _objective.current(rounds)
+    # `ranking` has each run's result, signed so that higher is better. `until_best` drops the
+    # rounds after the best one of a run with early stopping.
     if objective and objective.column in rounds:
         finals = _finals.until_best(rounds).groupby("run_id")[objective.column].last()
         ranking = objective.sign * finals
@@ -126,11 +145,11 @@ def _best_runs(
         ranking = _finals.until_best(evaluated).groupby("run_id")["score"].last()
         suffix = ""
     done = runs.assign(score=runs["run_id"].map(ranking))[runs["status"] == "completed"]
-    tasks = scores.primary_metrics(runs)
+    metrics = scores.primary_metrics(runs)  # One per task, such as accuracy or perplexity
     best = {}
-    for task in tasks:
-        title = "best" if len(tasks) == 1 else f"best {task.title}"
-        of_task = done[scores.metric_names(done) == task.name]
+    for metric in metrics:
+        title = "best" if len(metrics) == 1 else f"best {metric.title}"
+        of_task = done[scores.metric_names(done) == metric.name]
         best[title + suffix] = of_task.nlargest(MAX_ROWS, "score")
     return best
 
@@ -158,7 +177,8 @@ def _plan(place: files.Place) -> dict[str, Any]:
 def _time_remaining(plan: dict[str, Any], runs: pd.DataFrame, rounds: pd.DataFrame) -> str:
     """Estimate a sweep's remaining time from its speed so far, as in "; about 5 min left"."""
     resumed = plan.get("begun", {})
-    since = plan.get("since", "9")  # Times are compared as text, and "9" follows every date.
+    since = plan.get("since", _NEVER)
+    # Only the rounds that were trained since the sweep last started show its speed.
     current_run_ids = {*runs.loc[runs["start"] >= since, "run_id"], *resumed}
     rounds_trained = int(rounds["run_id"].isin(current_run_ids).sum()) - sum(resumed.values())
     if rounds_trained <= 0:

@@ -47,7 +47,7 @@ def store(
 
     Args:
         benchmark: The benchmark. Its stored hyperparameters are not used.
-        methods: The methods, as in `Sweep`.
+        methods: The baselines, by name, as classes or in any other form that `Sweep` accepts.
         request: The number of trials, the seeds, and where to run and save the sweeps.
         command: The command to record.
         only: The methods to train, if the others keep their stored results.
@@ -55,6 +55,7 @@ def store(
     Raises:
         ConfigError: The input is invalid; no run has started.
     """
+    # `plan.sweep.methods` has the methods' names, and `plan.base` is the first one's configuration.
     plan = _plan(benchmark._without_stored(), methods, request, stage="baselines")
     _check_storable(benchmark, plan)
     methods_by_name = dict(zip(plan.sweep.methods, methods, strict=True))
@@ -76,17 +77,17 @@ def store(
             print(checks.describe(plan))
         return 0
 
-    stored = _collect(plan, benchmark, command)
+    results = _collect(plan, benchmark, command)
     if earlier_results:
-        stored = _kept_baselines.merge(earlier_results, stored, methods=list(methods_by_name))
+        results = _kept_baselines.merge(earlier_results, results, methods=list(methods_by_name))
     if request.tune:
         try:
-            stored = checks.add_controls(stored)
-            stored = checks.add_doubled_budget(stored)
-            stored = checks.add_second_searches(stored)
+            results = checks.add_controls(results)
+            results = checks.add_doubled_budget(results)
+            results = checks.add_second_searches(results)
         except _IncompleteError as error:
             return error.status
-    _baselines.write(str(benchmark.file.parent), benchmark.file.name, stored)
+    _baselines.write(str(benchmark.file.parent), benchmark.file.name, results)
     return 0
 
 
@@ -100,11 +101,15 @@ class _IncompleteError(Exception):
 
 @dataclass(frozen=True)
 class _Checks:
-    """The sweeps that show whether a ranking can be trusted. Each trains only what is not stored.
+    """The sweeps that show whether a ranking can be trusted.
+
+    Each `add_` method takes the results so far (`stored`), trains only what they lack, and returns
+    them with its additions. They already include some checks if `--only` has kept earlier results.
 
     Attributes:
-        sources: Each baseline as in `Sweep`, by name.
-        simplest: The untuned configuration of the first baseline.
+        sources: Each baseline as the user gave it, such as "fedavg" or a class, by its name.
+        request: The number of trials (`tune`), the seeds, and where to run the sweeps.
+        simplest: The untuned configuration of the first baseline, by convention the simplest one.
     """
 
     benchmark: Benchmark
@@ -134,9 +139,11 @@ class _Checks:
         if stored.controls:
             return stored
         notes = []
+        # A control is a `method` with `changes` to the experiment, and with its own starting values
+        # (`start`) and search `ranges`.
         steps = _controls.equal_steps(stored, self.simplest)
         for control in _controls.controls(self.simplest, stored.metric, steps):
-            # This control is a method of its own, FedAvg with label counts.
+            # FedAvg with label counts is the only control that is also a method of its own.
             if control.method == "fedavg_prior" and control.method in self.sources:
                 continue  # It already has a row as a baseline.
             print(f"control: {control.name}")
@@ -147,8 +154,7 @@ class _Checks:
                 notes.append(f"The control {control.name!r} cannot run here ({cause}).")
                 continue
             status = running.run(plan)
-            # No trial has succeeded, so there was no winner to test.
-            if plan.untested:
+            if plan.untested:  # `running.run` found no successful trial, and so nothing to test.
                 notes.append(f"The control {control.name!r} failed or diverged in every trial.")
             elif status:
                 raise _IncompleteError(status)
@@ -173,7 +179,7 @@ class _Checks:
     def add_doubled_budget(self, stored: Baselines) -> Baselines:
         """Train the simplest and the best method for twice as many rounds."""
         best = _baselines.best_method(stored.rows(stored.methods).scores, stored.mode)
-        checked = dict.fromkeys([self.simplest.method, best])
+        checked = dict.fromkeys([self.simplest.method, best])  # These may be the same method.
         doubled = dict(stored.doubled)
         if names := [name for name in checked if name not in doubled]:
             rounds = 2 * self.simplest.rounds
@@ -237,6 +243,7 @@ def _plan(benchmark: Benchmark, methods: Sequence[Any], request: Request, stage:
     if request.tune:
         name += "-tuned"
     sweep = Sweep(methods, name=name, tune=request.tune, benchmark=benchmark)
+    # Results record a benchmark's name as their `scale`.
     request = replace(request, scale=benchmark.name, benchmark=benchmark)
     plan = Plan.make(sweep, replace(request, objective=benchmark.objective))
     # This is the column of the task's usual score, such as `accuracy_mean`.

@@ -145,8 +145,28 @@ class Winners:
         winner = self._winner_at(self.candidates(method, label), changes, swept)
         defaults = _preset_settings(winner, build)
         inherited = _differences(winner, defaults, changes)
+        self._omit_components(inherited, winner, given, defaults)
 
-        # The user's choice of components takes priority, and stored names must not load code.
+        # `classes` starts with the method's own class, which may be a subclass of the tuned one.
+        if tuned_class := classes.get(winner.settings["method"]):
+            own_class = next(iter(classes.values()))
+            for field, info in tuned_class.model_fields.items():
+                if own_class.model_fields[field].default != info.default:
+                    inherited.pop(f"algorithm.{field}", None)  # The subclass ablates this setting.
+        return inherited
+
+    def _omit_components(
+        self,
+        inherited: dict[str, Any],
+        winner: Winner,
+        given: Mapping[str, Any],
+        defaults: Mapping[str, Any],
+    ) -> None:
+        """Remove from `inherited` the components that the user has `given`, and the custom ones.
+
+        The stored name of a custom component must not load code. Raise ConfigError unless the user
+        or the preset, whose settings are `defaults`, supplies that component.
+        """
         for slot, base in BASES.items():
             key = selector_key(slot)
             part = given.get(slot)
@@ -165,20 +185,12 @@ class Winners:
                     )
                 del inherited[key]  # The benchmark supplies this component.
 
-        # `classes` starts with the method's own class, which may be a subclass of the tuned one.
-        if tuned_class := classes.get(winner.settings["method"]):
-            own_class = next(iter(classes.values()))
-            for field, info in tuned_class.model_fields.items():
-                if own_class.model_fields[field].default != info.default:
-                    inherited.pop(f"algorithm.{field}", None)  # The subclass ablates this setting.
-        return inherited
-
     def candidates(self, method: Any, label: str) -> list[Winner]:
         """Return the winners of the reference `label`, else of `method` or its nearest parent.
 
         There is one for each tuned condition. Raise ConfigError if there is none.
         """
-        names = list(_classes(method)) or [method]
+        names = list(_classes(method)) or [method]  # A built-in method is given by its name.
         if label:
             names.insert(0, label)
         by_name: dict[str, list[Winner]] = {}
@@ -206,9 +218,9 @@ class Winners:
 
         # If the new sweep varies a key of the tuned grid, but `changes` has no value for it yet,
         # the winner at any of its values will do.
-        any_will_do = any(
-            key not in changes and {key, selector_key(key)} & grid_keys for key in swept
-        )
+        # A swept key may be a slot, such as "merge", which is stored as "merge.name".
+        unset_keys = [key for key in swept if key not in changes]
+        any_will_do = any({key, selector_key(key)} & grid_keys for key in unset_keys)
         if len(matching) == 1 or (matching and any_will_do):
             return matching[0]
         listed = candidates[:_LISTED_CONDITIONS]
@@ -240,6 +252,7 @@ def _as_settings(changes: Mapping[str, Any]) -> dict[str, Any]:
 
 def _preset_settings(winner: Winner, build: Callable[[], RunConfig]) -> Mapping[str, Any]:
     """Return the settings of the preset that `build` returns, or {} if it cannot be built."""
+    # On a benchmark, the stored entry "overridden" lists the keys that the user changed.
     overridden = winner.settings.get("overridden", "").split()
     if "data.name" in overridden:  # The preset would download a dataset that the winner replaced.
         return {}
@@ -263,6 +276,7 @@ def _classes(method: Any) -> dict[str, Any]:
     overrides = _own_overrides(method)
     if not overrides:
         return {}
+    # The overrides hold either the class, under "algorithm.name", or an instance of it.
     algorithm_class = overrides.get("algorithm.name") or type(overrides["algorithm"])
     return {cls.__name__: cls for cls in algorithm_class.__mro__}
 
@@ -277,14 +291,14 @@ def _differences(
     # Flat settings omit an absent component, which an override calls "none".
     absent = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
     stored = {**absent, **winner.settings}
-    usual = {**absent, **defaults} if defaults else {}
+    preset = {**absent, **defaults} if defaults else {}  # Without a preset, everything differs.
 
     replaced_slots = set()
     for slot, base in BASES.items():
         selector = selector_key(slot)
-        if stored.get(selector) != usual.get(selector) or _is_custom(base, stored):
+        if stored.get(selector) != preset.get(selector) or _is_custom(base, stored):
             replaced_slots.add(slot)
-    if stored["data.name"] != usual.get("data.name") and "data.name" not in changes:
+    if stored["data.name"] != preset.get("data.name") and "data.name" not in changes:
         replaced_slots.add("data")
 
     differences = {}
@@ -292,7 +306,7 @@ def _differences(
         if key in _NOT_INHERITED or key.endswith(_COMPUTED):
             continue
         slot = key.partition(".")[0]
-        if value != usual.get(key) or key in winner.selection.chosen or slot in replaced_slots:
+        if value != preset.get(key) or key in winner.selection.chosen or slot in replaced_slots:
             differences[key] = value
     return differences
 

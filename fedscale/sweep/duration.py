@@ -1,9 +1,12 @@
 """Estimate a sweep's duration from saved runs, or by timing a few training steps.
 
+The three sources, in order of preference, are `_saved_durations`, `_from_image_timings` (constants
+for one model) and `_time_examples`. `_format_estimate` turns seconds per run into a message.
+
 A `Plan` lists a sweep's runs: `grid` holds (configuration, label) pairs, `space` the search space
 or None, and `every` the configurations that stand for all runs. `searched` counts the runs of a
 search, and `request` holds the options. A `Problem` is a run's loaded data and pretrained weights.
-The examples are one run per configuration, by `_cost_key`.
+The examples are one run per configuration, by `_cost_key`. `counted` iterates and prints progress.
 """
 
 from __future__ import annotations
@@ -57,6 +60,9 @@ _SAVED_RUNS_SLOWDOWN = 1.2
 _TIME_UNITS = ((86400, "days"), (3600, "hours"), (60, "minutes"))
 """The seconds in each larger unit, and its name."""
 
+_Timing = tuple[float, float]
+"""The estimated seconds of a run's set-up, and of all its rounds."""
+
 
 def preview(
     plan: Plan,
@@ -75,7 +81,7 @@ def preview(
     if plan.request.tune:
         lines = ["the estimate covers all trials and test runs; completed ones will be reused"]
     if missing := downloads.pending(pending or plan.every):
-        return [*lines, *missing, *_from_benchmark(plan, pending, max_parallel)]
+        return [*lines, *missing, *_from_image_timings(plan, pending, max_parallel)]
     if not pending and not plan.space:
         return [*lines, "nothing is left to run"]
     return [*lines, *_estimate_for_dry_run(plan, pending, max_parallel, load)]
@@ -91,12 +97,13 @@ def _estimate_for_dry_run(
     examples = _examples(plan, pending)
     seconds = {key: saved for key, saved in _saved_durations(plan).items() if key in examples}
     unknown = {key: run for key, run in examples.items() if key not in seconds}
+    # `source` says where `seconds` come from or, if there are none, why the timing has failed.
     source = FROM_SAVED_RUNS
     if unknown:
-        if from_benchmark := _from_benchmark(plan, pending, max_parallel):
-            return from_benchmark
+        if estimate := _from_image_timings(plan, pending, max_parallel):
+            return estimate
         source = "from earlier runs of other settings" if seconds else ""
-        if plan.address == "local" and BUDGET:
+        if plan.address == "local" and BUDGET:  # Steps can only be timed on this machine.
             from fedscale.engine.problems import load_problem
 
             timed, source_or_reason = _time_examples(unknown, load or load_problem)
@@ -113,7 +120,7 @@ def _estimate_for_dry_run(
 def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
     """Return a list with one message that estimates how long the sweep will take.
 
-    The estimate comes from saved runs or stored benchmark timings. Without either, return [].
+    The estimate comes from saved runs or the timings per image. Without either, return [].
     """
     pending = [config for config, _ in plan.grid]
     runs = _representative_runs(plan, pending)
@@ -122,22 +129,23 @@ def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
         seconds = _saved_durations(plan)
     if seconds and all(_cost_key(run) in seconds for run in counted(runs, "estimating time")):
         return [_format_estimate(plan, pending, seconds, FROM_SAVED_RUNS, max_parallel)]
-    return _from_benchmark(plan, pending, max_parallel)
+    return _from_image_timings(plan, pending, max_parallel)
 
 
-def _from_benchmark(
+def _from_image_timings(
     plan: Plan, pending: Sequence[RunConfig], max_parallel: float = math.inf
 ) -> list[str]:
     """Estimate the duration of a sweep that uses the `--scale pretrained` preset.
 
-    The estimate uses stored benchmark timings per image, so nothing is trained.
+    The estimate uses `TRAIN_SECONDS` and `FORWARD_SECONDS`, so nothing is trained. Return [] if
+    these do not apply to all runs, or if `--until` leaves the number of runs open.
     """
     if any(run.scale != "pretrained" for run in pending):
         return []
     examples = _examples(plan, pending)
     seconds = {}
     for key, run in examples.items():
-        if not _is_benchmarked(run):
+        if not _has_image_timings(run):
             continue
         if run.prompts.held:  # The number of trained soft prompts per client
             seconds[key] = TRAIN_SECONDS * _gradient_count(run)
@@ -148,7 +156,7 @@ def _from_benchmark(
     return [_format_estimate(plan, pending, seconds, "as measured on an AMD EPYC", max_parallel)]
 
 
-def _is_benchmarked(run: RunConfig) -> bool:
+def _has_image_timings(run: RunConfig) -> bool:
     """Return whether a run has the model for which the timings per image were measured."""
     if run.scale != "pretrained" or not run.prompts:
         return False
@@ -208,7 +216,7 @@ def _format_estimate(
     take the average of those durations.
     """
     run_counts = Counter(_cost_key(config) for config in counted(pending, "estimating time"))
-    if plan.space:  # assume that searched points cost as much as the examples
+    if plan.space:  # The search's runs are spread evenly over the examples that stand for it.
         only_searched = _examples(plan, pending).keys() - run_counts.keys()
         run_counts.update({key: plan.searched / len(only_searched) for key in only_searched})
     average = sum(seconds.values()) / len(seconds)
@@ -268,13 +276,16 @@ def _time_examples(
     pools.import_worker()  # The time limit must not interrupt this import.
     # Methods differ more in their cost than the settings of one method do, so the first example
     # of each method is timed before the others, and has a larger budget.
-    # The order is reversed so that a method's earlier examples overwrite its later ones.
-    first_keys = {run.method: key for key, run in reversed(examples.items())}.values()
-    timed: dict[str, tuple[float, float]] = {}
+    first_key_by_method: dict[str, str] = {}
+    for key, run in examples.items():
+        first_key_by_method.setdefault(run.method, key)
+    first_keys = first_key_by_method.values()
+    timed: dict[str, _Timing] = {}
     reason = ""
     spent = 0.0
     for key in sorted(examples, key=lambda key: key not in first_keys):
-        latest_start = FIRST_BUDGET / 2 if key in first_keys or not timed else BUDGET
+        has_priority = key in first_keys or not timed
+        latest_start = FIRST_BUDGET / 2 if has_priority else BUDGET
         if spent > latest_start:
             break
         started = None
@@ -298,17 +309,16 @@ def _time_examples(
     return _extrapolate(examples, timed), source
 
 
-def _time_run(run: RunConfig, problem: Problem, limit: float) -> tuple[float, float]:
+def _time_run(run: RunConfig, problem: Problem, limit: float) -> _Timing:
     """Return the estimated seconds of a run's set-up and of its rounds, within `limit` seconds."""
     from fedscale.sweep import _timing
 
-    with time_limit(limit):  # A third is a reserve, since a step's cost is unknown beforehand.
+    # The deadline leaves a third of the limit in reserve, since a step's cost is not known yet.
+    with time_limit(limit):
         return _timing.estimate(run, problem, deadline=time.perf_counter() + limit * 2 / 3)
 
 
-def _extrapolate(
-    examples: dict[str, RunConfig], timed: dict[str, tuple[float, float]]
-) -> dict[str, float]:
+def _extrapolate(examples: dict[str, RunConfig], timed: dict[str, _Timing]) -> dict[str, float]:
     """Return the seconds of the `timed` examples, and those of the others by their gradients."""
     seconds = {key: setup + rounds for key, (setup, rounds) in timed.items()}
     costs: dict[str, tuple[float, float]] = {}  # The set-up and one gradient, by method

@@ -88,22 +88,14 @@ def rule_table(
     If attacks ran at several strengths, each attack has one column, with each row's worst strength.
     """
     final = final_rounds(rounds)
+    # The selection is empty unless some attack ran at several strengths.
     worst_run_ids = _worst_case.select(rounds, rounds if runs is None else runs)
     if len(worst_run_ids):
         final = final[final["run_id"].isin(worst_run_ids)]
         final = final.assign(case=final["attack.name"].fillna("no attack"))
         key = "case"
     score = scores.primary_metrics(final)[0]
-    row_keys = ["merge.name"]
-    for name in varying_keys(final):  # A cell must not average different configurations.
-        if final.groupby([key, *row_keys], observed=True, dropna=False)[name].nunique().max() > 1:
-            row_keys.append(name)
-    rows = [", ".join(map(format_cell, row)) for row in final[row_keys].itertuples(index=False)]
-    table = final.assign(row=rows).pivot_table(
-        values=score.mean, index="row", columns=key, observed=True
-    )
-    # The columns in `order` come first.
-    table = table[[name for name in dict.fromkeys([*order, *table]) if name in table]]
+    table = _means_by_rule(final, score.mean, key, order)
     # The narrow second panel holds the colour bar.
     figure, (axes, bar) = canvas(describe(final), shared=False, widths=(40, 1))
     image = axes.imshow(score.factor * table.to_numpy(float), cmap="Blues", aspect="auto")
@@ -119,3 +111,24 @@ def rule_table(
     axes.grid(visible=False)
     figure.colorbar(image, cax=bar, label=split_label(score, final))
     return figure
+
+
+def _means_by_rule(
+    final: pd.DataFrame, score_column: str, key: str, order: Sequence[object]
+) -> pd.DataFrame:
+    """Return the mean score with a row per aggregation rule and a column per value of `key`.
+
+    The columns in `order` come first.
+    """
+    # A cell must not average different configurations, so a setting that varies within a cell
+    # becomes part of the row's name.
+    row_keys = ["merge.name"]
+    for name in varying_keys(final):
+        cells = final.groupby([key, *row_keys], observed=True, dropna=False)
+        if cells[name].nunique().max() > 1:
+            row_keys.append(name)
+    rows = [", ".join(map(format_cell, row)) for row in final[row_keys].itertuples(index=False)]
+    table = final.assign(row=rows).pivot_table(
+        values=score_column, index="row", columns=key, observed=True
+    )
+    return table[[name for name in dict.fromkeys([*order, *table]) if name in table]]

@@ -16,20 +16,21 @@ DECLARED = {
     for item in paper.items
     for claim in item.claims
 }
+"""Every claim with its paper and item, by the claim's ID."""
 
 
 def row(paper: Paper, item: Item, claim: Claim) -> dict[str, str]:
     """Describe a claim. It has no verdict, because that is computed from runs."""
+    # The first pair represents the claim.
     method_cell, rival_cell = claim.pairs[0]
     settings = paper.cell_settings(item, method_cell)
     is_single = len(claim.pairs) == 1
     method_value = item.published.get(method_cell)
-    rivals = [item.published[other] for _, other in claim.pairs if other in item.published]
-    rival_value = max(rivals) if len(rivals) == len(claim.pairs) else None
+    rival_value = _highest_rival_value(item, claim)
     measure = str(settings["measure"])
     unit = "accuracy %" if measure.startswith("accuracy") else measure
-    # The row states the most specific thing that the paper gives: a value, a lead or just the
-    # order.
+    # The row states the most specific thing that the paper gives: the method's value, else its lead
+    # over the rivals, else only which is better.
     if method_value is not None:
         claimed = f"{method_value:g}"
         if claim.lead is not None:
@@ -53,3 +54,9 @@ def row(paper: Paper, item: Item, claim: Claim) -> dict[str, str]:
         "verdict": "",
         "setting_tested": "",
     }
+
+
+def _highest_rival_value(item: Item, claim: Claim) -> float | None:
+    """Return the highest published value of the pairs' second cells, or None if one is missing."""
+    values = [item.published[rival] for _, rival in claim.pairs if rival in item.published]
+    return max(values) if len(values) == len(claim.pairs) else None
