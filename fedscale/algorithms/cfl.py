@@ -57,9 +57,11 @@ class CFL(fs.Algorithm):
     def initialize(self, server: fs.Server) -> None:
         """Start with one cluster, the root of the tree."""
         # `nodes` lists the tree, `node_of` maps a client's ID to its node's index (by default the
-        # root), and `scale` is the largest update norm so far. Every node has a "model". A leaf may
-        # have the "latest" (weight, update) by client. A split node has, for each client in the
-        # split, a unit update in "directions" and the index of its new node in "children".
+        # root), and `scale` is the largest update norm so far. A node is a dict with these keys:
+        #   "model": its state dict.
+        #   "latest": in a leaf under client sampling, each client's latest (weight, update).
+        #   "directions": after a split, the unit update of each client that took part in it.
+        #   "children": after a split, the index of the new node of each of those clients.
         server.state.update(nodes=[{"model": server.model.state_dict()}], node_of={}, scale=0.0)
 
     def broadcast(self, server: fs.Server, client_id: int) -> dict[str, Any]:
@@ -85,24 +87,21 @@ class CFL(fs.Algorithm):
             node = nodes[index]
             deltas = torch.stack([flat_change(update, node["model"]) for update in members])
             if "children" in node:
-                # These clients missed the split, so they follow the most similar update in it.
-                nearest = (deltas @ node["directions"].T).argmax(1).tolist()
-                for update, row in zip(members, nearest, strict=True):
-                    node_of[update.client_id] = node["children"][row]
+                _join_nearest_child(node, members, deltas, node_of)
                 continue
             # A round's weights sum to 1. Scaled to a mean of 1, they are comparable across rounds.
             latest = {
                 update.client_id: (update.weight * len(updates), delta)
                 for update, delta in zip(members, deltas, strict=True)
             }
-            # Under client sampling, the latest updates of absent clients count too.
-            if "all clients" not in server.config.regime.offers:
+            samples_clients = "all clients" not in server.config.regime.offers
+            if samples_clients:  # The latest updates of absent clients count too.
                 remembered = node.get("latest", {}).items()
                 absent = [(client, entry) for client, entry in remembered if client not in latest]
                 latest = dict(absent[-REMEMBERED:]) | latest
                 node["latest"] = latest
             self.split(state, node, latest, members)
-            if "children" not in node:
+            if "children" not in node:  # The cluster was not split.
                 node["model"] = _average_models(members)
 
         clusters = sum("children" not in node for node in nodes)
@@ -119,12 +118,14 @@ class CFL(fs.Algorithm):
         mean_norm = float((deltas.new_tensor(weights) @ deltas).norm()) / sum(weights)
         scale = max(state["scale"], max_norm)
         state["scale"] = scale
-        if len(ids) < 3 or mean_norm >= self.eps1 * scale or max_norm <= self.eps2 * scale:
+        cluster_still_moves = mean_norm >= self.eps1 * scale
+        all_clients_converged = max_norm <= self.eps2 * scale
+        if len(ids) < 3 or cluster_still_moves or all_clients_converged:
             return
 
         directions = F.normalize(deltas)
         # Single linkage minimizes the largest similarity α across the split. The distance between
-        # unit vectors is 2√((1 − α) / 2).
+        # unit vectors is 2√((1 − α) / 2), and `tree.dist` is that between the two sides.
         tree = to_tree(linkage(F.pdist(directions.cpu()).numpy(), "single"))
         if tree.dist / 2 <= self.gamma:
             return
@@ -133,12 +134,22 @@ class CFL(fs.Algorithm):
         # `pre_order` lists a subtree's leaves, which are rows of `directions`.
         for side in tree.left, tree.right:
             side_ids = [ids[row] for row in side.pre_order()]
-            state["node_of"] |= dict.fromkeys(side_ids, len(state["nodes"]))
+            child_index = len(state["nodes"])
+            state["node_of"] |= dict.fromkeys(side_ids, child_index)
             half = [present[client] for client in side_ids if client in present]
             state["nodes"].append({"model": _average_models(half) if half else node["model"]})
         node.pop("latest", None)
         node["directions"] = directions
         node["children"] = [state["node_of"][client] for client in ids]
+
+
+def _join_nearest_child(
+    node: dict[str, Any], members: list[fs.Update], deltas: Tensor, node_of: dict[int, int]
+) -> None:
+    """Move each client that missed the split of `node` to the side with the most similar update."""
+    nearest = (deltas @ node["directions"].T).argmax(1).tolist()
+    for update, row in zip(members, nearest, strict=True):
+        node_of[update.client_id] = node["children"][row]
 
 
 def _average_models(updates: list[fs.Update]) -> dict[str, Tensor]:

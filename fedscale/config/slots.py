@@ -179,13 +179,13 @@ def reconcile_task_and_data(task: Task, data: Data) -> tuple[Task, Data]:
     is_unread = data.labels_are is None and not data.sha256
     is_regression = task._target_type == "continuous"
     is_segmentation = task._target_type == "masks"
-    is_misread = (
-        is_regression and data.labels_are == "classes"
-    ) or is_segmentation != data.read_options.masks
+    has_wrong_labels = is_regression and data.labels_are == "classes"
+    is_misread = has_wrong_labels or is_segmentation != data.read_options.masks
     if is_unread or is_misread:
+        # `reading` returns settings that interpret the labels as the task requires.
         # Applying no overrides validates the settings again, which reads the data.
         data = apply_overrides(data.reading(is_regression, is_segmentation), Data, {})  # type: ignore[assignment]
-    if task == CLASSES and data.labels_are == "numbers":
+    if task == CLASSES and data.labels_are == "numbers":  # `CLASSES` is the default task.
         return Regression(), data
     return task, data
 
@@ -204,16 +204,21 @@ def resolve_component(slot: str, old: Part, value: Any) -> Part:
                     f'**{{"data.name": "{value}"}}'
                 )
             value = make_component(find_component_class(BASES[slot], value), {})
-        elif not isinstance(value, BASES[slot] | Mapping) or (
-            slot == "data" and _contains_data(value)
-        ):
-            # The value is an object of the user's, such as a module or a dataset.
+        elif _is_plain_object(slot, value):
+            # `settings_for` returns the overrides that make a component use the object.
             return apply_overrides(old, BASES[slot], BASES[slot].settings_for(value))
         return combine(old, fill_slot(slot, value))
     except ConfigError:
         raise
     except ValueError as error:
         raise ConfigError(str(error)) from None
+
+
+def _is_plain_object(slot: str, value: Any) -> bool:
+    """Return whether a value is an object such as a module, and not a component or its settings."""
+    if isinstance(value, BASES[slot] | Mapping):
+        return slot == "data" and _contains_data(value)
+    return True
 
 
 def _contains_data(value: Any) -> bool:
@@ -259,7 +264,7 @@ def check_columns(part: Part, settings: Iterable[str]) -> None:
         )
     taken = {*settings, *(name for schema in SCHEMAS.values() for name in schema.names)}
     taken -= set(OPTIONAL_SLOTS)  # Only their dotted keys are columns.
-    taken -= UNRESERVED_COLUMNS
+    taken -= UNRESERVED_COLUMNS  # Built-in columns whose names custom components may use too
     # A subclass may repeat the columns of its built-in bases.
     for cls in type(part).__mro__:
         if cls.__module__.startswith("fedscale."):

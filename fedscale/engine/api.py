@@ -154,6 +154,7 @@ class _Session:
         }
         return Run(
             **frames,
+            # A run without rounds has no checkpoint from which the caller could read its state.
             payload={} if config.total_steps else orchestrator.payload(),
             summary=record | orchestrator.last(),
             config=config,
@@ -199,34 +200,38 @@ def run(
     """
     if workers is not None:
         config = config.replace({"workers": workers})
-    elif config.own_parts:  # Custom code may have changed, and a new configuration hashes it again.
+    elif config.own_parts:
+        # The code of these custom components may have changed, and a copy hashes it again.
         config = config.replace({})
     cluster_address = sessions.resolve_for_run(config, address or "auto")
     gpu_share = sessions.preflight(config, cluster_address)
+    # The hashes of custom code, which are part of the run's ID, stay fixed while it runs.
     with fingerprint.pin_fingerprints(config.parts):
         return _run(config, cluster_address, gpu_share, results, on_measure)
 
 
 def _run(
-    config: RunConfig, place: str, gpu_share: float, results: str | None, on_measure: _OnMeasure
+    config: RunConfig, address: str, gpu_share: float, results: str | None, on_measure: _OnMeasure
 ) -> Run:
     # Import Ray or torch while the data loads.
     Thread(target=sessions.import_ray if config.uses_ray else pools.import_worker).start()
     problem = load_problem(config)
     check_partition(config, problem.dataset)
     sink = Sink() if results is None else Sink(files.absolute_path(results))
-    pool = _checked_pool(config, problem, gpu_share)
+    inline_pool = _check_model_and_make_inline_pool(config, problem, gpu_share)
     log_subset(config.data, problem.dataset)
     try:
-        if pool is not None:
-            return _run_inline(config, problem, pool, sink, on_measure)
+        if inline_pool is not None:
+            return _run_inline(config, problem, inline_pool, sink, on_measure)
         with tempfile.TemporaryDirectory(prefix="fedscale-") as scratch:
+            # Ray workers return their state through a checkpoint, which needs a folder even if the
+            # results are kept in memory.
             sink = replace(sink, scratch=scratch)
-            with sessions.session(place):
-                result = _run_on_ray(config, problem, place, sink, on_measure)
+            with sessions.session(address):
+                result = _run_on_ray(config, problem, address, sink, on_measure)
             return _with_saved_payload(result, sink)
     finally:
-        if sink.root:
+        if sink.root:  # This is the results folder, or "" for results in memory.
             with suppress(files.StoreError):  # Unpacked results remain readable.
                 # Compact the run's result files into a Parquet file of its own.
                 packs.pack(sink.root, sink.sweep, [config.run_id], alone=True)
@@ -248,8 +253,10 @@ def _run_inline(
         return replace(result, payload=state.load())
 
 
-def _checked_pool(config: RunConfig, problem: Problem, gpu_share: float) -> pools.InlinePool | None:
-    """Check the model; for a run without Ray, return a pool whose worker keeps that model."""
+def _check_model_and_make_inline_pool(
+    config: RunConfig, problem: Problem, gpu_share: float
+) -> pools.InlinePool | None:
+    """Check the model, and return an in-process pool that reuses it; None if the run uses Ray."""
     learner = check_model(config, problem)
     if config.uses_ray:
         return None
@@ -274,13 +281,13 @@ def _with_saved_payload(result: Run, sink: Sink) -> Run:
 
 
 def _run_on_ray(
-    config: RunConfig, problem: Problem, place: str, sink: Sink, on_measure: _OnMeasure
+    config: RunConfig, problem: Problem, address: str, sink: Sink, on_measure: _OnMeasure
 ) -> Run:
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    # Wait until the cluster at the address `place` has room for the workers.
-    gpu_share = capacity.admit(config, place)
+    # Wait until the cluster has room for the workers.
+    gpu_share = capacity.admit(config, address)
     strategy = None
     if "://" not in sink.root:  # The orchestrator must run on this node to write to a local folder.
         this_node = ray.get_runtime_context().get_node_id()
@@ -288,7 +295,7 @@ def _run_on_ray(
     actor = ray.remote(_Session).options(num_cpus=0, scheduling_strategy=strategy)
     pool = pools.make_pool(config, gpu_share, capacity.GROWTH_S)  # Workers start in the background.
     # Ray does not resolve a reference inside a tuple, so only the workers load the weights.
-    problem_ref = ray.put(problem.sent(capacity.max_node_count(place)))
+    problem_ref = ray.put(problem.sent(capacity.max_node_count(address)))
     # `problem.labels` is the dataset without its inputs, which suffices to partition it.
     session: Any = actor.remote(config, (problem_ref,), problem.labels, pool, sink)
 

@@ -50,6 +50,8 @@ class RunContext:
     Attributes:
         clients: the clients whose private state this worker stores.
         partition: the training samples of all M clients.
+        client_stats: statistics of all clients, such as their sample and label counts.
+        side_effects: detects state that custom components keep outside of checkpoints.
         dense: whether all of the worker's clients are processed at once instead of in small groups.
         held_out_samples: the inputs and targets of each evaluated client's held-out samples.
         initial_model: the parameters and buffers with which client 0 starts.
@@ -105,6 +107,7 @@ class RunContext:
     def chunks(self, ids: np.ndarray, row_bytes: int) -> list[np.ndarray]:
         """Split clients into groups that fit in memory, given `row_bytes` of state per client."""
         min_clients = getattr(self.learner, "min_clients", None)
+        # A `memory_scale` below 1 marks a small GPU, and inflating the rows shrinks its groups.
         # Groups do not grow on a large GPU, because their state also occupies main memory.
         row_bytes = int(row_bytes / min(1, devices.memory_scale(self.device)))
         size = scheduling.chunk_size(row_bytes, self.device, min_clients)
@@ -155,9 +158,9 @@ class RunContext:
         run = self.run
         rows = self.partition[self.clients.start : self.clients.stop]
         # A protocol offers "all clients" if it does not sample clients.
-        always_pays = "all clients" in run.regime.offers or precomputes_features(run)
-        pays_if_small = self.device != "cpu" or cohort_size(run) * run.rounds > run.data.clients
-        if always_pays or (pays_if_small and len(rows.indices) <= CACHED_SAMPLES):
+        cache_any_size = "all clients" in run.regime.offers or precomputes_features(run)
+        cache_if_small = self.device != "cpu" or cohort_size(run) * run.rounds > run.data.clients
+        if cache_any_size or (cache_if_small and len(rows.indices) <= CACHED_SAMPLES):
             return self._load(self.ids, rows, preprocess=True)
         return None
 
@@ -191,6 +194,7 @@ class RunContext:
         return labels
 
     def _load(self, ids: np.ndarray, rows: Partition, preprocess: bool) -> CohortData:
+        """Return the samples `rows` of clients `ids`, with inputs computed now or on access."""
         # If no client has data, one unused sample gives the inputs their shape.
         samples = rows.indices if len(rows.indices) else np.zeros(1, dtype=np.int64)
         train = self.problem.dataset.train
@@ -198,6 +202,7 @@ class RunContext:
             inputs = self.inputs(train, samples)
         else:
             inputs = OnDemand(train, samples, self.learner.inputs)
+        # The returned `rows` index `inputs` and `labels` instead of the dataset.
         return CohortData(
             inputs=inputs,
             labels=self._labels(ids, rows).to(self.device),
@@ -212,6 +217,7 @@ class RunContext:
         """Return a partition that has `client`; unseen clients follow those that train."""
         if client < len(self.partition):
             return self.partition
+        # A run with unseen clients has a `ClientPartition`, whose `training` includes them.
         return cast(ClientPartition, self.partition).training
 
     def _cached_samples(self, client: int) -> tuple[Any, torch.Tensor, np.ndarray] | None:
@@ -233,16 +239,18 @@ class RunContext:
         last = int(ids[-1])
         span = range(first, last + 1)
         is_consecutive = len(span) == len(ids)
-        # A slice is cheap enough for every mini-batch, but custom hooks may modify its rows.
-        # `is_split` means that the round has several exchanges, such as one per mini-batch.
-        is_sliced = step._position.is_split and is_consecutive and not self._has_custom_hooks
+        # Indexing a partition with an array copies the sample indices, which is too slow for rounds
+        # with an exchange per mini-batch. A slice shares them, so custom hooks must not get one.
+        has_several_exchanges = step._position.is_split
+        is_sliced = has_several_exchanges and is_consecutive and not self._has_custom_hooks
         index = slice(first, last + 1) if is_sliced else ids
         rows = self._partition_with(last)[index]
 
-        # Reading `cached_data` for the first time preprocesses the samples.
+        # Reading `cached_data` for the first time preprocesses the samples, so it is left alone
+        # unless they are needed or the property has been computed already.
         cached = self.cached_data if uses_data or "cached_data" in vars(self) else None
         if cached is not None and first in self.clients and last in self.clients:
-            start = self.clients.start
+            start = self.clients.start  # The cache numbers this worker's clients from 0.
             local_index = slice(first - start, last + 1 - start) if is_sliced else ids - start
             positions = Partition.of(cached.rows)[local_index]
             data = CohortData(cached.inputs, cached.labels, positions)

@@ -67,14 +67,21 @@ class Traffic:
         model: np.ndarray,
         links: Links | None = None,
     ) -> Traffic:
-        """Count the traffic of clients `ids`, which send the tensors `sent` of `block`.
+        """Count the traffic of the clients `ids` in the round `step`.
 
-        `outgoing` has the size that a transform gave the parameters, and `extra` the bytes that a
-        message holds besides these tensors. `model` is the size of the server's message.
+        Args:
+            run, step, ids: the configuration, the round and the clients.
+            block: the clients' tensors, by name.
+            sent: the names of the tensors that the clients send.
+            outgoing: their updates after the transforms; None if no transform was applied.
+            extra: the bytes that a message holds besides these tensors.
+            model: for each client, the bytes that a server sends it.
+            links: the receivers, if there is one client and they do not all get the same.
         """
+        # Up to the totals at the end, sizes are in bytes per message, with one value per client.
         parts = run.parts
-        copies = step.message_counts.at(ids)  # How often each client sends its message
-        audience = copies  # How often it sends its parameters, which a transform may change
+        messages_sent = step.message_counts.at(ids)  # How often each client sends its message
+        parameter_copies = messages_sent  # A transform may send the parameters more often.
         message = blocks.message_bytes(block, sent, parts) + extra
         prompts = blocks.message_bytes(block, {"prompts"} & set(sent), parts)
 
@@ -86,9 +93,12 @@ class Traffic:
             prompts = np.full(
                 len(ids), encoded * values_by_name.get("prompts", 0) / sum(values_by_name.values())
             )
-            if outgoing.audience is not None:  # The additional copies are spread over the messages.
-                audience = outgoing.audience
-                message = message + encoded * (audience - copies) / np.maximum(copies, 1)
+            if outgoing.audience is not None:
+                # The encoded parameters have more receivers than the client has messages. The bytes
+                # of the additional copies are spread evenly over the messages.
+                parameter_copies = outgoing.audience
+                additional_bytes = encoded * (parameter_copies - messages_sent)
+                message = message + additional_bytes / np.maximum(messages_sent, 1)
 
         if links is not None:
             # Every receiver gets `extra`, but only some of them get the model tensors.
@@ -103,16 +113,17 @@ class Traffic:
                 by_link=by_link,
             )
 
-        total = float(copies @ message)
+        total = float(messages_sent @ message)
         downloaded = total  # Peers receive what other peers send.
-        # A server with one row of weights sends its model to each sampled client.
+        # `mixing.row` exists if all clients aggregate with the same weights, so that there is one
+        # global model. The server sends it to the sampled clients, for which `cohort.at` is 1.
         if has_server(run, step) and step.mixing.row is not None:
             downloaded = float(step.cohort.at(ids) @ model)
         return cls(
             message=message,
             model=model,
             sent=total,
-            prompts=float(audience @ prompts),
+            prompts=float(parameter_copies @ prompts),
             downloaded=downloaded,
         )
 
@@ -126,7 +137,8 @@ def download_bytes(run: RunConfig, step: Step, block: Entries, sent: Sequence[st
     uploaded = set(sent)
     names = []
     for name in block:
-        # A component that has no opinion about a tensor answers None.
+        # The aggregation rule and the classifier head each answer True (always sent to clients),
+        # False (not sent) or None (sent if it was uploaded).
         verdicts = [part._downloads(step, name) for part in (run.merge, run.head)]
         if True in verdicts or (name in uploaded and False not in verdicts):
             names.append(name)

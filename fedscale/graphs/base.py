@@ -83,6 +83,7 @@ class Graph(Part):
                 f"to {len(value) - 1} (see networkx.convert_node_labels_to_integers) or the "
                 "clients' names, at least one edge, and no edge weights"
             )
+        # An undirected edge lists its smaller node first, so that equal graphs give equal text.
         order: Any = tuple if value.is_directed() else sorted
         pairs = sorted(map(order, value.edges()))
         edges = " ".join(f"{u}-{v}".replace(" ", "_") for u, v in pairs)
@@ -144,7 +145,7 @@ def draw_graph(graph: Graph, clients: int, rng: np.random.Generator) -> Any:
     """
     from scipy import sparse
 
-    if type(graph).draw is Graph.draw:
+    if type(graph).draw is Graph.draw:  # No subclass overrides `draw`.
         return graph._draw_edges(clients, rng)
     drawn: Any = graph.draw(clients, rng)
     if isinstance(drawn, np.ndarray) or sparse.issparse(drawn):
@@ -169,23 +170,16 @@ def sample_graph(graph: Graph, run: RunSettings, round: int) -> Any:
     """
     clients = run.data.clients
     rng = seeds.stream(run.seed, "graph", round if graph.resample else 0)
-    for _ in range(CONNECT_DRAWS):
-        drawn = draw_graph(graph, clients, rng)
-        acceptable = graph.connect == "allow" or len(EdgeList.of(drawn).components()) == 1
-        if acceptable or graph.connect == "bridge":
-            break
-    else:
-        raise NotConnectedError(
-            f"graph.connect=resample: none of {CONNECT_DRAWS} draws of {graph.display_name} on "
-            f"{clients} clients was connected; use a denser graph or graph.connect=bridge"
-        )
-    if weighted := topology.is_mixing_matrix(drawn):
-        # Normalize the rows again, because weights from float32 sum to 1 only approximately.
-        drawn.data /= np.repeat(drawn.sum(axis=1), np.diff(drawn.indptr))
-    elif hasattr(drawn, "tocsr"):  # An adjacency matrix
+    drawn, needs_bridges = _draw_acceptable(graph, clients, rng)
+    has_weights = topology.is_mixing_matrix(drawn)
+    if has_weights:
+        # Normalize the CSR matrix's rows again, because float32 weights sum to 1 only roughly.
+        entries_per_row = np.diff(drawn.indptr)
+        drawn.data /= np.repeat(drawn.sum(axis=1), entries_per_row)
+    elif hasattr(drawn, "tocsr"):  # Any other sparse matrix is an adjacency matrix.
         drawn = EdgeList.of(drawn)
-    if not acceptable:
-        if weighted:
+    if needs_bridges:
+        if has_weights:
             raise ValueError(
                 f"graph.connect=bridge: the topology {graph.display_name} returned a disconnected "
                 "mixing matrix, and fedscale cannot add edges to custom mixing weights; use "
@@ -195,8 +189,22 @@ def sample_graph(graph: Graph, run: RunSettings, round: int) -> Any:
     if graph.link_drop and round:
         rng = seeds.stream(run.seed, "link_drop", round)
         edges = EdgeList.of(drawn).drop_links(graph.link_drop, rng)
-        return topology.mask_links(drawn, edges) if weighted else edges
+        return topology.mask_links(drawn, edges) if has_weights else edges
     return drawn
+
+
+def _draw_acceptable(graph: Graph, clients: int, rng: np.random.Generator) -> tuple[Any, bool]:
+    """Draw until `graph.connect` accepts the graph; return it and whether it must be bridged."""
+    for _ in range(CONNECT_DRAWS):
+        drawn = draw_graph(graph, clients, rng)
+        if graph.connect == "allow" or len(EdgeList.of(drawn).components()) == 1:
+            return drawn, False
+        if graph.connect == "bridge":
+            return drawn, True
+    raise NotConnectedError(
+        f"graph.connect=resample: none of {CONNECT_DRAWS} draws of {graph.display_name} on "
+        f"{clients} clients was connected; use a denser graph or graph.connect=bridge"
+    )
 
 
 class _Placed(Graph):

@@ -4,10 +4,6 @@ This is the reference for the batched loop in `cohort`. `PlainPath` lends each c
 with its weights, and computes the gradients. A `Payload` is a dict of tensors with a row per
 client: `state` has the parameters and buffers, and `moments` the optimizer state, where `b.NAME` is
 SGD's momentum buffer, and `m.NAME` and `v.NAME` are Adam's moments.
-
-`rates` has the learning rate of each trained parameter. `correct` modifies the gradients at each
-step, as in FedProx, and `aligned` has its per-client arguments. `chunk` is the number of samples
-per forward pass.
 """
 
 from __future__ import annotations
@@ -37,9 +33,17 @@ SKIPPED = "skipped"
 
 @dataclass(frozen=True)
 class PlainTraining:
-    """One round of local training; `cohort.train` documents the attributes.
+    """One round of local training.
 
     Attributes:
+        path: lends the modules, and runs their forward and backward passes.
+        schedule: yields each step's concatenated sample indices and the clients' batch sizes.
+        load: returns the inputs and targets for such indices and batch sizes.
+        optimizer: the update rule and its settings, not a `torch.optim.Optimizer`.
+        rates: the learning rate of each trained parameter, by name.
+        correct: modifies the gradients at each step, as in FedProx.
+        loss: replaces the task's loss.
+        chunk: the number of samples per forward pass.
         in_step: whether all clients take each step together, because a custom `correct` may expect
             the rows of all of them. Otherwise each client finishes before the next one starts.
     """
@@ -63,10 +67,12 @@ class PlainTraining:
     ) -> Tensor:
         """Update `state` and `moments` in place, and return the sum of each client's losses.
 
-        All arguments have one row per client, in the order of the schedule. `previous_steps` counts
-        the optimizer's steps before this round.
+        All arguments have one row per client, in the order of the schedule. `aligned` has the
+        keyword arguments of `correct`, and `previous_steps` counts the optimizer's steps before
+        this round.
         """
-        # `batches[step][row]` has one client's sample indices. The last rows finish first.
+        # `batches[step][row]` has one client's sample indices. Rows are sorted by decreasing number
+        # of steps, so `batches[step]` lists a shrinking prefix of the clients.
         batches = [np.split(samples, np.cumsum(counts[:-1])) for samples, counts in self.schedule]
         num_clients = len(previous_steps)
         num_training = len(batches[0]) if batches else 0
@@ -74,7 +80,7 @@ class PlainTraining:
         losses = torch.zeros(num_clients, device=self.path.learner.device)
         if type(self.optimizer) in (Adam, AdamW) and SKIPPED not in moments:
             moments[SKIPPED] = torch.zeros(num_clients, len(self.rates), dtype=torch.int64)
-        updated = {
+        updated = {  # The tensors of `state` that receive the results
             name: value
             for name, value in state.items()
             if name in self.rates or name.startswith(BUFFERS)
@@ -84,7 +90,7 @@ class PlainTraining:
         def train_group(group: list[_Client], first: int) -> None:
             """Take all steps of the clients whose rows start at `first`."""
             for step, samples in enumerate(batches):
-                if len(samples) <= first:
+                if len(samples) <= first:  # The whole group has finished.
                     break
                 unfinished = group[: len(samples) - first]
                 for row, client in enumerate(unfinished, first):
@@ -99,7 +105,7 @@ class PlainTraining:
             for row, client in enumerate(group, first):
                 client.module.store(updated, row)
 
-        with self.path.keeping_generators():
+        with self.path.keeping_generators():  # Each pass seeds the global random generators.
             for first in range(0, num_training, group_size):
                 with ExitStack() as stack:
                     group = [
@@ -119,7 +125,7 @@ class PlainTraining:
     def _correct(
         self, clients: list[_Client], aligned: Mapping[str, Payload | Tensor], rows: slice
     ) -> None:
-        """Apply the gradient correction. An unused parameter stays unused if it adds nothing."""
+        """Apply `correct` to the gradients. A `grad` of None stays None if the result is zero."""
         assert self.correct is not None
         arguments = {
             name: value.at(rows) if isinstance(value, Payload) else value[rows]
@@ -227,7 +233,8 @@ class _Client:
             loss = partial(self._custom_loss, training.loss, x)
         backward = partial(path.backward, self.module, x, y, seed, loss=loss, chunk=training.chunk)
 
-        def gradients() -> Tensor:
+        def compute_gradients() -> Tensor:
+            """Set `grad` and return the mean loss, splitting the batch if a GPU needs that."""
             can_split = False
             if device.type != "cpu":
                 _, can_split = path.part_size(training.chunk)
@@ -235,15 +242,16 @@ class _Client:
             self.module.gradients()  # This makes sparse gradients dense.
             return mean_loss
 
+        # An optimizer such as SAM defines `perturb`, which returns where to compute the gradients.
         perturbs = overrides_hook(self.settings, "perturb")
         buffers_before = _copied(self._buffers()) if perturbs else {}
-        mean_loss = gradients()
+        mean_loss = compute_gradients()
         if perturbs and (perturbed := self.settings.perturb(self.params(), self.grads())):
-            # The second pass, as in SAM, only gives the gradients. It starts from the same buffers
+            # This second pass only gives the gradients. It starts from the same buffers
             # as the first, and its changes to them are discarded.
             tensors_after = _copied(self.module.tensors())
             self.module.load(buffers_before | perturbed, client=0)
-            gradients()
+            compute_gradients()
             self.module.load(tensors_after, client=0)
         if limit := self.settings.max_grad_norm:
             torch.nn.utils.clip_grad_norm_(self.parameters.values(), limit)
@@ -277,6 +285,7 @@ class _Client:
     def _custom_step(self, unused: list[str]) -> None:
         """Call `Optimizer.update`, and undo its changes to unused parameters and their state."""
         params = self.params()
+        # A parameter's optimizer state is stored under names such as `m.NAME`.
         suffixes = tuple(f".{name}" for name in unused)
         idle = [params[name] for name in unused]
         idle += [value for name, value in self.moments.items() if name.endswith(suffixes)]

@@ -19,7 +19,9 @@ from fedscale.heads.sums import Ridge
 from fedscale.part import ConfigError, RunSettings, overrides_hook
 from fedscale.updates.checks import custom_hooks, refuse, require_updates
 
-MECHANISM = "sample_noise", "sample_cohort", "sampling_rate", "multiplier", "is_central"
+_DRAWS = "sample_noise", "sample_cohort"
+"""The methods of `Privacy` that draw the noise and each round's clients."""
+MECHANISM = *_DRAWS, "sampling_rate", "multiplier", "is_central"
 """The methods of `Privacy` whose built-in behaviour the built-in `spent` assumes."""
 SCHEDULE = "steps", "_cohort_step", "groups"
 """The methods of a protocol that receive statistics of the clients' data."""
@@ -38,16 +40,17 @@ def require_guarantee(privacy: Any, run: RunSettings) -> None:
 def _mechanism_conflicts(privacy: Any, run: RunSettings) -> dict[str, object]:
     """Map each way in which custom hooks can break the accounting to whether it applies."""
     custom = custom_hooks(privacy, *MECHANISM, "spent")
+    # `spent` returns the privacy budget used so far, so a custom one accounts for the other hooks.
     unaccounted = [] if "spent" in custom else custom
     conflicts: dict[str, object] = {
         f"a custom {name}() needs its own accounting; implement spent() and set privacy.noise, or "
         f"remove {name}()": True
         for name in unaccounted
     }
-    # `MECHANISM[:2]` are the two methods that draw the noise and the cohort.
+    has_custom_draws = set(custom) & set(_DRAWS)
     return conflicts | {
         "privacy.epsilon calibrates the noise of the built-in mechanism only; set privacy.noise": (
-            privacy.epsilon and "multiplier" not in custom and set(custom) & set(MECHANISM[:2])
+            privacy.epsilon and has_custom_draws and "multiplier" not in custom
         ),
         "sample_cohort() is called only if a server adds the noise; remove that method": (
             "sample_cohort" in custom and not privacy.is_central(run)
@@ -58,7 +61,7 @@ def _mechanism_conflicts(privacy: Any, run: RunSettings) -> dict[str, object]:
 def _leaks(run: Any) -> dict[str, object]:
     """Map each way in which data can leave a client without noise to whether it applies."""
     regime = run.regime
-    devices = run.devices
+    devices = run.devices  # The simulated hardware of the clients, or None
     # In a survey, the protocol collects statistics of the clients, for example to cluster them.
     leaks: dict[str, object] = {
         f"{regime.as_setting} collects unprotected gradients or samples in its survey of the "
@@ -70,12 +73,13 @@ def _leaks(run: Any) -> dict[str, object]:
             run.head.from_statistics and not isinstance(run.head, Ridge)
         ),
     }
-    # In `finalize`, a component trains a final model on the server; the run then `serves`.
+    # `run.serves` means that a component's `finalize` trains a final model on the server.
     for part in run.parts:
-        cause = f"the privacy guarantee does not cover the distillation of {part.as_setting}"
-        leaks[f"{cause}; choose a {part.slot}.name without finalize()"] = run.serves and (
-            overrides_hook(part, "finalize")
+        message = (
+            f"the privacy guarantee does not cover the distillation of {part.as_setting}; choose a "
+            f"{part.slot}.name without finalize()"
         )
+        leaks[message] = run.serves and overrides_hook(part, "finalize")
     if devices is not None:
         leaks |= {
             "which clients finish in time would reveal their private sample counts; remove "
@@ -89,13 +93,14 @@ def _leaks(run: Any) -> dict[str, object]:
         cause = run.local._privacy_conflict  # The end of a sentence, or "" for no conflict
         if overrides_hook(run.local, "receive"):
             cause = "changes the model after the noise is added"
-        leaks[f"{run.local.as_setting} {cause}; use local.name=train or fedprox"] = cause
+        leaks[f"{run.local.as_setting} {cause}; use local.name=train or fedprox"] = bool(cause)
     return leaks
 
 
 def _central_conflicts(run: RunSettings) -> dict[str, object]:
     """Map each reason why a server's noise would not protect the clients to whether it applies."""
     regime = run.regime
+    # The privacy mechanism must draw each round's clients, so the protocol may not choose them.
     custom = custom_hooks(regime, "steps", "_cohort_step", "sample_cohort")
     sampler = f"the custom {custom[0]}() of " if custom else ""
     conflicts: dict[str, object] = {
@@ -155,9 +160,11 @@ def require_public_schedule(run: RunSettings, classes: int) -> None:
         key: _Hidden(f'client_stats["{key}"]', shape) for key, shape in shapes.items()
     }
     with suppress(Exception):  # The run itself reports other errors, with their location.
-        # The plans are discarded: only whether they read a placeholder matters.
+        # `groups` clusters the clients, if the protocol does so, and `places` gives their clusters.
         groups = regime.groups(run, {**hidden})
         client_stats = hidden | ({"cluster": groups.places(clients)} if groups else {})
+        # `steps` yields a plan per round from round 1, and the range limits it to the run's length.
+        # The plans are discarded: only whether they read a placeholder matters.
         for _ in zip(range(regime.total(run)), regime.steps(run, client_stats, 1), strict=False):
             pass
     if read := [value.name for value in hidden.values() if value.was_read]:
@@ -178,6 +185,7 @@ def hide_client_data(neighbourhood: Any) -> None:
     }
     for name in ("rows", "partition", "max_samples"):
         setattr(neighbourhood, name, _Hidden(f"neighbourhood.{name}"))
+    # Rebuild `data`, which is made of the `stored` samples and the model, around placeholders.
     hidden = _Hidden("neighbourhood.data")
     samples = replace(neighbourhood.data.stored, inputs=hidden, labels=hidden, rows=hidden)
     neighbourhood.data = type(neighbourhood.data)(samples, neighbourhood.model)

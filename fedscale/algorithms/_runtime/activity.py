@@ -3,6 +3,9 @@
 A hook is a method that fedscale calls, such as `client_update`. The `client` or `server` that a
 call receives records its losses, samples and optimizer steps in an `Activity`, which the engine
 reads afterwards for the results, the simulated time and the warnings. `train` is `client.train`.
+
+Reading a number from a GPU waits for all queued work. Losses and logged values therefore remain
+tensors until `fetch_numbers` reads them all at once.
 """
 
 from __future__ import annotations
@@ -27,17 +30,18 @@ class Activity:
     Attributes:
         logs: the logged values by column.
         losses: the mean loss of each call of `train`.
-        has_pending_numbers: whether some of these are GPU tensors, until `fetch_numbers`.
+        has_pending_numbers: whether `logs` or `losses` still hold GPU tensors.
         samples: the number of samples that were drawn from loaders.
         batches: the number of batches that were drawn while autograd was enabled.
         steps, train_steps: the number of optimizer steps, and of those in `train`.
-        has_new_moments: whether an optimizer that the run did not create has initialized its state.
-        sent, received: the bytes from `count_bytes`.
+        has_new_moments: whether an optimizer of the user's has started from an empty state.
+        sent, received: the bytes that the hook has declared with `count_bytes`.
         optimizers: the optimizers that were created, by the key of their stored state.
-        operations: counts floating-point operations in its `total`, if time is simulated.
+        operations: a counter with the FLOPs so far in `total`; None unless time is simulated.
         meter: measures the backward passes, and has the call's `effort`.
         is_watched: whether the more expensive checks apply to this call.
-        left_out: the parameters, with their versions, that a loss used but `train` did not update.
+        left_out: the parameters that a loss used but `train` did not update, each with its
+            `Tensor._version`, which reveals a later update in place.
         new_models: the initial state dicts of the models that `eval_model` has created.
     """
 
@@ -77,18 +81,19 @@ class Activity:
         self.batches += torch.is_grad_enabled()
 
     def record_step(self, conditions: Iterable[str], optimizer: torch.optim.Optimizer) -> None:
-        """Record a step of the run's optimizer, which applies its share of the `conditions`."""
-        # The conditions are the keys of enabled settings, such as "optimizer.weight_decay".
+        """Record which of the `conditions` a step of the run's optimizer has applied."""
+        # A condition is an enabled setting that every method should honour, and is given by its
+        # key, such as "optimizer.weight_decay". Keys of other components are skipped here.
         for key in conditions:
-            slot, _, option = key.partition(".")
+            component, _, option = key.partition(".")
             # Parameter groups can turn an option off, as with {"weight_decay": 0}.
             values = (group.get(option, True) for group in optimizer.param_groups)
-            if slot == "optimizer" and any(values):
+            if component == "optimizer" and any(values):
                 self.effort.applied.add(key)
 
     @property
     def effort(self) -> Effort:
-        """The call's samples in backward passes, its trained weights and its conditions."""
+        """The call's counts of backpropagated samples and trained weights, and its conditions."""
         return self.meter.effort
 
     @property
@@ -103,10 +108,10 @@ class Activity:
     @contextmanager
     def uncounted(self) -> Iterator[None]:
         """Leave the operations in the `with` block out of the simulated time."""
-        total = self.operations and self.operations.total
+        total_before = self.operations.total if self.operations else None
         yield
         if self.operations:
-            self.operations.total = total
+            self.operations.total = total_before
 
     def logged(self) -> dict[str, float]:
         """Return the mean of the values that were logged under each name."""
@@ -116,6 +121,7 @@ class Activity:
     def loss_and_logs(self) -> tuple[float | None, dict[str, float]]:
         """Return a client's training loss, if it has one, and the means of its other logs."""
         logs = self.logged()
+        # A value logged as "loss" takes priority over the loss of the last call of `train`.
         losses = [logs.pop("loss")] if "loss" in logs else self.losses
         return losses[-1] if losses else None, logs
 

@@ -29,7 +29,7 @@ class _OpaqueError(Exception):
 
 
 class _Same:
-    """Equals only the very tensor that it was given."""
+    """Makes `==` compare a tensor by identity, so that dicts with tensors can be compared."""
 
     __slots__ = ("tensor",)
 
@@ -42,6 +42,11 @@ class _Same:
 
 class _Snapshot:
     """The layers, attributes and tensors of a new module.
+
+    Attributes:
+        layers: (layer, its class, whether it was in training mode, a copy of its attributes).
+        flags: (tensor, its `requires_grad`, a copy of its Python attributes).
+        homes: (tensor, its home) by `id(tensor)`. The home is its original `tensor.data`.
 
     Raises:
         _OpaqueError: a change to one of the attributes could go unnoticed.
@@ -57,7 +62,6 @@ class _Snapshot:
         # `_copy` has collected all tensors in `_found`. Frozen ones are shared by all modules.
         own = [tensor for tensor in self._found.values() if type(tensor) is not FrozenParameter]
         self.flags = [(tensor, tensor.requires_grad, {**vars(tensor)}) for tensor in own]
-        # A tensor's home is the memory with which it was created.
         self.homes = {id(tensor): (tensor, tensor.data) for tensor in own}
 
     def _copy(self, value: Any) -> Any:
@@ -71,20 +75,22 @@ class _Snapshot:
             return {key: self._copy(item) for key, item in value.items()}
         if type(value) in (list, tuple, set):
             return type(value)(map(self._copy, value))
+        # What remains may refer to one of the recorded layers, or be a method of such a layer or of
+        # an object of fedscale. Changes inside any other object would go unnoticed.
         owner = value.__self__ if isinstance(value, MethodType) else value
         is_layer = isinstance(owner, nn.Module) and owner in self._layers
-        is_own_hook = isinstance(value, MethodType) and is_builtin_class(type(owner))
-        if is_layer or is_own_hook:
+        is_fedscale_method = isinstance(value, MethodType) and is_builtin_class(type(owner))
+        if is_layer or is_fedscale_method:
             return value
         raise _OpaqueError
 
     def matches(self) -> bool:
         """Return whether only the tensors' values and the layers' modes have changed."""
-        for layer, kind, _, expected in self.layers:
+        for layer, layer_class, _, expected in self.layers:
             attributes = vars(layer)
-            expected["training"] = attributes.get("training")
+            expected["training"] = attributes.get("training")  # The mode may differ.
             try:
-                if type(layer) is not kind or expected != attributes:
+                if type(layer) is not layer_class or expected != attributes:
                     return False
             except (RuntimeError, ValueError):  # An array has taken the place of a number.
                 return False
@@ -112,23 +118,28 @@ class ReusedModule:
         self._fixed = fixed
         self._is_reusable = models.copies_directly
         self._snapshot: _Snapshot | None = None
-        self._is_verified = False  # whether the snapshot was compared after the last call ended
+        # True if the snapshot matched after the last call ended, so `lend` need not check it.
+        self._is_verified = False
         self.module: nn.Module | None = None
         self.parameter_groups: dict[Any, Any] = {}
 
     def lend(self, weights: Mapping[str, Tensor], training: bool) -> nn.Module:
         """Return a module that equals a new one with these `weights`, a complete state dict."""
         snapshot = self._snapshot
-        if snapshot is None or self.module is None or not (self._is_verified or snapshot.matches()):
+        if snapshot is None or self.module is None:  # There is no module that can be reused.
+            return self._build(weights, training)
+        is_unchanged = self._is_verified or snapshot.matches()
+        if not is_unchanged:
             return self._build(weights, training)
         self._is_verified = False
+        # A layer that was built in evaluation mode stays in it.
         for layer, _, was_training, _ in snapshot.layers:
             vars(layer)["training"] = training and was_training
         for tensor, home in snapshot.homes.values():
             tensor.grad = None
             tensor.data = home  # `vector_to_parameters`, for example, replaces the memory.
         values = [weights[key] for key in self._keys.values()]
-        copy_all(self._homes, values + self._constants)
+        copy_all(self._homes, values + self._initial_others)
         return self.module
 
     def _build(self, weights: Mapping[str, Tensor], training: bool) -> nn.Module:
@@ -149,12 +160,12 @@ class ReusedModule:
             state = module.state_dict(keep_vars=True)
             self._keys = self._models.factory.keys  # from entry name to state dict key
             self._tensors = {name: state[key] for name, key in self._keys.items()}
-            # The homes of the model's entries come first. The other tensors, such as buffers that
-            # are not in the state dict, are reset to their initial values.
+            # `lend` overwrites `_homes` in order: first the model's entries with the new weights,
+            # and then the other tensors, such as non-persistent buffers, with their initial values.
             others = dict(snapshot.homes)
             self._homes = [others.pop(id(tensor))[1] for tensor in self._tensors.values()]
             self._homes += [home for _, home in others.values()]
-            self._constants = [home.clone() for _, home in others.values()]
+            self._initial_others = [home.clone() for _, home in others.values()]
         return module if training else module.eval()
 
     def entries(self, model: Any, is_returned: bool = False) -> dict[str, Tensor] | None:
@@ -166,6 +177,7 @@ class ReusedModule:
             return None
         self._is_verified = is_returned
         entries = {name: tensor.detach() for name, tensor in self._tensors.items()}
+        # Assigning to `tensor.data` can change a shape, which the snapshot does not notice.
         pairs = zip(entries.values(), self._homes, strict=False)
         return entries if all(tensor.shape == home.shape for tensor, home in pairs) else None
 
