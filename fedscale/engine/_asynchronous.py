@@ -1,17 +1,17 @@
 """The rounds of asynchronous protocols, which run as waves of independent client updates.
 
-The `Stages` classes run in the orchestrator, and the functions below them run on the workers.
+The `Stages` classes run in the orchestrator, and call the functions below them on the workers:
 
-A wave's `step` is its plan, and `step.cohort` marks the clients that train. Global models are
-numbered by version, which counts the server updates. In a `ServerWave`, `version` is the current
-one, `bases` has the version from which each client starts, `scales` its staleness weight, `buffers`
-the client IDs of each server update, and `in_use` the versions that later waves still need.
+    AsyncServerStages   `train_stale`, then `apply_updates`
+    AsyncGossipStages   `train_peers`, then `mix_peers`
+
+A wave's `step` is its plan, and `step.cohort.ids` are the sorted IDs of the clients that train.
+Global models are numbered by version, which counts the server updates, and `wave.version` is the
+current one.
 
 A `Block` maps names to arrays with one row per client, and `Rows` also pairs each array with its
 client IDs. `assemble(defaults, ids, sources)` builds the block of clients `ids` from several
-`Rows`. Entries whose names start with UPLOADS accompany an algorithm's model and are not weights.
-In gossip, those that start with START hold the model from which a client's running update has
-started.
+`Rows`, of which later ones win.
 """
 
 from __future__ import annotations
@@ -47,7 +47,9 @@ class AsyncServerStages(Stages[list[Future]]):
     def broadcast(self, cohort: list[np.ndarray]) -> list[Future]:
         """Return for each worker the older global models that its clients downloaded."""
         messages = []
-        for ids in cohort:
+        for ids in cohort:  # It has one array of client IDs per worker.
+            # `bases` has the version that each client of the wave downloaded, and
+            # `workers.versions` the older global models by version.
             downloaded = self.wave.bases[self.step.cohort.ids.searchsorted(ids)]
             outdated = sorted(set(downloaded.tolist()) - {self.wave.version})
             messages.append({number: self.workers.versions[number] for number in outdated})
@@ -71,6 +73,8 @@ class AsyncServerStages(Stages[list[Future]]):
         """Apply the updates, and keep the replaced global models that clients still train from."""
         wave = self.wave
         workers = self.workers
+        # Each of `buffers`, a group of clients, causes one server update, which replaces a version.
+        # `in_use` has the versions that later waves still need.
         replaced_numbers = range(wave.version, wave.version + len(wave.buffers))
         kept_numbers = sorted(wave.in_use & set(replaced_numbers))
         model, report, *kept_models = workers.pool.call(
@@ -96,8 +100,8 @@ class AsyncGossipStages(Stages[tuple[list[Future], dict[int, Future]]]):
     wave: GossipWave
 
     def select(self) -> list[np.ndarray]:
-        """Return the receivers and their neighbours."""
-        if self.workers.dense:  # Custom components need all clients at once.
+        """Return the receivers, which aggregate in this wave, and their neighbours, by worker."""
+        if self.workers.dense:  # Custom components need all clients at once, so all are selected.
             return self.workers.by_owner(np.arange(self.step.cohort.size))
         return self.workers.by_owner(self.step.mixing.neighbourhood(self.wave.receivers))
 
@@ -120,6 +124,7 @@ class AsyncGossipStages(Stages[tuple[list[Future], dict[int, Future]]]):
         """Aggregate and store the receivers' models."""
         sent, private = updates
         workers = self.workers
+        # A worker aggregates its receivers in groups, to limit its memory.
         group_size = min(workers.chunk, scheduling.MAX_RECEIVERS)
         if workers.dense:
             group_size = self.step.cohort.size
@@ -141,8 +146,9 @@ def _per_row(values: np.ndarray, like: np.ndarray) -> np.ndarray:
 def _is_difference(wave: ServerWave, name: str) -> bool:
     """Return whether clients upload the change in tensor `name` instead of its new value.
 
-    Buffers are uploaded as values, because adding a stale change could make a BatchNorm running
-    variance negative.
+    A module's buffers are uploaded as values, because adding a stale change could make a BatchNorm
+    running variance negative. The UPLOADS entries accompany an algorithm's model and are not
+    weights.
     """
     return wave.uploads_changes and not name.startswith((BUFFERS, UPLOADS))
 
@@ -155,13 +161,14 @@ def train_stale(
     `versions` holds the older global models and `numbers` their version numbers. Return the
     clients' uploads and a report of losses, bytes and durations.
     """
-    state = worker.state
+    state = worker.state  # It stores the clients' tensors; `shared` has the current global model.
     trainer = worker.trainer(wave.step)
     models = {wave.version: state.shared} | dict(zip(numbers, versions, strict=True))
     versioned_names = list(versions[0]) if versions else []
     messages = []
 
     def read(ids: np.ndarray) -> Block:
+        """Return the clients' state, with the global model that each of them downloaded."""
         bases = wave.bases[np.searchsorted(wave.step.cohort.ids, ids)].tolist()
         downloaded = {
             name: np.concatenate([models[number][name] for number in bases])
@@ -170,8 +177,10 @@ def train_stale(
         return state.read(ids) | downloaded
 
     def send(ids: np.ndarray, block: Block, result: LocalResult) -> None:
+        """Upload the results of the clients that trained from `block`, and store their state."""
         result.changed = blocks.arrays(result.changed)
         message = {blocks.LOSS: result.loss}
+        # `take_message` removes the uploaded tensors from `changed`; the rest stays on the client.
         for name, value in result.take_message(block).items():
             message[name] = value - block[name] if _is_difference(wave, name) else value
         state.write(as_rows(result.changed, ids))
@@ -200,20 +209,22 @@ def apply_updates(worker: ClientWorker, wave: ServerWave, *messages: list[Rows])
     models_in_use = []
     for version, ids in enumerate(wave.buffers, start=wave.version):
         positions = np.searchsorted(cohort, ids)
+        # The current global model and, for an `Algorithm`, its `server.state` (SERVER)
         current = {name: state.shared[name] for name in (*received, SERVER) if name in state.shared}
         if version in wave.in_use:
             models_in_use.append(current)
         with error_context(f"round {wave.step.round}, aggregation", ids), report.merging():
             models = _rebased_models(wave, received, positions, current, version)
+            # The server update then works as in a synchronous round, with equal weights.
             upload = Upload(rows=[as_rows({blocks.LOSS: losses[positions]}, ids)])
             upload.add(run, ids, models, weights=np.full(len(ids), 1 / len(ids)))
             step = wave.step
-            if len(wave.buffers) > 1:
+            if len(wave.buffers) > 1:  # The step must list only the clients of this server update.
                 step = uniform_step(step.round, run.data.clients, ids, step.wave)
             new_model, server_report = update_server(worker, step, upload)
         report.notes += server_report.notes
         report.extra_scalars = server_report.extra_scalars
-        state.share(new_model)
+        state.share(new_model)  # This updates `state.shared`.
     return new_model, report, *models_in_use
 
 
@@ -224,11 +235,12 @@ def _rebased_models(
     models = {}
     for name, values in received.items():
         rows = values[positions]  # This is a copy, so it can be changed in place.
-        if name == STALENESS:
+        if name == STALENESS:  # the number of server updates since each client's download
             rows[:] = version - wave.bases[positions]
         elif not name.startswith(UPLOADS):
             if not _is_difference(wave, name):
                 rows -= current[name]
+            # The rows now hold changes, and `scales` has the clients' staleness weights.
             rows *= _per_row(wave.scales[positions].astype(np.float32), rows)
             rows += current[name]
         models[name] = rows
@@ -240,7 +252,8 @@ def train_peers(
 ) -> tuple[Rows, Rows, StageReport]:
     """Train the active clients among `clients` for one wave of asynchronous gossip.
 
-    An update that started from an older model is added to the client's current model.
+    A client's model may have been averaged while it was training. It therefore trains from the
+    copy under the prefix START, and the resulting change is added to its current model.
 
     Returns:
         The tensors that the clients send, their other changed state, and training metrics.
@@ -251,13 +264,16 @@ def train_peers(
     private = []
 
     def read(ids: np.ndarray) -> Block:
+        """Return the clients' state, with the models from which their updates started."""
         block = state.read(ids)
         return block | {name: block[f"{START}.{name}"] for name in _names_with_start(block)}
 
     def send(ids: np.ndarray, start: Block, result: LocalResult) -> None:
+        """Add the clients' changes to their current models, and collect the results."""
         changed = blocks.arrays(result.changed)
         result.changed = changed
-        current = state.read(ids, list({*result.sent, *changed} & set(start)))
+        needed_names = list({*result.sent, *changed} & set(start))
+        current = state.read(ids, needed_names)
         for name in _names_with_start(start):
             if name in changed:
                 changed[name] = current[name] + (changed[name] - start[name])
@@ -266,6 +282,7 @@ def train_peers(
         private.append(as_rows(changed, ids))  # `take_message` has removed what is sent.
 
     trainer.train(clients, state.row_bytes, read, send)
+    # A client that has not changed one of these tensors keeps its stored value.
     names = list(dict.fromkeys(name for rows in private for name in rows))
     other_state = assemble(state.shared, clients, [state.rows(clients, names), *private], names)
     sent = assemble({}, clients, messages)
@@ -283,16 +300,18 @@ def mix_peers(
     """Aggregate each receiving client's model with its neighbours' in asynchronous gossip.
 
     A client that has just finished training starts its next local update from the aggregated model.
+    `private` and `messages` are the results of `train_peers` on this worker and on all workers.
     """
     state = worker.state
     report = StageReport()
-    if worker.context.dense:
+    if worker.context.dense:  # Custom components need all of the worker's clients at once.
         ids = worker.context.ids
         senders = np.arange(step.cohort.size)
     else:
         ids = receivers
         senders = step.mixing.neighbourhood(receivers)
     with error_context(f"round {step.round}, aggregation", ids), report.merging():
+        # `before` and `after` are the clients' tensors before and after this wave's training.
         before = state.read(ids)
         after = before | assemble({}, ids, [private, *messages])
         del after[blocks.LOSS]
@@ -302,7 +321,7 @@ def mix_peers(
             has_trained = _per_row(step.cohort.at(ids), after[name])
             start_name = f"{START}.{name}"
             after[start_name] = np.where(has_trained, after[name], after[start_name])
-        # If all clients are processed at once (`dense`), some of `ids` do not receive in this wave.
+        # Store only the receivers' rows. With `dense`, `ids` also has other clients.
         new_state = assemble({}, receivers, [as_rows(after, ids)])
         state.write(as_rows(new_state, receivers))
     return report

@@ -1,9 +1,7 @@
 """Measure how often the evaluated models predict the class that a targeted attack wants.
 
 A targeted attack, such as a backdoor, poisons training samples. It is measured by changing the
-evaluation samples in the same way, and computing the accuracy on the attacker's labels. `Models` is
-a stack of models that clients may share. In an evaluation's `report`, "notes" has further result
-columns with one value per client, and "note_weights" the weights of their means.
+evaluation samples in the same way, and computing the accuracy on the attacker's labels.
 """
 
 from __future__ import annotations
@@ -31,9 +29,17 @@ def add_success_rate(
 ) -> None:
     """Add the success rate of the run's attack, if it has one, to the `report` of clients `ids`.
 
-    `which` has each client's index in `models`, and `test_rows` the round's sample of the test set,
-    or None for all of it. Under `data.local_test`, each client's held-out samples are used instead.
     The rate is NaN for a client without samples that the attack could change.
+
+    Args:
+        report: an evaluation's results. Its "notes" has further result columns with one value per
+            client, and its "note_weights" the clients' weights in the means of those columns.
+        context: the run's configuration and data.
+        ids: the evaluated clients.
+        models: their distinct models, which several clients may share.
+        which: each client's index in `models`.
+        test_rows: the round's sample of the test set, or None for all of it. Under
+            `data.local_test`, each client's held-out samples are used instead.
     """
     attack = context.run.attack
     if attack is None or not attack._poisons_samples:
@@ -57,35 +63,42 @@ def _success_rates(models: Models, inputs: Tensor | OnDemand, labels: Tensor) ->
     """Return each model's accuracy on the labels that the attack wants."""
     if not len(labels):
         return np.full(len(models), np.nan)
-    scores, _ = models.score(inputs, labels)
+    scores, _ = models.score(inputs, labels)  # (models, samples); 1 for a correct prediction
     return scores.double().mean(dim=1).numpy()
 
 
 def _attacked_samples(
     context: RunContext, client: int | None, among: np.ndarray | None = None
 ) -> tuple[Tensor | OnDemand, Tensor]:
-    """Return the attacked inputs and wanted labels of a client's held-out set, or of the test set.
+    """Return the inputs and wanted labels of the evaluation samples that the attack changes.
 
-    `among` selects rows of that set. The inputs are preprocessed once per run.
+    They come from the held-out samples of `client`, or from the test set if `client` is None.
+    `among` limits them to these rows of the split. The inputs are preprocessed once per run.
     """
-    # The cache has the whole attacked split and a mask of its changed samples under "split", and
-    # the (inputs, labels, rows) of each client, or of the test set under None.
     cache = context.cache.setdefault(ATTACK_SUCCESS_RATE, {})
-    dataset = context.problem.dataset
-    if not cache:
+    if "split" not in cache:
+        dataset = context.problem.dataset
         assert context.run.attack is not None
-        # Clients hold their samples out of the training set.
+        # A run evaluates either on the test set, or on samples held out of the training set.
         clean = dataset.test if client is None else dataset.train
+        # This gives the attacked copy of `clean`, and a mask of the samples that have changed.
         cache["split"] = context.run.attack._targeted_samples(dataset, clean)
     if client not in cache:
         split, is_changed = cache["split"]
-        parts = cast(ClientPartition, context.partition)
-        rows = np.arange(len(split)) if client is None else parts.held_out[client]
-        rows = rows[is_changed[rows]]
-        inputs = context.inputs(split, rows) if len(rows) else torch.empty(0)
-        cache[client] = inputs, torch.as_tensor(split.labels[rows]), rows
+        cache[client] = _changed_samples(context, client, split, is_changed)
     inputs, labels, rows = cache[client]
     if among is None:
         return inputs, labels
     index = torch.from_numpy(np.flatnonzero(np.isin(rows, among)))
     return select_inputs(inputs, index), labels[index]
+
+
+def _changed_samples(
+    context: RunContext, client: int | None, split: Any, is_changed: np.ndarray
+) -> tuple[Tensor | OnDemand, Tensor, np.ndarray]:
+    """Preprocess a client's (or all) changed samples of `split`; return inputs, labels and rows."""
+    parts = cast(ClientPartition, context.partition)
+    rows = np.arange(len(split)) if client is None else parts.held_out[client]
+    rows = rows[is_changed[rows]]
+    inputs = context.inputs(split, rows) if len(rows) else torch.empty(0)
+    return inputs, torch.as_tensor(split.labels[rows]), rows

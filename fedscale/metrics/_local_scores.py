@@ -1,4 +1,8 @@
-"""Score each client on the part of a global test set that resembles its own training data."""
+"""Score each client on the part of a global test set that resembles its own training data.
+
+If the dataset itself defines the clients, such as writers or hospitals, they are called natural
+clients and have their own test samples. Otherwise, the scores are weighted by class.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +19,10 @@ def score_on_local_labels(scores: np.ndarray, tested: np.ndarray, owned: np.ndar
         tested: (classes,), the number of test samples of each class.
         owned: (clients, classes), the client's number of training samples of each class.
     """
-    known = tested > 0
-    shares = owned[:, known].astype(np.float64)
-    weighted = (shares * scores[:, known] / tested[known]).sum(1)
-    total = shares.sum(1)
+    is_tested = tested > 0
+    train_counts = owned[:, is_tested].astype(np.float64)
+    weighted = (train_counts * scores[:, is_tested] / tested[is_tested]).sum(1)
+    total = train_counts.sum(1)
     return np.divide(weighted, total, out=np.full(len(total), np.nan), where=total > 0)
 
 
@@ -27,7 +31,10 @@ def count_local_samples(
 ) -> np.ndarray:
     """Return the number of each natural client's own test samples, or the sum of their `weights`.
 
-    `sample_clients` and `clients` are as in `score_on_local_samples`.
+    Args:
+        sample_clients: (samples,), the natural ID of each test sample's client; −1 if unknown.
+        clients: (clients,), the natural ID of each client; −1 if unknown, which gives 0.
+        weights: (samples,), the weight of each test sample, or None to count the samples.
     """
     # IDs are shifted by 1, because `bincount` rejects the −1 of an unknown client.
     totals = np.bincount(sample_clients + 1, weights, minlength=clients.max(initial=0) + 2)
@@ -39,19 +46,17 @@ def score_on_local_samples(
 ) -> np.ndarray:
     """Return each client's mean score on its own test samples, or NaN if it has none.
 
-    This applies to natural clients, which the dataset itself defines, such as writers or hospitals.
-
     Args:
         scores: (models, samples), each distinct model's score on each test sample.
         model: (clients,), the index of each client's model.
-        sample_clients: (samples,), the natural client of each test sample.
+        sample_clients: (samples,), the natural ID of each test sample's client.
         clients: (clients,), the natural ID of each client; −1 if it is unknown.
     """
     order = np.argsort(sample_clients, kind="stable")
-    # The samples of client c are `order[first[c] : last[c]]`.
-    first = np.searchsorted(sample_clients[order], clients)
-    last = np.searchsorted(sample_clients[order], clients + 1)
+    # The samples of the client with the ID `clients[i]` are `order[start[i] : end[i]]`.
+    start = np.searchsorted(sample_clients[order], clients)
+    end = np.searchsorted(sample_clients[order], clients + 1)
     means = np.full(len(clients), np.nan)
-    for client in np.flatnonzero((clients >= 0) & (first < last)):
-        means[client] = scores[model[client], order[first[client] : last[client]]].mean()
+    for i in np.flatnonzero((clients >= 0) & (start < end)):
+        means[i] = scores[model[i], order[start[i] : end[i]]].mean()
     return means

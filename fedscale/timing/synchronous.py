@@ -3,11 +3,10 @@
 The engine executes a `Step`, the plan of a round, and the clock then works out how long it would
 have taken. `step.mixing` holds the aggregation weights: a single `row` if a server broadcasts one
 average, and otherwise a sparse `matrix`. `ids` are the step's active clients, and `fleet` holds all
-simulated devices.
+simulated devices. A `Workload` holds the operations and bytes that were measured for each of `ids`.
 
-A `Workload` holds the operations and bytes that were measured. Its `delays` are rows of (ID, bytes
-sent, bytes received, operations) for work after the exchange. Its `links` are rows of (sender,
-receiver, bytes) for clients whose messages differ by receiver.
+Times are simulated seconds since the start of the run. A device's `upload` and `download` are its
+rates in bytes per second.
 """
 
 from __future__ import annotations
@@ -42,7 +41,8 @@ class SynchronousClock(Clock):
 
     Attributes:
         ready: when each client can start its next step; empty if all can start at `now`.
-        link_free: when each client's download link has carried all earlier messages.
+        link_free: when each client's download link has carried all earlier messages; empty at
+            first.
     """
 
     saved_attributes: ClassVar[tuple[str, ...]] = ("now", "ready", "link_free")
@@ -68,7 +68,9 @@ class SynchronousClock(Clock):
         self._record_trip(ids, RoundTrip(start, received, computed, arrived))
         self.now = float(arrived.max())
         self.ready = []
-        if measured.delays is not None:  # The server's own traffic, as to a cloud
+        # `delays` has rows of (ID, bytes sent, bytes received, operations) for work after the
+        # exchange. Here it is the server's own traffic, as to a cloud.
+        if measured.delays is not None:
             sent_and_received_bytes = measured.delays[:, 1:3]
             self.now += float(sent_and_received_bytes.sum()) / self.fleet.server_rate
         return self.now
@@ -79,9 +81,12 @@ class SynchronousClock(Clock):
         start = self._wait_for(ids, ready[ids])
         ready[ids] = start + self._compute_seconds(step, ids, measured)
         self._record(ids, COMPUTING, start, ready[ids])
-        exchange = self._exchange if step.mixing.row is None else self._relay
         # In the order "combine", a client sends its previous model while it trains.
-        exchange(step, ids, start if step.order == "combine" else ready[ids], measured, ready)
+        sending_starts = start if step.order == "combine" else ready[ids]
+        if step.mixing.row is None:
+            self._exchange(step, ids, sending_starts, measured, ready)
+        else:  # A protocol of gossip or clusters has a step in which a server averages.
+            self._relay(step, ids, sending_starts, measured, ready)
         if measured.delays is not None:
             self._add_delays(step, measured.delays, ready)
         # If a training step has messages, every client waits for the slowest one in its cluster.
@@ -94,6 +99,7 @@ class SynchronousClock(Clock):
         self.ready = ready.tolist()
         if step.round == self.run.regime.total(self.run):  # The run's last round
             return self.now
+        # Beyond this time, the first of these clients may already be in its next step.
         return float(ready[ids].min())
 
     def _add_delays(self, step: Step, delays: np.ndarray, ready: np.ndarray) -> None:
@@ -127,10 +133,12 @@ class SynchronousClock(Clock):
         return np.array([self.fleet.speed(client, step.round) for client in ids.tolist()])
 
     def _compute_seconds(self, step: Step, ids: np.ndarray, work: Workload) -> np.ndarray:
+        """Return the duration of each client's computation in a step."""
         # The flag `describe` says that clients compute feature statistics of all their samples.
         flops = step.describe * work.forward_flops * self.fleet.samples[ids]
         if step.train:
             samples = step_samples(self.run.local, step, ids, self.fleet.samples[ids])
+            # `passes` is the number of training loops per update, such as 2 for Ditto.
             flops = flops + work.passes * work.gradient_flops * samples
         return np.asarray(flops / self._speeds(step, ids))
 
@@ -139,10 +147,12 @@ class SynchronousClock(Clock):
 
         A transfer is limited both by the client's bandwidth and by the server's shared bandwidth.
         """
+        # `queue_ends` lets the transfers use the server's link one at a time.
         queued = queue_ends(starts, sizes / self.fleet.server_rate)
         return np.asarray(np.maximum(starts + sizes / rates, queued))
 
     def _download(self, ids: np.ndarray, starts: np.ndarray, sizes: Any) -> np.ndarray:
+        """Return the time at which each client has received its `sizes` bytes from the server."""
         devices = self.fleet.devices(ids)
         return np.asarray(self._server_transfer(starts, sizes, devices.download) + devices.latency)
 
@@ -166,13 +176,14 @@ class SynchronousClock(Clock):
         `ready`, the time at which each client can start its next round, is updated in place.
         """
         arrived = self._upload(step, ids, starts, work)
-        collected = np.full(len(ready), arrived[step.message_counts.at(ids) > 0].max(initial=0))
+        last_arrival = arrived[step.message_counts.at(ids) > 0].max(initial=0)
         everyone = np.arange(len(ready))
-        collected = np.maximum(collected, self.link_free or 0)
-        received = self._download(everyone, collected, work.model_bytes.max())
+        # A download starts once the server has all uploads and the client's link is free.
+        download_starts = np.maximum(np.full(len(ready), last_arrival), self.link_free or 0)
+        received = self._download(everyone, download_starts, work.model_bytes.max())
         self.link_free = (received - self.fleet.devices(everyone).latency).tolist()
         self._record(ids, SENDING, starts, arrived)
-        self._record(everyone, RECEIVING, collected, received)
+        self._record(everyone, RECEIVING, download_starts, received)
         np.maximum(ready, received, out=ready)
 
     def _exchange(
@@ -183,30 +194,39 @@ class SynchronousClock(Clock):
         `ready`, the time at which each client can start its next round, is updated in place.
         """
         devices = self.fleet.devices(ids)
-        receivers, senders, sizes, uploads = self._messages(step, ids, work)
-        sent = starts + uploads / devices.upload
+        # These three arrays have one element per message, and `upload_bytes` one per client.
+        receivers, senders, sizes, upload_bytes = self._messages(step, ids, work)
+        sent = starts + upload_bytes / devices.upload
         self._record(ids, SENDING, starts, sent)
         ready[ids] = np.maximum(ready[ids], sent)
-        # Each receiver downloads its messages in the order in which they start.
+
+        # Sort the messages by receiver, and then by their start, which is the order of download.
         order = np.lexsort((starts[senders], receivers))
         receivers = receivers[order]
         senders = senders[order]
         sizes = sizes[order]
-        listeners, listener_index, counts = np.unique(
+        distinct_receivers, receiver_index, message_counts = np.unique(
             receivers, return_inverse=True, return_counts=True
         )
-        listening = self.fleet.devices(listeners)
-        # A download link is busy at least until a message's start plus all bytes from then on.
-        # `counts.cumsum() - 1` indexes each receiver's last message, so `remaining` holds the bytes
-        # of a message and of all later ones to the same receiver.
+        receiver_devices = self.fleet.devices(distinct_receivers)
+
+        # `remaining` holds the bytes of a message and of all later ones to the same receiver. For a
+        # receiver's messages of 5, 2 and 1 bytes, it is 8, 3 and 1.
         cumulative_bytes = sizes.cumsum()
-        remaining = cumulative_bytes[counts.cumsum() - 1][listener_index] - cumulative_bytes + sizes
+        last_messages = message_counts.cumsum() - 1  # the index of each receiver's last message
+        remaining = cumulative_bytes[last_messages][receiver_index] - cumulative_bytes + sizes
+
+        # Those bytes cannot be downloaded before the message starts and the link is free. Each
+        # message thus gives a lower bound on the end of its receiver's downloads, and the largest
+        # bound is that end.
         free = np.array(self.link_free) if self.link_free else np.zeros(len(ready))
         downloaded = np.maximum(starts[senders], free[receivers])
-        downloaded += remaining / listening.download[listener_index]
+        downloaded += remaining / receiver_devices.download[receiver_index]
         np.maximum.at(free, receivers, downloaded)
         self.link_free = free.tolist()
-        latency = devices.latency[senders] + listening.latency[listener_index]
+
+        # A receiver also waits for its senders' uploads, and for the latency of both devices.
+        latency = devices.latency[senders] + receiver_devices.latency[receiver_index]
         np.maximum.at(ready, receivers, np.maximum(sent[senders], downloaded) + latency)
 
     @staticmethod
@@ -217,22 +237,25 @@ class SynchronousClock(Clock):
 
         A receiver is a client ID, and a sender is a position in `ids`.
         """
-        links = step.mixing.matrix.tocoo()
-        remote = links.row != links.col
-        receivers = links.row[remote]
-        senders = np.searchsorted(ids, links.col)[remote]
+        # Each weight outside the diagonal is a message from its column to its row.
+        weights = step.mixing.matrix.tocoo()
+        is_message = weights.row != weights.col
+        receivers = weights.row[is_message]
+        senders = np.searchsorted(ids, weights.col)[is_message]
         sizes = work.message_bytes[senders]
         uploads = step.message_counts.at(ids) * work.message_bytes
         if work.links is not None:
-            # Messages that differ by receiver replace all links of their senders.
-            sources = np.searchsorted(ids, work.links[:, 0])
-            targets = work.links[:, 1].astype(np.int64)
-            uploads[sources] = np.bincount(sources, work.links[:, 2])[sources]
-            is_uniform = ~np.isin(senders, sources)
-            remote = targets != ids[sources]
-            receivers = np.r_[receivers[is_uniform], targets[remote]]
-            senders = np.r_[senders[is_uniform], sources[remote]]
-            sizes = np.r_[sizes[is_uniform], work.links[remote, 2]]
+            # `links` has rows of (sender, receiver, bytes) for the clients whose messages differ by
+            # receiver. These rows replace all of the above messages of those clients.
+            link_senders = np.searchsorted(ids, work.links[:, 0])
+            link_receivers = work.links[:, 1].astype(np.int64)
+            link_bytes = work.links[:, 2]
+            uploads[link_senders] = np.bincount(link_senders, link_bytes)[link_senders]
+            is_kept = ~np.isin(senders, link_senders)
+            is_to_other = link_receivers != ids[link_senders]
+            receivers = np.r_[receivers[is_kept], link_receivers[is_to_other]]
+            senders = np.r_[senders[is_kept], link_senders[is_to_other]]
+            sizes = np.r_[sizes[is_kept], link_bytes[is_to_other]]
         return receivers, senders, sizes, uploads
 
     def _record(self, ids: np.ndarray, activity: int, starts: np.ndarray, ends: np.ndarray) -> None:

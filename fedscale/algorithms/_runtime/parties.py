@@ -4,17 +4,15 @@ A hook is a method of the algorithm, such as `client_update`. The engine passes 
 `Server`, whose common base is `Party`. A party builds its `model` and decodes its `state` only when
 the hook reads them, so `"model" in vars(party)` tells whether it has.
 
-The private code uses these terms:
+The private methods serve three purposes: building optimizers (`Party._optimizer`), loading batches
+(`Client._samples`) and the training loop (`Client.train`). They use these terms:
 
 - An exchange is one pass of `broadcast`, `client_update` and `aggregate`. A round may have several.
 - `_step` is the engine's plan of the round, and `_step._position` the place within it. Its `batch`
   numbers the mini-batches from 1 under `regime.mix_after=batch`, and is otherwise 0.
-- In protocols such as SSD-FL, a cycle is a group of rounds that share one learning rate.
 - Conditions are the training settings that every method should follow, such as weight decay.
   `_activity.effort.applied` records those that a hook has used, to warn about the others.
-- Moments are an optimizer's state, such as momentum.
 - A live node is a gossip client that keeps its module between the exchanges of a round.
-- `Clients` is the engine's view of the data and models of a group of clients.
 """
 
 from __future__ import annotations
@@ -90,8 +88,8 @@ class Setting:
     @cached_property
     def batches_per_round(self) -> int:
         """The number of mini-batches after each of which clients mix, or 0 if they mix once."""
-        largest = int(self.context.client_stats["samples"].max(initial=0))
-        return int(self.run.regime._batches_per_round(self.run, largest))
+        max_samples = int(self.context.client_stats["samples"].max(initial=0))
+        return int(self.run.regime._batches_per_round(self.run, max_samples))
 
     @cached_property
     def members(self) -> dict[str, Any]:
@@ -106,7 +104,11 @@ class Setting:
 
     @cached_property
     def rates(self) -> dict[tuple[int, int], float]:
-        """A cache of the learning rate, by round and cycle."""
+        """A cache of the learning rate, by round and cycle.
+
+        In protocols such as SSD-FL, a cycle is a group of rounds that share one learning rate. The
+        other protocols always have the cycle 0.
+        """
         return {}
 
     def require(self, feature: str) -> None:
@@ -118,6 +120,7 @@ class Setting:
 
     @cached_property
     def _supported(self) -> set[str]:
+        """The features that have passed `require`."""
         return set()
 
 
@@ -134,7 +137,7 @@ class _PendingResult(TrainResult):
     __slots__ = ()
 
     def _fetched(self) -> TrainResult:
-        loss, steps = tuple.__iter__(self)
+        loss, steps = tuple.__iter__(self)  # The overrides below would call this method again.
         return TrainResult(float(loss), int(steps))
 
     @property
@@ -211,10 +214,11 @@ class Party:
     _weights: Callable[[], Mapping[str, Tensor]]
     """Returns the tensors that replace the run's initial weights in `model`."""
     _moments: Mapping[Any, Any] = MappingProxyType({})
-    """The optimizers' states from an earlier round or exchange."""
+    """The optimizers' states ("moments"), such as momentum, from an earlier round or exchange."""
     _kept: values.KeptValue | None = None
+    """Holds the `state` of a live node; None for all other parties."""
     _module: ReusedModule | None = None
-    """The `state` and the `model` of a node that stays alive between the exchanges of a round."""
+    """Holds the `model` of a live node, and resets it for each hook; None for all other parties."""
 
     def __init__(
         self,
@@ -283,6 +287,7 @@ class Party:
         batch = self._step._position.batch
         if batch:
             return (self.round - 1) * batches + batch
+        # Outside the mini-batches, as in evaluation, this is the round's last step.
         return self.round * max(1, batches)
 
     @cached_property
@@ -349,6 +354,7 @@ class Party:
         """
         if not self.round:
             raise ValueError("initialize() belongs to no round; call log() in another hook")
+        # Of the reserved columns, only "loss" may be logged, and only in `client_update`.
         reserved = name in self._setting.reserved and not (name == "loss" and self._trains())
         if not isinstance(name, str) or not name.isidentifier() or reserved:
             raise ValueError(
@@ -390,9 +396,10 @@ class Party:
     def _parameter_groups(
         self, parameters: Iterable[Any] | None, model: nn.Module | None, internal: bool
     ) -> tuple[list[dict[str, Any]], dict[int, str], str]:
-        """Return the result of `parameter_groups`, and a text that identifies the parameters.
+        """Return parameter groups, each tensor's name by `id`, and a text that identifies them.
 
-        None stands for all parameters of `model`.
+        `parameters=None` stands for all parameters of `model`. `internal` marks the optimizer of
+        `train`. Only the other optimizers keep frozen parameters, which a hook may unfreeze later.
         """
         known = {}
         if model is not None:
@@ -407,9 +414,10 @@ class Party:
         self, parameters: Iterable[Any] | None, model: nn.Module | None, internal: bool
     ) -> tuple[list[dict[str, Any]], dict[int, str], str]:
         """Return `_parameter_groups`, which a live node computes once for its own parameters."""
+        # Only the module of a live node lasts long enough for a cache.
         if self._module is None or model is None or model is not self._module.module:
             return self._parameter_groups(parameters, model, internal)
-        own = trainable_parameters(model)
+        own = trainable_parameters(model)  # by `id`
         if isinstance(parameters, GeneratorType):
             parameters = list(parameters)
         if parameters is None:
@@ -430,17 +438,22 @@ class Party:
     def _optimizer(
         self, parameters: Iterable[Any] | None, model: nn.Module | None, internal: bool = False
     ) -> torch.optim.Optimizer:
-        # An `internal` optimizer is that of `train`, which the user's code never sees.
+        """Create the run's optimizer, with its state from earlier calls if that lasts.
+
+        An `internal` optimizer is that of `train`, which the user's code never sees.
+        """
         groups, names, description = self._cached_groups(parameters, model, internal)
         optimizer = torch_optimizer(
             groups, names, self._setting.run.optimizer, self._view, internal
         )
-        # An optimizer finds its earlier state by the order in which the hook creates it.
+        # An optimizer's earlier state is stored under a key: the order in which the hook creates
+        # it. If a round has several exchanges, each may train other parameters, so the key is
+        # their description instead.
         created = self._activity.optimizers
         key: int | str = len(created)
-        if self._step._position.is_split:  # Each exchange may train other parameters.
+        if self._step._position.is_split:
             key = description
-            while key in created:
+            while key in created:  # Another optimizer of this call has the same parameters.
                 key += "'"
         if key in self._moments:  # The state of an earlier round or exchange lasts.
             optimizer.load_state_dict(optimizer.state_dict() | {"state": self._moments[key]})
@@ -456,7 +469,11 @@ class Party:
         return {**self._moments, **new} if new else {}
 
     def _view(self) -> Clients:
-        """Return the `clients` argument for a custom optimizer's `init`."""
+        """Return the `clients` argument for a custom optimizer's `init`.
+
+        `Clients` is the engine's view of the data and models of a group of clients. A server gets
+        the view of client 0.
+        """
         clients: Clients = self._setting.context.view(np.zeros(1, int), Payload(), self._step)
         return without_data(clients) if self.config.privacy else clients
 
@@ -465,6 +482,7 @@ class Party:
         self._setting.warnings.add(f"{self.config.algorithm.as_setting}: {text}")
 
     def _trains(self) -> bool:
+        """Return whether the running hook is `client_update`."""
         return False
 
     def public_loader(
@@ -612,6 +630,7 @@ class Client(Party):
 
     @property
     def _has_one_batch(self) -> bool:
+        """Whether this call trains on a single mini-batch, under `regime.mix_after=batch`."""
         return self._hook == "client_update" and self._step._position.batch > 0
 
     @cached_property
@@ -626,7 +645,7 @@ class Client(Party):
 
     @cached_property
     def _data(self) -> tuple[Any, Tensor, np.ndarray]:
-        """The stored inputs and labels, and the client's rows in them."""
+        """The worker's preprocessed inputs and labels, and this client's rows in them."""
         if cached := self._setting.context._cached_samples(self.id):
             return cached
         stored = self._own_view.data.stored
@@ -645,6 +664,7 @@ class Client(Party):
             models = self._setting.models
             received = self._weights()
             replaced = models.checked(replaced, 'message["model"]', received)
+            # Only the tensors that differ from the received ones and are not frozen are loaded.
             same = {
                 key
                 for key, tensor in replaced.items()
@@ -660,7 +680,8 @@ class Client(Party):
         """The number of the client's training samples in each class, on the device."""
         data = self._own_view.dataset
         labels = data.train.labels[self._own_view.rows[0]]
-        if data.train.targets is None and self._own_view.data.labels.ndim == 1:
+        has_class_labels = data.train.targets is None and self._own_view.data.labels.ndim == 1
+        if has_class_labels:
             # These are the labels that training sees, which an attack may have flipped.
             labels = self._own_view.data.labels[self._own_view.data.rows[0].tolist()].cpu().numpy()
         return torch.from_numpy(np.bincount(labels, minlength=data.num_classes)).to(self.device)
@@ -672,6 +693,7 @@ class Client(Party):
 
     @cached_property
     def _load(self) -> Load:
+        """The function that loads augmented batches, which all loaders of this call share."""
         return self._new_load(augment=True)
 
     def _new_load(self, augment: bool) -> Load:
@@ -684,7 +706,8 @@ class Client(Party):
         load_augmented = None
         if augment and (local.random_crop or local.random_flip):
             stored = self._own_view.data.stored
-            # Only the function that loads augmented batches is needed, so no client is scheduled.
+            # `plan_batches` returns a schedule of batches and a function that loads and augments
+            # them. Only the function is needed, so the mask of the training clients is all False.
             _, load_augmented = plan_batches(
                 stored, np.zeros(1, bool), local, iter([self._rng]), self._own_view
             )
@@ -702,14 +725,17 @@ class Client(Party):
         return batch
 
     def _samples(self, augment: bool) -> Samples:
+        """Return the client's samples as a dataset that loads them on demand."""
         setting = self._setting
         local = setting.run.local
         inputs, _, rows = self._data
         load = self._load if augment else self._new_load(augment=False)
         is_augmented = augment and (local.random_crop or local.random_flip)
         dataset_rows = setting.context._rows_of(self.id)
+        # `arrange` gives the order in which the dataset lists the stored samples.
         arrange = partial(sample_order, self.config, setting.train, dataset_rows, self.id)
-        # Preprocessing that is neither random nor lazy is the same for any number of samples.
+        # Preprocessing that is neither random nor lazy is the same for any number of samples, so a
+        # loader may start by loading `at_once` samples, as many as fit into FIRST_BLOCK_BYTES.
         is_plain = isinstance(inputs, Tensor) and not is_augmented and len(inputs) > 0
         at_once = FIRST_BLOCK_BYTES * len(inputs) // max(1, inputs.nbytes) if is_plain else 0
         return Samples(len(rows), load, arrange, self._activity.count, at_once)
@@ -719,7 +745,7 @@ class Client(Party):
         """The generator that shuffles and augments batches; each hook has its own stream."""
         round = self._step.seed_round
         run = self.config
-        if self._step.train and not self._trains():
+        if self._step.train and not self._trains():  # Another hook, such as a node's `aggregate`
             return seeds.component_stream(run.seed, f"<{self._hook} batches>", round, self.id)
         return seeds.stream(run.seed, "batches" if self._trains() else "evaluation", round, self.id)
 
@@ -759,10 +785,11 @@ class Client(Party):
     def _current_rows(self) -> np.ndarray:
         """Return the positions of the mini-batch after which the clients mix next."""
         orders = self._setting.context._batch_orders
-        vars(self)["_has_drawn_batch"] = True
+        vars(self)["_has_drawn_batch"] = True  # A hook that ignores it may get a warning.
         return current_batch(self.config, self._step, self.id, self.num_samples, orders)
 
     def _repeat_current_batch(self, count: int) -> Iterator[tuple[Any, Tensor]]:
+        """Yield the current mini-batch `count` times, or never if it is empty."""
         rows = self._current_rows()
         for _ in range(count if len(rows) else 0):
             self._activity.count_batch(len(rows))
@@ -771,7 +798,11 @@ class Client(Party):
     def _left_out(
         self, loss: Tensor, model: nn.Module, trained: list[Tensor]
     ) -> list[tuple[Tensor, int]]:
-        """Return the parameters of `loss` that belong neither to a model nor to `trained`."""
+        """Return the parameters of `loss` that belong neither to a model nor to `trained`.
+
+        The user may have forgotten to train them. Each comes with its version counter, from which
+        a later check sees whether the hook has updated it in place.
+        """
         own = list(vars(self).get("model", model).parameters())
         known = {id(parameter) for parameter in (*trained, *own, *model.parameters())}
         leaves = (leaf for leaf in leaves_of([loss]) if isinstance(leaf, nn.Parameter))
@@ -785,14 +816,19 @@ class Client(Party):
     def _shortcut(
         self, model: nn.Module, trained: list[Tensor], epochs: int | None
     ) -> tuple[nn.Module, Loader] | None:
-        """Return a model's last layers and their cached inputs, if several epochs can use them."""
+        """Return a model's last layers and a loader of their cached inputs, or else None.
+
+        If the first layers are not trained, their outputs are the same in every epoch, and are
+        computed once. This needs several whole epochs without random augmentation.
+        """
         run = self._setting.run
         local = self.config.local
         is_repeated = (local.epochs if epochs is None else epochs) > 1 and self.num_samples
         is_limited = local.steps or self._step.step_limits or self._step._position.batch
         is_random = run.local.random_crop or run.local.random_flip
-        # Simulated time counts the operations of the method as it is written.
-        if not (run.fast_paths and is_repeated) or is_limited or is_random or run.devices:
+        if not run.fast_paths or not is_repeated or is_limited or is_random:
+            return None
+        if run.devices:  # Simulated time counts the operations of the method as it is written.
             return None
         split = split_off_fixed_layers(model, trained, self.dataset, local.batch_size)
         if split is None:
@@ -804,12 +840,14 @@ class Client(Party):
     def _batches(self, loader: Iterable[Any] | None, epochs: int | None) -> Iterator[Any]:
         """Return the batches of all epochs of `train`, up to the run's limits on its steps."""
         local = self.config.local
-        limits = [local.steps]
+        limits = [local.steps]  # A limit of 0 means that there is none.
         if self._step.step_limits:  # A late client may stop early.
             limits.extend(self._step.step_limits.at([self.id]))
         max_steps = min((int(limit) for limit in limits if int(limit)), default=None)
 
-        if self._step._position.batch:  # Also if a node trains in `aggregate`
+        # If clients mix after every mini-batch, an epoch is by default one step on that mini-batch.
+        # This also holds for a node that trains in `aggregate`.
+        if self._step._position.batch:
             epochs = 1 if epochs is None else epochs
             if loader is None:
                 count = epochs if max_steps is None else min(epochs, max_steps)
@@ -844,23 +882,28 @@ class Client(Party):
         activity = self._activity
         optimizer = self._optimizer(parameters, model, internal=True)
         trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
-        is_usual = loss is None and loader is None
+        uses_defaults = loss is None and loader is None
         layers = model
-        if is_usual and (shortcut := self._shortcut(model, trained, epochs)):
+        if uses_defaults and (shortcut := self._shortcut(model, trained, epochs)):
             layers, loader = shortcut
+        # `is_watched` enables the checks for a user's mistakes, for one client per round.
         eval_mode_layers = _layers_in_eval_mode(model) if activity.is_watched else []
         set_mode(model, training=True)
 
         steps_before = activity.steps
-        # With the task's loss, the samples of a backward pass are known without measuring them.
-        previous_meter = backward.use_meter(None if is_usual else activity.meter)
+        # The meter observes how many samples each backward pass has. With the task's loss and the
+        # client's loader, that is the batch size, which `_take_steps` counts more cheaply.
+        previous_meter = backward.use_meter(None if uses_defaults else activity.meter)
         try:
             batches = self._batches(loader, epochs)
-            losses = self._take_steps(layers, loss, optimizer, trained, batches, is_usual)
+            losses = self._take_steps(
+                layers, loss, optimizer, trained, batches, counts_passes=uses_defaults
+            )
         finally:
             backward.use_meter(previous_meter)
-            activity.meter.unclaimed = 0
+            activity.meter.unclaimed = 0  # A later backward pass must not count the last batch.
 
+        # Record the steps, trained weights and loss for the run's results and warnings.
         activity.steps = steps_before + len(losses)
         activity.train_steps += len(losses)
         if any(layer.training for layer in eval_mode_layers):
@@ -869,7 +912,9 @@ class Client(Party):
             return TrainResult(float("nan"), 0)
         activity.record_step(self._setting.conditions.active, optimizer)
         activity.meter.count_weights(sum([tensor.numel() for tensor in trained]))
-        if parameters is not None:  # As in a loop that computes all gradients, but applies some
+        # The largest count is kept. Training only some parameters counts as the whole model, like a
+        # hand-written loop that computes all gradients but applies some.
+        if parameters is not None:
             trainable = trainable_parameters(model).values()
             activity.meter.count_weights(sum(parameter.numel() for parameter in trainable))
         mean = activity.number(torch.stack(losses).mean() if len(losses) > 1 else losses[0])
@@ -887,7 +932,10 @@ class Client(Party):
         batches: Iterator[Any],
         counts_passes: bool,
     ) -> list[Tensor]:
-        """Take one step per batch, and return the losses."""
+        """Take one step per batch, and return the losses.
+
+        If `counts_passes`, each backward pass is recorded with the size of its batch.
+        """
         factory = self._setting.models.factory
         activity = self._activity
         losses: list[Tensor] = []
@@ -898,7 +946,7 @@ class Client(Party):
             value = loss(model, x, y) if loss else factory.loss(factory.call(model, x), y)
             if not isinstance(value, Tensor) or value.numel() != 1:
                 raise TypeError("the loss function must return a scalar tensor; use .mean()")
-            if loss and not losses and activity.is_watched:
+            if loss and not losses and activity.is_watched:  # Check a custom loss's first batch.
                 activity.left_out += self._left_out(value, model, trained)
             value.backward(inputs=trained)
             if counts_passes:

@@ -1,5 +1,9 @@
 """Aggregate the updates of an `Algorithm`, by the run's own rule or by its `aggregate` hook.
 
+`aggregate_updates` chooses between the two. `_CustomAggregation` calls the hook once per receiver
+(`_call_hook`) with the decoded updates (`_updates`). If the hook calls `super().aggregate()`,
+`_apply_default` applies the run's own rule.
+
 A neighbourhood describes one aggregation. Its receivers (`ids`) are a central server or a group of
 gossip nodes, and `weights` is their (receivers, senders) mixing matrix. `before` and `payload` have
 the receivers' entries before and after local training, and `received` has the senders'. Each is a
@@ -8,7 +12,7 @@ dict of tensors with one row per client. Below, `place` indexes the receivers an
 The `extras` are the entries that accompany a model: MASK marks the tensors that were sent, UPDATE
 has the update's other items, and STALENESS its age in server updates. SERVER, CLIENT and
 NODE_OPTIMIZERS are the encoded `server.state`, `client.state` and optimizer state ("moments") of a
-receiver.
+receiver. EMPTY is the encoding of no value.
 """
 
 from __future__ import annotations
@@ -72,9 +76,12 @@ def aggregate_updates(
     # The mean mask, (receivers, tensors), is zero where no sender has sent a tensor.
     mask = means.pop(MASK) if MASK in means else neighbourhood.weights.float() @ extras[MASK]
     merged = combine(neighbourhood, means)
-    if not (runner.protects_whole_message or (mask > 0).all()):
+    # A tensor that nobody has sent stays as it is, unless a transform such as privacy covers the
+    # whole message.
+    takes_all_merged = runner.protects_whole_message or (mask > 0).all()
+    if not takes_all_merged:
         for name, was_sent in zip(runner.models.names, (mask > 0).T, strict=True):
-            if name in merged and not was_sent.all():  # What nobody has sent stays as it is.
+            if name in merged and not was_sent.all():
                 is_new = was_sent.view(-1, *[1] * (merged[name].ndim - 1))
                 merged[name] = torch.where(is_new, merged[name], neighbourhood.payload[name])
     if neighbourhood.on_server:
@@ -93,6 +100,8 @@ class _CustomAggregation:
     """Calls `aggregate` for each receiver of a neighbourhood, with its senders' updates.
 
     Attributes:
+        models: converts between the module's state dicts and entries with one row per client.
+        hooks: calls the algorithm's hooks, encodes and decodes their values, and builds errors.
         before: the receivers' models before training, and their current state.
         new_models: the tensors of the receivers' `server.model` after the hook.
         senders: by row, each sender's update, or None if it has none.
@@ -125,8 +134,8 @@ class _CustomAggregation:
         self.new_models: dict[str, Tensor] = {}
         self.senders: dict[int, _SentUpdate | None] = {}
         self.addressed: dict[int, dict[str, Any]] = {}
-        # A server optimizer changes the mean, and so does the order "combine", which averages the
-        # models from before training and then adds each client's local update.
+        # A server optimizer (`run.server`) changes the mean. So does the order "combine", which
+        # averages the models from before training and then adds each client's local update.
         has_correction = self.run.server is not None or neighbourhood.step.order == "combine"
         self.is_plain_mean = only_averages(runner.context) and not has_correction
 
@@ -136,12 +145,13 @@ class _CustomAggregation:
         with self.hooks.session():
             changes = [self._call_hook(place) for place in range(count)]
 
+        # Start from the old model and server state, and replace what any receiver has changed.
         names = (*self.neighbourhood.received, SERVER)
         result = Payload({name: self.before[name] for name in names})
         for name in dict.fromkeys(name for changed in changes for name in changed):
             if name in self.new_models:
                 result[name] = self._completed_tensor(name, changes)
-            else:
+            else:  # Other state, such as the encoded `client.state`
                 source = self.before if name in result else self.neighbourhood.payload
                 result[name] = _stacked_state(name, changes, old=source.get(name))
         self._check_finite()
@@ -157,6 +167,8 @@ class _CustomAggregation:
         return tensor
 
     def _check_finite(self) -> None:
+        """Raise an error if the hook has written NaN or an infinity to a model."""
+        # A finite sum rules both out cheaply. `cmath` also accepts complex weights.
         if cmath.isfinite(sum(value.sum() for value in self.new_models.values())):
             return
         for name, value in blocks.arrays(self.new_models).items():
@@ -174,18 +186,22 @@ class _CustomAggregation:
         if not updates:
             return {}
         has_models = any(update.get("model") for update in updates)
+
+        # Build the hook's `server` from the receiver's row. Its attributes are set through `vars`,
+        # because a `Server` refuses assignments.
         block = {name: rows[place : place + 1] for name, rows in self.before_arrays.items()}
         server = runner.server(neighbourhood.step, block, "aggregate", node=receiver)
         if NODE_OPTIMIZERS in block:
             vars(server)["_moments"] = self.hooks.decode(block[NODE_OPTIMIZERS])
 
-        entries: Entries = {}
-        given_weights = weights_of(updates)
-        applied_weights: list[dict[int, float]] = []
+        # Call the hook, and record what its calls of `super().aggregate()` do.
+        default_entries: Entries = {}
+        given_weights = weights_of(updates)  # by sender
+        applied_weights: list[dict[int, float]] = []  # one dict per call
 
         def default_aggregate(chosen: list[Update]) -> None:
-            with server._activity.uncounted():  # As in the default aggregation
-                entries.update(self._apply_default(server, place, chosen, entries))
+            with server._activity.uncounted():  # The run's own rule takes no simulated time.
+                default_entries.update(self._apply_default(server, place, chosen, default_entries))
             applied_weights.append(weights_of(chosen))
 
         vars(server)["_aggregate"] = default_aggregate  # `super().aggregate()` calls this.
@@ -193,28 +209,33 @@ class _CustomAggregation:
             self.hooks.call("aggregate", server, receiver, updates)
         del vars(server)["_aggregate"]  # The reference cycle would keep the model alive.
 
-        # Of several exchanges, those without models need not aggregate.
+        # Check how the hook has aggregated. If a round has several exchanges of messages, those
+        # without models need not aggregate.
         if has_models or neighbourhood.step._position.exchanges == 1:
-            # These components, such as a robust rule, act only through `super().aggregate()`.
+            # `default_aggregation` lists the run's components, such as a robust rule, that act only
+            # through `super().aggregate()`.
             if runner.default_aggregation and not applied_weights:
                 problem = f"{runner.default_aggregation[0].as_setting} was not applied"
                 raise self.hooks.error(
                     "aggregate", f"{problem}; call super().aggregate() in every round"
                 )
+            # The results describe the graph's mixing weights only if the nodes have used them.
             self.report.has_own_weights |= replaces_weights(runner, given_weights, applied_weights)
 
-        # If all clients are processed at once, each repeats the aggregation of a central server.
-        # Only the logs and costs of client 0 count then.
-        report = self.report if neighbourhood.ids[place] == receiver else StageReport()
-        state = runner.finish("aggregate", server, receiver, report)
+        # Collect the hook's logs, state and model. If all clients are processed at once, each
+        # repeats the aggregation of a central server, and only client 0's logs and costs count.
+        is_repetition = neighbourhood.ids[place] != receiver
+        report = StageReport() if is_repetition else self.report
+        changed_state = runner.finish("aggregate", server, receiver, report)
         written = {}
         if "model" in vars(server):  # Otherwise, the hook has not used the model.
             model = self.hooks.server_state_dict("aggregate", server)
             count = len(neighbourhood.ids)
+            # This copies the model to the row `place` of `new_models`, and returns that row.
             written = self.models.write(model, block, self.new_models, place, count)
-        if has_models and not state and self._ignored_its_senders(place, written):
+        if has_models and not changed_state and self._ignored_its_senders(place, written):
             runner.context.warnings.add(advice.UNCHANGED_SERVER)
-        return entries | written | state | self._moments_to_store(server)
+        return default_entries | written | changed_state | self._moments_to_store(server)
 
     def _moments_to_store(self, server: Server) -> Entries:
         """Return the state of a node's optimizers, if it lasts as long as in `client_update`."""
@@ -229,11 +250,14 @@ class _CustomAggregation:
 
     def _ignored_its_senders(self, place: int, written: dict[str, Tensor]) -> bool:
         """Return whether a receiver has kept its model, although it has received other ones."""
-        if not all(self.before[name][place].equal(row.cpu()) for name, row in written.items()):
+        has_changed = any(
+            not self.before[name][place].equal(value.cpu()) for name, value in written.items()
+        )
+        if has_changed:
             return False
         sender_rows = np.flatnonzero(self.weights[place])
-        return not all(
-            torch.allclose(received[row], self.before[name][place])
+        return any(
+            not torch.allclose(received[row], self.before[name][place])
             for name, received in self.neighbourhood.received.items()
             for row in sender_rows
         )
@@ -253,6 +277,7 @@ class _CustomAggregation:
 
     def _delivered_items(self, row: int, receiver: int) -> dict[str, Any] | None:
         """Return the items of a sender's update that reach a receiver, or None if none does."""
+        # `senders` and `addressed` are caches, which pay off only with several receivers.
         has_several_receivers = len(self.weights) > 1
         sent = self.senders[row] if row in self.senders else self._read_sender(row)
         if has_several_receivers:
@@ -265,14 +290,16 @@ class _CustomAggregation:
             items = {"model": {}} if sent.items is None else self.hooks.decode(sent.items)
             if has_several_receivers and is_addressed(items):  # One copy serves all receivers.
                 self.addressed[row] = items
-        arrived = delivered(items, receiver, self.sender_ids[row] == receiver)
-        if arrived and "model" in arrived:
+        # `delivered` keeps the receiver's part of each `fs.To` item, and all other items.
+        arrived = delivered(items, receiver, is_sender=self.sender_ids[row] == receiver)
+        if arrived and "model" in arrived:  # The model's tensors travel apart from the items.
             state = {key: value.clone() for key, value in sent.model.items()}
             frozen_keys = arrived["model"]  # The encoded item only names the frozen weights.
             arrived["model"] = self.models.with_frozen(state, frozen_keys) if frozen_keys else state
         return arrived
 
     def _read_sender(self, row: int) -> _SentUpdate | None:
+        """Return the update of the sender in `row`, or None if that client has not trained."""
         encoded = self.extras[UPDATE][row]
         if is_empty(encoded):
             return None
@@ -281,7 +308,8 @@ class _CustomAggregation:
         tensors = {name: received[name][row : row + 1] for name, is_sent in flags if is_sent}
         # This adds no frozen weights, and only puts the keys into the module's order.
         model = self.models.with_frozen(self.models.state_dict(tensors), ())
-        # Rows are padded, so only their beginnings are compared.
+        # An update with nothing but a model has a known encoding, and need not be decoded. Rows are
+        # padded, so only their beginnings are compared.
         model_only = self.runner.model_only_update[0]
         if encoded[: len(model_only)].tobytes() == model_only.tobytes():
             return _SentUpdate(None, model)
@@ -290,8 +318,11 @@ class _CustomAggregation:
     def _apply_default(
         self, server: Server, place: int, updates: list[Update], earlier: Entries
     ) -> Payload:
-        """Apply the run's aggregation to `server.model`, and return all that it has changed."""
-        updates = model_updates(updates)
+        """Apply the run's aggregation to `server.model`, and return all that it has changed.
+
+        `earlier` has the results of the previous calls within the same call of the hook.
+        """
+        updates = model_updates(updates)  # those with a "model", sorted by sender
         neighbourhood = self.neighbourhood
         own_model = self.hooks.server_state_dict("aggregate", server)
         received = self._stacked_models(updates, own_model)
@@ -304,7 +335,7 @@ class _CustomAggregation:
             merged = Payload()
             for name, values in received.items():
                 merged[name] = weighted_mean(name, neighbourhood.step, weights, values)
-        else:
+        else:  # `combine` needs a neighbourhood with only this receiver and the chosen updates.
             if len(neighbourhood.ids) > 1:
                 neighbourhood = neighbourhood.one(place)
             # The hook may have changed the model, or called the default aggregation before.
