@@ -65,8 +65,8 @@ class Method:
     Methods of the same family share their dataset and model presets.
     """
 
-    family: str
-    parts: Mapping[str, Any]
+    family: str  # a key of `SCALES`
+    parts: Mapping[str, Any]  # components by slot, and top-level settings such as `rounds`
     at: Mapping[str, Mapping[str, Any]]
     """Additional settings for particular scales."""
     summary: str = ""
@@ -81,13 +81,14 @@ class Method:
     @staticmethod
     def _from_algorithm(kind: type[Algorithm]) -> Method:
         """Return an algorithm's method: the settings of its protocol, and its own `preset`."""
-        # Each protocol has a method to start from, such as fedavg for "server".
-        base = _DEFINITIONS[PROTOCOLS[protocol(kind) or "server"]]
+        # The class may declare a protocol. Each has a method to start from, such as fedavg.
+        base_name = PROTOCOLS[protocol(kind) or "server"]
+        base = _DEFINITIONS[base_name]
         settings = _with_components(getattr(kind, "preset", {}), base)
         return replace(
             base,
             parts={**base.parts, "algorithm": kind()} if is_builtin_class(kind) else base.parts,
-            at=dict.fromkeys(SCALES["networks"], settings),
+            at=dict.fromkeys(SCALES["networks"], settings),  # the same at every scale
             summary=(kind.__doc__ or "").partition("\n")[0].removesuffix("."),
             paper=kind.paper,
             mechanism=kind.mechanism,
@@ -128,7 +129,10 @@ def _method(family: str, common: Mapping[str, Any]) -> Callable[..., Method]:
     return make
 
 
-# Constructors for `_DEFINITIONS`. The first group is for prompt tuning on a frozen model.
+# Constructors for `_DEFINITIONS`, by family. `partial` gives a constructor further defaults, and a
+# method's own arguments replace them.
+
+# The family "prompts" tunes prompts on a frozen model, by default without a server.
 gossip = _method("prompts", {"regime": Gossip(), "head": Trained()})
 CARRY_MOMENTS = {"optimizer": Adam(carry=True)}  # Adam keeps its state between rounds.
 with_adam = partial(gossip, optimizer=Adam(), offline=CARRY_MOMENTS, pretrained=CARRY_MOMENTS)
@@ -155,13 +159,18 @@ with_one_epoch = partial(
 )
 POOL = Pool(pool=20, count=10)
 
-# "cycles" is the family of clustered protocols; "networks" trains full models for many rounds.
+# The family "cycles" has the clustered protocols.
 cycles = _method("cycles", {"optimizer": Mixed(), "merge": Mean(), "head": Trained()})
-one_shot = _method("oneshot", {"rounds": 1, "merge": Mean(), "regime": Server()})
+
+# The family "networks" trains full models for many rounds. `sampling` weights the sampled clients
+# equally on a server, and `mixing` uses gossip instead.
 full_model = _method("networks", {"optimizer": SGD(), "merge": Mean(), "head": Trained()})
-# `sampling` weights the sampled clients equally on a server; `mixing` uses gossip instead.
 sampling = partial(full_model, regime=Server(average="uniform"))
 mixing = partial(full_model, regime=Gossip())
+
+# The family "oneshot" adapts a frozen model with a server, by default in one round.
+# `prompt_server` shares its datasets and models, but has several rounds.
+one_shot = _method("oneshot", {"rounds": 1, "merge": Mean(), "regime": Server()})
 prompt_server = partial(
     one_shot, rounds=10, eval_every=5, offline={"local": Train(lr=0.02, prompt_lr=0, epochs=1)}
 )
@@ -172,6 +181,7 @@ LOW_PROMPT_LR = {"local.prompt_lr": 0.001}
 LOWER_PROMPT_LR = {"local.prompt_lr": 0.0003}
 """Low learning rates keep prompts similar, so clients' statistics fit the averaged prompts."""
 
+# The family "distilled" distils the clients' full models into one, in a single round.
 distilled = _method("distilled", {"rounds": 1, "optimizer": SGD(momentum=0.9), "regime": Server()})
 
 SHORT_DISTILLATION: dict[str, Any] = {
@@ -189,6 +199,7 @@ SHORT_PFPT = {"merge": PFPT(loops=10, limit=160)}
 
 
 def _distilled(kind: type[Dense | Coboosting]) -> Method:
+    """Return the method with the aggregation rule `kind`, which is shortened at scale `offline`."""
     return distilled(merge=kind(epochs=200), offline={"merge": kind(**SHORT_DISTILLATION)})
 
 
@@ -403,7 +414,7 @@ _NAMES_BY_MECHANISM = {
 
 def _with_description(name: str, method: Method) -> Method:
     """Add a method's mechanism, uploads, summary and paper from the two tables above."""
-    if method.family in ("prompts", "oneshot"):
+    if method.family in ("prompts", "oneshot"):  # `_NAMES_BY_MECHANISM` lists the exceptions.
         method = replace(method, mechanism="prompts", sends="prompts, head")
     for (mechanism, sends), names in _NAMES_BY_MECHANISM.items():
         if name in names.split():
@@ -417,20 +428,22 @@ def _with_description(name: str, method: Method) -> Method:
 def _with_components(preset: Mapping[str, Any], base: Method) -> dict[str, Any]:
     """Move a preset's dotted keys into the partition, graph and server that `base` starts from.
 
-    Unlike a dotted key, a component's setting survives when the user selects another class. If the
-    preset itself selects a class, only the settings that all classes have are moved.
+    For example, {"data.alpha": 0.5} becomes {"data": Dirichlet(alpha=0.5)}. Unlike a dotted key, a
+    component's setting survives when the user selects another class, as with `data.partition=iid`.
     """
     settings = dict(preset)
-    parts = {**SCALES[base.family]["offline"], **base.parts}
+    base_parts = {**SCALES[base.family]["offline"], **base.parts}
     # Leave out the slots that the preset fills itself, and those that the protocol does not use.
-    skipped = {*preset, *parts["regime"].unused_slots(parts)}
+    skipped = {*preset, *base_parts["regime"].unused_slots(base_parts)}
     for kind in (Dirichlet, Regular, Server):
         # For `Dirichlet`, the slot is "data" and the selector, which chooses the class, is
         # "partition".
         slot = kind.slot
-        owner = slot_base_class(kind) if f"{slot}.{kind.selector}" in preset else kind
-        names = [name for name in owner.model_fields if f"{slot}.{name}" in preset]
-        if names and type(parts[slot]) is kind and slot not in skipped:
+        selects_class = f"{slot}.{kind.selector}" in preset
+        # If the preset selects a class, only the settings that all classes of the slot have move.
+        movable = (slot_base_class(kind) if selects_class else kind).model_fields
+        names = [name for name in movable if f"{slot}.{name}" in preset]
+        if names and type(base_parts[slot]) is kind and slot not in skipped:
             settings[slot] = kind(**{name: settings.pop(f"{slot}.{name}") for name in names})
     return settings
 
@@ -448,6 +461,8 @@ class _LazyMethod(Method):
         return Method._from_algorithm(Algorithm._import(self._name))
 
     def __getattribute__(self, name: str) -> Any:
+        # Reading any field but `family` imports the file. `__getattr__` would miss the fields that
+        # have a default in `Method`.
         if name in Method.__dataclass_fields__ and name != "family":
             return getattr(self._method, name)
         return super().__getattribute__(name)

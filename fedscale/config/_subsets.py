@@ -24,16 +24,22 @@ from fedscale.data.custom import loading
 
 log = logging.getLogger(__name__)
 
-_OPTIONS = {f"data.{n.replace('side', 'image_size')}": n for n in loading.ReadOptions._fields}
-"""Setting key → field of `ReadOptions`, the settings that control how custom data is read."""
+_OPTIONS = {
+    f"data.{field.replace('side', 'image_size')}": field for field in loading.ReadOptions._fields
+}
+"""The settings that control how custom data is read → their fields in `ReadOptions`.
+
+For example, "data.label" → "label". Only "data.image_size" → "side" has another name.
+"""
 SETTINGS = (
     "data.name", "data.sha256", "data.train_size", "data.test_size", "data.validation",
     *_OPTIONS,
 )  # fmt: skip
 """The settings that determine a run's subset."""
-# Caching a function of the message makes it print each message only once.
 _log_once = cache(partial(log.warning, "%s"))
+"""Logs a message. The cache skips the call if the message has been logged before."""
 _output = ContextVar[Callable[[str], object]]("output")
+"""The function that prints messages instead of `_log_once`, within a `printed_by` block."""
 
 
 class Count(NamedTuple):
@@ -83,7 +89,7 @@ def subset_of(run: Mapping[str, Any]) -> Subset | None:
 
     `run` holds the `SETTINGS` and, optionally, the run's `warnings`. Any of them may be missing.
     """
-    # Missing values, which a table stores as NaN, and zeros are dropped.
+    # Drop the settings that are not set: 0, "", or a table's NaN, which differs from itself.
     run = {key: value for key, value in run.items() if value == value and value}
     if not run.keys() & {"data.train_size", "data.test_size"}:
         return None
@@ -93,28 +99,30 @@ def subset_of(run: Mapping[str, Any]) -> Subset | None:
     test = _count(run, domains, train=False)
     if "data.validation" in run:  # The test set is not used.
         test = Count()
-    if not (train.partial or test.partial):
-        return None
-    return Subset(loading.short_name(name), train, test)
+    if train.partial or test.partial:
+        return Subset(loading.short_name(name), train, test)
+    return None
 
 
 def _domains(run: Mapping[str, Any]) -> tuple[Domain, ...]:
     """Return the sizes of a run's source datasets, or () if they are unknown on this machine."""
-    if "data.sha256" not in run:
+    if "data.sha256" not in run:  # A built-in dataset
         return CATALOGUE.get(run.get("data.name", ""), ())
     defaults = loading.ReadOptions._field_defaults
     # A table may hold an integer as a float, so each option is converted to its default's type.
     options = {name: type(defaults[name])(run[key]) for key, name in _OPTIONS.items() if key in run}
     metadata = loading.cached_metadata(run["data.sha256"], loading.ReadOptions(**options))
-    return (metadata.domain(""),) if metadata else ()
+    # Custom data is a single domain, whose name does not matter here.
+    return (metadata.domain(name=""),) if metadata else ()
 
 
 def _count(run: Mapping[str, Any], domains: tuple[Domain, ...], train: bool) -> Count:
     """Return how many samples of the training or test set a run uses, and how many there are."""
     key = "train_size" if train else "test_size"
-    asked = int(run.get(f"data.{key}", 0))
+    asked = int(run.get(f"data.{key}", 0))  # per domain; 0 asks for the whole split
     total = sum(domain.size(train) for domain in domains)
-    # If the run could not use the requested size, its warning lists the actual ones.
+    # If the run could not use the requested size, its warning lists the actual ones, as in
+    # "data.train_size=505: 500, 500 samples per domain are used". The match's group 1 is that list.
     if adjusted := re.search(ADJUSTED_SIZE.format(key), run.get("warnings", "")):
         return Count(sum(map(int, adjusted[1].split(","))), total)
     # `Domain.size` rejects a request for fewer samples than there are classes.
@@ -134,13 +142,14 @@ def subset_note(data: Data, dataset: Dataset | None = None) -> str:
 def log_subset(data: Data, dataset: Dataset | None = None) -> None:
     """Log the `subset_note` of `data`, unless it has already been logged."""
     if note := subset_note(data, dataset):
-        _output.get(_log_once)(note)
+        write = _output.get(_log_once)
+        write(note)
 
 
 @contextmanager
 def printed_by(write: Callable[[str], object]) -> Iterator[None]:
     """Send the messages of `log_subset` to `write`, since commands keep stderr for problems."""
-    token = _output.set(cache(write))
+    token = _output.set(cache(write))  # Each message is written once.
     try:
         yield
     finally:

@@ -12,6 +12,7 @@ from fedscale.methods import METHODS
 
 DASHES = "‐‑‒–—−－"
 TO_ASCII = str.maketrans({**dict.fromkeys(DASHES, "-"), **dict.fromkeys("，‚､、", ","), "＝": "="})
+"""Translates typographic dashes, commas and equals signs."""
 QUOTES = {
     '"': '"',
     "'": "'",
@@ -56,9 +57,9 @@ FLAGS = ("seeds", "results", "name", "search", "num_samples", "address", "save",
 def normalize_flag(word: str) -> str:
     """Restore the two leading hyphens of a flag that an editor turned into a dash."""
     dashes = re.match(rf"[-{DASHES}]+", word)
-    if dashes is None or dashes[0].strip("-") == "":
-        return word
-    return "--" + word[dashes.end() :]
+    if dashes and dashes[0].strip("-"):  # Some of them are not ASCII hyphens.
+        return "--" + word[dashes.end() :]
+    return word
 
 
 def parse_overrides(words: Iterable[str]) -> dict[str, str]:
@@ -94,9 +95,10 @@ def join_split_arguments(words: Sequence[str]) -> list[str]:
         in_list = any(
             f"={start}" in previous and end not in previous for start, end in BRACKETS.items()
         )
-        continues = "=" not in word and (in_list or previous.endswith(("=", ",", "，")))
-        if settings and (continues or word.startswith("=")):
-            if in_list and previous[-1] not in "[({,":
+        awaits_value = in_list or previous.endswith(("=", ",", "，"))
+        continues_previous = (awaits_value and "=" not in word) or word.startswith("=")
+        if settings and continues_previous:
+            if in_list and previous[-1] not in "[({,":  # Only a space separated the two items.
                 settings[-1] += ","
             settings[-1] += word
         else:
@@ -119,16 +121,27 @@ def normalize_value(text: str) -> str:
     text = text.strip()
     if os.path.exists(os.path.expanduser(text)):
         return text  # an existing path is taken literally
-    text = _unquoted(text)
+    text = _without_brackets(_unquoted(text))
+    if "," in text.translate(TO_ASCII):  # Each item of a list may have its own quotes.
+        items = [_unquoted(item.strip()) for item in re.split("[,，‚､、]", text)]
+        text = ",".join(items)
+    return _normalize_numbers(text)
+
+
+def _without_brackets(text: str) -> str:
+    """Remove the brackets around a list, and put commas between numbers that have only spaces."""
     is_pattern = re.match(r"\{(client|label|split)\b", text)  # as in data.layout={split}/{client}
     if len(text) > 1 and BRACKETS.get(text[0]) == text[-1] and not is_pattern:
         text = text[1:-1].strip()
         if re.fullmatch(r"[\d.eE+-]+(\s+[\d.eE+-]+)+", text):  # as NumPy prints them
             text = ",".join(text.split())
-    if "," in text.translate(TO_ASCII):
-        parts = [_unquoted(part.strip()) for part in re.split("[,，‚､、]", text)]
-        text = ",".join(parts)
-    plain = re.sub(r"\s*(,|:|\.\.)\s*", r"\1", text.translate(TO_ASCII))  # 5 10 is not 510
+    return text
+
+
+def _normalize_numbers(text: str) -> str:
+    """Write a number, list or range in ASCII without spaces; return any other text unchanged."""
+    # Only the spaces around a separator are removed, so that "5 10" does not become 510.
+    plain = re.sub(r"\s*(,|:|\.\.)\s*", r"\1", text.translate(TO_ASCII))
     if not NUMBERS.fullmatch(plain):
         return text
     return ",".join(_expand_integer(word) for word in plain.split(","))
@@ -152,13 +165,17 @@ def _check(key: str, value: str) -> None:
     try:
         check_key(key, value)
     except ConfigError:
-        try:  # Suggest the normalized spelling if that is a valid key.
-            check_key(normalized)
-        except ConfigError:
-            normalized = key
-        if normalized == key:
-            raise
-        raise ConfigError(f"{key}={value}: unknown key; did you mean {normalized}?") from None
+        if _is_valid_key(normalized) and normalized != key:
+            raise ConfigError(f"{key}={value}: unknown key; did you mean {normalized}?") from None
+        raise
+
+
+def _is_valid_key(key: str) -> bool:
+    try:
+        check_key(key)
+    except ConfigError:
+        return False
+    return True
 
 
 def _advice(word: str) -> str:

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 
 
 def _sample(graph: Graph, run: RunSettings, round: int) -> Any:
-    if type(graph).network is Graph.network:
-        return sample_graph(graph, run, round)
-    return graph.network(run, round)
+    """Return a round's `EdgeList`, or a custom topology's NetworkX graph or CSR mixing matrix."""
+    overrides_network = type(graph).network is not Graph.network
+    return graph.network(run, round) if overrides_network else sample_graph(graph, run, round)
 
 
 def round_edges(run: RunSettings, round: int = 0) -> EdgeList:
@@ -47,33 +47,39 @@ def gossip_matrix(
     """
     from scipy import sparse
 
+    drawn = _draw_for_participants(run, active, round)
+    if isinstance(drawn, EdgeList):
+        return sparse_metropolis(drawn, lazy)
+    # `mask_links` moves the weights of the links with idle clients to the diagonal.
+    weights = mask_links(drawn, EdgeList.of(drawn).induced(active))
+    return (weights + sparse.eye_array(len(active), format="csr")) / 2 if lazy else weights
+
+
+def _draw_for_participants(
+    run: RunSettings, active: np.ndarray, round: int
+) -> EdgeList | csr_array:
+    """Return the edges between the `active` clients, or a custom topology's (M, M) matrix."""
+    from scipy import sparse
+
     graph = run.graph
     participants = np.flatnonzero(active)
     clients = len(active)
-    # If the topology allows it, draw a graph on the participants only and map its nodes to their
-    # IDs. Otherwise, draw one on all clients and remove the edges of the idle ones.
+    # `among` returns the topology for fewer clients, or None if there is none.
     participant_graph = (
         graph.among(len(participants)) if graph.resample and len(participants) < clients else None
     )
-    if participant_graph is not None:
-        data = run.data.model_copy(update={"clients": len(participants)})
-        graph = participant_graph
-        run = run.model_copy(update={"data": data})
-    drawn = _sample(graph, run, round)
-    if not sparse.issparse(drawn):
-        edges = EdgeList.of(drawn)
-        edges = (
-            edges.induced(active)
-            if participant_graph is None
-            else edges.relabelled(participants, clients)
-        )
-        return sparse_metropolis(edges, lazy)
-    if participant_graph is not None:
+    if participant_graph is None:  # Draw on all clients, and remove the edges of the idle ones.
+        drawn = _sample(graph, run, round)
+        return drawn if sparse.issparse(drawn) else EdgeList.of(drawn).induced(active)
+
+    # Draw on the participants only, and map the nodes to their client IDs.
+    data = run.data.model_copy(update={"clients": len(participants)})
+    drawn = _sample(participant_graph, run.model_copy(update={"data": data}), round)
+    if sparse.issparse(drawn):
         entries = drawn.tocoo()
         positions = participants[entries.row], participants[entries.col]
-        drawn = sparse.csr_array((entries.data, positions), shape=(clients, clients))
-    weights = mask_links(drawn, EdgeList.of(drawn).induced(active))
-    return (weights + sparse.eye_array(clients, format="csr")) / 2 if lazy else weights
+        return sparse.csr_array((entries.data, positions), shape=(clients, clients))
+    return EdgeList.of(drawn).relabelled(participants, clients)
 
 
 def first_custom_draw(run: RunSettings) -> Any:
@@ -92,6 +98,7 @@ def first_custom_draw(run: RunSettings) -> Any:
 
 
 def _accepts_matrix(run: RunSettings) -> bool:
+    """Return whether a mixing matrix from `draw` would reach the protocol with its weights."""
     return run.regime.key == "gossip" and type(run.graph).network is Graph.network
 
 
@@ -102,6 +109,12 @@ def uses_custom_weights(run: RunSettings) -> bool:
 
 def topology_warnings(run: RunSettings) -> list[str]:
     """Return warnings if a user's topology is disconnected or loses its directions or weights."""
+    return _disconnection_warnings(run) or _conversion_warnings(run)
+
+
+def _disconnection_warnings(run: RunSettings) -> list[str]:
+    """Return a warning if the edges of `graph.name=edge_list` do not connect all clients."""
+    # `regime.cycles` marks the clustered protocols, such as SSD-FL.
     if run.graph is not None and run.graph.key == "edge_list" and not run.regime.cycles:
         components = round_edges(run).components()
         if len(components) > 1:
@@ -110,19 +123,27 @@ def topology_warnings(run: RunSettings) -> list[str]:
                 "so their models are never averaged; add edges, check data.clients, or set "
                 "graph.connect=bridge"
             ]
+    return []
+
+
+def _conversion_warnings(run: RunSettings) -> list[str]:
+    """Return a warning if the run discards the directions or weights of a custom `draw`."""
     drawn = first_custom_draw(run)
     if drawn is None or isinstance(drawn, EdgeList):
         return []
     if is_mixing_matrix(drawn) and _accepts_matrix(run):
         return []
-    if isinstance(drawn, nx.Graph):  # A custom protocol, which has no `key`, gets it unchanged.
-        directed = False
-        weighted = run.regime.key and any(w != 1 for *_, w in drawn.edges(data="weight", default=1))
-    else:
-        directed = ((drawn != 0) != (drawn.T != 0)).nnz
-        weighted = (drawn.data != 1).any()
-    changes = ["directed edges are made symmetric"] if directed else []
-    changes += ["edge weights are ignored"] if weighted else []
+    if isinstance(drawn, nx.Graph):
+        loses_directions = False
+        # Only a built-in protocol has a `key`. A custom one gets the graph with its weights.
+        loses_weights = run.regime.key and any(
+            weight != 1 for *_, weight in drawn.edges(data="weight", default=1)
+        )
+    else:  # A sparse matrix
+        loses_directions = ((drawn != 0) != (drawn.T != 0)).nnz > 0
+        loses_weights = (drawn.data != 1).any()
+    changes = ["directed edges are made symmetric"] if loses_directions else []
+    changes += ["edge weights are ignored"] if loses_weights else []
     if not changes:
         return []
     return [
