@@ -35,6 +35,7 @@ _CHUNK_BYTES = 1 << 21
 """Approximate size of the images that are processed at a time."""
 _KEYS = {True: "train_size", False: "test_size"}
 _KINDS = {True: "training", False: "test"}
+"""A split's size setting and its name in messages, by whether it is the training set."""
 
 
 @dataclass(frozen=True)
@@ -69,11 +70,13 @@ class Domain:
                 f"needs a sample; use 0 (the default of {default:,}) or at least {self.classes}"
             )
         size = min(asked or default, default)
-        return size if self.whole and size == default else size - size % self.classes
+        is_full_source = self.whole and size == default
+        return size if is_full_source else size - size % self.classes
 
 
 def _has_equal_channels(images: NDArray[np.uint8]) -> bool:
-    """Compare each value with the next, which is far faster than comparing strided channels."""
+    """Return whether the channels of every pixel in `images` (N, H, W, C) are equal."""
+    # Comparing each value with the next is far faster than comparing strided channels.
     rows = images.reshape(len(images), math.prod(images.shape[1:]))
     differs = (rows[:, 1:] != rows[:, :-1]).any(axis=0)
     channels = images.shape[-1]
@@ -88,10 +91,12 @@ def _in_chunks(images: NDArray[np.uint8]) -> list[NDArray[np.uint8]]:
 
 def _take(samples: NDArray[Any], rows: NDArray[np.integer[Any]]) -> NDArray[Any]:
     """Return a contiguous copy of some samples."""
+    # Memory-mapped grey images may store one channel that only appears as three. `stored_channels`
+    # returns that channel, or `samples` itself for all other data.
     stored = stored_channels(samples)
     if stored is samples:
         return samples[rows]
-    return np.concatenate([stored[rows]] * 3, axis=-1)  # Grey images store only one channel.
+    return np.concatenate([stored[rows]] * 3, axis=-1)
 
 
 @dataclass(frozen=True, eq=False)
@@ -149,8 +154,10 @@ class Split:
         if not self.has_images:
             return False
         # Images that store only one channel need no check.
-        in_colour = [images for images in self.images if stored_channels(images) is images]
-        return all(_has_equal_channels(part) for images in in_colour for part in _in_chunks(images))
+        stored_rgb = [images for images in self.images if stored_channels(images) is images]
+        return all(
+            _has_equal_channels(chunk) for images in stored_rgb for chunk in _in_chunks(images)
+        )
 
     def given(self, images: NDArray[Any]) -> NDArray[Any]:
         """Apply this split's standardization, if any, to a batch of samples."""
@@ -175,7 +182,7 @@ class Split:
         indices = np.asarray(indices, dtype=np.int64)
         if self.rows is not None:
             indices = self.rows[indices]
-        start = 0
+        start = 0  # The indices run through the domains' arrays as if these were concatenated.
         for images in self.images:
             positions = np.flatnonzero((indices >= start) & (indices < start + len(images)))
             if len(positions):
@@ -249,8 +256,8 @@ class Dataset:
             )
         total = np.zeros(shapes.pop(), np.int64)
         count = len(self.train)
-        step = max(1, _CHUNK_BYTES // total.size)
-        for rows in np.split(np.arange(count), range(step, count, step)):
+        chunk_size = max(1, _CHUNK_BYTES // total.size)
+        for rows in np.split(np.arange(count), range(chunk_size, count, chunk_size)):
             for _, images in self.train.groups(rows):
                 total += images.sum(axis=0, dtype=np.uint32)
         return replace(self, _mean_image=(total / count).astype(np.float32))
@@ -273,6 +280,7 @@ class Dataset:
     def _as_pixels(self) -> Dataset:
         """Return a dataset whose standardized float images are converted back to pixels."""
         arrays = {id(array): array for split in (self.train, self.test) for array in split.images}
+        # `bounds` has the values that become black and white.
         bounds: Any = _float_images.channel_range(list(arrays.values()))
         pixels = self._map_inputs(lambda images: _float_images.to_pixels(images, *bounds))
         return replace(pixels._with_splits(scale=None), black_white=bounds)
@@ -297,7 +305,8 @@ class Dataset:
 
 def _full_domain(name: str) -> Domain:
     source = SOURCES[name]
-    return Domain(name, source.classes, *source.published, source.about)
+    train_size, test_size = source.published
+    return Domain(name, source.classes, train_size, test_size, source.about)
 
 
 def _subset(name: str, train_size: int, test_size: int) -> Domain:
@@ -325,6 +334,7 @@ CATALOGUE: dict[str, tuple[Domain, ...]] = {
         Domain("red_digits_m", 10, 2_000, 1_000, "likewise, the red one is a digit over a photo"),
         Domain("negative_glyphs", 10, 2_000, 1_000, "likewise, the negative is a letter A-J"),
     ),
+    # A source with its own reader is also a dataset, unless it serves only as part of another.
     **{
         name: (_full_domain(name),)
         for name, source in SOURCES.items()
@@ -340,6 +350,7 @@ _OFFLINE: dict[str, Callable[[bool], tuple[NDArray[np.uint8], NDArray[np.int64]]
     "glyphs": offline.glyphs,
     **{name: partial(scenes.scenes, name) for name in scenes.DOMAINS},
 }
+"""The domains that need no download. Each function takes `train` and returns images and labels."""
 
 
 def load(name: str, train_size: int = 0, test_size: int = 0) -> Dataset:
@@ -414,29 +425,33 @@ def describe_shortage(domain: Domain, train: bool, size: int, split: RawSplit) -
     """Return a message if a split has fewer than `size` images or an empty class, otherwise ""."""
     counts = np.bincount(split.labels, minlength=domain.classes)
     empty = np.flatnonzero(counts == 0)
-    if split.there >= size and not len(empty):
+    on_disk = split.there  # This counts all images of the split, even if fewer were read.
+    if on_disk >= size and not len(empty):
         return ""
     without = f", with {len(empty)} of {domain.classes} classes empty" if len(empty) else ""
-    return f"holds {split.there:,} {_KINDS[train]} images{without}; {size:,} are needed"
+    return f"holds {on_disk:,} {_KINDS[train]} images{without}; {size:,} are needed"
 
 
 def describe_imbalance(domain: Domain, train: bool, size: int, split: RawSplit) -> str:
     """Return a warning if a class has too few images for a balanced subset of `size`, else ""."""
-    share = size // domain.classes
+    per_class = size // domain.classes
     counts = np.bincount(split.labels, minlength=domain.classes)
-    short = [f"{counts[label]:,} of class {label}" for label in np.flatnonzero(counts < share)]
-    if not short or (domain.whole and size == domain.size(train)):
+    short = [f"{counts[label]:,} of class {label}" for label in np.flatnonzero(counts < per_class)]
+    if not short:
         return ""
-    kept = int(np.minimum(counts, share).sum())
+    if domain.whole and size == domain.size(train):  # The full source need not be balanced.
+        return ""
+    kept = int(np.minimum(counts, per_class).sum())
     return (
         f"{kept:,} of {size:,} {_KINDS[train]} images, because there are only {', '.join(short)} "
-        f"({share:,} wanted)"
+        f"({per_class:,} wanted)"
     )
 
 
 def _load_domain(
     domain: Domain, train: bool, asked: int
 ) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
+    """Return the images and labels of one domain, or of a balanced subset of `asked` samples."""
     size = domain.size(train, asked)
     split = read(domain, train, size)
     if shortage := describe_shortage(domain, train, size, split):
@@ -450,6 +465,6 @@ def _load_domain(
     if domain.whole and len(labels) == size:
         return images, labels
     chosen = balanced_subset(labels, size)
-    if len(chosen) == len(labels):
+    if len(chosen) == len(labels):  # Indexing would only copy the images.
         return images, labels
     return images[chosen], labels[chosen]

@@ -47,14 +47,16 @@ def separate_inputs(model: nn.Module, x: Any) -> Any:
 def arguments_for(model: nn.Module, x: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return a tuple `x` as positional arguments and a dictionary as keyword arguments.
 
-    A `forward` with a single parameter, or one that names none of the keys, receives `x` whole.
+    A `forward` that names none of the keys receives `x` whole. So does one with a single parameter,
+    unless that parameter is the only key.
     """
     signature = _signature(type(model).forward)
     x = separate_inputs(model, x)
     takes_several = signature.is_variadic or len(signature.names) > 1
     if isinstance(x, Mapping):
-        keys_fit = x.keys() & signature.names and (takes_several or len(x) == 1)
-        if keys_fit or not signature.names:
+        named_keys = x.keys() & signature.names
+        keys_fit = named_keys and (takes_several or len(x) == 1)
+        if keys_fit or not signature.names:  # `forward(*args, **kwargs)` has no names.
             return (), dict(x)
     if isinstance(x, tuple | list) and takes_several:
         return tuple(x), {}
@@ -70,13 +72,15 @@ def call_model(model: nn.Module, x: Any) -> Any:
 def output_layer_name(calls: Sequence[tuple[str, Any]], outputs: Any, logits: Tensor) -> str | None:
     """Return which layer computed `logits`, given the (name, result) of each layer call in order.
 
-    That is the last layer, unless the model's `outputs` have several entries.
+    `outputs` is what the model returned, and `logits` the prediction in it. The result is None
+    unless exactly one layer fits.
     """
-    if outputs is logits:
+    if outputs is logits:  # The model has a single output, which must come from its last layer.
         candidates = calls[-1:]
     else:
+        producers = [(name, result) for name, result in calls if result is logits]
         # If no layer returned `logits` itself, only the shape can identify the layer.
-        candidates = [(name, result) for name, result in calls if result is logits] or calls
+        candidates = producers or calls
     names = {
         name
         for name, result in candidates

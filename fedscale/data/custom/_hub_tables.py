@@ -1,4 +1,7 @@
-"""Read the tables of the built-in datasets that the Hugging Face Hub hosts."""
+"""Read the tables of the built-in datasets that the Hugging Face Hub hosts.
+
+Each reader takes a dataset's downloaded files and returns `Tables`, its training and test splits.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +23,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ImageTables:
-    """Parquet files with the column `image`.
+    """A reader of Parquet files with the column `image`.
 
     Attributes:
-        label, client: the names of these columns.
+        label, client: the names of these columns; `client` is "" if the data has no clients.
         test: the fraction of each client's images that is held out; 0 if there are test files.
-        side: the side length at which images of different sizes are stored.
+        side: the side length at which images of different sizes are stored; with 0, they get
+            the most common size.
     """
 
     label: str
@@ -34,16 +38,18 @@ class ImageTables:
     side: int = 0
 
     def __call__(self, files: Sequence[File]) -> Tables:
-        training = [file for file in files if split_from_name(file.name) in TRAINS]
-        train = self._read(training)
+        """Return the training and test splits; a file's name says to which one it belongs."""
+        train_files = [file for file in files if split_from_name(file.name) in TRAINS]
+        train = self._read(train_files)
         if self.test:
             is_test = _hold_out(train[self.client], self.test)
             train, test = train.filter(~is_test), train.filter(is_test)
         else:
-            test = self._read([file for file in files if file not in training])
+            test = self._read([file for file in files if file not in train_files])
         return self._to_split(train), self._to_split(test)
 
     def _read(self, files: Sequence[File]) -> pa.Table:
+        """Return the image, label and client columns of all `files` as one table."""
         import pyarrow as pa
 
         names = list(filter(None, ["image", self.label, self.client]))
@@ -62,19 +68,20 @@ class ImageTables:
         """Convert the rows to undecoded images, with the class names that the files store."""
         split = columns.to_split(rows, self.label, self.client)
         classes = tuple(columns.stored_class_names(rows).get(self.label, ()))
-        return replace(split, items=replace(split.items, side=self.side), classes=classes)
+        images = replace(split.items, side=self.side)  # They are resized when they are decoded.
+        return replace(split, items=images, classes=classes)
 
 
 def _hold_out(clients: pa.ChunkedArray, fraction: float) -> np.ndarray:
     """Return a mask with a fixed random fraction of each client's rows."""
     import pyarrow.compute as pc
 
-    owners = pc.index_in(clients, pc.unique(clients)).to_numpy()
-    parts = partitioning.Partition.of(partitioning.group_rows(owners))
-    chosen = np.zeros(len(owners), bool)
-    _, held_out = partitioning.hold_out_rows(parts, fraction, np.random.default_rng(0))
-    chosen[held_out.indices] = True
-    return chosen
+    owners = pc.index_in(clients, pc.unique(clients)).to_numpy()  # each row's client, from 0
+    rows_by_client = partitioning.Partition.of(partitioning.group_rows(owners))
+    is_held_out = np.zeros(len(owners), bool)
+    _, held_out = partitioning.hold_out_rows(rows_by_client, fraction, np.random.default_rng(0))
+    is_held_out[held_out.indices] = True  # `indices` joins the rows of all clients.
+    return is_held_out
 
 
 def read_roles(files: Sequence[File]) -> Tables:

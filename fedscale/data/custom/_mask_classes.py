@@ -3,7 +3,10 @@
 A value is a grey level, a palette index or, from `COLOUR` on, an RGB colour. The user may state the
 classes in a `MaskEncoding`. Otherwise, three conventions are tried: a few distant grey levels (0,
 128, 255), black and white with blurred edges, and class indices (0, 1, 2) with 255 for ignored
-pixels, whose class is `NO_LABEL`. In the checks, `found` maps each mask to its values.
+pixels, whose class is `NO_LABEL`.
+
+Messages suggest values of `data.mask_classes`, in which + separates classes, / joins the values of
+one class, and - gives a range. Thus 0+1/128-255 has two classes. `spell` writes a single value.
 """
 
 from __future__ import annotations
@@ -92,6 +95,7 @@ class Reading(NamedTuple):
 
     def spelled(self, label: int) -> str:
         """Return the values of one class as `data.mask_classes` writes them."""
+        # `label` is the class's index, or `NO_LABEL` for the ignored values.
         values = self.values[(self.classes == label) & (self.values >= 0)].tolist()
         lowest_and_highest = dict.fromkeys(values[:1] + values[-1:])
         return "-".join(spell(value) for value in lowest_and_highest)
@@ -126,11 +130,12 @@ def find_classes(masks: Sequence[Mask], encoding: MaskEncoding) -> Reading:
 
 
 def _by_convention(masks: Sequence[Mask], values: list[int]) -> Reading:
-    """Read `values` as grey levels, as blurred black and white, or as class indices."""
+    """Read the sorted `values` as grey levels, as blurred black and white, or as class indices."""
     array = np.array(values)
     known = set(values)
+    # The checks below get each mask's share of `values` as `found`.
     found = {mask: known.intersection(mask.counts) for mask in masks}
-    if values[-1] > VOID:
+    if values[-1] > VOID:  # No convention covers values beyond one byte.
         example = "+".join(map(spell, values)) if len(values) < _MAX_SPELLED else "0+1+2"
         name = next(mask.name for mask in masks if values[-1] in mask.counts)
         kind = "RGB colours" if values[-1] >= COLOUR else f"the value {values[-1]}"
@@ -162,6 +167,7 @@ def _by_convention(masks: Sequence[Mask], values: list[int]) -> Reading:
 
 
 def _are_levels(values: Sequence[int] | set[int]) -> bool:
+    """Return whether there are several values, all so far apart that they must be grey levels."""
     return len(values) > 1 and np.diff(sorted(values)).min() >= _MIN_LEVEL_GAP
 
 
@@ -189,7 +195,7 @@ def _check_levels(found: dict[Mask, set[int]], lowest: int) -> None:
     examples.pop(frozenset(), None)
     # Collect the levels that are linked to those of the first mask by a chain of masks.
     linked, first = next(iter(examples.items()))
-    for _ in examples:
+    for _ in examples:  # Each pass extends the chains by one mask.
         linked = linked.union(*(levels for levels in examples if levels & linked))
     for levels, mask in examples.items():
         if not levels & linked:
@@ -198,20 +204,26 @@ def _check_levels(found: dict[Mask, set[int]], lowest: int) -> None:
 
 def _check_indices(found: dict[Mask, set[int]]) -> None:
     """Refuse class indices if some masks or sites seem to hold grey levels instead."""
-    grey = {mask for mask, values in found.items() if len(values) > 1 and _are_levels({0, *values})}
-    levels = {value for mask in grey for value in found[mask]} - {0}
-    indices = {value for mask in found if mask not in grey for value in found[mask]}
+    # A mask is suspect if its values are far apart, as in {0, 255}.
+    suspects = {
+        mask for mask, values in found.items() if len(values) > 1 and _are_levels({0, *values})
+    }
+    levels = {value for mask in suspects for value in found[mask]} - {0}
+    indices = {value for mask in found if mask not in suspects for value in found[mask]}
     max_levels = VOID // _MIN_LEVEL_GAP + 1
     if levels & indices or len(levels) > max_levels:
-        # The values are far apart by chance, unless a whole site is black and white.
+        # Other masks use these values as indices, or they are too many for grey levels. They are
+        # thus far apart by chance, and only a site that is wholly black and white stays suspect.
         site_values: dict[str, set[int]] = {}
         for mask, values in found.items():
             site_values.setdefault(mask.site, set()).update(values)
-        grey = {mask for mask in grey if site_values[mask.site] == {0, VOID}}
-    if grey:
-        first = next(mask for mask in found if mask in grey)
-        unlike = (mask for mask, values in found.items() if values - found[first] - {0})
-        raise _encoding_error(found, next(unlike, first), first)
+        suspects = {mask for mask in suspects if site_values[mask.site] == {0, VOID}}
+    if suspects:
+        suspect = next(mask for mask in found if mask in suspects)
+        with_other_values = (
+            mask for mask, values in found.items() if values - found[suspect] - {0}
+        )
+        raise _encoding_error(found, next(with_other_values, suspect), suspect)
 
 
 def _check_black_and_white(found: dict[Mask, set[int]]) -> None:
@@ -260,18 +272,21 @@ def check_background(
 ) -> str:
     """Return a warning if class 0 does not seem to be the background, or else "".
 
-    `targets` holds the masks' classes, and `areas` (N, K) their numbers of pixels.
+    `targets` (N, H, W) holds the class of each pixel of the N masks, and `areas` (N, K) each mask's
+    number of pixels in each of the K classes.
 
     Raises:
         AmbiguousMasksError: the background seems to differ between masks.
     """
-    count = areas.shape[1]
+    num_classes = areas.shape[1]
     # The background is the class that surrounds the objects, so count the classes on the borders.
     borders = (border(target) for target in targets)
-    border_counts = np.stack([np.bincount(edge[edge >= 0], minlength=count) for edge in borders])
+    border_counts = np.stack(
+        [np.bincount(edge[edge >= 0], minlength=num_classes) for edge in borders]
+    )
     border_class = int(border_counts.sum(0).argmax())
-    pixels = areas.sum(0)
-    present = np.flatnonzero(pixels).tolist()
+    class_areas = areas.sum(0)
+    present = np.flatnonzero(class_areas).tolist()
 
     def setting(background: int) -> str:
         """Return the setting that makes a class the background."""
@@ -282,10 +297,7 @@ def check_background(
         return f"data.mask_classes={'+'.join(spelled)}"
 
     if len(present) <= 3:  # Scenes with many classes have no common surrounding class.
-        has_even_border = border_counts.max(1) >= 0.95 * border(targets[0]).size
-        has_object = (areas > 0).sum(1) > 1
-        enclosed = np.flatnonzero(has_even_border & has_object).tolist()
-        surrounding_class = {masks[n]: int(border_counts[n].argmax()) for n in enclosed}
+        surrounding_class = _surrounding_classes(masks, targets, areas, border_counts)
         if pair := _opposite_masks(surrounding_class):
             contrast = " but ".join(
                 f"{mask.name} is bordered by {reading.spelled(surrounding_class[mask])}"
@@ -295,26 +307,40 @@ def check_background(
                 f"the masks seem to differ in their background: {contrast}; invert the masks of "
                 f"one kind, or set {setting(border_class)} if all are right"
             )
+
+    # A white background (255) is ignored by convention, unless the user states otherwise.
     void_share = sum(mask.counts.get(VOID, 0) for mask in masks) / targets.size
     if void_share > 0.5 and reading.spelled(NO_LABEL) == str(VOID) and not encoding.ignore:
         return (
             f"{void_share:.0%} of the pixels have the value {VOID} and are ignored; if they are "
             f"the background, set {setting(NO_LABEL)}, and otherwise data.mask_ignore={VOID}"
         )
+
     covers_borders = border_counts[:, border_class].sum() > 2 / 3 * border_counts.sum()
-    has_other_background = covers_borders and pixels[border_class] > pixels[0]
-    if len(present) < 2 or (pixels[0] and not has_other_background):
-        return ""
-    return (
-        f"class 0 is taken as the background, which Dice leaves out, but the value "
-        f"{reading.spelled(border_class)} covers most of the masks' border; if it is the "
-        f"background, set {setting(border_class)}, and otherwise list the values there in the "
-        "right order"
-    )
+    has_other_background = covers_borders and class_areas[border_class] > class_areas[0]
+    lacks_class_0 = class_areas[0] == 0
+    if len(present) > 1 and (lacks_class_0 or has_other_background):
+        return (
+            f"class 0 is taken as the background, which Dice leaves out, but the value "
+            f"{reading.spelled(border_class)} covers most of the masks' border; if it is the "
+            f"background, set {setting(border_class)}, and otherwise list the values there in the "
+            "right order"
+        )
+    return ""
+
+
+def _surrounding_classes(
+    masks: Sequence[Mask], targets: np.ndarray, areas: np.ndarray, border_counts: np.ndarray
+) -> dict[Mask, int]:
+    """Return the class on the border of each mask in which one class surrounds an object."""
+    has_even_border = border_counts.max(1) >= 0.95 * border(targets[0]).size
+    has_object = (areas > 0).sum(1) > 1
+    enclosed = np.flatnonzero(has_even_border & has_object).tolist()
+    return {masks[n]: int(border_counts[n].argmax()) for n in enclosed}
 
 
 def _opposite_masks(around: dict[Mask, int]) -> tuple[Mask, Mask] | None:
-    """Return two masks with different surrounding classes, if that is systematic.
+    """Return two masks with different surrounding classes (`around`), if that is systematic.
 
     It is if a tenth of all masks, or most masks of one site, differ from the majority.
     """
@@ -324,6 +350,7 @@ def _opposite_masks(around: dict[Mask, int]) -> tuple[Mask, Mask] | None:
     deviating = [mask for mask, label in around.items() if label != usual_class]
     # Fewer than three deviating masks may be chance, however few masks there are.
     if len(deviating) < max(3, len(around) / 10):
+        # Keep only the deviating masks of the sites in which they are the majority.
         site_sizes = Counter(mask.site for mask in around)
         site_deviations = Counter(mask.site for mask in deviating)
         deviating = [

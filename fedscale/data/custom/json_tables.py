@@ -31,7 +31,7 @@ def read(path: str, lines: bool, text: str = "") -> tuple[pa.Table, list[str]]:
     Args:
         path: path of the file.
         lines: whether its extension suggests JSON Lines. A list of rows is accepted regardless.
-        text: the value of `data.text`.
+        text: the value of `data.text`, which names the text columns; "" detects them.
     """
     if lines and (table := _read_with_arrow(path, text)) is not None:
         return table, []
@@ -53,7 +53,7 @@ def read(path: str, lines: bool, text: str = "") -> tuple[pa.Table, list[str]]:
         ) from None
 
 
-def _read_with_arrow(path: str, text: str) -> pa.Table | None:
+def _read_with_arrow(path: str, text_columns: str) -> pa.Table | None:
     """Read JSON Lines with Arrow's fast parser; return None if it fails or would alter texts."""
     import pyarrow as pa
     import pyarrow.json
@@ -66,7 +66,8 @@ def _read_with_arrow(path: str, text: str) -> pa.Table | None:
             check_nesting(blocks)
         table = pyarrow.json.read_json(path)
         table.validate(full=True)
-        text_types = [table[name].type for name in conversations.verbatim_columns(table, text)]
+        verbatim_names = conversations.verbatim_columns(table, text_columns)
+        text_types = [table[name].type for name in verbatim_names]
     except (pa.ArrowException, OSError, ValueError, EOFError, LZMAError, zlib.error):
         return None
     if any(pa.types.is_primitive(kind) for kind in text_types):
@@ -122,23 +123,26 @@ def _unwrap(content: dict[str, Any]) -> Any:
             return [{**row, "split": name} for name, rows in lists.items() for row in rows]
         if len(lists) == 1:  # {"version": 1, "data": [row, …]}
             return next(iter(lists.values()))
-    if not all(isinstance(value, dict) for value in content.values()):
+    if any(not isinstance(value, dict) for value in content.values()):
         return content  # {column: [value, …]}
+    outer_keys_are_numbers = all(key.isdecimal() for key in content)
     inner_keys = (key for value in content.values() for key in value)
-    keys_are_row_numbers = all(key.isdecimal() for key in content)
-    if keys_are_row_numbers and not all(key.isdecimal() for key in inner_keys):
+    if outer_keys_are_numbers and not all(key.isdecimal() for key in inner_keys):
         return list(content.values())  # {row number: row}
     # DataFrame.to_json writes {column: {row: value}} by default.
     return {name: list(column.values()) for name, column in content.items()}
 
 
 def _ignored_keys(content: Any) -> list[str]:
-    """Return a warning about the objects beside a file's rows that may hold data, if any."""
+    """Return a warning about the objects beside a file's rows that may hold data, if any.
+
+    In {"data": [row, …], "extra": {"a": [1, 2]}}, for example, only "data" is read.
+    """
     if not isinstance(content, dict):
         return []
     rows = _unwrap(content)
     if not isinstance(rows, list):
-        return []
+        return []  # Each key is a column.
     if not any(isinstance(value, list) for value in content.values()):
         return []  # Each object is a row.
 
@@ -153,7 +157,7 @@ def _ignored_keys(content: Any) -> list[str]:
     return [ignored_note("keys", keys)] if keys else []
 
 
-def _to_table(columns: dict[str, list[Any]], text: str) -> pa.Table:
+def _to_table(columns: dict[str, list[Any]], text_columns: str) -> pa.Table:
     """Build an Arrow table, storing prompts, responses and mixed-type columns as strings."""
     import pyarrow as pa
 
@@ -163,8 +167,8 @@ def _to_table(columns: dict[str, list[Any]], text: str) -> pa.Table:
             arrays[name] = pa.array(values)
         except (pa.ArrowException, OverflowError, UnicodeError):
             arrays[name] = _to_strings(values)
-    for name in conversations.verbatim_columns(pa.table(arrays), text):
-        if pa.types.is_primitive(arrays[name].type):
+    for name in conversations.verbatim_columns(pa.table(arrays), text_columns):
+        if pa.types.is_primitive(arrays[name].type):  # Numbers are primitive, but strings are not.
             arrays[name] = _to_strings(columns[name])
     return pa.table(arrays)
 

@@ -37,20 +37,21 @@ def written_tensors(root: nn.Module) -> Iterator[str]:
     """Yield the paths of the buffers and frozen parameters that the model may write to."""
     by_class, anywhere = _written_names(root)
     for path, layer in root.named_modules():
-        names = anywhere.union(*(by_class[kind] for kind in type(layer).__mro__))
+        written = anywhere.union(*(by_class[kind] for kind in type(layer).__mro__))
         # An embedding with `max_norm` rescales its weight in the forward pass.
         max_norm = getattr(layer, "max_norm", None)
         if max_norm and isinstance(layer, nn.Embedding | nn.EmbeddingBag):
-            names.add("weight")
+            written.add("weight")
         frozen = {
             name: value
             for name, value in layer._parameters.items()
             if value is not None and not value.requires_grad
         }
         for name, value in (layer._buffers | frozen).items():
-            # Every layer has these names, so a write to one says nothing about the others.
-            common = name in ("weight", "bias") and not max_norm
-            if name in names and value is not None and not common:
+            # Most layers have a weight and a bias, so a write to such a name identifies no layer.
+            # Only the write of `max_norm` is certain.
+            is_ambiguous = name in ("weight", "bias") and not max_norm
+            if name in written and value is not None and not is_ambiguous:
                 yield f"{path}.{name}".lstrip(".")
 
 
@@ -72,7 +73,7 @@ def _written_names(root: nn.Module) -> tuple[dict[type, set[str]], set[str]]:
     methods = _custom_methods(root)
     # Start from the entry points and from stored functions, such as hooks. Then follow every name
     # that they mention to the methods and global functions of that name.
-    pending: list[tuple[type | None, FunctionType]] = []
+    pending: list[tuple[type | None, FunctionType]] = []  # (a method's class or None, function)
     for name in _ENTRY_POINTS:
         pending += methods[name]
     pending += [(None, item) for item in reachable(root).values() if isinstance(item, FunctionType)]
@@ -82,7 +83,9 @@ def _written_names(root: nn.Module) -> tuple[dict[type, set[str]], set[str]]:
     while pending:
         owner, function = pending.pop()
         function = getattr(function, "__wrapped__", function)
-        if function in seen or not (isinstance(function, FunctionType) and _is_custom(function)):
+        if function in seen:
+            continue
+        if not isinstance(function, FunctionType) or not _is_custom(function):
             continue
         seen.add(function)
         for name, on_self in _writes(function.__code__):
@@ -99,6 +102,7 @@ def _written_names(root: nn.Module) -> tuple[dict[type, set[str]], set[str]]:
 
 
 def _is_custom(code: type | FunctionType) -> bool:
+    """Return whether a class or function is defined outside `builtins`, fedscale and PyTorch."""
     package = (code.__module__ or "").partition(".")[0]
     return package not in ("builtins", "fedscale", "torch")
 
@@ -157,46 +161,58 @@ def _is_modified(instructions: list[dis.Instruction], start: int) -> bool:
     """
     above = 0  # The number of stack entries on top of the value
     for index, instruction in enumerate(islice(instructions, start + 1, None), start + 1):
-        name = instruction.opname
-        if name in ("LOAD_ATTR", "LOAD_METHOD") and above == 0:
+        opname = instruction.opname
+        if opname in ("LOAD_ATTR", "LOAD_METHOD") and above == 0:
             if instruction.argval not in _VIEWS:  # value.add_(…)
                 return _is_in_place(instruction.argval)
             # A view, as in `value.data.add_(…)`, takes the place of the value.
             if instructions[index + 1].opname in ("LOAD_METHOD", "LOAD_ATTR", "STORE_ATTR"):
                 continue
-        # Before it stores its result, `value[i] += x` moves it below the value.
-        rotated = instructions[index - 1].opname.startswith(("SWAP", "ROT_"))
-        operands = above - 1 if rotated else above
-        if name == "STORE_ATTR" and operands == 0:  # value.data = …
-            return bool(instruction.argval == "data")
-        if name.startswith("STORE_FAST") and above == 0:  # alias = value
+        if opname.startswith("STORE_FAST") and above == 0:  # alias = value
             return _alias_is_modified(instructions, index)
-        if name == "STORE_SUBSCR":  # value[i] = …
-            return operands == 1
-        if name == "STORE_SLICE":  # value[i:j] = …
-            return operands == 2
-        augmented = name.startswith("INPLACE_") or (
-            name == "BINARY_OP" and "=" in instruction.argrepr
-        )
-        if augmented and above == 1:  # value += …
+        if _is_augmented_assignment(instruction) and above == 1:  # value += …
             return True
+
+        # A store writes to the value if only its indices lie above it. `value[i] += x` first
+        # rotates the sum below the value, which `above` does not reflect.
+        rotated = instructions[index - 1].opname.startswith(("SWAP", "ROT_"))
+        index_count = above - 1 if rotated else above
+        if opname == "STORE_ATTR" and index_count == 0:  # value.data = …
+            return bool(instruction.argval == "data")
+        if opname == "STORE_SUBSCR":  # value[i] = …
+            return index_count == 1
+        if opname == "STORE_SLICE":  # value[i:j] = …
+            return index_count == 2
+
         # This instruction is not a write. Go on while the value, or a possible view of it, remains.
         above += dis.stack_effect(instruction.opcode, instruction.arg, jump=False)
-        view = name in ("BINARY_SUBSCR", "BINARY_SLICE", "LOAD_ATTR") or name.startswith("CALL")
-        keeps_value = view or name == "PRECALL" or name.startswith(_PUSHES)
-        if above < 0 or (above == 0 and not keeps_value):  # The value has left the stack.
+        is_consumed = above < 0 or (above == 0 and not _may_keep_value(opname))
+        if is_consumed:
             return False
     return False
 
 
+def _is_augmented_assignment(instruction: dis.Instruction) -> bool:
+    """Return whether an instruction applies an operator such as `+=`."""
+    if instruction.opname == "BINARY_OP":  # From Python 3.11; `argrepr` is the operator.
+        return "=" in instruction.argrepr
+    return instruction.opname.startswith("INPLACE_")
+
+
+def _may_keep_value(opname: str) -> bool:
+    """Return whether an instruction leaves a value on the stack, or may replace it by a view."""
+    may_view = opname in ("BINARY_SUBSCR", "BINARY_SLICE", "LOAD_ATTR") or opname.startswith("CALL")
+    return may_view or opname == "PRECALL" or opname.startswith(_PUSHES)
+
+
 def _alias_is_modified(instructions: list[dis.Instruction], store: int) -> bool:
     """Return whether the local variable that instruction `store` assigns is changed in place."""
-    if instructions[store - 1].opname != "LOAD_ATTR":
+    if instructions[store - 1].opname != "LOAD_ATTR":  # Only `alias = object.attribute` counts.
         return False
     alias = instructions[store].argval
     for index in range(store + 1, len(instructions)):
         if _loaded(instructions[index]) == alias and _is_modified(instructions, index):
             return True
         if instructions[index].opname == "STORE_FAST" and instructions[index].argval == alias:
-            break
+            break  # The variable now holds another value.
     return False
