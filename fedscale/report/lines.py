@@ -3,7 +3,7 @@
 `records` is any table from `fedscale.load`, whose dotted columns hold the runs' settings. A
 reference is a run that the sweep declares as a baseline; only references have a `label`. A case is
 a named scenario of the sweep. `legends.name` and `legends.color` apply the names and colours that
-the user has chosen.
+the user has chosen. `format_value` gives "" for a setting that a run lacks, and `format_cell` "–".
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ def lines(records: pd.DataFrame, key: str, apart: str = "") -> list[tuple[str, s
         apart: A setting that the caller separates itself, for example into panels.
     """
     other_keys = _other_keys(records, key, apart)
-    lines = []
+    plot_lines = []
     groups = records.groupby([key, *other_keys], sort=False, dropna=False, observed=True)
-    for color, ((value, *others), part) in zip(cycle(COLORS), groups, strict=False):
-        texts = zip(other_keys, map(format_value, others), strict=True)
+    for color, ((value, *other_values), rows) in zip(cycle(COLORS), groups, strict=False):
+        texts = zip(other_keys, map(format_value, other_values), strict=True)
         settings = [f"{name}={text}" for name, text in texts if text]
-        line = ", ".join([format_cell(value), *settings])
-        names = (line, format_cell(value), str(value))
-        lines.append((legends.color(names, color), legends.name(line), part))
-    return lines
+        legend = ", ".join([format_cell(value), *settings])
+        aliases = (legend, format_cell(value), str(value))  # The user may colour it by any of them.
+        plot_lines.append((legends.color(aliases, color), legends.name(legend), rows))
+    return plot_lines
 
 
 def _other_keys(records: pd.DataFrame, key: str, apart: str = "") -> list[str]:
@@ -72,14 +72,22 @@ def line_styles(told_apart: pd.DataFrame) -> list[tuple[Any, str]]:
     """
     counts = {name: told_apart[name].nunique(dropna=False) for name in told_apart}
     varying = [name for name, count in counts.items() if count > 1]
-    dash_key = min(varying, key=lambda name: counts[name], default="")
-    # If no setting can take the dash style, each line simply gets the next look.
-    if len(varying) < 2 or counts[dash_key] > len(STYLES):
-        is_numeric = len(varying) == 1 and told_apart[dash_key].dtype.kind in "if"
-        if is_numeric or len(told_apart) > len(COLORS_AND_STYLES):  # A colour map shows the order.
-            return [(color, "-") for color in _shades(len(told_apart))]
-        return list(COLORS_AND_STYLES[: len(told_apart)])
-    color_keys = [name for name in varying if name != dash_key]
+    if len(varying) > 1:
+        dash_key = min(varying, key=lambda name: counts[name])
+        if counts[dash_key] <= len(STYLES):
+            color_keys = [name for name in varying if name != dash_key]
+            return _styles_by_setting(told_apart, color_keys, dash_key)
+    # A colour map shows the order of a numeric setting, and suffices for any number of lines.
+    is_numeric = len(varying) == 1 and told_apart[varying[0]].dtype.kind in "if"
+    if is_numeric or len(told_apart) > len(COLORS_AND_STYLES):
+        return [(color, "-") for color in _shades(len(told_apart))]
+    return list(COLORS_AND_STYLES[: len(told_apart)])
+
+
+def _styles_by_setting(
+    told_apart: pd.DataFrame, color_keys: list[Any], dash_key: Any
+) -> list[tuple[Any, str]]:
+    """Return a colour per combination of `color_keys`, and a dash style per value of `dash_key`."""
     color_indices = told_apart.groupby(color_keys, sort=False, dropna=False).ngroup()
     num_colors = color_indices.max() + 1
     colors = COLORS if num_colors <= len(COLORS) else _shades(num_colors)
@@ -98,24 +106,32 @@ def records_of(
 ) -> pd.DataFrame:
     """Select the result rows of one plot line: those whose columns `names` equal `values`.
 
-    If `reference` is true, select among the baseline runs, and otherwise among the swept runs. The
-    special column "name" is a baseline's label or a swept run's method.
+    If `reference` is true, select among the references, and otherwise among the swept runs. The
+    special column "name" is a reference's label or a swept run's method.
     """
-    chosen = (records["label"] != "") == reference
+    is_reference = records["label"] != ""
+    chosen = is_reference == reference
     name_column = "label" if reference else "method"
-    for name, value in zip(names, values, strict=True):
-        column = records[name_column if name == "name" else name]
-        if name == "name" and reference:
+    for key, value in zip(names, values, strict=True):
+        column = records[name_column if key == "name" else key]
+        if key == "name" and reference:
+            # References that share a label are named "label (method)", as `with_method` gives it.
             chosen &= (column == value) | (with_method(records) == value)
         elif pd.notna(value):
             chosen &= column == value
-        elif column[chosen].isna().any():  # Otherwise the reference is constant in this key.
+        elif column[chosen].isna().any():
+            # A null value selects the runs that lack the setting. If no run lacks it, the line is
+            # a reference that does not vary in this setting, and all its rows are kept.
             chosen &= column.isna()
     return records[chosen]
 
 
 def legend_text(values: Sequence[Any], keys: Sequence[str], runs: Sequence[int]) -> str:
-    """Return a legend entry such as `dfrost, graph.name=ring (3 runs)`."""
+    """Return a legend entry such as `dfrost, graph.name=ring (3 runs)`.
+
+    `values` are the line's values of the settings `keys`, where the key "name" is its method or
+    label. `runs` holds its run counts, which are shown as a range if they differ.
+    """
     parts = []
     for key, value in zip(keys, values, strict=True):
         text = format_value(value)
@@ -134,5 +150,6 @@ def names_of(label: str, values: Sequence[Any]) -> list[str]:
 
     These are the line's legend label without the run count, and its setting values.
     """
-    shown = [str(value) for value in values if format_value(value)]
-    return [label.rpartition(" (")[0], *shown, *(format_value(value) for value in values)]
+    unformatted = [str(value) for value in values if format_value(value)]
+    without_run_count = label.rpartition(" (")[0]
+    return [without_run_count, *unformatted, *(format_value(value) for value in values)]

@@ -3,10 +3,6 @@
 The lead is one method's score minus the other's. `sweep_table` has one row per method and swept
 value. At each value, only the worse method has a `difference`, which is relative to the better one,
 so `leads` flips its sign where needed.
-
-A `score` describes the task's primary metric: `score.mean` names its column of means over clients,
-and `score.factor` converts it for display (100 for percentages). `canvas` creates a figure with two
-panels, titled by `describe`, and `finish` adds the legend.
 """
 
 from __future__ import annotations
@@ -40,7 +36,7 @@ def leads(table: pd.DataFrame, key: str, method: str) -> pd.DataFrame:
         One row per swept value, with the mean difference `lead` and the `half_width` of its 95 %
         confidence interval. Accuracies are fractions, not percentages.
     """
-    is_method = table["name"] == method
+    is_method = table["name"] == method  # The column "name" has each row's method.
     sign = is_method.map({True: 1.0, False: -1.0})
     paired = pd.DataFrame(
         {key: table[key], "lead": sign * table["difference"], "half_width": table["difference_ci"]}
@@ -60,9 +56,12 @@ def lead_curve(
     """Plot the paired difference between two methods, and both scores, against a setting.
 
     Args:
-        rounds, runs, order, until: See `sweep_table`.
+        rounds: The per-round results, from `fedscale.load(folder)`.
         key: The numeric configuration key on the x axis.
         method: The method whose advantage counts as positive.
+        runs: The table `runs`, to also count runs that ended before storing a round.
+        order: The values of `key` in the order of the summary table; sorted by default.
+        until: The sweep's `--until` precision in points, if it added seeds adaptively.
 
     Raises:
         ValueError: There are not exactly two methods, or they share no seed.
@@ -80,8 +79,12 @@ def lead_curve(
             "the two methods share no seed, so their scores cannot be paired; run both with the "
             "same --seeds"
         )
+    # `score.name` is the primary metric's column, and `score.factor` is 100 for percentages.
     score = scores.primary_metrics(rounds)[0]
-    figure, (left, right) = canvas(describe(rounds))
+    title = describe(rounds)
+    figure, (left, right) = canvas(title)
+
+    # The left panel shows the lead.
     left.axhline(0, color="#555555", linewidth=1)
     left.errorbar(
         paired[key],
@@ -93,6 +96,8 @@ def lead_curve(
     )
     unit = " (points)" if score.percent else ""
     left.set_ylabel(plot_text(" − ".join(map(format_value, names))) + unit)
+
+    # The right panel shows each method's score where it has completed runs.
     for name, color in zip(names, COLORS, strict=False):
         part = table[(table["name"] == name) & (table["runs"] > 0)].sort_values(key)
         right.errorbar(
@@ -105,13 +110,15 @@ def lead_curve(
             label=format_value(name),
         )
     right.set_ylabel(split_label(score, rounds))
+
     for axes in (left, right):
         axes.set_xlabel(axis_label(key))
         if paired[key].min() > 0:
             axes.set_xscale("log")
-        set_x_scale(axes, [(value, float(value)) for value in sorted(paired[key])])
-    legend = "left: paired by seed, simultaneous 95 % intervals; right: mean ± standard deviation"
-    return finish(figure, right, legend, "")
+        values_and_coordinates = [(value, float(value)) for value in sorted(paired[key])]
+        set_x_scale(axes, values_and_coordinates)
+    heading = "left: paired by seed, simultaneous 95 % intervals; right: mean ± standard deviation"
+    return finish(figure, right, heading, note="")  # This adds the right panel's legend.
 
 
 def lead_report(results: str, sweep: str, key: str, method: str) -> list[str]:

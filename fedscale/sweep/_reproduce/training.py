@@ -52,7 +52,8 @@ class Reproduction:
         self.request = replace(request, results=results, shared_path=is_shared)
         self.folder = files.join(self.request.results, self.experiments.name)
         self.experiments.check_overrides(self.items)
-        self.experiments.runs(self.experiments.paper.items)  # The report will need every cell.
+        # The report needs every cell of the paper, so an invalid one must raise before training.
+        self.experiments.runs(self.experiments.paper.items)
         self.results = Results.load(self.experiments, self.folder)
 
     def show(self) -> cost.Hardware:
@@ -67,13 +68,16 @@ class Reproduction:
     def run(self) -> int:
         """Do what the options ask for, and return the exit status."""
         pending = self.results.pending(self.items)
-        if not self.request.train:
+        if not self.request.train:  # Only report the completed runs.
             for path in self._report():
                 self._say(f"wrote:   {files.display_path(path)}")
             return 0
-        if self.request.download and not self.request.dry_run:  # A login node has no GPUs.
-            return FAILED if self._unavailable(pending) else 0
-        refusal = self._refusal(self.show())
+        # Downloading skips the time limit below, because it runs on a login node without GPUs.
+        if self.request.download and not self.request.dry_run:
+            unavailable = self._download(pending)
+            return FAILED if unavailable else 0
+        hardware = self.show()
+        refusal = self._refusal(hardware)
         if refusal and not self.request.dry_run:
             raise ConfigError(refusal)
         for line in downloads.pending(pending):
@@ -94,7 +98,7 @@ class Reproduction:
             "--seeds, or more GPUs"
         )
 
-    def _unavailable(self, runs: Sequence[RunConfig]) -> set[str]:
+    def _download(self, runs: Sequence[RunConfig]) -> set[str]:
         """Download and load all data and weights; return the IDs of the `runs` that lack some.
 
         Raises:
@@ -120,6 +124,22 @@ class Reproduction:
     def _train(self) -> int:
         """Train the items' runs whose data and weights are available; return the exit status."""
         runs = list(self._runs())
+        plan = self._checked_plan(runs)
+        pending = [run for run in runs if run.run_id not in self.results.values]
+        skipped = self._download(pending)
+        # Keep only the runs that can start. `set_grid` also derives the plan's run IDs and count.
+        plan.set_grid([(run, "") for run in runs if run.run_id not in skipped])
+        status = running.run(plan)
+        if skipped:
+            self._say(
+                f"{len(skipped)} runs were skipped, because their data or weights are unavailable "
+                "(see above); the same command runs them once these are in place"
+            )
+            return status or FAILED
+        return status
+
+    def _checked_plan(self, runs: Sequence[RunConfig]) -> Plan:
+        """Return the plan of a sweep of `runs`, after checking its hardware and results folder."""
         sweep = Sweep(
             dict.fromkeys(run.method for run in runs),
             name=self.experiments.name,
@@ -141,33 +161,22 @@ class Reproduction:
         # A sweep normally warns that saved runs with other settings will appear in its tables. A
         # paper's report shows only the runs of its own cells, so that warning would be wrong.
         plan._reports_other_runs = False
-        # Check the CPUs, GPUs and results folder for all runs before anything is downloaded.
-        plan._preflight()
+        plan._preflight()  # This checks the CPUs and GPUs.
         plan.check_storage()
-        pending = [run for run in runs if run.run_id not in self.results.values]
-        skipped = self._unavailable(pending)
-        # The grid above served only the checks. `set_grid` replaces it with the runs that can
-        # start, and derives the plan's run IDs and run count from them.
-        plan.set_grid([(run, "") for run in runs if run.run_id not in skipped])
-        status = running.run(plan)
-        if skipped:
-            self._say(
-                f"{len(skipped)} runs were skipped, because their data or weights are unavailable "
-                "(see above); the same command runs them once these are in place"
-            )
-            return status or FAILED
-        return status
+        return plan
 
     def _runs(self) -> Iterator[RunConfig]:
         """Yield each run once. Its `case`, a label in the results, names the first item with it."""
         experiments = self.experiments
         items = reversed(experiments.paper.items)  # Earlier items overwrite later ones.
         cases = {run_id: item.name for item in items for run_id in experiments.runs([item])}
+        # `counted` yields its items unchanged, and shows the progress.
         for run_id, (config, seed) in counted(experiments.runs(self.items).items(), "planning"):
             changes = {"seed": seed, "case": cases[run_id], "workers": self.request.workers}
             yield config.replace(changes)
 
     def _overview_command(self) -> str:
+        """Return the command that shows the items' cost and status without training."""
         results = files.display_path(self.root)
         option = "" if results == "results" else f" --results {shlex.quote(results)}"
         return f"{self.experiments.command}{option} --dry-run"
