@@ -11,6 +11,10 @@ setting that chooses its class, and its `origin` is None unless that class is cu
 
 `LAYOUT_KEYS` are the labels and hardware settings, which do not affect results. `LATER` maps each
 setting added after the first release to the value that gives the previous behaviour.
+
+`build` applies the user's overrides (`typed`) to base values. An override that does not apply to
+the run is an error, unless the caller passes a list `spare`, which then collects its key. A sweep
+uses that list, because one override may suit only some of its methods.
 """
 
 from __future__ import annotations
@@ -188,13 +192,17 @@ class RunConfig(PortableModel):
         if not isinstance(values, Mapping):
             return values
         values = {**values}
+        # These two settings are stored as text, because they may be "auto", but accept numbers.
         for key in ("clients_per_worker", "gpus_per_worker"):
             if isinstance(values.get(key), int | float) and not isinstance(values[key], bool):
                 values[key] = repr(values[key])
         parts = {slot: fill_slot(slot, value) for slot, value in with_defaults(values).items()}
+        # Some components depend on another one, such as the prompts on the model.
         parts["task"], parts["data"] = reconcile_task_and_data(parts["task"], parts["data"])  # type: ignore[arg-type]
         parts["prompts"] = parts["prompts"].suited(parts["backbone"])  # type: ignore[attr-defined]
         parts["graph"] = parts["graph"]._for_data(parts["data"])  # type: ignore[attr-defined]
+        # A component can make others unnecessary, as a server does the graph. `call_config_hook`
+        # calls the method with `parts`, and turns an error in custom code into a ConfigError.
         unused = {
             slot for part in parts.values() for slot in call_config_hook(part.unused_slots, parts)
         }
@@ -282,8 +290,10 @@ class RunConfig(PortableModel):
             raise ValueError(
                 f"workers={count}: there are more workers than clients; use at most {clients}"
             )
-        bounds = [i * clients // max(count, 1) for i in range(max(count, 1) + 1)]
-        if per_worker != "auto":
+        if per_worker == "auto":  # The ranges are as equal as possible.
+            num_ranges = max(count, 1)
+            bounds = [i * clients // num_ranges for i in range(num_ranges + 1)]
+        else:  # The last worker gets the remainder.
             bounds = [min(i * int(per_worker), clients) for i in range(count + 1)]
         return [range(a, b) for a, b in pairwise(bounds)]
 
@@ -345,13 +355,15 @@ class RunConfig(PortableModel):
         settings: dict[str, Leaf] = {}
         for key in type(self).model_fields:
             value = getattr(self, key)
-            if value is not None and key not in BASES:
-                settings[key] = value
-            elif value is not None:
+            if value is None:
+                continue
+            if key in BASES:  # `code` is the hash of a custom component's source, or "".
                 settings |= {
                     f"{key}.{name}": leaf
                     for name, leaf in component_settings(value, self.code(key)).items()
                 }
+            else:
+                settings[key] = value
         return settings
 
     def json_text(self) -> str:
@@ -373,18 +385,22 @@ class RunConfig(PortableModel):
         for slot in self._identities:  # A custom class counts by its name, without its file.
             part = getattr(self, slot)
             settings[f"{slot}.{part.selector}"] = type(part).__name__
+        # A built-in graph that is always connected does not depend on `graph.connect`.
         if settings.get("graph.name") in ALWAYS_CONNECTED and "graph" not in self._identities:
             settings["graph.connect"] = "allow"
+        # Older releases replaced a custom graph's own weights, so this marker gives it a new ID.
         if "graph" in self._identities and uses_custom_weights(self):
-            settings["graph.mixing"] = "as drawn"  # older releases replaced these weights
+            settings["graph.mixing"] = "as drawn"
+
         # Where a content hash exists, it replaces the path or name.
         weights_path = ["backbone.weights"] if settings.get("backbone.sha256") else []
         unused_data_key = "data.name" if settings["data.sha256"] else "data.sha256"
-        neutral = [
+        later_settings_with_old_values = [
             key
             for key, value in LATER.items()
             if settings.get(key) == value and self._may_omit(key)
         ]
+        # Devices and graphs that are read from a file compute the setting `sha256` from it.
         read_from_files = [
             part for part in (self.devices, self.graph) if part and "sha256" in part.derived
         ]
@@ -392,7 +408,7 @@ class RunConfig(PortableModel):
             *LAYOUT_KEYS,
             *(f"{part.slot}.file" for part in read_from_files),
             *weights_path,
-            *neutral,
+            *later_settings_with_old_values,
             unused_data_key,
         )
         omitted += ("warm_start.path", "warm_start.run")
@@ -405,7 +421,8 @@ class RunConfig(PortableModel):
         custom component's unrelated field of the same name must still be hashed.
         """
         slot, _, name = key.partition(".")
-        if not name or key in ALWAYS_OMITTED or not getattr(self, slot).origin:
+        is_top_level = not name
+        if is_top_level or key in ALWAYS_OMITTED or not getattr(self, slot).origin:
             return True
         return is_neutral_addition(getattr(self, slot), name)
 
@@ -439,7 +456,9 @@ def check_key(key: str, value: Any = "") -> None:
     Raises:
         ConfigError: suggests the three closest keys.
     """
-    if (key.partition(".")[0] in BASES and "." in key) or key in _known_keys():
+    # A custom component may have any setting, so only the slot of a dotted key is checked here.
+    is_component_setting = key.partition(".")[0] in BASES and "." in key
+    if is_component_setting or key in _known_keys():
         return
     if key in BASES:
         raise ConfigError(f"{key}={value}: unknown key; did you mean {key}.{BASES[key].selector}?")
@@ -473,8 +492,8 @@ def build(
     # With `spare`, an optional component that only the overrides add is dropped again if the run
     # cannot support it.
     droppable = [slot for slot in OPTIONAL_SLOTS if values.get(slot) is None and spare is not None]
-    before = values
-    (values, typed) = _switch_optional_slots(values, typed, spare)
+    original_values = values
+    values, typed = _switch_optional_slots(values, typed, spare)
     parts = with_defaults(values)
     run_settings = {key: value for key, value in values.items() if key not in BASES}
     if task := requested_task(typed):  # the task determines how labels are parsed
@@ -482,10 +501,45 @@ def build(
         parts["data"] = parts["data"].reading(
             task._target_type == "continuous", task._target_type == "masks"
         )
+    by_slot = _apply_in_place(typed, run_settings, parts, spare)
+    for slot in droppable:
+        if slot in by_slot and not _is_supported(slot, parts):
+            del parts[slot]  # its overrides are reported as spare below
+    # Only runs on a benchmark track which settings were changed.
+    if original_values.get("overridden") is not None:
+        run_settings["overridden"] = _overridden(original_values, run_settings | parts, typed)
+
+    # Only the validated run shows which components and settings have no effect.
+    run = _validate(run_settings, parts, task)
+    _reject_unused_components(run, parts, by_slot, spare)
+    if ignored := _ignored_overrides(run, typed):
+        if spare is None:
+            key = ignored[0]
+            raise ConfigError(
+                f"{key}={typed[key]}: this setting changes nothing in this run "
+                f"({run.ignored_settings[key]}); remove it"
+            )
+        spare += ignored
+        # Build the run again without them. `spare` already has all keys, so a new list is passed.
+        return build(values, {key: typed[key] for key in typed if key not in ignored}, [])
+    return run
+
+
+def _apply_in_place(
+    overrides: Mapping[str, Any],
+    run_settings: dict[str, Any],
+    parts: dict[str, Any],
+    spare: list[str] | None,
+) -> dict[str, dict[str, Any]]:
+    """Apply overrides to the top-level `run_settings` and to the components in `parts`.
+
+    Return the overridden settings by slot, such as {"local": {"lr": 0.1}}. A slot whose component
+    was only replaced as a whole has an empty dict.
+    """
     by_slot: dict[str, dict[str, Any]] = {}
-    for key, value in typed.items():
+    for key, value in overrides.items():
         slot, dot, name = key.partition(".")
-        if slot in BASES and not dot:
+        if slot in BASES and not dot:  # a whole component, as in merge=Median()
             parts[slot] = resolve_component(slot, parts[slot], value)
             by_slot.setdefault(slot, {})
             continue
@@ -497,34 +551,23 @@ def build(
     for slot, settings in by_slot.items():
         if settings:
             parts[slot] = _override(parts[slot], settings, spare)
-    for slot in droppable:
-        if slot in by_slot and not _is_supported(slot, parts):
-            del parts[slot]  # its overrides are reported as spare below
-    # Only runs on a benchmark track which settings were changed.
-    if before.get("overridden") is not None:
-        run_settings["overridden"] = _overridden(before, run_settings | parts, typed)
-    run = _validate(run_settings, parts, task)
-    _reject_unused_components(run, parts, by_slot, spare)
-    if ignored := _ignored_overrides(run, typed):
-        if spare is None:
-            key = ignored[0]
-            raise ConfigError(
-                f"{key}={typed[key]}: this setting changes nothing in this run "
-                f"({run.ignored_settings[key]}); remove it"
-            )
-        spare += ignored
-        return build(values, {key: typed[key] for key in typed if key not in ignored}, [])
-    return run
+    return by_slot
 
 
 def _overridden(
     before: Mapping[str, Any], after: Mapping[str, Any], typed: Mapping[str, Any]
 ) -> str:
-    """Return `RunConfig.overridden` after the overrides `typed` have changed a run's fields."""
+    """Return the keys, separated by spaces, in which a run differs from its benchmark.
+
+    `before` and `after` are the run's fields without and with the overrides `typed`. The keys that
+    `before` already lists as overridden are kept.
+    """
     keys = before["overridden"].split()
     old_parts = with_defaults(before)
     # Compare the top-level settings as text, because overrides may still be unparsed strings.
-    for key in (key for key in typed if key in after and key not in ("seed", *LAYOUT_KEYS, *BASES)):
+    for key in typed:
+        if key not in after or key in ("seed", *LAYOUT_KEYS, *BASES):
+            continue
         old = before.get(key, RunConfig.model_fields[key].default)
         if str(old).lower() != str(after[key]).lower():
             keys.append(key)
@@ -538,6 +581,7 @@ def _overridden(
                 keys.append(f"{slot}.{base.selector}")
         if new is None or new is old:
             continue
+        # The user gave a setting either as an argument of a whole component or by its dotted key.
         given = new.model_fields_set if slot in typed else ()
         for name, value in iter_settings(new):
             default = getattr(type(new).model_fields.get(name), "default", None)
@@ -563,9 +607,9 @@ def _reject_unused_components(
             continue
         if spare is None:
             cause = next(p for p in parts.values() if slot in p.unused_slots(parts))
-            name, value = next(
-                iter(settings.items()), (parts[slot].selector, parts[slot].display_name)
-            )
+            # The message names the first overridden setting, or else the choice of the component.
+            choice = parts[slot].selector, parts[slot].display_name
+            name, value = next(iter(settings.items()), choice)
             raise ConfigError(
                 f"{slot}.{name}={value}: a run with {cause.as_setting} has no use for {slot} "
                 "settings; remove this setting or choose another method"
@@ -590,10 +634,9 @@ def _override(component: Part, settings: Mapping[str, Any], spare: list[str] | N
     """
     base = BASES[component.slot]
     if spare is not None:
-        known = {
-            base.selector,
-            *find_component_class(base, settings.get(base.selector, type(component))).model_fields,
-        }
+        # The settings may also select another class, whose fields then apply.
+        new_class = find_component_class(base, settings.get(base.selector, type(component)))
+        known = {base.selector, *new_class.model_fields}
         spare += [f"{base.slot}.{name}" for name in settings if name not in known]
         settings = {name: value for name, value in settings.items() if name in known}
     return apply_overrides(component, base, settings)
@@ -615,17 +658,10 @@ def _switch_optional_slots(
         if is_switched_off(slot, choice):
             values[slot] = None
         elif values.get(slot) is not None or not keys:
+            continue  # The slot is already filled, or no override concerns it.
+        elif spare is None or _selects_or_sets_default(slot, keys):
+            values[slot] = DEFAULTS[slot]
             continue
-        else:
-            # A sweep's setting for another component, such as server.tau, must not fill the slot.
-            known = {
-                slot,
-                selector,
-                *(f"{slot}.{name}" for name in type(DEFAULTS[slot]).model_fields),
-            }
-            if spare is None or not known.isdisjoint(keys):
-                values[slot] = DEFAULTS[slot]
-                continue
         # The slot stays empty, so the overrides of its settings have no effect.
         ignored = [key for key in keys if key not in (slot, selector)]
         if spare is not None:
@@ -637,6 +673,16 @@ def _switch_optional_slots(
             )
         overrides = {key: value for key, value in overrides.items() if key not in keys}
     return values, overrides
+
+
+def _selects_or_sets_default(slot: str, keys: list[str]) -> bool:
+    """Return whether a key chooses the slot's component or is a setting of its default one.
+
+    A sweep's setting for another component, such as server.tau, must not fill an empty slot.
+    """
+    default_settings = (f"{slot}.{name}" for name in type(DEFAULTS[slot]).model_fields)
+    known = {slot, f"{slot}.{BASES[slot].selector}", *default_settings}
+    return any(key in known for key in keys)
 
 
 def _is_supported(slot: str, parts: Mapping[str, Part]) -> bool:
@@ -657,12 +703,14 @@ def _validate(
     dataset's labels, as with classification of fractional labels.
     """
     is_language_model = getattr(parts["backbone"], "predicts_tokens", False)
+    # A language model predicts tokens instead of the default task, classification.
     if is_language_model and task is None and parts["task"] == CLASSES:
         parts = {**parts, "task": Tokens()}
     try:
         run = RunConfig(**run_settings, **parts)
     except ValidationError as error:
         raise ConfigError(format_validation_error(error)) from None
+    # Validation replaces classification by regression if the labels have fractions.
     if task and type(run.task) is not type(task):
         raise ConfigError(
             f"{task.as_setting}: the labels of {run.data.name} have fractions, so they cannot be "

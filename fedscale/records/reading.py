@@ -2,7 +2,8 @@
 
 The `runs` table has one row per run and one column per setting. The tables `rounds`, `clients` and
 `clusters` are joined with it by `run_id`. A run is packed once its rows have moved from its own
-files under `LIVE` into a pack, a Parquet file that holds many runs.
+files under `LIVE` into a pack, a Parquet file that holds many runs. A `Listing` has a sweep's
+`packs` and the `run_files` of single runs, each by table.
 """
 
 from __future__ import annotations
@@ -81,22 +82,55 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
 
     try:
         listing = list_results(*files.locate(place))
-        rows, packed = _runs(listing)
+        run_rows, packed = _runs(listing)
     except StoreError:
+        # A folder of sweeps that has one named `runs` looks like a sweep with a damaged table.
         if not is_sweep(join(place, RUNS)):
             raise
-        rows = ()  # This is a results root, whose sweep named `runs` looks like a table.
-    if not len(rows):
+        run_rows = ()  # The error below lists its sweeps.
+    if not len(run_rows):
         sweep_names = sweeps(place)
         available_sweeps = f"; sweeps in it: {', '.join(sweep_names)}" if sweep_names else ""
         raise StoreError(
             f"{files.display_path(place)}: this is not the folder of a sweep (it has no runs "
             f"table); pass a path such as results/SWEEP_NAME{available_sweeps}"
         )
-    runs = _sort_runs(_with_defaults(rows))
+
+    runs = _sort_runs(_with_defaults(run_rows))
+    # The schema has the fixed columns of `runs`. Every other column is a setting.
     setting_names = [name for name in runs.columns if name not in SCHEMAS["runs"].names]
-    settings = runs if table == "runs" else runs[["run_id", *_RUN_COLUMNS, *setting_names]]
-    columns = list(dict.fromkeys([*SCHEMAS[table].names, *settings.columns]))
+    added_columns = [*_RUN_COLUMNS, *setting_names]
+    if table != "runs":
+        runs = runs[["run_id", *added_columns]]
+    columns = list(dict.fromkeys([*SCHEMAS[table].names, *runs.columns]))
+    wanted = _wanted_values(where, table, columns)
+    runs = _filter(runs, wanted).reset_index(drop=True)
+    if table == "runs":
+        return runs
+
+    _check_runs_are_known(listing, table, packed)
+    tables = _rows(listing, table, packed, set(runs["run_id"]))
+    frame = concatenate_tables(tables or [SCHEMAS[table].empty_table()]).to_pandas()
+    # A custom metric may share its name with a run's column, such as `precision`.
+    frame = frame.rename(columns={name: f"{name}_metric" for name in added_columns})
+    frame["run_id"] = frame["run_id"].astype(str)
+
+    # `_order` is the position of each row's run in `runs`; it serves to sort and to join.
+    position_of_run = dict(zip(runs["run_id"], range(len(runs)), strict=True))
+    frame = _filter(frame.assign(_order=frame["run_id"].map(position_of_run)), wanted)
+    frame = frame.sort_values(["_order", *ROW_KEYS[table]], kind="stable").reset_index(drop=True)
+    # Columns outside the schema, such as custom metrics, come last.
+    extra = [name for name in frame.columns if name not in columns and name != "_order"]
+    run_of_each_row = runs.drop(columns="run_id").take(frame.pop("_order").to_numpy(int))
+    return pd.concat([frame, run_of_each_row.reset_index(drop=True)], axis=1)[columns + extra]
+
+
+def _wanted_values(
+    where: Mapping[str, Any] | None, table: str, columns: Sequence[str]
+) -> dict[str, list[Any]]:
+    """Return the filter `where` with a list of values for each column; reject unknown columns."""
+    import pandas as pd
+
     wanted = {
         name: list(value) if pd.api.types.is_list_like(value) else [value]
         for name, value in (where or {}).items()
@@ -107,9 +141,11 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
                 f"where: the filter uses the unknown column {name!r}; the {table} table has the "
                 f"columns {', '.join(columns)}"
             )
-    settings = _filter(settings, wanted).reset_index(drop=True)
-    if table == "runs":
-        return settings
+    return wanted
+
+
+def _check_runs_are_known(listing: Listing, table: str, packed: set[str]) -> None:
+    """Raise a DamagedFileError if a file of `table` belongs to a run that `runs` lacks."""
     known_ids = packed | {file.run_id for file in listing.run_files["runs"]}
     for file in listing.run_files[table]:
         if file.run_id not in known_ids:
@@ -118,20 +154,6 @@ def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataF
                 f"{file.path}: these results belong to a run that is missing from the runs table; "
                 f"remove {run_folder} to rerun it"
             )
-    tables = _rows(listing, table, packed, set(settings["run_id"]))
-    frame = concatenate_tables(tables or [SCHEMAS[table].empty_table()]).to_pandas()
-    # A custom metric may share its name with a run's column, such as `precision`.
-    frame = frame.rename(
-        columns={name: f"{name}_metric" for name in (*_RUN_COLUMNS, *setting_names)}
-    )
-    frame["run_id"] = frame["run_id"].astype(str)
-    # `_order` is the position of each row's run in `settings`; it serves to sort and to join.
-    order = dict(zip(settings["run_id"], range(len(settings)), strict=True))
-    frame = _filter(frame.assign(_order=frame["run_id"].map(order)), wanted)
-    frame = frame.sort_values(["_order", *ROW_KEYS[table]], kind="stable").reset_index(drop=True)
-    extra = [name for name in frame.columns if name not in columns and name != "_order"]
-    run_columns = settings.drop(columns="run_id").take(frame.pop("_order").to_numpy(int))
-    return pd.concat([frame, run_columns.reset_index(drop=True)], axis=1)[columns + extra]
 
 
 def _with_defaults(rows: pa.Table) -> pd.DataFrame:
@@ -147,16 +169,16 @@ def _with_defaults(rows: pa.Table) -> pd.DataFrame:
             default = pa.scalar(LATER[key]).cast(rows[key].type).as_py()
         except pa.ArrowException:
             continue
-        if not isinstance(default, str) and default != LATER[key]:
+        if not isinstance(default, str) and default != LATER[key]:  # The cast changed the value.
             continue
         slot = key.partition(".")[0]
-        # Each run's choice of the component that has this setting, such as `regime.name`. Only the
-        # runs that have such a component get the default.
+        # Each run's choice of the component that has this setting, such as `regime.name`. Unlike
+        # indexing, `reindex` gives nulls if there is no such column.
         component = runs.reindex(columns=[selector_key(slot)]).iloc[:, 0]
         missing = runs[key].isna()
-        if key in ONLY_FOR:
+        if key in ONLY_FOR:  # Only some choices have the setting.
             missing &= component.isin(ONLY_FOR[key])
-        elif slot in SOMETIMES_EMPTY_SLOTS:
+        elif slot in SOMETIMES_EMPTY_SLOTS:  # A run may have no such component.
             missing &= component.notna()
         runs.loc[missing, key] = default
     return runs
@@ -240,11 +262,12 @@ def has_rounds(root: Place, sweep: str, run_id: str, last: int) -> bool:
     """
     system, folder = folder_of(root, sweep)
     run_folder = f"{folder}/{LIVE}/{run_id}"
-    if not list_live_files(system, run_folder, "runs"):
+    if not list_live_files(system, run_folder, "runs"):  # The run may have been packed.
         return run_id in completed_run_ids(root, sweep)
     covered = 0  # Rounds 1 to `covered` are stored without a gap.
     for file in without_overlaps(list_live_files(system, run_folder, "rounds"), [run_id]):
-        covered = file.last if file.first == covered + 1 else covered
+        if file.first == covered + 1:
+            covered = file.last
     clients = list_live_files(system, run_folder, "clients")
     return covered >= last and any(file.first <= last <= file.last for file in clients)
 
@@ -274,5 +297,7 @@ def is_sweep(folder: Place) -> bool:
         with files.as_store_error(path):
             selector = fs.FileSelector(f"{path}/{name}", allow_not_found=True)
             entries |= {info.base_name for info in system.get_file_info(selector)}
-    # In a results root, `runs` is the folder of standalone runs, not a table.
-    return bool(entries - {ALL_COLUMNS}) and not entries & {"runs", LIVE}
+    has_results = bool(entries - {ALL_COLUMNS})  # `ALL_COLUMNS` is a file without rows.
+    # In a folder of sweeps, `runs` is the sweep of standalone runs, with these two folders in it.
+    contains_sweep = bool(entries & {"runs", LIVE})
+    return has_results and not contains_sweep

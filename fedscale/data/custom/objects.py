@@ -45,18 +45,19 @@ def read_clients(clients: Clients) -> tuple[RawSplit, RawSplit | None]:
     """Read each client's data, and join it into a training split and a test split or None."""
     shared = [] if clients.shared is None else [clients.shared]
     parts = [*clients.train.values(), *clients.test.values(), *shared]
+    # `simplify` replaces a `DataLoader` over a Hugging Face dataset by the rows that it samples.
     parts = [torch_datasets.simplify(as_dataset(part)) for part in parts]
     # Datasets are read together, so that their classes and image sizes agree.
-    read: list[tuple[RawSplit, RawSplit | None]]
+    split_pairs: list[tuple[RawSplit, RawSplit | None]]  # (training, test or None) for each part
     if all(map(_is_stored_table, parts)):
-        read = [hub.read_splits(part) for part in parts]
+        split_pairs = [hub.read_splits(part) for part in parts]
     elif all(map(torch_datasets.is_dataset, parts)):
-        read = [(split, None) for split in torch_datasets.read_splits(parts, disjoint=True)]
+        split_pairs = [(split, None) for split in torch_datasets.read_splits(parts, disjoint=True)]
     else:
-        read = [read_object(part) for part in parts]
+        split_pairs = [read_object(part) for part in parts]
 
     # The results are in the order of `parts`.
-    results = iter(read)
+    results = iter(split_pairs)
     train = {}
     test = {}
     for client in clients.train:
@@ -101,14 +102,16 @@ def read_object(value: Any, client: str = "") -> tuple[RawSplit, RawSplit | None
 
 def _from_arrays(value: Any, client: str) -> RawSplit:
     """Read (samples, labels) or (samples, labels, client IDs)."""
-    samples, labels, *clients = value
-    for column in (labels, *clients):
+    samples, labels, *id_columns = value  # There is one column of client IDs, or none.
+    for column in (labels, *id_columns):
         _check_order(samples, column)
     frame = _to_frame(samples)
-    if frame is not None and client not in ("", NO_CLIENTS) and not clients:
+    names_client_column = client not in ("", NO_CLIENTS)  # "none" turns client columns off.
+    if frame is not None and names_client_column and not id_columns:
         return _with_client_column(frame, to_array(labels), client)
 
     count = len(labels) if hasattr(labels, "__len__") else 0
+    # A list may hold one array per sample, or one per model input; `are_columns` tells them apart.
     has_several_inputs = isinstance(samples, Mapping) or (
         isinstance(samples, tuple | list) and are_columns(samples, count)
     )
@@ -119,7 +122,7 @@ def _from_arrays(value: Any, client: str) -> RawSplit:
         items = frame
     else:
         items = to_texts(samples) or to_array(samples)
-    return RawSplit(items, to_array(labels), to_array(clients[0]) if clients else None)
+    return RawSplit(items, to_array(labels), to_array(id_columns[0]) if id_columns else None)
 
 
 def _with_client_column(frame: Frame, labels: np.ndarray, client: str) -> RawSplit:
@@ -142,6 +145,7 @@ def _from_mapping(value: Mapping[Any, Any], client: str) -> tuple[RawSplit, RawS
     }
     if named and all(map(_is_stored_table, named.values())):
         return hub.read_splits(named, client=client)
+    # A name is "" if no key denotes that split, and the note lists the splits that are not used.
     train_name, test_name, note = choose_splits(named)
     if train_name and _is_split(named[train_name]):
         splits = [named[name] for name in (train_name, test_name) if name]
@@ -261,7 +265,8 @@ def to_array(value: Any) -> np.ndarray:
         array = np.asarray(value)
     except ValueError:  # The rows differ in length.
         return pad_tokens(value)[0]
-    if array.dtype.kind == "O" and array.ndim == 1 and len(array) and np.ndim(array[0]) == 1:
+    is_object_vector = array.dtype.kind == "O" and array.ndim == 1
+    if is_object_vector and len(array) and np.ndim(array[0]) == 1:  # Each element is a token list.
         return pad_tokens(array)[0]
     if not array.ndim:
         raise BadDataError(

@@ -63,49 +63,72 @@ def read_folder(
     Raises:
         BadDataError: the role of a file is unclear, or the files have different columns.
     """
-    # The columns of a table without a header are called 1, 2, … and take precedence.
-    by_level = client in LEVELS and not layout
-    by_level = (
-        by_level
-        and client not in table_files.read_table(files[0].path, label, text)[0].column_names
-    )
-    level = int(client) if by_level else 0
+    level = 0 if layout else _client_level(files, label, text, client)
     roles = assign_roles(files, "tables", layout, lambda: _guess(files, level))
-    by_names = by_level or bool(layout and layout.has(CLIENT))
-    shards, notes = _read_shards(to_shards(roles), label, text, NO_CLIENTS if by_names else client)
+    # The user may have stated that the paths name the clients. No column is then read as a client.
+    paths_name_clients = level > 0 or bool(layout and layout.has(CLIENT))
+    client_column = NO_CLIENTS if paths_name_clients else client
+
+    # Read the files of the training and test splits, and make their columns agree.
+    shards, notes = _read_shards(to_shards(roles), label, text, client_column)
     train_name, test_name, unused_note = choose_splits({shard.split for shard in shards})
     shards = [shard for shard in shards if shard.split in (train_name, test_name)]
     _unify_types(shards, label)
-    tables, _, class_notes = columns.align_class_columns(
+    revision, class_notes = _align_classes(shards)
+    notes += _drop_extra_columns(shards)
+
+    if paths_name_clients:
+        client_note = _add_stated_clients(shards)
+        client_column = _FROM_NAMES
+    else:
+        client_note = _add_guessed_clients(shards, label, client)
+        has_added_clients = client_note.startswith("the file names")
+        # The guessed pattern is reported to the user, so it keeps {client} only if that was used.
+        if not roles.stated and not has_added_clients:
+            roles = without_clients(roles)
+
+    train, test = _join_shards(shards, train_name, test_name, label, client_column)
+    # Since revision 1, texts without labels (`lacks`) are held out client by client.
+    if client_note and train.lacks and not test:
+        revision = max(revision, 1)
+    train = train.with_notes(client_note, join_first(notes, 6), *class_notes, unused_note)
+    read_paths = paths_of(entry.file for entry in roles.entries)
+    # `describe` records the files' pattern in the training split.
+    return roles.describe(replace(train, revision=revision, files=read_paths)), test
+
+
+def _client_level(files: Sequence[File], label: str, text: str, client: str) -> int:
+    """Return the level of the paths that `client` names, or 0 if it names none."""
+    if client not in LEVELS:
+        return 0
+    # The columns of a table without a header are called 1, 2, … and take precedence.
+    first_table, _ = table_files.read_table(files[0].path, label, text)
+    return 0 if client in first_table.column_names else int(client)
+
+
+def _align_classes(shards: Sequence[_Shard]) -> tuple[int, list[str]]:
+    """Number the classes alike in all files, in place; return the files' revision and notes."""
+    tables, _, notes = columns.align_class_columns(
         [shard.rows for shard in shards],
         [columns.stored_class_names(shard.rows) for shard in shards],
     )
     revision = max(parsing.FileFormat.of(rows).revision for rows in tables)
     for shard, rows in zip(shards, tables, strict=True):
-        revision = max(revision, int(rows is not shard.rows))  # 1 if its classes were renumbered
+        if rows is not shard.rows:  # Its classes were renumbered.
+            revision = max(revision, 1)
         shard.rows = rows
-    notes += _drop_extra_columns(shards)
-    if by_names:
-        client_note = _add_stated_clients(shards)
-        client = _FROM_NAMES
-    else:
-        client_note = _add_clients(shards, label, client)
-        # A guessed pattern must not claim that the file names define the clients if they do not.
-        if not roles.stated and not client_note.startswith("the file names"):
-            roles = without_clients(roles)
+    return revision, notes
+
+
+def _join_shards(
+    shards: Sequence[_Shard], train_name: str, test_name: str, label: str, client: str
+) -> tuple[RawSplit, RawSplit | None]:
+    """Concatenate the files of each split. `test_name` is "" if there are no test files."""
     training = _concatenate([shard for shard in shards if shard.split == train_name])
-    test: RawSplit | None
-    if test_name:
-        testing = _concatenate([shard for shard in shards if shard.split == test_name])
-        train, test = (columns.to_split(rows, label, client) for rows in (training, testing))
-    else:
-        train, test = columns.to_splits(training, label, client)
-    # Texts without labels (`lacks`) are held out client by client.
-    if client_note and train.lacks and not test:
-        revision = max(revision, 1)
-    train = train.with_notes(client_note, join_first(notes, 6), *class_notes, unused_note)
-    read_paths = paths_of(entry.file for entry in roles.entries)
-    return roles.describe(replace(train, revision=revision, files=read_paths)), test
+    if not test_name:  # A column of the training files may still mark test rows.
+        return columns.to_splits(training, label, client)
+    testing = _concatenate([shard for shard in shards if shard.split == test_name])
+    return columns.to_split(training, label, client), columns.to_split(testing, label, client)
 
 
 def _guess(files: Sequence[File], level: int) -> Assignment:
@@ -115,11 +138,12 @@ def _guess(files: Sequence[File], level: int) -> Assignment:
         return guess
     entries = []
     for entry in guess.entries:
+        # At level 2, the guess "north/a" with the pattern {client}/{client}.csv becomes "a" with
+        # */{client}.csv. A path with too few levels gives the client "".
         client = "".join(entry.client.split("/")[level - 1 : level])
-        # Only the pattern's {client} at this level remains, and the others become *.
-        before = entry.pattern.replace(CLIENT, "*", level - 1)
-        first, field, after = before.partition(CLIENT)
-        pattern = first + field + after.replace(CLIENT, "*")
+        without_upper_levels = entry.pattern.replace(CLIENT, "*", level - 1)
+        before, field, after = without_upper_levels.partition(CLIENT)
+        pattern = before + field + after.replace(CLIENT, "*")
         entries.append(entry._replace(client=client, pattern=pattern))
     clients = {entry.client for entry in entries if entry.split in TRAINS}
     if len(clients) < 2 or "" in clients:
@@ -160,16 +184,19 @@ def _read_shards(
             columns.check_client(rows.column_names, client if is_training else "")
             # For a table of texts without labels, this is an error message, and otherwise "".
             _, _, no_labels_error = columns.find_optional_label(rows, label, client)
-            if no_labels_error and training_has_labels and not is_training:
-                raise BadDataError(no_labels_error)
             if no_labels_error and not is_training:
+                # A test file may lack labels only if the training files, which come first, do too.
+                if training_has_labels:
+                    raise BadDataError(no_labels_error)
                 _check_has_columns(rows, usable[0].rows, client)
         except BadDataError as error:
             if is_training:
                 raise BadDataError(f"{name}: {error}") from None
+            # The note omits the error's remedy, which follows a semicolon.
             notes.append(f"{name} is ignored: {str(error).partition(';')[0]}")
             continue
-        training_has_labels = not no_labels_error if is_training else training_has_labels
+        if is_training:
+            training_has_labels = not no_labels_error
         # Columns whose names differ only in case or spacing get the first file's spelling.
         names = [spellings.setdefault(name_key(column), column) for column in rows.column_names]
         if len(set(names)) == len(names):
@@ -207,14 +234,14 @@ def _unify_types(shards: Sequence[_Shard], label: str) -> None:
         field.name for shard in shards for field in shard.rows.schema if field.type in strings
     }
     for shard in shards:
-        parsed = [
+        to_reread = [
             (index, field.name)
             for index, field in enumerate(shard.rows.schema)
             if field.name in textual and field.type not in (*strings, pa.null())
         ]
-        if parsed and delimited.file_extension(shard.file.path) in table_files.DELIMITED:
+        if to_reread and delimited.file_extension(shard.file.path) in table_files.DELIMITED:
             cells = delimited.read_cells(shard.file.path, label)[0]
-            for index, name in parsed:
+            for index, name in to_reread:
                 shard.rows = shard.rows.set_column(index, name, cells[index])
 
 
@@ -240,7 +267,7 @@ def _add_stated_clients(shards: Sequence[_Shard]) -> str:
     return Info(f"the file names define {len(clients):,} clients: {join_first(clients, 4)}")
 
 
-def _add_clients(shards: Sequence[_Shard], label: str, client: str) -> str:
+def _add_guessed_clients(shards: Sequence[_Shard], label: str, client: str) -> str:
     """Add a client ID column, derived from the file path, to each table in a dataset folder.
 
     Nothing is added if the tables already have client IDs or the paths name fewer than two clients.
@@ -254,6 +281,7 @@ def _add_clients(shards: Sequence[_Shard], label: str, client: str) -> str:
     # The second result of `find_optional_label` is the table's client column, if it has one.
     if column := columns.find_optional_label(shards[0].rows, label, client)[1]:
         return Info(f"the clients come from column {column}, not from the file names")
+    # The new column must not take the name of the label column.
     name = "client_id" if name_key(label) == "client" else "client"
     for shard in shards:
         if column := columns.find_optional_label(shard.rows, label)[1]:
@@ -274,10 +302,9 @@ def _concatenate(shards: Sequence[_Shard]) -> pa.Table:
     first = shards[0]
     expected = set(columns.select_features(first.rows).columns.column_names)
     for shard in shards[1:]:
-        # Row indexes, which only some files may have, are never used as features.
-        if different := (
-            set(columns.select_features(shard.rows).columns.column_names) ^ expected
-        ) - {""}:
+        found = set(columns.select_features(shard.rows).columns.column_names)
+        # An unnamed column is a row index, which only some files may have and is never a feature.
+        if different := (found ^ expected) - {""}:
             raise BadDataError(
                 f"only one of {first.file.name} and {shard.file.name} has column "
                 f"{join_first(sorted(different))}; use the same columns in every file"

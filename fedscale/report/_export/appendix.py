@@ -4,7 +4,7 @@
 maps a (row, column) pair to the runs of one configuration, one per seed. A row or column is a tuple
 of setting values, so `row + column` has one value for each of the table's keys.
 
-A run's `row` is its record in the `runs` table, and its `selection` is the result of `--tune`, or
+`run.row` is a run's record in the `runs` table, and `run.selection` is the result of `--tune`, or
 None. Stubs are the leading columns, which name a row. `markup.plain` makes a text literal.
 """
 
@@ -16,6 +16,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from fedscale.install import DISTRIBUTION
 from fedscale.records import _caveats, loading, store, tuning
@@ -44,6 +45,7 @@ def sources(loaded: Sweeps, runs: Iterable[Run], keys: Iterable[str]) -> list[ci
         for run in runs
         for key in keys
     )
+    # A source's `key` is its citation key, which is empty if the value has no paper.
     return [*dict.fromkeys(source for source in found if source.key)]
 
 
@@ -59,24 +61,21 @@ def table(grid: Arrangement, repeat: bool = False) -> TextTable:
     has_warnings = repeat and bool(warnings(grid.runs))
     rows = []
     for (row, column), runs in grid.cells.items():
-        names = [*map(grid.value_title, keys, row + column)]
-        if "method" in keys:
-            papers = sources(grid.sweeps, runs, ["method"])
-            names[keys.index("method")] += "".join(markup.cite(paper.key) for paper in papers)
+        # Each row has four groups of cells: name, tuned setting, search and test runs.
+        name_cells = _name_cells(grid, keys, row + column, runs)
         completed = [run for run in runs if run.is_completed]
         test_cells = [_seeds([run.row["seed"] for run in completed]), _mean_time(completed)]
         if has_warnings:
             test_cells.append("; ".join(warnings(runs)))
         search_cells: list[str] = []
-        setting_rows: list[list[str]] = [[]]  # Without tuning, a configuration has a single row.
+        cells_per_setting: list[list[str]] = [[]]  # Without tuning, there is one row without them.
         if is_tuned:
-            search_cells, setting_rows = _tuning(runs[0], seconds)
-        for setting_cells in setting_rows:
-            rows.append(
-                [Cell(text) for text in (*names, *setting_cells, *search_cells, *test_cells)]
-            )
-            if not repeat:
-                names = [""] * len(names)
+            search_cells, cells_per_setting = _tuning(runs[0], seconds)
+        for setting_cells in cells_per_setting:
+            texts = (*name_cells, *setting_cells, *search_cells, *test_cells)
+            rows.append([Cell(text) for text in texts])
+            if not repeat:  # The configuration's further rows show only their setting.
+                name_cells = [""] * len(name_cells)
                 search_cells = [""] * len(search_cells)
                 test_cells = [""] * len(test_cells)
 
@@ -95,6 +94,17 @@ def table(grid: Arrangement, repeat: bool = False) -> TextTable:
         caption=" ".join(_caption(grid)),
         notes=list(_warning_notes(grid)),
     )
+
+
+def _name_cells(
+    grid: Arrangement, keys: Sequence[str], values: Sequence[Any], runs: Sequence[Run]
+) -> list[str]:
+    """Return the title of a configuration's value for each key, with the method's citations."""
+    names = [*map(grid.value_title, keys, values)]
+    if "method" in keys:
+        papers = sources(grid.sweeps, runs, ["method"])
+        names[keys.index("method")] += "".join(markup.cite(paper.key) for paper in papers)
+    return names
 
 
 def warnings(runs: Iterable[Run]) -> list[str]:
@@ -119,7 +129,7 @@ def _warning_notes(grid: Arrangement) -> Iterator[str]:
 
 
 def _tuning(run: Run, seconds: dict[str, float]) -> tuple[list[str], list[list[str]]]:
-    """Return the cells of a run's search, and those of each setting that the search tuned."""
+    """Return a search's cells [trials, time], and [key, value, range] for each tuned setting."""
     no_settings = [["–", "–", "–"]]
     selection = run.selection
     if selection is None:
@@ -158,14 +168,15 @@ def _caption(grid: Arrangement) -> Iterator[str]:
             "the test runs do not use. The tuning time is the sum over the trials."
         )
     yield from inheritance_note(runs)
+    # The seeds of a configuration share one search, so its first run stands for all.
     yield from tuning.unimproved_note(
         grid.title([*grid.row_keys, *grid.column_keys], row + column)
-        for (row, column), (first, *_) in grid.cells.items()
-        if first.selection and first.selection.is_unimproved
+        for (row, column), (first_run, *_) in grid.cells.items()
+        if first_run.selection and first_run.selection.is_unimproved
     )
     if any(selection.at_edge for selection in selections):
         yield f"{_EDGE} At the edge of the range."
-    if any(run.is_stored for run in runs):
+    if any(run.is_stored for run in runs):  # a benchmark's baseline that comes with the package
         yield STORED_NOTE
         yield from _caveats.sentences(run.settings["benchmark"] for run in runs)
     facts = {
