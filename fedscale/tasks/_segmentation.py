@@ -47,7 +47,6 @@ class Segmentation(Task):
     def check(self, run: RunSettings) -> None:
         """Reject data without masks, classification models and additional metrics."""
         super().check(run)
-        # The backbone is the model. Only a custom one, which has an `origin`, can segment.
         if run.backbone.images_only or run.backbone.texts or run.backbone.origin is None:
             raise ValueError(
                 f"{self.as_setting}: {run.backbone.as_setting} has no output per pixel; set "
@@ -62,15 +61,15 @@ class Segmentation(Task):
     def check_data(self, data: Any) -> None:
         """Reject an unknown `ignore_index`, and training masks with fewer than two classes."""
         # 255 is the conventional value of void pixels, so it need not be a class.
-        if data.num_classes <= self.ignore_index != 255:
+        if self.ignore_index >= data.num_classes and self.ignore_index != 255:
             raise ValueError(
                 f"task.ignore_index={self.ignore_index}, but the masks have only the classes 0 to "
                 f"{data.num_classes - 1}; choose one of them or remove the setting"
             )
-        found: set[int] = set()
+        classes_seen: set[int] = set()
         for mask in data.train.targets:
-            found |= set(np.unique(mask).tolist()) - {NO_LABEL, self.ignore_index}
-            if len(found) > 1:
+            classes_seen |= set(np.unique(mask).tolist()) - {NO_LABEL, self.ignore_index}
+            if len(classes_seen) > 1:
                 return
         raise ValueError(
             "the training masks have fewer than two classes, so there is nothing to predict; "
@@ -80,7 +79,8 @@ class Segmentation(Task):
     def output_shape(self, data: Any) -> tuple[int, ...]:
         """Return (classes, H, W). The last class has no output if it is ignored."""
         # An ignored class in the middle keeps its output, so that the later indices stay valid.
-        classes = data.num_classes - (self.ignore_index == data.num_classes - 1)
+        ignores_last_class = self.ignore_index == data.num_classes - 1
+        classes = data.num_classes - 1 if ignores_last_class else data.num_classes
         return classes, *data.train.targets.shape[1:]
 
     def outputs(self, data: Any) -> int:
@@ -90,9 +90,9 @@ class Segmentation(Task):
     def targets(self, split: Any, data: Any) -> np.ndarray:
         """Return the masks as int16, with `NO_LABEL` for the ignored pixels."""
         masks: np.ndarray = split.targets.astype(np.int16, copy=False)
-        if not 0 <= self.ignore_index < data.num_classes:
-            return masks
-        return np.where(masks == self.ignore_index, np.int16(NO_LABEL), masks)
+        if 0 <= self.ignore_index < data.num_classes:
+            return np.where(masks == self.ignore_index, np.int16(NO_LABEL), masks)
+        return masks
 
     def losses(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return each image's mean cross-entropy over the pixels that are not ignored."""
@@ -104,6 +104,7 @@ class Segmentation(Task):
 
     def padded(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the per-image losses, with 0 for padding and for entirely ignored masks."""
+        # The images that pad a batch have `NO_LABEL` in every pixel, like entirely ignored ones.
         return self.losses(outputs, labels).masked_fill((labels == NO_LABEL).flatten(1).all(1), 0)
 
     def scores(self, outputs: Tensor, labels: Tensor) -> Tensor:
@@ -118,6 +119,7 @@ class Segmentation(Task):
 
         def count(index: Tensor, selected: Tensor) -> Tensor:
             """Count the `selected` pixels of each image by their class in `index`."""
+            # The clamp turns `NO_LABEL` into a valid index. Such pixels are never selected.
             zeros = truth.new_zeros((*truth.shape[:-1], classes), dtype=torch.int32)
             return zeros.scatter_add_(-1, index.clamp(min=0), selected.int())
 

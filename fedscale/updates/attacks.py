@@ -129,8 +129,9 @@ class Attack(UpdateTransform):
 
     def _warnings(self, run: RunSettings, dataset: object) -> list[str]:
         """Warn if a robust rule meets this attack at its default, possibly harmless, strength."""
-        field = type(self).model_fields.get("scale")
-        is_default = self.scales and field and vars(self)["scale"] == field.default
+        # Only some subclasses have the setting `scale`, and recommend values for it in `scales`.
+        scale_field = type(self).model_fields.get("scale")
+        is_default = self.scales and scale_field and vars(self)["scale"] == scale_field.default
         if not (is_default and self.fraction and "robust aggregation" in run.merge.offers):
             return []
         return [
@@ -139,7 +140,8 @@ class Attack(UpdateTransform):
         ]
 
     def _is_active(self, round: int) -> bool:
-        return self.first_round <= round <= (self.last_round or round)
+        has_ended = 0 < self.last_round < round
+        return round >= self.first_round and not has_ended
 
     def _check_rounds(self, run: RunSettings) -> None:
         total = run.regime.total(run)
@@ -164,18 +166,24 @@ class Attack(UpdateTransform):
                 f"attack.fraction={self.fraction:g}: {count} of {clients} clients would be faulty; "
                 "choose a fraction that leaves at least one faulty and one honest client"
             )
+        # The two `require_` functions raise an error if the attack cannot act on what clients send.
         if self.changes_updates:
             require_updates(self, run)
         # Poisoned samples also affect a method whose clients send Jacobians instead of models.
-        if not (self._poisons_samples and run.merge._sends_jacobians):
+        poisons_jacobians = self._poisons_samples and run.merge._sends_jacobians
+        if not poisons_jacobians:
             require_communication(self, run)
+
+        has_effect = (
+            self.changes_updates or self._poisons_samples or overrides_hook(self, "relabel")
+        )
+        # A rule that overrides `finalize` trains the final model on the server.
+        crafts_for_distillation = self.omniscient and overrides_hook(run.merge, "finalize")
+        # `refuse` raises the first message whose condition is true.
         conflicts = {
-            "this attack does nothing; implement relabel(), corrupt() or craft()": not (
-                self.changes_updates or self._poisons_samples or overrides_hook(self, "relabel")
-            ),
+            "this attack does nothing; implement relabel(), corrupt() or craft()": not has_effect,
             f"this attack targets model averaging, but {run.merge.as_setting} distills the models "
-            "instead; use attack.name=sign_flip or label_flip": self.omniscient
-            and overrides_hook(run.merge, "finalize"),
+            "instead; use attack.name=sign_flip or label_flip": crafts_for_distillation,
         }
         refuse(self, conflicts)
 
@@ -194,8 +202,10 @@ class Attack(UpdateTransform):
     def _change_labels(
         self, run: RunSettings, labels: torch.Tensor, owners: np.ndarray, classes: int, hooks: Hooks
     ) -> None:
+        """Falsify the faulty clients' labels in place. `owners` has each sample's client ID."""
         if overrides_hook(self, "relabel"):
             faulty = torch.from_numpy(self.faulty(run)[owners])
+            # This context adds the attack's name to any exception from custom code.
             with hooks.attribute_errors(self, "relabel"):
                 labels[faulty] = self.relabel(labels[faulty], classes)
 
@@ -207,9 +217,10 @@ class Attack(UpdateTransform):
         raise NotImplementedError
 
     def _on_send(self, outgoing: Outgoing) -> None:
+        """Replace the update of each faulty client that has trained by the result of `corrupt`."""
         clients = outgoing.clients
-        attacks = clients.step.train and self._is_active(clients.step.round)
-        if attacks and self.changes_updates and overrides_hook(self, "corrupt"):
+        is_attack_round = clients.step.train and self._is_active(clients.step.round)
+        if is_attack_round and self.changes_updates and overrides_hook(self, "corrupt"):
             attackers = clients.active & self.faulty(clients.run)[np.asarray(clients.ids)]
             names = self.attacked(parameters(outgoing.sent))
             outgoing.replace(self, names, attackers, self._per_client(outgoing, "corrupt"))
@@ -220,6 +231,7 @@ class Attack(UpdateTransform):
     def _before_merge(self, neighbourhood: Near, hooks: Hooks) -> Payload:
         """Replace every Byzantine sender's model by one that is crafted from the honest updates.
 
+        This changes `neighbourhood.received`, and returns the attack's state for the next round.
         Nothing changes if the receiver is Byzantine or has no honest sender.
         """
         if not self.omniscient:
@@ -231,19 +243,21 @@ class Attack(UpdateTransform):
         )
         if not self._is_active(neighbourhood.step.round):
             return state
+
+        # Row 0 is the only receiver. `honest` and `attackers` are positions among its senders.
         has_weight = neighbourhood.weights[0].numpy() != 0
         faulty = self.faulty(run)[neighbourhood.senders.numpy()]
         honest = np.flatnonzero(has_weight & ~faulty)
         attackers = np.flatnonzero(has_weight & faulty)
         # A server is attacked in every training round, and a peer only if it is honest.
-        targeted = (
-            neighbourhood.step.train
-            if run.regime.server
-            else not self.faulty(run)[neighbourhood.ids[0]]
-        )
-        if not (names and targeted and len(honest) and len(attackers)):
+        if run.regime.server:
+            is_target = neighbourhood.step.train
+        else:
+            is_target = not self.faulty(run)[neighbourhood.ids[0]]
+        if not (names and is_target and len(honest) and len(attackers)):
             return state
-        models = flatten(neighbourhood.received, names)
+
+        models = flatten(neighbourhood.received, names)  # (senders, attacked values)
         previous_model = flatten(neighbourhood.before, names)[0]
         with hooks.attribute_errors(self, "craft"), hooks.seed_hook(self, "craft", neighbourhood):
             rng = neighbourhood.rng(0 if run.regime.server else neighbourhood.ids[0])

@@ -33,7 +33,10 @@ MAX_VARIANTS = 128
 
 
 class _DrawnDropout(ClientDropout):
-    """Dropout with random numbers that were drawn before, because the compiler draws others."""
+    """Dropout that takes its uniform random numbers from `noise`, one tensor per dropout call.
+
+    They are drawn outside the compiled code, whose own generator would give different masks.
+    """
 
     def __init__(self, noise: list[Tensor]) -> None:
         super().__init__(keys=(), place=None)
@@ -46,6 +49,7 @@ class _DrawnDropout(ClientDropout):
 def _call(
     model: nn.Module, noise: list[Tensor], args: tuple[object, ...], kwargs: dict[str, object]
 ) -> object:
+    """Run a forward pass with the given dropout noise. This is the function that is compiled."""
     with _DrawnDropout(noise) if noise else nullcontext():
         return model(*args, **kwargs)
 
@@ -65,7 +69,7 @@ class _Compiled(nn.Module):
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
         self.model = model
-        self.noise: list[Tensor] = []
+        self.noise: list[Tensor] = []  # for the dropout calls of the next forward pass
 
     def forward(self, *args: object, **kwargs: object) -> object:
         return _compiled_call()(self.model, self.noise, args, kwargs)
@@ -83,19 +87,25 @@ class CompiledPasses(DirectPasses):
     def _logits(
         self, params: dict[str, Tensor], buffers: dict[str, Tensor], x: Tensor, keys: list[int]
     ) -> tuple[Tensor, list[Factors]]:
-        """Return the logits, and no `Factors`, because autograd computes all gradients here."""
+        """Return one client's logits for the batch `x`, and an empty list.
+
+        In `DirectPasses`, that list names the layers whose weight gradients are computed without
+        autograd. There are none here.
+        """
+        # This context seeds the dropout masks with `keys`. `place` is only needed under vmap.
         dropout = ClientDropout(keys, place=None)
-        if len(x) != self.batch_size:
+        if len(x) != self.batch_size:  # Another shape would have to be compiled again.
             with dropout if keys else nullcontext():
                 return self.network.call(params, buffers, x).logits, []
         if keys and self.dropout_shapes is None:
             # One uncompiled pass shows which random numbers the model needs.
             trial = ClientDropout(keys, place=None)
             with trial, torch.no_grad():
-                copies = {path: value.clone() for path, value in buffers.items()}
-                self.network.call(params, copies, x)
+                scratch_buffers = {path: value.clone() for path, value in buffers.items()}
+                self.network.call(params, scratch_buffers, x)
             self.dropout_shapes = trial.shapes
         shapes = self.dropout_shapes or []
+        # Draw the numbers that `dropout` would draw during an uncompiled pass, in the same order.
         self.wrapper.noise = [dropout._noise(shape, x.device) for shape in shapes]
         return self.network.call(params, buffers, x, wrapper=self.wrapper).logits, []
 
@@ -103,15 +113,20 @@ class CompiledPasses(DirectPasses):
         """Compile the model in a trial step, and return why it cannot be used, or "" if it can."""
         learner = self.learner
         network = self.network
-        if learner._direct and learner._direct.together:  # Clients share their forward passes.
+        # `_direct` is the learner's uncompiled `DirectPasses`, if it has any. With `together`, they
+        # run several clients in one forward pass.
+        if learner._direct and learner._direct.together:
             return "a model of linear layers trains faster on a CPU without it"
-        if network.low or network.deep:  # LoRA adapters, or a head on cached features
+        has_lora = bool(network.low)
+        trains_on_cached_features = bool(network.deep)
+        if has_lora or trains_on_cached_features:
             return f"backbone.train={network.train} does not support it"
         log.warning("compile=true: preparing the compiled model; the first time can take minutes")
-        # The trial has one client with the initial weights, any dropout seed (`DRAWS`), and the
-        # learner's few example samples repeated to fill a batch.
+        # The probe supplies dummy clients with the initial weights, and dummy labels. The trial
+        # uses its first client, with an arbitrary dropout seed (`DRAWS`).
         probe = ModelProbe(learner, learner.examples, learner.examples)
         payload = probe.payload.at(slice(1)) | {DRAWS: torch.tensor([1])}
+        # The learner's few example samples are repeated to fill a batch.
         rows = torch.arange(self.batch_size, device=learner.device) % len(learner.examples)
         inputs = learner.examples[rows]
         labels = probe._trial_labels()[rows]

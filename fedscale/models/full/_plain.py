@@ -44,27 +44,30 @@ class NetworkPath(PlainPath):
     def __init__(self, learner: Any) -> None:
         self.network: Network = learner.network
         paths = tensor_paths(self.network)
-        # A residual is a full-size update that aggregation has added to a weight with LoRA. `added`
-        # maps its name to the prefix of that weight's factors.
-        for residual, prefix in self.network.added.items():
-            if factor := paths.get(f"{prefix}.b"):  # A residual is stored beside its factors.
-                paths[residual] = factor.removesuffix("lora_B") + "lora_residual"
+        # With LoRA, a weight has the factors `PREFIX.a` and `PREFIX.b`, and may have a residual: a
+        # full-size update left by aggregation. `added` maps each residual's name to its PREFIX.
+        for residual_name, prefix in self.network.added.items():
+            if b_path := paths.get(f"{prefix}.b"):  # The layer that holds B holds the residual too.
+                paths[residual_name] = b_path.removesuffix("lora_B") + "lora_residual"
         super().__init__(learner, paths)
-        # The objects of the shared module are not restored between clients.
+        # `PlainPath` restores a module's Python state between clients, except for the objects in
+        # `shared`: here, all that the network's own module refers to.
         self.shared = reachable(self.network.module)
 
     def build(self) -> nn.Module:
         """Return a new module in which only the run's trained parameters require gradients."""
         module: nn.Module = self.learner._new_module()
-        trained = set(self.network.entries.values())  # their paths in the module
-        for name, value in module.named_parameters():
-            value.requires_grad_(name in trained)
+        trained_paths = set(self.network.entries.values())
+        for path, parameter in module.named_parameters():
+            parameter.requires_grad_(path in trained_paths)
         with preserve_rng_state(self.learner.device):
             add_adapters(module, self.network)
         return module
 
     def set_mode(self, client: ClientModule, training: bool, size: int) -> None:
-        """Apply the rules of `Network.set_mode`."""
+        """Put a client's module into training or eval mode for a batch of `size` samples."""
+        # The mode is (training, whether BatchNorm updates its statistics). It does not update them
+        # for a single sample, or if only a part of the model is trained.
         mode = self.network._mode_for(training, size)
         if client.mode != mode:
             self.network._apply_mode(client.module, _batch_norms(client.module), mode)
@@ -91,7 +94,11 @@ class NetworkPath(PlainPath):
         return self.network.custom_loss(module, logits, labels) * len(labels)
 
     def part_size(self, chunk: int | None) -> tuple[int, bool]:
-        """Seed dropout like the fast paths; split only models that are declared to allow it."""
+        """Return how many samples share a dropout seed, and whether they may be a separate pass.
+
+        The faster paths cut a batch into parts of at most `chunk` samples and seed each part's
+        dropout separately. Using the same parts here gives the same masks.
+        """
         learner = self.learner
         if learner.uncut_batches:  # Samples interact, as with BatchNorm.
             return 0, False  # A size of 0 stands for the whole batch.

@@ -76,14 +76,16 @@ def _adapted_layers(model: Any, options: LoRA) -> dict[str, Any]:
     head = model.get_output_embeddings()
     if not options.target_modules:
         return linear
-    layers = {
+    # Explicit targets may also name the LM head and the embeddings.
+    eligible = {
         path: layer
         for path, layer in model.named_modules()
         if path in linear or layer is head or _is_lookup(layer)
     }
-    # `select` takes the eligible layers and the linear ones. Its messages list linear layers first.
-    selected = {*options.select(linear | layers, linear)}
-    return {path: layer for path, layer in layers.items() if path in selected}
+    # The union only changes the order, so that error messages list the linear layers first. The
+    # second argument is what the target "all-linear" stands for.
+    selected = {*options.select(linear | eligible, linear)}
+    return {path: layer for path, layer in eligible.items() if path in selected}
 
 
 def _is_lookup(layer: nn.Module) -> bool:
@@ -96,7 +98,8 @@ def _check_lora(model: Any, options: LoRA, rank: int) -> None:
     """Raise a ValueError if the rank is too large, or PEFT would adapt other weights."""
     layers = _adapted_layers(model, options)
     _check_rank(rank, (layer.weight.shape for layer in layers.values()))
-    poolers = [path for path, _ in model.named_modules() if "pooler" in path]  # They never run.
+    # Poolers never run here, so it makes no difference that only PEFT would adapt them.
+    poolers = [path for path, _ in model.named_modules() if "pooler" in path]
     options._check_covered(model, {*layers, *poolers})
 
 
@@ -109,8 +112,9 @@ def install_hooks(model: Any, adapted: Mapping[str, str]) -> None:
     """
     for path in adapted:
         layer = model.get_submodule(path)
+        replaced_forward = vars(layer).get("forward")  # None if the layer uses its class's method
         # A weak reference lets the weights be freed without waiting for the garbage collector.
-        layer.forward = partial(_adapted_forward, path, proxy(layer), vars(layer).get("forward"))
+        layer.forward = partial(_adapted_forward, path, proxy(layer), replaced_forward)
     if (head := model.get_output_embeddings()) is not None:
         head.register_forward_pre_hook(_replace_head_input)
 
@@ -126,20 +130,27 @@ def _adapted_forward(
     adapter = _state.get().adapters.get(path)
     if adapter is None:
         return base(x)
-    if isinstance(layer, nn.Embedding):  # Such a pass has a single client.
+
+    # For an embedding, `b` is a lookup table (vocabulary, rank) and `a` is (rank, width). Such a
+    # pass has a single client, which index 0 selects.
+    if isinstance(layer, nn.Embedding):
         update = F.embedding(x, adapter.b[0], layer.padding_idx) @ adapter.a[0]
         if adapter.residual is not None:
             update = update + F.embedding(x, adapter.residual[0])
         embedded = base(x)
         scale = adapter.scale * getattr(layer, "embed_scale", 1)
         return embedded + (scale * update).to(embedded)
+
+    # The common case, a plain linear layer in float32, has a faster implementation.
     can_fuse = layer.__class__ is nn.Linear and not adapter.dropout and adapter.residual is None
     if can_fuse and x.dtype == torch.float32:
         a = adapter.a.expand(len(adapter.b), -1, -1)
         output: Tensor = _FusedLoRA.apply(x, a, adapter.b, layer, adapter.scale)
         return output
+
+    # Otherwise, add scale·(dropout(x)·Aᵀ·Bᵀ + x·residualᵀ) to the output, with x reshaped to
+    # (clients, tokens, inputs). Adapters compute in float32 even if the model does not, as in PEFT.
     output = base(x)
-    # Adapters compute in float32 even if the model does not, as in PEFT.
     x = x.reshape(len(adapter.b), -1, x.shape[-1]).float()
     dropped = F.dropout(x, adapter.dropout) if adapter.dropout else x
     hidden = dropped @ adapter.a.mT

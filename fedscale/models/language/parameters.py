@@ -49,37 +49,37 @@ class LoRAParameters:
         self.initial = Payload()
         self.frozen = Payload()
         layers = _adapted_layers(skeleton, options)
-        # The last two arguments only select one of the seed's independent random streams.
-        rng = seeds.stream(seed, "weights", 1, 0)
         self.embeddings = {path for path in layers if isinstance(layers[path], nn.Embedding)}
-
-        # The LM head and the embeddings draw from a separate stream, so that adapting them does
-        # not change the other layers' matrices.
+        # The paths of the adapted layers that LoRA leaves out by default.
         self._head_and_embeddings = layers.keys() - linear_layers(skeleton).keys()
+
+        # The LM head and the embeddings draw from a separate random stream (2 instead of 1), so
+        # that adapting them does not change the other layers' matrices.
+        default_rng = seeds.stream(seed, "weights", 1, 0)
         head_and_embedding_rng = seeds.stream(seed, "weights", 2, 0)
 
-        def uniform(rows: int, columns: int, rng: np.random.Generator = rng) -> Tensor:
+        def uniform(rows: int, columns: int, rng: np.random.Generator) -> Tensor:
             bound = columns**-0.5  # as in `nn.Linear`
             values = rng.uniform(-bound, bound, (1, rows, columns))
             return torch.from_numpy(values.astype(np.float32)).to(device)
 
+        a_matrices = self.frozen if options.freeze_a else self.initial
         for path, layer in layers.items():
             prefix = f"lora.model.{path}.weight"
-            if not isinstance(layer, nn.Linear | nn.Embedding):
+            if not isinstance(layer, nn.Linear | nn.Embedding):  # GPT-2's Conv1D
                 prefix += ".T"
             self.prefixes[path] = prefix
             outputs, inputs = weight_matrix(layer).shape
-            a_matrices = self.frozen if options.freeze_a else self.initial
-            a_matrices[f"{prefix}.a"] = uniform(
-                rank, inputs, head_and_embedding_rng if path in self._head_and_embeddings else rng
-            )
-            # An embedding's A is drawn from N(0, 1), which replaces the uniform values.
+            rng = head_and_embedding_rng if path in self._head_and_embeddings else default_rng
+            a_matrices[f"{prefix}.a"] = uniform(rank, inputs, rng)
+            # An embedding's A comes from N(0, 1) instead. The uniform values above are discarded,
+            # but drawing them has advanced the stream, on which a seed's results depend.
             if path in self.embeddings:
                 normal = head_and_embedding_rng.standard_normal((1, rank, inputs), np.float32)
                 a_matrices[f"{prefix}.a"] = torch.from_numpy(normal).to(device)
             self.initial[f"{prefix}.b"] = torch.zeros(1, outputs, rank, device=device)
         if classes:
-            self.initial["head.weight"] = uniform(classes, skeleton.config.hidden_size)
+            self.initial["head.weight"] = uniform(classes, skeleton.config.hidden_size, default_rng)
             self.initial["head.bias"] = torch.zeros(1, classes, device=device)
 
     def adapters(self, entries: Mapping[str, Tensor], training: bool = False) -> dict[str, Adapter]:
@@ -113,6 +113,7 @@ class LoRAParameters:
             head.weight = nn.Parameter(head.weight.clone(), requires_grad=False)
             model.config.tie_word_embeddings = False
         for path, (a, b, residual, scale, _) in self.adapters(payload).items():
+            # This is a view of the weight as (outputs, inputs), so `copy_` changes the model.
             weight = weight_matrix(model.get_submodule(path))
             # Indexing with 0 removes the client axis, and the last argument turns dropout off.
             adapter = Adapter(a[0], b[0], None if residual is None else residual[0], scale, 0)
@@ -124,11 +125,14 @@ class LoRAParameters:
         This affects only layers that store their weight transposed, such as GPT-2's. Those
         releases also left the LM head and the embeddings unadapted, so these get a zero update.
         """
+        # Missing adapters get their initial values, in which B is zero.
         for path in self._head_and_embeddings:
             for factor in ("a", "b"):
                 name = f"{self.prefixes[path]}.{factor}"
                 if name in self.initial:
                     payload.setdefault(name, self.initial[name])
+
+        # Older releases factorized a transposed weight as it is stored, with no `.T` in its name.
         for prefix in self.prefixes.values():
             if not prefix.endswith(".T"):
                 continue
