@@ -1,14 +1,17 @@
 """A round with a server, which receives the sampled clients' updates and computes one model.
 
-`ServerStages` runs in the orchestrator, and the functions below it run on the workers.
+The orchestrator, the process that directs the run, calls the `ServerStages` methods `select`,
+`broadcast`, `train` and `aggregate` in this order, which start the functions below the class on the
+workers. `pool.call(index, function, *args, returns=n)` runs `function(worker, *args)` on one worker
+and returns a `Future` for each of its n results. A future that is passed to another call arrives
+there as its value.
 
 `step` is the round's plan: `step.cohort` marks the sampled clients, and `step.mixing.row` has their
 aggregation weights. Each worker stores the state of a range of clients (`workers.layout`), but may
 borrow another worker's clients for a round to balance the load.
 
-`Block` and `Entries` map names to arrays or tensors with one row per client, and `Rows` also pairs
-each array with its client IDs. `assemble(defaults, ids, sources)` builds the block of clients `ids`
-from several `Rows`. Transforms are the privacy, compression and attack components.
+`Block` and `Entries` map names to arrays or tensors with one row per client, and `Rows` maps names
+to (client IDs, array). Transforms are the privacy, compression and attack components.
 """
 
 from __future__ import annotations
@@ -60,10 +63,11 @@ class Upload:
 
     def add(self, run: RunConfig, ids: np.ndarray, models: Entries, weights: np.ndarray) -> None:
         """Add the models of clients `ids` to the weighted sum, or keep them if it is not enough."""
-        if needs_all_messages(run):
+        if needs_all_messages(run):  # The aggregation is not a weighted mean, as with a median.
             self.rows.append(as_rows(models, ids))
         else:
             tensors = blocks.views(models, self.device, len(ids))
+            # `exact` sums in float64, so that the mean does not depend on the number of workers.
             Mean._accumulate(self.sums, tensors, weights, exact=run.algorithm is not None)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -76,6 +80,7 @@ def _in_main_memory(rows: Rows) -> Rows:
     return {name: (ids, values[name]) for name, (ids, _) in rows.items()}
 
 
+# The type argument is what `train` passes to `aggregate`: (uploads, borrowed clients' new state).
 class ServerStages(Stages[tuple[list[Future], list[Future]]]):
     """The stages of a round in which all clients adopt the same aggregate."""
 
@@ -89,11 +94,13 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
         if workers.dense or step.mixing.row is None or step.order != "adapt":
             return False
         if step.round == run.total_steps and run.serves:
-            return False  # `finalize` needs every client's model.
+            return False  # The server trains a final model from every client's model.
         if step.describe and cohort_size < run.data.clients:
-            return False  # Clients that are not sampled also compute statistics.
+            return False  # The round collects feature statistics, also from unsampled clients.
+        # A round without clients has an aggregate only if a privacy mechanism, the kind of
+        # transform that `_covers_message`, adds noise in it.
         if not cohort_size and not any(transform._covers_message for transform in transforms(run)):
-            return False  # Only privacy acts on an empty round.
+            return False
         if run.regime.server:
             return True
 
@@ -106,6 +113,7 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
     def select(self) -> list[np.ndarray]:
         """Assign the sampled clients to workers so that each gets a similar number of samples."""
         workers = self.workers
+        # An algorithm's `select` hook may replace the sampled clients.
         self.step = selected_step(workers, self.step, self.reports)
         max_moves = 0  # Precomputed features exist only on the worker that stores the client.
         if self.step.train and not precomputes_features(workers.run):
@@ -116,7 +124,7 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
         """Create each client's message, unless it is the global model, which every worker has."""
         algorithm = self.workers.run.algorithm
         if algorithm is None or not (self.step.train and overrides_hook(algorithm, "broadcast")):
-            return super().broadcast(cohort)
+            return super().broadcast(cohort)  # None for every worker
         report, *inboxes = self.workers.pool.call(
             0, create_messages, self.step, cohort, returns=1 + len(cohort)
         )
@@ -128,6 +136,7 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
     ) -> tuple[list[Future], list[Future]]:
         """Return the workers' uploads, and the new state of clients that other workers store."""
         workers = self.workers
+        # `cohort` has each worker's client IDs. Read the state of those that another worker stores.
         borrowed = [workers.fetch("read", ids, recipient=index) for index, ids in enumerate(cohort)]
         is_empty_round = not len(self.step.cohort.ids)
         uploads = []
@@ -154,6 +163,7 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
         uploads, returned = updates
         model, report = self.workers.pool.call(0, update_server, self.step, *uploads, returns=2)
         self.reports.append(report)
+        # Every worker then stores the model, and its own clients among the returned ones.
         return [model, *returned]
 
 
@@ -162,6 +172,7 @@ def create_messages(worker: ClientWorker, step: Step, cohort: list[np.ndarray]) 
     assert worker.algorithm is not None
     report = StageReport()
     inboxes = worker.algorithm.broadcast(step, cohort, worker.state.shared, report)
+    # The hook may have changed the server's model and state, of which every inbox has a copy.
     worker.state.share(inboxes[0].server)
     return report, *inboxes
 
@@ -185,16 +196,20 @@ def train_cohort(
     state = worker.state
     weights = step.mixing.row
     assert weights is not None
+    # `share` sets values for all of the worker's clients: here, those that `broadcast` changed.
     state.share(inbox.server if inbox else {})
     trainer = worker.trainer(step, inbox)
     upload = Upload(device=worker.context.update_device)
     returned: list[Rows] = []
+    # These are the IDs below and above this worker's own range.
     other_workers_clients = (range(state.clients.start), range(state.clients.stop, weights.size))
 
     def read(ids: np.ndarray) -> Block:
+        """Return the clients' state: their own or borrowed rows, and else the shared values."""
         return assemble(state.shared, ids, [state.rows(ids), *borrowed])
 
     def send(ids: np.ndarray, block: Block, result: LocalResult) -> None:
+        """Add the trained clients' messages to the upload, and save the rest of their state."""
         with error_context(f"round {step.round}, aggregation", ids), trainer.report.merging():
             message = result.take_message(block)
             if needs_all_messages(run) and len(ids) < len(step.cohort.ids):
@@ -202,7 +217,8 @@ def train_cohort(
             upload.add(run, ids, message, weights.at(ids))
             if step.train:
                 upload.rows.append(as_rows({blocks.LOSS: result.loss}, ids))
-            # What remains in `changed` is not sent, and is stored by the client's own worker.
+            # `take_message` has left in `changed` what is not sent. `write` stores the rows of this
+            # worker's own clients, and those of borrowed clients are returned to their workers.
             private = as_rows(blocks.arrays(result.changed), ids)
             state.write(private)
             for clients in other_workers_clients:
@@ -221,6 +237,7 @@ def update_server(worker: ClientWorker, step: Step, *uploads: Upload) -> tuple[B
     with error_context(f"round {step.round}, aggregation", senders), report.merging():
         before = worker.state.read(np.arange(1))  # Client 0 represents the server.
         received = assemble({}, senders, [rows for upload in uploads for rows in upload.rows])
+        # The weights sum to 1 over all workers, so the total of their sums is the mean.
         means = Mean._total([upload.sums for upload in uploads])
         if not len(senders):  # Poisson sampling drew nobody; the server still adds noise.
             means = {name: before[name] for name in worker.context.sent_entries(step, before)}
@@ -231,6 +248,7 @@ def update_server(worker: ClientWorker, step: Step, *uploads: Upload) -> tuple[B
             for name, rows in (received | means).items()
             if name not in before and name != blocks.LOSS
         }
+        # `before` and `after` surround the receiver's local training, and a server does none.
         exchange = Exchange(
             receivers=range(1),
             senders=senders,

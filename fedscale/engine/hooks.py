@@ -5,6 +5,10 @@ clients whose `payload` is a dict of tensors with a row per client. Names that s
 `KEPT` are algorithm state, which is sent or stays on the client. A `Fit` is the result of one call
 of `clients.fit`. If a hook cannot work on a subset of the clients, a `DenseLayoutError` makes the
 run repeat the work with all of them.
+
+`call_hook` chooses one of three ways to call a hook: `_call_isolated` for custom code in a private
+run, `_call_undeclared` for custom code that may need all clients, and otherwise `_call`. Each runs
+the hook once for the group or once per client, and passes the result to `_validate`.
 """
 
 from __future__ import annotations
@@ -81,7 +85,9 @@ def _preserve_generators(device: torch.device) -> Iterator[None]:
 NewEntries = Literal["nothing", "beside", "any"]
 """Which new entries a hook may return; "beside" allows only `sent.*` and `kept.*`."""
 Guard = Callable[[Any], Any] | None
+"""A function that returns a restricted view of a group of clients."""
 Invoke = Callable[..., Any]
+"""A function of (clients, *arguments) that runs the hook and returns its unchecked result."""
 Arguments = tuple[Payload, ...]
 
 
@@ -128,7 +134,8 @@ def _call(
     arguments: Arguments,
     adds: NewEntries,
 ) -> Payload:
-    call = _call_batched if part.batched else _call_per_client
+    """Run a hook and validate its result. A `batched` component accepts many clients at once."""
+    call = _call_once if part.batched else _call_per_client
     with attribute_errors(part, method, clients):
         entries = call(part, method, clients, invoke, arguments)
     return _validate(part, method, clients, entries, adds)
@@ -143,7 +150,7 @@ def _call_isolated(
     adds: NewEntries,
 ) -> Payload:
     """Call a custom hook of a private run without access to other clients' data."""
-    if part.slot == "backbone":
+    if part.slot == "backbone":  # The initial model gets no noise, so it must not use any data.
         return _call(part, method, _isolation.without_data(clients), invoke, arguments, adds)
     try:
         with attribute_errors(part, method, clients):
@@ -156,7 +163,8 @@ def _call_isolated(
     return _validate(part, method, clients, entries, adds)
 
 
-# This is `_call` with checks that raise a DenseLayoutError if the hook needs all clients.
+# The decorator wraps `_call` in `compat._undeclared.call_hook`. That function raises a
+# DenseLayoutError if the hook fails or shows in another way that it may need all clients.
 _call_undeclared = backward_compatible("_undeclared.call_hook")(_call)
 
 
@@ -167,6 +175,7 @@ def undeclared_parts(part: Part, method: str, clients: Clients) -> list[Part]:
     """
     if not clients.chunked:  # The group already has all of the worker's clients.
         return []
+    # A class declares its support by setting `cohort_aware`.
     involved = [part, clients.run.optimizer] if method == "train" else [part]
     return [
         component for component in involved if component.origin and not type(component).cohort_aware
@@ -185,6 +194,7 @@ def attribute_errors(part: Part, method: str, clients: Clients | None = None) ->
     except Exception as error:
         if part.origin is None or isinstance(error, DenseLayoutError | BdbQuit):
             raise
+        # `busy` is the client that `_call_per_client` is working on, or -1.
         client = f"client {clients.busy}, " if clients and clients.busy >= 0 else ""
         text = f"{client}{_hook_name(part, method)}: {describe_exception(error)}"
         raise ComponentError(text) from error
@@ -194,12 +204,14 @@ def _hook_name(part: Part, method: str) -> str:
     return f"{part.as_setting}, {method}"
 
 
-def _call_batched(
+def _call_once(
     part: Part, method: str, clients: Clients, invoke: Invoke, arguments: Arguments
 ) -> Any:
+    """Run a hook once for all of `clients`, with seeded random generators."""
     with seed_hook(part, method, clients):
         entries = invoke(clients, *arguments)
-    # Collect the buffers, such as BatchNorm statistics, of the shared and the personal model.
+    # If the hook has trained, keep the resulting buffers, such as BatchNorm statistics, of the
+    # shared and the personal model.
     if clients.fits and isinstance(entries, Mapping):
         clients.buffers = personal_buffers(
             clients.payload, clients.fits, entries, clients.personalizes
@@ -215,13 +227,16 @@ def _call_per_client(
     arguments: Arguments,
     view: Callable[[Clients], Clients] = lambda client: client,
 ) -> Payload:
-    """Call a hook for one client at a time, and join the results as if it were one call."""
+    """Call a hook for one client at a time, and join the results as if it were one call.
+
+    `view` restricts what the hook can see of each client.
+    """
     results: list[Any] = []
     singles = [view(clients.one(position)) for position in range(len(clients.ids))]
     for position, client in enumerate(singles):
         clients.busy = clients.ids[position]  # An error message names this client.
         rows = tuple(argument.at(slice(position, position + 1)) for argument in arguments)
-        entries = _call_batched(part, method, client, invoke, rows)
+        entries = _call_once(part, method, client, invoke, rows)
         if not isinstance(entries, Mapping):
             raise TypeError(
                 f"the method returned {type(entries).__name__}, not a dict; return a dict that "
@@ -230,6 +245,7 @@ def _call_per_client(
         results.append(entries)
     clients.busy = -1
 
+    # Also join what the hook has left on each client: fits, buffers and logged values (`notes`).
     for fits in zip(*(client.fits for client in singles), strict=True):
         clients.fits.append(_concatenate_fits(fits))
     clients.buffers = _concatenate([client.buffers for client in singles])
@@ -279,6 +295,7 @@ def _validate(part: Part, method: str, clients: Clients, entries: Any, adds: New
                 f"{hook_name}: the method returned the unknown tensor {key}; return only existing "
                 f"tensors ({known}), or create the new one in the component's initial() method"
             )
+        # A new entry only needs one row per client; an existing one also keeps its other axes.
         shape = (len(clients.ids), *payload.get(key, value).shape[1:])
         # Only a zero-padded entry has a `ROWS` entry with its true lengths.
         may_change_size = ROWS + key in payload

@@ -51,23 +51,25 @@ def run(final: Plan, stored: Baselines) -> tuple[int, dict[str, float]]:
     from fedscale.sweep import tune_runner, tuning_stage
 
     plan = TuningPlan.of(final)
-    # The repetition number is added to the sampler's seed.
+    # `_repetition` is added to the sampler's seed, so 1 makes it propose other values.
     plan.searches = [replace(search, _repetition=1) for search in plan.searches]
-    # This lets the searches continue if Slurm requeues the job.
+    # The attempt lets the searches continue if Slurm requeues the job.
     plan.attempt = Attempt.of(plan.folder, plan.request, final.run_ids)
     console = Console(soft_wrap=True, markup=False, emoji=False)
     stop = StopHandler(console)
     session = ExitStack()  # It will hold the connection to Ray.
 
-    def stages() -> Stages:
+    def trial_stages() -> Stages:
+        """Yield the searches' remaining trials on validation data, as a stage for Ray Tune."""
         yield from tuning_stage._validate(plan, final, console, stop, session)
 
     try:
-        with stop.immediate(), session:
+        with stop.immediate(), session:  # SIGTERM raises KeyboardInterrupt too.
             plan.attempt.begin()
-            tune_runner._run_all(stages(), stop)
+            tune_runner._run_all(trial_stages(), stop)
     except KeyboardInterrupt:
         stop.requested = True
+    # `_is_finished` also prints the searches' failures.
     if not tuning_stage._is_finished(plan, console, stop):
         console.print("the second search is incomplete; repeat the command to resume it")
         status = STOPPED if stop.requested else FAILED
@@ -78,7 +80,7 @@ def run(final: Plan, stored: Baselines) -> tuple[int, dict[str, float]]:
 
 def _gain(search: Search, stored: Baselines) -> float:
     """Return by how much a finished search's validation score beats that of the stored search."""
-    selected = search.select()
+    selected = search.select()  # The second item describes the search, as in `stored.selections`.
     if selected is None:  # A search whose trials all diverge has found nothing better.
         return 0.0
     _, selection = selected

@@ -3,8 +3,9 @@
 Every copy consists of new objects, so nothing that one hook does to its module reaches another.
 
 `ModuleCopier` inspects the layers once, and records in a `_LayerPlan` how each attribute is copied.
-A call then creates empty layers, clones the requested weights, and fills in the layers' attributes.
-All three steps share a `memo`, which maps the `id` of an original to its copy, as in `deepcopy`.
+A call then creates blank layers (instances without attributes), clones the requested weights, and
+fills in the layers' attributes. All three steps share a `memo`, which maps the `id` of an original
+to its copy, as in `deepcopy`. An object that is entered there beforehand is not copied again.
 """
 
 from __future__ import annotations
@@ -64,9 +65,11 @@ class ModuleCopier:
         layers = list(module.modules())
         self.plans = [_LayerPlan(layer) for layer in layers if _copies_by_default(layer)]
         all_planned = len(self.plans) == len(layers)
+        # The empty containers of all layers, which are mostly dicts of hooks.
         self.empty = [value for plan in self.plans for value in plan.empty.values()]
 
-        # If two attributes may refer to one container, their copies must do so too.
+        # If two attributes refer to one container, their copies must do so too. That cannot be
+        # ruled out once `deepcopy` is involved, because what it copies is not inspected.
         has_repeats = len({id(container) for container in self.empty}) < len(self.empty)
         uses_deepcopy = not all_planned or any(plan.others for plan in self.plans)
         self.shares_containers = has_repeats or uses_deepcopy
@@ -84,7 +87,7 @@ class ModuleCopier:
         self, state: Mapping[str, Tensor] = MappingProxyType({}), training: bool = True
     ) -> nn.Module:
         """Return a copy with the tensors in `state`; unless `training`, in evaluation mode."""
-        memo = self._empty_layers()
+        memo = self._blank_layers()
         # Where possible, the copy is built from `state`, so that no tensor is written twice.
         builds_from_state = all(
             key in self.tensors and self.tensors[key].shape == value.shape
@@ -116,7 +119,7 @@ class ModuleCopier:
                 # The last key of a tied weight wins, as in `load_state_dict`.
                 memo[id(original)] = value
 
-    def _empty_layers(self) -> dict[int, Any]:
+    def _blank_layers(self) -> dict[int, Any]:
         """Return a memo for `deepcopy` that maps each layer to an instance without attributes."""
         return {plan.id: object.__new__(plan.kind) for plan in self.plans}
 
@@ -125,9 +128,10 @@ class ModuleCopier:
 
         A deep copy of a parameter never shares memory or attributes, but that of a buffer may.
         """
-        # A trial copy of everything but the parameters shows whether tensors share memory.
+        # A trial copy shows whether the copied buffers share memory. Mapping each parameter to
+        # itself in the memo keeps the parameters from being copied.
         parameters = {id(parameter): parameter for parameter in self.module.parameters()}
-        memo = self._empty_layers() | parameters
+        memo = self._blank_layers() | parameters
         self._assemble(memo)
         storages = [
             value.untyped_storage().data_ptr()
@@ -147,7 +151,7 @@ class ModuleCopier:
         return {key: value for key, value in state.items() if is_replaceable(value)}
 
     def _assemble(self, memo: dict[int, Any]) -> nn.Module:
-        """Fill the empty layers in `memo`, which maps the `id` of an original to its copy."""
+        """Give the blank layers in `memo` their attributes, and return the copy of the module."""
 
         def duplicate(value: Any) -> Any:
             return memo[id(value)] if id(value) in memo else copy.deepcopy(value, memo)
@@ -160,12 +164,13 @@ class ModuleCopier:
                     memo[id(registry)] = {}
         for plan in reversed(self.plans):  # Children come before their parents.
             attributes = vars(memo[plan.id])
+            # Start with the original's attributes, and then replace all that are not constants.
             attributes.update(plan.attributes)
             for key, value in plan.empty.items():
                 attributes[key] = memo[id(value)] if self.shares_containers else type(value)()
-            for key, items in plan.registries.items():
-                attributes[key] = memo[id(items)] if self.shares_containers else {}
-                attributes[key].update({name: duplicate(item) for name, item in items.items()})
+            for key, registry in plan.registries.items():
+                attributes[key] = memo[id(registry)] if self.shares_containers else {}
+                attributes[key].update({name: duplicate(item) for name, item in registry.items()})
             for key, value in plan.others.items():
                 attributes[key] = duplicate(value)
         model: nn.Module = duplicate(self.module)

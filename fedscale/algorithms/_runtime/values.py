@@ -68,16 +68,19 @@ class Packed:
     size: int
 
     def copy(self, earlier: Packed | None = None) -> Packed:
-        """Return a copy that shares no memory, except with an `earlier` one that it replaces."""
+        """Return a copy that shares no memory, except with an `earlier` one that it replaces.
+
+        State that was unpacked from `earlier` and packed again mostly holds the same tensors. They
+        are private copies already, so they are taken over without a clone.
+        """
         tensors = (array for array in earlier.arrays if type(array) is Tensor) if earlier else ()
-        # The tensors of `earlier` are copies already, so those that are still in use need no clone.
-        owned = {tensor.data_ptr() for tensor in tensors}
+        reusable = {tensor.data_ptr() for tensor in tensors}
         arrays: list[Any] = []
         for array in self.arrays:
             if not isinstance(array, Tensor):
                 arrays.append(array.copy())
-            elif owned and array.data_ptr() in owned and array.is_contiguous():
-                owned.remove(array.data_ptr())  # A second use of it becomes a separate tensor.
+            elif reusable and array.data_ptr() in reusable and array.is_contiguous():
+                reusable.remove(array.data_ptr())  # A second use of it becomes a separate tensor.
                 arrays.append(array)
             else:
                 arrays.append(array.clone(memory_format=torch.contiguous_format))
@@ -135,8 +138,8 @@ def _as_array(array: Tensor | np.ndarray) -> np.ndarray:
 
 def _as_row(content: bytes) -> np.ndarray:
     """Return a row with the length of `content` in eight bytes, then `content` and zeros."""
-    # Rounding the size up, by at most 1/32 of a large value, lets a value that grows slightly reuse
-    # its place in the client store.
+    # Rounding the size up lets a value that grows slightly reuse its place in the store of client
+    # state. The step is the largest power of two up to 1/32 of the length, but at least 64 bytes.
     step = max(64, 1 << (len(content).bit_length() - 6))
     size = math.ceil((8 + len(content)) / step) * step
     row = np.zeros((1, size), np.uint8)
@@ -158,7 +161,7 @@ def decode(row: np.ndarray, frozen: Mapping[str, Tensor], device: torch.device |
 
     def array_of(name: str, *tensor_options: bool) -> Any:
         array = arrays[name] if arrays[name].flags.writeable else arrays[name].copy()
-        if not tensor_options:
+        if not tensor_options:  # The value was a NumPy array.
             return array
         is_bfloat16, on_accelerator = tensor_options
         tensor = torch.from_numpy(array)
@@ -169,7 +172,11 @@ def decode(row: np.ndarray, frozen: Mapping[str, Tensor], device: torch.device |
 
 
 def _build(node: Any, array_of: Callable[..., Any], frozen: Mapping[str, Tensor]) -> Any:
-    """Return the value that a tree describes; `array_of` returns its arrays and tensors."""
+    """Return the value that a tree describes.
+
+    `array_of(name)` returns a NumPy array, and `array_of(name, is_bfloat16, on_accelerator)` a
+    tensor.
+    """
     if not isinstance(node, list):
         return node
     kind = node[0]
@@ -185,7 +192,8 @@ def _build(node: Any, array_of: Callable[..., Any], frozen: Mapping[str, Tensor]
     if kind == "array":
         return array_of(content)
     if kind == "scalar":
-        return array_of(content)[()]
+        return array_of(content)[()]  # This turns a 0-d array into a NumPy scalar.
+    # The remaining kinds, "sparse", "list" and "tuple", contain a list of further nodes.
     parts = [_build(item, array_of, frozen) for item in content]
     if kind == "sparse":
         is_coo = len(parts) == 2  # COO has indices and values; CSR has two arrays of indices.
@@ -198,11 +206,14 @@ def _build(node: Any, array_of: Callable[..., Any], frozen: Mapping[str, Tensor]
 
 @dataclass(slots=True)
 class KeptValue:
-    """A node's state, which stays on the device from call to call unless it is too large.
+    """A client's or server's state, which stays on the device between calls unless it is too large.
+
+    It starts as the encoded row from the store of all clients' state. After `keep`, a small value
+    is held in `packed`, and a large one in a new `row`.
 
     Attributes:
         row: the encoded value, which applies while `packed` is None.
-        is_encoded: whether `row` is newer than the one in the client store.
+        is_encoded: whether the last `keep` wrote a new `row`, which the store does not have yet.
     """
 
     row: np.ndarray
@@ -222,7 +233,9 @@ class KeptValue:
         self.is_encoded = packed.size > max_bytes
         if self.is_encoded:
             self.row = encode_packed([packed])[0]
-        self.packed = None if self.is_encoded else packed.copy(self.packed)
+            self.packed = None
+        else:
+            self.packed = packed.copy(earlier=self.packed)
 
 
 def is_shared(key: Any, value: Any, frozen: Mapping[str, Tensor]) -> bool:
@@ -289,6 +302,7 @@ class _Packer:
         raise UnsupportedValueError(f"{path} is a {kind}, which cannot be saved or sent; {remedy}")
 
     def _item(self, key: Any, value: Any, path: str) -> list[Any]:
+        """Return [key, tree of the value] for one item of a dict."""
         key = key.item() if isinstance(key, (np.integer, np.str_)) else key
         if not isinstance(key, (str, int)):
             raise UnsupportedValueError(
