@@ -19,11 +19,18 @@ def size_warnings(data: Data, dataset: Dataset) -> list[str]:
     warnings = []
     for key, split in (("train_size", dataset.train), ("test_size", dataset.test)):
         requested = getattr(data, key)
-        # Only tokenized text has a vocabulary. `Natural` keeps the data's own clients.
-        packed = dataset.vocabulary and isinstance(data, Natural) and split.rows is None
-        if not requested or data.validation or packed:  # Packed sequences mix several texts.
+        if not requested:
             continue
-        examples = getattr(split, "examples", split)  # Count texts, not their token sequences.
+        if data.validation:  # Holding out a validation set changes the sizes of the splits.
+            continue
+        # If the data has its own clients (`Natural`), a language model may concatenate (pack) each
+        # client's texts into sequences. The texts can then no longer be counted.
+        is_tokenized = bool(dataset.vocabulary)
+        is_stored_in_order = split.rows is None  # Otherwise, `rows` selects from a shared array.
+        if is_tokenized and isinstance(data, Natural) and is_stored_in_order:
+            continue
+        # Any other tokenized split that cuts texts into sequences keeps the texts in `examples`.
+        examples = getattr(split, "examples", split)
         sizes = np.bincount(examples.domains, minlength=len(dataset.domains)).tolist()
         if set(sizes) != {requested}:
             used = ", ".join(map(str, sizes))

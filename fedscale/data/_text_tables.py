@@ -43,38 +43,52 @@ def split_header(
     else such a comment, as `numpy.savetxt` writes, or else the last line without a number. `parse`
     returns the number that a cell stands for, or None.
     """
-    rows = [line for line in lines if not COMMENT.match(line[1][0])]
-    comments = [line for line in lines if COMMENT.match(line[1][0])]
+    rows = [(lineno, cells) for lineno, cells in lines if not COMMENT.match(cells[0])]
+    comments = [(lineno, cells) for lineno, cells in lines if COMMENT.match(cells[0])]
+    _, last_cells = rows[-1]
+    width = len(last_cells)
 
-    def numbers(cells: list[str]) -> int:
-        """Count the cells that hold a number."""
+    def count_numbers(cells: list[str]) -> int:
         return sum(parse(cell) is not None for cell in cells)
 
-    def uncommented(cells: list[str]) -> list[str]:
-        first = cells[0].lstrip("# ")  # A lone # heads a column only if the rows are as wide.
-        return [first, *cells[1:]] if first or len(cells) == len(rows[-1][1]) else cells[1:]
-
-    # The data starts at the first line with at least two numbers. Each line is (number, cells).
+    # The data starts at the first row with at least two numbers, or else after the leading rows.
     leading = rows[:_MAX_HEADER_LINES]
-    numeric_lines = (number for number, cells in leading if numbers(cells) > 1)
-    data_start = next(numeric_lines, leading[-1][0] + 1)
-    above_data = [line for line in leading if line[0] < data_start]
-    commented = [(number, uncommented(cells)) for number, cells in comments if number < data_start]
-    candidates = [line for line in (*commented, *above_data) if is_header(line[1])]
+    last_leading_lineno, _ = leading[-1]
+    numeric_lines = (lineno for lineno, cells in leading if count_numbers(cells) > 1)
+    data_start = next(numeric_lines, last_leading_lineno + 1)
+    rows_above = [(lineno, cells) for lineno, cells in leading if lineno < data_start]
+    comments_above = [
+        (lineno, _uncommented(cells, width)) for lineno, cells in comments if lineno < data_start
+    ]
+
+    # The last candidate becomes the header, so a row is preferred to a comment.
+    candidates = [
+        (lineno, cells) for lineno, cells in (*comments_above, *rows_above) if is_header(cells)
+    ]
     if not candidates:
-        candidates = [line for line in above_data if not numbers(line[1])]
-    header_line, header = candidates[-1] if candidates else (0, [])
+        candidates = [(lineno, cells) for lineno, cells in rows_above if not count_numbers(cells)]
+    header_lineno, header = candidates[-1] if candidates else (0, [])
 
     skipped = [
-        f"line {number} precedes the header" for number, _ in above_data if number < header_line
+        f"line {lineno} precedes the header" for lineno, _ in rows_above if lineno < header_lineno
     ]
-    for number, cells in comments:
+    for lineno, cells in comments:
         # A comment that looks like a row of data may have been meant as one.
-        is_as_wide = len(cells) == len(rows[-1][1])
-        if number > header_line and is_as_wide and numbers(cells[1:]) and cells[0] != "#":
-            skipped.append(f"line {number} starts with #")
-    body = [line for line in rows if line[0] > header_line and line[1] != header]
+        fits_table = lineno > header_lineno and len(cells) == width
+        if fits_table and count_numbers(cells[1:]) and cells[0] != "#":
+            skipped.append(f"line {lineno} starts with #")
+    # Repetitions of the header are not data.
+    body = [(lineno, cells) for lineno, cells in rows if lineno > header_lineno and cells != header]
     return TextTable(header, body, _skipped_notes(skipped))
+
+
+def _uncommented(cells: list[str], width: int) -> list[str]:
+    """Remove the # from a comment's cells, given the table's number of columns, `width`."""
+    first = cells[0].lstrip("# ")
+    # A cell with only a # heads a column if the comment is as wide as the table.
+    if first or len(cells) == width:
+        return [first, *cells[1:]]
+    return cells[1:]
 
 
 def _skipped_notes(skipped: list[str]) -> list[str]:

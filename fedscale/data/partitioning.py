@@ -2,7 +2,8 @@
 
 Most schemes first draw a count table (clients, classes) and then assign samples to match it. The
 code avoids Python loops over clients, of which there may be millions. N is the number of samples, M
-that of clients, and a domain is one of the source datasets that a dataset combines.
+that of clients, and a domain is one of the source datasets that a dataset combines. In names,
+"rows" are sample indices, that is, rows of the dataset.
 """
 
 from __future__ import annotations
@@ -83,12 +84,13 @@ class Partition(Sequence[np.ndarray]):
     def __getitem__(self, key: Any) -> np.ndarray | Partition:
         if isinstance(key, slice):
             key = range(len(self))[key]  # Indexing a range resolves negative and missing bounds.
-            if key.step == 1:
+            if key.step == 1:  # Consecutive clients share this partition's memory.
                 offsets = self.offsets[key.start : key.start + len(key) + 1]
                 return Partition(self.indices[offsets[0] : offsets[-1]], offsets - offsets[0])
         elif isinstance(key, int | np.integer) or np.ndim(key) == 0:
             client = range(len(self))[key]
             return self.indices[self.offsets[client] : self.offsets[client + 1]]
+        # Any other selection is copied. An empty list would become a float array by default.
         clients = np.asarray(key, dtype=None if len(key) else np.int64)
         starts = self.offsets[:-1][clients]
         sizes = self.offsets[1:][clients] - starts
@@ -100,6 +102,8 @@ def _ranges(starts: Indices, sizes: Indices) -> Indices:
 
     For example, the starts [10, 20] and the sizes [2, 3] give [10, 11, 20, 21, 22].
     """
+    # A range begins at position `cumsum(sizes) - sizes` of the result. Each value is its own
+    # position plus the difference between its range's start and that position.
     values = np.repeat(starts - (np.cumsum(sizes) - sizes), sizes)
     values += np.arange(len(values))
     return values
@@ -113,8 +117,11 @@ def _chunks(parts: Partition, width: int = 1) -> Iterator[tuple[slice, Partition
     """
     start = 0
     while start < len(parts):
-        stop = int(np.searchsorted(parts.offsets, parts.offsets[start] + _CHUNK, "right")) - 1
-        stop = max(start + 1, min(stop, start + _CHUNK // width))
+        # A group has at most `_CHUNK` samples and allocated values, but at least one client.
+        last_offset = parts.offsets[start] + _CHUNK
+        stop_by_samples = int(np.searchsorted(parts.offsets, last_offset, "right")) - 1
+        stop_by_width = start + _CHUNK // width
+        stop = max(start + 1, min(stop_by_samples, stop_by_width))
         yield slice(start, stop), parts[start:stop]
         start = stop
 
@@ -182,7 +189,7 @@ def balanced_subset(labels: NDArray[np.integer], size: int) -> Indices:
     with too few samples contributes all of them.
     """
     by_class = group_rows(labels)
-    for number, rows in enumerate(by_class):
+    for number, rows in enumerate(by_class):  # The argument `client` selects a stream per class.
         seeds.stream(0, "images", client=number).shuffle(rows)
     return np.sort(np.concatenate([rows[: size // len(by_class)] for rows in by_class]))
 
@@ -216,8 +223,9 @@ def hold_out_rows(
         # A key is the client's number plus a random fraction, so sorting shuffles each client's
         # samples in their own range. The first ones of each range are held out.
         keys = np.repeat(np.arange(len(chunk)), chunk.sizes) + rng.random(len(chunk.indices)) / 2
-        first = np.argsort(keys, kind="stable")[_ranges(chunk.offsets[:-1], counts[clients])]
-        chosen[parts.offsets[clients.start] + first] = True
+        held_out = np.argsort(keys, kind="stable")[_ranges(chunk.offsets[:-1], counts[clients])]
+        chunk_start = parts.offsets[clients.start]
+        chosen[chunk_start + held_out] = True
     kept = Partition.from_sizes(parts.indices[~chosen], parts.sizes - counts)
     return kept, Partition.from_sizes(parts.indices[chosen], counts)
 
@@ -274,7 +282,8 @@ def select_largest(values: NDArray[np.floating], count: int) -> NDArray[np.bool_
         return np.zeros(len(values), dtype=bool)
     threshold = np.partition(values, -count)[-count]
     mask: NDArray[np.bool_] = values > threshold
-    mask[np.flatnonzero(values == threshold)[: count - np.count_nonzero(mask)]] = True
+    tied = np.flatnonzero(values == threshold)
+    mask[tied[: count - np.count_nonzero(mask)]] = True
     return mask
 
 
@@ -306,20 +315,24 @@ def top_up(table: Table, floor: int) -> Table:
     deficits = np.maximum(floor - sizes, 0)
     if not deficits.any():
         return table
-    # A client is listed once per sample that it lacks, in the order of its size before each of
-    # them, so that the currently smallest client always comes next.
+    # `receivers` is the queue of the clients that get the next samples, the currently smallest
+    # first. For example, the sizes [2, 0, 9] and a floor of 3 give the queue [1, 1, 0, 1].
     receivers = np.repeat(np.arange(len(table)), deficits)
     receivers = receivers[np.argsort(_ranges(sizes, deficits), kind="stable")]
+
     by_size = np.argsort(sizes)
     ascending = sizes[by_size]
-    level = sizes.max()
-    while len(receivers):  # All clients that are tied for the largest size give one sample each.
-        donors = np.sort(by_size[np.searchsorted(ascending, level) :])[: len(receivers)]
+    largest_size = sizes.max()
+    while len(receivers):
+        # The clients that began with at least `largest_size` samples now have exactly that many.
+        # Each of them gives one sample of its most frequent class.
+        largest_clients = np.sort(by_size[np.searchsorted(ascending, largest_size) :])
+        donors = largest_clients[: len(receivers)]
         classes = table[donors].argmax(axis=1)
         table[donors, classes] -= 1
         np.add.at(table, (receivers[: len(donors)], classes), 1)
         receivers = receivers[len(donors) :]
-        level = level - 1
+        largest_size = largest_size - 1
     return table
 
 

@@ -54,9 +54,7 @@ def load(name: str) -> Any:
     repository, _, config = name.partition(":")
     folder = os.path.expanduser(repository)
     try:
-        if os.path.isfile(os.path.join(folder, "dataset_dict.json")) or os.path.isfile(
-            os.path.join(folder, "state.json")
-        ):
+        if _is_saved_dataset(folder):
             return datasets.load_from_disk(folder)
         if os.path.isdir(folder):
             return datasets.load_dataset(folder, config or None)
@@ -69,6 +67,12 @@ def load(name: str) -> Any:
             f"the dataset cannot be loaded ({type(error).__name__}: {reason}); check its name and "
             "the network connection, or use a local copy"
         ) from None
+
+
+def _is_saved_dataset(folder: str) -> bool:
+    """Return whether `save_to_disk` of a `DatasetDict` or a `Dataset` has written the folder."""
+    markers = ("dataset_dict.json", "state.json")
+    return any(os.path.isfile(os.path.join(folder, marker)) for marker in markers)
 
 
 @contextmanager
@@ -100,35 +104,45 @@ def read_splits(
     Raises:
         BadDataError: there is no training split, or the dataset is streamed.
     """
-    splits = dict(dataset) if isinstance(dataset, Mapping) else {"train": dataset}
-    if "train" not in splits:
-        if len(splits) > 1:
-            raise BadDataError(
-                f"no split is named train (the dataset has {', '.join(splits)}); rename the split "
-                "that you want to train on to 'train'"
-            )
-        splits = {"train": next(iter(splits.values()))}
-    rows = to_arrow(splits["train"], client)
-    columns.check_client(rows.column_names, client)
-    hidden = ""  # the note about a test split with hidden labels
-    mentioned_splits = ["train"]
+    splits = _splits_by_name(dataset)
+    train_rows = to_arrow(splits["train"], client)
+    columns.check_client(train_rows.column_names, client)
+    hidden_note = ""
+    examined = ["train"]  # A note lists all other splits as ignored.
     for name in TESTS:
         if name not in splits:
             continue
-        # Both tables must give each class the same index.
-        aligned, classes, notes = columns.align_class_columns(
-            [rows, to_arrow(splits[name], client)],
-            [class_names(splits[n]) for n in ("train", name)],
+        # The test table is renumbered to give each class the same index as the training table.
+        (_, test_rows), classes, class_notes = columns.align_class_columns(
+            [train_rows, to_arrow(splits[name], client)],
+            [class_names(splits["train"]), class_names(splits[name])],
         )
-        test = _table(aligned[1], classes, label, client)
-        mentioned_splits.append(name)
-        if isinstance(test.labels, EncodedImages) or (test.labels != -1).any():
-            unused = ignored_note("splits", splits, mentioned_splits)
-            return _table(rows, classes, label, client).with_notes(hidden, *notes, unused), test
-        hidden = f"the {name} split is ignored because its labels are not public"
-    unused = ignored_note("splits", splits, mentioned_splits)
-    train = _table(rows, class_names(splits["train"]), label, client)
-    return train.with_notes(hidden, unused), None
+        test = _to_raw_split(test_rows, classes, label, client)
+        examined.append(name)
+        has_public_labels = isinstance(test.labels, EncodedImages) or (test.labels != -1).any()
+        if has_public_labels:
+            unused_note = ignored_note("splits", splits, examined)
+            train = _to_raw_split(train_rows, classes, label, client)
+            return train.with_notes(hidden_note, *class_notes, unused_note), test
+        hidden_note = f"the {name} split is ignored because its labels are not public"
+
+    # No split can serve for testing.
+    unused_note = ignored_note("splits", splits, examined)
+    train = _to_raw_split(train_rows, class_names(splits["train"]), label, client)
+    return train.with_notes(hidden_note, unused_note), None
+
+
+def _splits_by_name(dataset: Any) -> dict[str, Any]:
+    """Return a dataset's splits, among them "train". A single split always gets that name."""
+    splits = dict(dataset) if isinstance(dataset, Mapping) else {"train": dataset}
+    if "train" in splits:
+        return splits
+    if len(splits) > 1:
+        raise BadDataError(
+            f"no split is named train (the dataset has {', '.join(splits)}); rename the split "
+            "that you want to train on to 'train'"
+        )
+    return {"train": next(iter(splits.values()))}
 
 
 def is_dataset(value: Any) -> bool:
@@ -146,7 +160,7 @@ def is_transformed(split: Any) -> bool:
 
     This happens with `set_transform`, or when images are converted to a mode other than RGB.
     """
-    if not hasattr(split, "__len__"):
+    if not hasattr(split, "__len__"):  # a streaming dataset
         return False
     modes = (getattr(feature, "mode", None) for feature in split.features.values())
     return split.format["type"] == "custom" or any(mode not in (None, "RGB") for mode in modes)
@@ -174,29 +188,35 @@ def to_arrow(split: Any, client: str = "") -> Any:
     rows = split.with_format("arrow")[:]
     if split.format["output_all_columns"]:
         return rows
+    # Label and client columns are kept even if they are hidden. `name_key` normalizes a spelling.
     visible = {*map(name_key, split.format["columns"]), *LABELS, *client_keys(client)}
     return rows.select([name for name in rows.column_names if name_key(name) in visible])
 
 
-def _table(rows: Any, classes: Mapping[str, tuple[str, ...]], label: str, client: str) -> RawSplit:
+def _to_raw_split(
+    rows: Any, classes: Mapping[str, tuple[str, ...]], label: str, client: str
+) -> RawSplit:
     """Extract samples and labels from an Arrow table, and attach the names of the classes.
 
     `classes` holds the class names of each Hugging Face `ClassLabel` column. If there is only one,
     it is the label column of a table of images or lists that otherwise has none.
     """
     try:
-        table = columns.to_split(rows, label, client)
+        split = columns.to_split(rows, label, client)
     except BadDataError:
+        # If the table lacks a label column, try again with its only `ClassLabel` column.
         candidates = [name for name in classes if name_key(name) not in client_keys(client)]
         if label or len(candidates) != 1 or columns.find_column(rows.column_names, LABELS):
             raise
-        table = columns.to_split(rows, candidates[0], client)
-        # Unless one column holds whole samples, the `ClassLabel` column may be just a feature.
-        if not table.sample:
+        split = columns.to_split(rows, candidates[0], client)
+        # `split.sample` names the column that holds whole samples, such as images. Without one,
+        # the `ClassLabel` column may be just a feature, so the first error stands.
+        if not split.sample:
             raise
-        table = table.with_notes(Info(f"the labels are the classes in column {table.label}"))
-    if isinstance(table.labels, EncodedImages):  # The labels are segmentation masks.
-        return table
-    if table.labels.dtype.kind in "iu" and table.labels.min(initial=0) >= 0:
-        table = replace(table, classes=classes.get(table.label, ()))
-    return table
+        split = split.with_notes(Info(f"the labels are the classes in column {split.label}"))
+    if isinstance(split.labels, EncodedImages):  # The labels are segmentation masks.
+        return split
+    are_class_indices = split.labels.dtype.kind in "iu" and split.labels.min(initial=0) >= 0
+    if are_class_indices:
+        split = replace(split, classes=classes.get(split.label, ()))
+    return split

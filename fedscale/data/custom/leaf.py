@@ -2,10 +2,12 @@
 
     {"users": ["a", …], "user_data": {"a": {"x": [sample, …], "y": [label, …]}, …}}
 
-Each user becomes a client. An `Assignment` gives each file a split, either by a `Layout`, the
-user's pattern for the paths, or by a guess. Each split is returned as a `RawSplit`. Its `revision`
-is the number of the latest fix to the readers that changes how these files are read, or 0; it keeps
-the results of earlier releases from being reused.
+Each LEAF user becomes a client. `read` first gives each file a split (an `Assignment`), either by
+the path pattern in `data.layout` (a `Layout`) or by `_guess`. `_read_users` then turns each split's
+files into a `RawSplit`, whose samples are numbers, next-character windows, texts or images.
+
+A `revision` is the number of the latest fix to the readers that changes how these files are read,
+or 0. It keeps the results of earlier releases from being reused.
 """
 
 from __future__ import annotations
@@ -73,8 +75,8 @@ def is_dataset(files: Sequence[File], beside_images: bool) -> bool:
     """
     if not beside_images:
         return any(is_leaf(file.path) for file in files)
-    placed = (file for file in files if _split_of(file) or _folders(file) & set(_STAGES))
-    return any(is_leaf(file.path) for file in placed)
+    in_split_or_stage = (file for file in files if _split_of(file) or _folders(file) & set(_STAGES))
+    return any(is_leaf(file.path) for file in in_split_or_stage)
 
 
 def _folders(file: File) -> set[str]:
@@ -106,17 +108,19 @@ def read(
     }
     if layout and layout.has(CLIENT):
         raise BadDataError(f"LEAF files name their own clients; remove {CLIENT} from data.layout")
-    roles = assign_roles(files, "tables", layout, lambda: _guess(files))
-    train_entries, test_entries = roles.splits()
-    train = [entry.file for entry in train_entries]
-    test = [entry.file for entry in test_entries]
-    training, testing = _read_users(train, images, hold_out=not test)
-    if test:
-        testing, _ = _read_users(test, images, hold_out=False)
+    assignment = assign_roles(files, "tables", layout, lambda: _guess(files))
+    train_entries, test_entries = assignment.splits()
+    train_files = [entry.file for entry in train_entries]
+    test_files = [entry.file for entry in test_entries]
+    train, test = _read_users(train_files, images, hold_out=not test_files)
+    if test_files:
+        test, _ = _read_users(test_files, images, hold_out=False)
+
+    # A split's `files` are those that need no warning about being unread.
     intermediate_files = paths_of(file for file in beside if _folders(file) & set(_SOURCES))
-    revision = LAYOUT_REVISION if images else roles.revision
-    training = roles.describe(training)
-    return replace(training, revision=revision, files=training.files | intermediate_files), testing
+    revision = LAYOUT_REVISION if images else assignment.revision
+    train = assignment.describe(train)  # The split now records how its files were assigned.
+    return replace(train, revision=revision, files=train.files | intermediate_files), test
 
 
 def _guess(files: Sequence[File]) -> Assignment:
@@ -127,16 +131,18 @@ def _guess(files: Sequence[File]) -> Assignment:
     for split, members in ((TRAINS[0], train), (TESTS[0], test or [])):
         for file in (by_path[member.path] for member in members):
             words = split_words(file.name) if test else []
-            # For example, all_data_0_train_9.json gives the pattern all_data_*_{split}_*.json.
+            # The pattern is the path around its last split word. `literal` makes special
+            # characters wildcards. For example, all_data_0_train_9.json gives the pattern
+            # all_data_*_{split}_*.json.
             parts = [words[-1].before, words[-1].after] if words else [file.name]
             pattern = SPLIT.join(re.sub(r"\d+", "*", literal(part)) for part in parts)
-            entries.append(Entry(file, split, "", "", pattern))
+            entries.append(Entry(file, split, client="", label="", pattern=pattern))
     return Assignment(entries, revision=revision)
 
 
 def _choose_files(files: Sequence[File]) -> tuple[list[File], list[File] | None, int]:
-    """Return the training and test files, and the number of the correction that chose them."""
-    train, test = split_files(files)
+    """Return the training files, the test files if there are any, and the choice's `revision`."""
+    train, test = split_files(files)  # by top-level names such as train/ and test.json
     by_split: dict[str, list[File]] = {}
     for file in files:
         by_split.setdefault(_split_of(file), []).append(file)
@@ -161,37 +167,18 @@ def _read_users(
     files: Sequence[File], images: Mapping[str, File], hold_out: bool
 ) -> tuple[RawSplit, RawSplit | None]:
     """Read one split's files. With `hold_out`, next-character samples also yield a test split."""
-    samples: list[Any] = []
+    samples: list[Any] = []  # An element is one text sample, or an array of numeric samples.
     labels: list[Any] = []
     clients: list[Any] = []
     ignored: list[str] = []
     for file in files:
         name = os.path.basename(file.path)
         text = delimited.read_text(file.path)[0]
-        try:
-            content = json.loads(text)
-        except (ValueError, RecursionError) as error:
-            raise BadDataError(
-                f"{name} is not valid JSON ({error}); correct the file or export it again"
-            ) from None
-        if not _has_fields(content, users=list, user_data=dict):
-            raise BadDataError(
-                f"{name} is not in LEAF format; give the JSON file a list 'users' and an object "
-                "'user_data' with each user's samples"
-            )
+        content = _parse_file(text, name)
         ignored += _ignored_keys(content)
         for user in content["users"]:
             record = content["user_data"].get(str(user))
-            if not _has_fields(record, x=list, y=list):
-                raise BadDataError(
-                    f"{name}: user {user} has no x and y lists in user_data; LEAF format needs "
-                    "each user's samples in x and labels in y"
-                )
-            if len(record["x"]) != len(record["y"]):
-                raise BadDataError(
-                    f"user {user} has {len(record['x'])} samples but {len(record['y'])} labels; "
-                    "the lists x and y in the LEAF file must have the same length"
-                )
+            _check_record(record, user, name)
             ignored += [f"{key} of the users" for key in record if key not in ("x", "y")]
             if record["x"]:
                 numeric = not isinstance(_first_value(record["x"]), str)
@@ -211,7 +198,38 @@ def _read_users(
     return replace(split, files=split.files | paths_of(files)), test
 
 
+def _parse_file(text: str, file_name: str) -> Any:
+    """Return the JSON object of a LEAF file, which has the keys "users" and "user_data"."""
+    try:
+        content = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise BadDataError(
+            f"{file_name} is not valid JSON ({error}); correct the file or export it again"
+        ) from None
+    if not _has_fields(content, users=list, user_data=dict):
+        raise BadDataError(
+            f"{file_name} is not in LEAF format; give the JSON file a list 'users' and an object "
+            "'user_data' with each user's samples"
+        )
+    return content
+
+
+def _check_record(record: Any, user: object, file_name: str) -> None:
+    """Check that a user's entry in "user_data" has the equally long lists "x" and "y"."""
+    if not _has_fields(record, x=list, y=list):
+        raise BadDataError(
+            f"{file_name}: user {user} has no x and y lists in user_data; LEAF format needs "
+            "each user's samples in x and labels in y"
+        )
+    if len(record["x"]) != len(record["y"]):
+        raise BadDataError(
+            f"user {user} has {len(record['x'])} samples but {len(record['y'])} labels; "
+            "the lists x and y in the LEAF file must have the same length"
+        )
+
+
 def _first_value(value: Any) -> Any:
+    """Return the first innermost element of nested lists."""
     while isinstance(value, list) and value:
         value = value[0]
     return value
@@ -232,6 +250,7 @@ def _from_strings(
         texts = [
             " ".join(word for word in _words(sample) if word not in _MARKS) for sample in samples
         ]
+        # The labels are placeholders, and `lacks` is the error to raise if real ones are needed.
         missing_labels_error = "next-word samples have no classes"
         return RawSplit(
             Texts.of(texts), np.zeros(len(texts), np.int64), clients, lacks=missing_labels_error
@@ -246,7 +265,8 @@ def _from_strings(
             "one text or a list of numbers"
         )
     _check_strings(samples)
-    if not all(sample.lower().endswith(IMAGE_EXTENSIONS) for sample in samples):
+    are_image_names = all(sample.lower().endswith(IMAGE_EXTENSIONS) for sample in samples)
+    if not are_image_names:
         return RawSplit(Texts.of(samples), _targets(labels), clients, note)
     if missing := [name for name in samples if os.path.basename(name) not in images]:
         raise BadDataError(
@@ -261,7 +281,8 @@ def _from_strings(
 def _is_tweet(sample: Any) -> bool:
     """Return whether a sample has Sent140's fields: ID, date, query, user and tweet.
 
-    LEAF's scripts append the original split. Only the original training set has no queries.
+    LEAF's scripts append the original split as a sixth field. Without it, a sample is recognized by
+    the query "NO_QUERY", which Sent140's original training set has throughout.
     """
     if not isinstance(sample, list) or len(sample) < 5:
         return False
@@ -335,7 +356,7 @@ def _sequences(samples: Any, user: str) -> list[np.ndarray]:
     """
     try:
         rows = [np.asarray(samples)]
-    except ValueError:
+    except ValueError:  # The samples differ in length.
         rows = [np.asarray([sample]) for sample in samples if isinstance(sample, list)]
     is_numeric = all(array.dtype.kind in "iuf" for array in rows)
     is_complete = len(rows) in (1, len(samples))

@@ -101,13 +101,16 @@ class Preprocessor:
             return self.layout.pack(_input_arrays(samples, names).arrays)
         if self.settings.get("stacked") and isinstance(samples, tuple):
             samples = np.stack([objects.to_array(part) for part in samples], axis=1)
+        # For a language model, a string is a text and not a path.
         if isinstance(samples, os.PathLike) or (isinstance(samples, str) and not tokenize):
             samples = self._read(os.path.expanduser(samples))
-        is_tokenized = tokenize is not None
+        are_sentence_pairs = "parts" in self.settings and isinstance(samples, list)
         if (table := self._as_table(samples)) is not None:
-            samples = self._from_table(table, texts=is_tokenized)
-        elif not ("parts" in self.settings and isinstance(samples, list)):  # Keep sentence pairs.
+            samples = self._from_table(table, texts=tokenize is not None)
+        elif not are_sentence_pairs:
             samples = _without_labels(samples)
+
+        # The samples are now texts, images or numbers.
         if tokenize and not _is_numeric_array(samples):
             return tokenize(samples if isinstance(samples, str) else list(samples))
         if torch_datasets.is_image(samples):
@@ -116,7 +119,7 @@ class Preprocessor:
             return self._decode(samples)
         array = self._from_array(objects.to_array(samples))
         are_token_lists = self.dtype.kind == "i" and isinstance(samples, list) and array.ndim == 2
-        if are_token_lists and not tokenize:
+        if are_token_lists and not tokenize:  # Pad them to the length of the training sequences.
             padding = max(0, self.shape[0] - array.shape[1])
             array = np.pad(array, ((0, 0), (0, padding)), constant_values=values.PAD)
         return array
@@ -153,21 +156,28 @@ class Preprocessor:
 
         if hub.is_dataset(samples) and not hub.is_transformed(samples):
             return hub.to_arrow(samples)
+        # A model that was trained on a table also accepts a dict of columns, a list with one dict
+        # per row, or rows of raw values in the order of the training columns.
         if self.inputs and isinstance(samples, Mapping):
-            samples = pd.DataFrame(
-                {name: np.atleast_1d(values) for name, values in samples.items()}
-            )
+            samples = pd.DataFrame({name: np.atleast_1d(cells) for name, cells in samples.items()})
         elif self.inputs and isinstance(samples, list) and isinstance(_first(samples), Mapping):
             samples = pd.DataFrame(samples)
         elif self.encoders and isinstance(samples, np.ndarray | list):
             rows = np.asarray(samples, object) if isinstance(samples, list) else samples
             if rows.shape[1:] == (len(self.inputs),) and not self._is_encoded(samples):
                 return objects.to_arrow(pd.DataFrame(rows, columns=self.inputs))
-        table = objects.to_arrow(samples)
-        if table is None or not self.file_format.numbered:
-            return table
-        # The training file had no header, so columns are matched by position.
-        table = columns.select_features(table).columns
+        table = objects.to_arrow(samples)  # None unless the samples are a table
+        # `numbered` is the number of columns of a training file without a header, and otherwise 0.
+        if table is not None and self.file_format.numbered:
+            return self._name_columns_by_position(table)
+        return table
+
+    def _name_columns_by_position(self, table: pa.Table) -> pa.Table:
+        """Give a table the column names "1", "2", … of a training file that had no header.
+
+        The table may have only the input columns of that file, or all of its columns.
+        """
+        table = columns.select_features(table).columns  # This drops a pandas index.
         if set(table.column_names) == set(self.inputs):
             return table
         all_columns = [str(number) for number in range(1, self.file_format.numbered + 1)]
@@ -193,7 +203,7 @@ class Preprocessor:
         """Convert a table of prediction inputs to model inputs, ignoring unneeded columns."""
         if not len(table):
             raise BadDataError("the table has no rows; pass at least one row to predict on")
-        if parts := self.settings.get("parts"):
+        if parts := self.settings.get("parts"):  # sentence pairs or conversations
             import pyarrow as pa
 
             rows = pa.table({name: _column(table, name) for name in parts})
@@ -210,7 +220,8 @@ class Preprocessor:
             return list(items)
 
         given = {name_key(name) for name in table.column_names}
-        if any(name_key(encoder.name) in given for encoder in self.encoders):
+        has_training_columns = any(name_key(encoder.name) in given for encoder in self.encoders)
+        if has_training_columns:
             mark = self._decimal_mark(table)
             features = [
                 _encode(encoder, _column(table, encoder.name), mark) for encoder in self.encoders
@@ -219,7 +230,8 @@ class Preprocessor:
 
         # Columns with other names are taken as the features themselves.
         try:
-            inputs = columns.select_features(table).columns.columns
+            feature_table = columns.select_features(table).columns  # This drops a pandas index.
+            inputs = feature_table.columns
             return np.stack([column.cast("float64", safe=False).to_numpy() for column in inputs], 1)
         except (ValueError, NotImplementedError):
             expected_input = (
@@ -255,7 +267,8 @@ class Preprocessor:
                 "transform as for training"
             )
         # Standardized images have a range per channel, and were made from 8-bit pixels.
-        white = 255 if np.ndim(self.pixel_range[1]) else int(self.pixel_range[1])
+        was_standardized = np.ndim(self.pixel_range[1]) > 0
+        white = 255 if was_standardized else int(self.pixel_range[1])
         # `shift` is the number of low bits that 16-bit images lose.
         shift = self.settings.get("shift", decoding.bits_to_drop(white) if white > 255 else 8)
         size = (self.shape[1], self.shape[0])
@@ -282,7 +295,8 @@ class Preprocessor:
             raise BadDataError("no samples were given; pass at least one sample to predict on")
         expects_images = self.dtype == np.uint8
         is_single_sample = array.ndim == len(self.shape)
-        if expects_images and is_single_sample:  # it may also be a batch of greyscale images
+        if expects_images and is_single_sample:
+            # Three axes are one image (H, W, C) or (3, H, W), or else greyscale images (N, H, W).
             is_single_sample = array.shape[2] in values.CHANNELS or array.shape[0] == 3
         if is_single_sample or array.ndim < 2:
             raise BadDataError(
@@ -296,33 +310,39 @@ class Preprocessor:
             )
         if expects_images and array.dtype == np.uint16 and "shift" in self.settings:
             array = np.minimum(array >> self.settings["shift"], 255).astype(np.uint8)
-        standardized = not expects_images or np.ndim(self.pixel_range[0])
-        if self.resizes and standardized and array.dtype.kind == "f":
+        # If training received floats, such as standardized images with a pixel range per channel,
+        # then float images are resized before their conversion.
+        trained_on_floats = not expects_images or np.ndim(self.pixel_range[0])
+        if self.resizes and trained_on_floats and array.dtype.kind == "f":
             array = values.resize_to_square(array.astype(np.float32), self.shape[1])
         array = values.match_training_format(array, self.dtype, self.shape, self.pixel_range)
-        return (
-            values.fit_images(array, *self.shape[:2]) if expects_images and self.resizes else array
-        )
+        if expects_images and self.resizes:
+            return values.fit_images(array, *self.shape[:2])
+        return array
 
 
 def _input_arrays(source: Any, names: Sequence[Any]) -> InputArrays:
     """Return the named inputs from arrays, or from a dataset or loader with or without labels."""
     from torch.utils.data import Dataset
 
-    loader = torch_loaders.is_loader(source)
-    if not (loader or isinstance(source, Dataset) or torch_datasets.is_dataset(source)):
+    is_loader = torch_loaders.is_loader(source)
+    has_items = is_loader or isinstance(source, Dataset) or torch_datasets.is_dataset(source)
+    if not has_items:
         return InputArrays(source, objects.to_array)
-    streamed = loader or torch_loaders.is_stream(source)
+    streamed = is_loader or torch_loaders.is_stream(source)
     items = source if streamed else (source[index] for index in range(len(source)))
-    samples: list[Any] = []
+    samples: list[Any] = []  # one dict of inputs per sample
+    # `finite` raises an error if the items seem to be endless.
     for item in torch_loaders.finite(items, type(source).__name__):
-        # The inputs are the item's entries, or those of its first entry, as in ((a, b), label).
+        # The inputs are the item's own entries, as in (a, b, label), or are nested in it, as in
+        # ((a, b), label) or {"x": (a, b), "label": …}. A tuple's inputs are named by position.
         inputs = item if isinstance(item, Mapping) else dict(enumerate(item))
         nested = torch_loaders.sample_of(item) if isinstance(item, Mapping) else item[0]
-        if isinstance(nested, Mapping | tuple) or (loader and isinstance(nested, list)):
+        # A loader collates tuples into lists.
+        if isinstance(nested, Mapping | tuple) or (is_loader and isinstance(nested, list)):
             inputs = nested if isinstance(nested, Mapping) else dict(enumerate(nested))
         inputs = {name: inputs[name] for name in names if name in inputs}
-        batched = loader and source.batch_sampler is not None
+        batched = is_loader and source.batch_sampler is not None
         rows = zip(*inputs.values(), strict=True) if batched else [inputs.values()]
         samples += [dict(zip(inputs, row, strict=True)) for row in rows]
     return InputArrays.of_samples(samples or [{}], objects.to_array)
@@ -398,7 +418,7 @@ def _encode(encoder: ColumnEncoder, column: pa.ChunkedArray, decimal_mark: str) 
     import pyarrow as pa
 
     name = encoder.name
-    expects_dates = encoder.origin is not None
+    expects_dates = encoder.origin is not None  # Only the encoder of a date column has an origin.
     if encoder.categories is not None:
         column = parsing.to_strings(column)
         if unseen := sorted(set(column.unique().to_pylist()) - {*encoder.categories, "", None}):
@@ -411,8 +431,8 @@ def _encode(encoder: ColumnEncoder, column: pa.ChunkedArray, decimal_mark: str) 
     strings = (pa.string(), pa.large_string())
     if column.type in strings:
         text = parsing.to_strings(column)
-        parsed = parsing.parse_dates(text, encoder.date_format) if expects_dates else None
-        column = parsing.parse_column(name, text, decimal_mark) if parsed is None else parsed
+        dates = parsing.parse_dates(text, encoder.date_format) if expects_dates else None
+        column = parsing.parse_column(name, text, decimal_mark) if dates is None else dates
     is_unparsed = column.type in strings or pa.types.is_nested(column.type)
     has_wrong_type = is_unparsed or pa.types.is_temporal(column.type) != expects_dates
     if has_wrong_type and len(column.drop_null()):
