@@ -55,8 +55,8 @@ class IndependenceCheck(TorchFunctionMode):
     """
 
     def __init__(self, component_setting: str) -> None:
-        self.component_setting = component_setting
-        self.unsafe_operation = ""
+        self.component_setting = component_setting  # names the component in the error message
+        self.unsafe_operation = ""  # empty until a violation is found
 
     def __exit__(self, *exception: Any) -> None:
         super().__exit__(*exception)
@@ -75,7 +75,8 @@ class IndependenceCheck(TorchFunctionMode):
         # Stripping the underscores maps `add_` and `__add__` to `add`.
         if _is_row_wise(name.strip("_"), args, kwargs, result) or _caller_is_builtin():
             return result
-        # The other sizes are safe to read, so only the first is replaced.
+        # Reading a shape is no violation yet. Only its first size, the number of clients, is
+        # unsafe to use, so a placeholder replaces it.
         if name == "shape":
             return _UnknownClientCount, *result[1:]
         self.unsafe_operation = self.unsafe_operation or f"the tensor operation {name}"
@@ -103,6 +104,7 @@ class CheckedClients:
     def fit(self, start: Any = None, correct: Any = None, *args: Any, **kwargs: Any) -> Fit:
         """Run local training, checking that the gradient correction `correct` works per client."""
 
+        # `fit` itself runs unchecked, so the check resumes whenever it calls the user's function.
         def checked_correct(*values: Any, **aligned: Any) -> Any:
             with self._check:
                 return correct(*values, **aligned)
@@ -123,6 +125,8 @@ class CheckedClients:
 
     def _unchecked(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call one of fedscale's own functions with the check suspended."""
+        # The hook runs inside `with self._check`, so leave that context and enter it again later.
+        # Leaving it raises DenseLayoutError if a violation has already been recorded.
         try:
             self._check.__exit__(None, None, None)
             return function(*args, **kwargs)
@@ -132,7 +136,9 @@ class CheckedClients:
 
 def _caller_is_builtin() -> bool:
     """Return whether fedscale, rather than the user's code, started the operation being checked."""
-    frame = sys._getframe(2)  # the caller of the method that asks
+    # Frame 0 is this function and frame 1 is `__torch_function__` or `__getattr__`. From their
+    # caller upwards, skip the frames that only pass on another frame's operation.
+    frame = sys._getframe(2)
     while frame.f_back and (
         package_of(frame) == "torch"
         or frame.f_code.co_name in ("at", "<dictcomp>")  # Payload.at indexes for its caller.
@@ -150,7 +156,7 @@ def _is_row_wise(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], resu
                 inputs.append(value)
     if not inputs or name in _METADATA:
         return True
-    if name in _ELEMENTWISE or name in _RESHAPING:
+    if name in _ELEMENTWISE or name in _RESHAPING:  # They are safe if the number of rows is kept.
         return isinstance(result, Tensor) and result.shape[:1] == inputs[0].shape[:1]
     if name in ("getitem", "setitem"):
         return _keeps_all_rows(tensor=args[0], index=args[1])
@@ -170,7 +176,8 @@ def _is_row_wise(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], resu
 def _keeps_all_rows(tensor: Tensor, index: Any) -> bool:
     """Return whether `tensor[index]` leaves the first axis unchanged, as `tensor[:, 0]` does."""
     first, *rest = index if isinstance(index, tuple) and index else [index]
-    if not all(item is None or isinstance(item, int | slice) for item in rest):
+    is_basic_indexing = all(item is None or isinstance(item, int | slice) for item in rest)
+    if not is_basic_indexing:
         return False
     if first is Ellipsis:  # It covers the first axis unless the other indices use up all axes.
         return sum(item is not None for item in rest) < tensor.ndim

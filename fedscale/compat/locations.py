@@ -37,6 +37,7 @@ def successors() -> dict[Location, Location]:
 
 @cache
 def _predecessors() -> dict[Location, Location]:
+    """Invert `successors`. Of several old locations, the first in the table wins."""
     return {new: old for old, new in reversed(successors().items())}
 
 
@@ -68,6 +69,9 @@ def stable_name(module: str, qualname: str) -> str:
         return f"{module}.{qualname}"
     # A member such as `Class.method` may be listed itself. Otherwise it moves with its class.
     is_listed = (path, qualname) in _predecessors()
-    name, dot, member = (qualname, "", "") if is_listed else qualname.partition(".")
-    path, name = _follow(_predecessors(), (path, name))
-    return f"{stable_module(f'{PACKAGE}.{path}')}.{name}{dot}{member}"
+    name = qualname if is_listed else qualname.partition(".")[0]
+    member_suffix = qualname.removeprefix(name)  # such as ".method", or ""
+    # First undo the moves of the definition, and then any renaming of the module that it came from.
+    old_path, old_name = _follow(_predecessors(), (path, name))
+    old_module = stable_module(f"{PACKAGE}.{old_path}")
+    return f"{old_module}.{old_name}{member_suffix}"

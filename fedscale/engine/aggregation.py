@@ -5,6 +5,9 @@ training. Hooks see it as a `Near` object, the `neighbourhood`, whose `payload` 
 training. A `Block` is a dict of arrays and a `Payload` a dict of tensors, each with a row per
 client. `step` is the plan of the round, `run.merge` the aggregation rule, and the transforms are
 the components that act on updates: privacy, compression and attacks.
+
+`aggregate` decides whether the receivers are processed together or one by one.
+`_aggregate_together` converts their arrays to tensors and back, and `_combine` does the arithmetic.
 """
 
 from __future__ import annotations
@@ -37,9 +40,9 @@ MIN_ROW_VALUES = 2**13
 """For tensors this large, adding a few senders' rows beats a matrix product."""
 
 Combine = Callable[[Near, Payload], Payload]
-"""Computes the receivers' new tensors from their messages and those that are already averaged."""
+"""Maps (neighbourhood, tensors that are already averaged) to the receivers' new tensors."""
 Wrapper = Callable[[Near, Payload, Combine], Payload]
-"""Takes the place of a `Combine`, which it may call."""
+"""Takes the place of a `Combine`, which it may call, as an algorithm's own `aggregate` does."""
 
 
 def aggregate(
@@ -62,7 +65,8 @@ def aggregate(
             report.notes.append({name: np.array([value]) for name, value in columns.items()})
     # Receivers are processed one by one only if a hook needs a single receiver's updates
     # (`aggregates_alone`), and the run's algorithm does not separate them itself (`only_averages`).
-    if count == 1 or not aggregates_alone(run) or only_averages(context):
+    can_aggregate_together = count == 1 or not aggregates_alone(run) or only_averages(context)
+    if can_aggregate_together:
         return _aggregate_together(context, step, exchange, report, wrapper)
 
     results = []
@@ -74,6 +78,7 @@ def aggregate(
 
 def _stack_results(results: list[Block], unchanged: Block) -> Block:
     """Join the results of single receivers; one that lacks an entry keeps its `unchanged` row."""
+    # One value of each entry provides its shape and dtype.
     examples = {name: value for result in results for name, value in result.items()}
     # As in the client store, an entry is zero for the clients that have never had it.
     zeros = {name: np.zeros_like(examples[name]) for name in examples.keys() - unchanged.keys()}
@@ -102,15 +107,16 @@ def _aggregate_together(
     means = Payload()
     for name, mean in blocks.views(exchange.means or {}, device).items():
         means[name] = mean.to(neighbourhood.payload[name].dtype)
-    receivers_state = Payload(neighbourhood.payload)
+    receivers_state = Payload(neighbourhood.payload)  # a new dict with the same tensors
 
     transform_state = Payload()
-    # Receivers apply the transforms in the reverse of the senders' order.
+    # Receivers apply the transforms in the reverse of the senders' order. Each transform may
+    # replace `neighbourhood.received`, and returns new state for the receivers.
     for transform in reversed(transforms(context.run)):
         transform_state |= transform._before_merge(neighbourhood, hooks)
     merged = wrapper(neighbourhood, means, _combine) if wrapper else _combine(neighbourhood, means)
     merged = merged | transform_state
-    report.notes.append(neighbourhood.notes)
+    report.notes.append(neighbourhood.notes)  # the values that the hooks have logged
     # A number that a hook has `asked` for, such as the senders' loss, counts as traffic.
     report.extra_scalars = len(neighbourhood.asked)
 
@@ -128,6 +134,7 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
     merged = Payload()
     if overrides_hook(run.merge, "merge"):
         merged = call_hook(run.merge, "merge", neighbourhood)
+    # `_add_local_updates` keeps the buffers that the rule has set, unless the rule is a robust one.
     set_by_rule = set() if "robust aggregation" in run.merge.offers else set(merged)
 
     # Whatever the rule leaves out is averaged.
@@ -144,13 +151,16 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
 
     for transform in reversed(transforms(run)):
         merged |= transform._after_merge(neighbourhood, merged, hooks)
-    # In this order, the clients have sent their models from before training.
+    # In combine-then-adapt steps, the clients have sent their models from before training.
     if step.order == "combine":
         _add_local_updates(neighbourhood, merged, set_by_rule)
+
+    # `run.local` is the local update rule, and `run.server` the server optimizer.
     if run.local is not None and overrides_hook(run.local, "receive"):
         merged |= call_hook(run.local, "receive", neighbourhood, merged)
     if run.server is not None and step.train:
-        neighbourhood.chunked = False  # A server optimizer never depends on the layout.
+        # A server optimizer never depends on how the clients are divided into chunks.
+        neighbourhood.chunked = False
         merged |= call_hook(run.server, "apply", neighbourhood, neighbourhood.before, merged)
     return merged
 
@@ -162,7 +172,8 @@ def _add_local_updates(neighbourhood: Near, merged: Payload, set_by_rule: set[st
             update = neighbourhood.payload[name] - neighbourhood.before[name]
             merged[name] = merged[name] + update
         elif neighbourhood.step.train and name not in set_by_rule:
-            # Keep the local estimate: mean plus change could be a negative variance.
+            # A buffer, such as BatchNorm's running variance, keeps its local value, because the
+            # mean plus the local change could be negative.
             merged[name] = neighbourhood.payload[name]
 
 
@@ -171,9 +182,10 @@ def weighted_mean(
 ) -> torch.Tensor:
     """Return the receivers' means of the senders' `values`; `weights` has a row per receiver."""
     is_large = values.dtype == torch.float32 and values.shape[1:].numel() >= MIN_ROW_VALUES
+    # `mixes_by_row` holds for a round with several exchanges among few neighbours.
     if is_large and not values.is_cuda and mixes_by_row(step):
-        return Mean._mix_rows(weights, values)
-    return Mean._mix(name, weights, values)
+        return Mean._mix_rows(weights, values)  # This adds the senders' rows one at a time.
+    return Mean._mix(name, weights, values)  # This is a matrix product.
 
 
 def _aggregation_device(context: RunContext, exchange: Exchange) -> str:
@@ -182,13 +194,17 @@ def _aggregation_device(context: RunContext, exchange: Exchange) -> str:
     The result is stored in main memory, so a GPU is used only for more than a weighted mean.
     """
     run = context.run
+    # `parts` has the components that act during aggregation, and None for each that does not.
     rule = run.merge if overrides_hook(run.merge, "merge") else None
-    receiver = run.local if run.local and overrides_hook(run.local, "receive") else None
-    parts = [rule, receiver, run.server, *transforms(run)]
+    local_update = run.local if run.local and overrides_hook(run.local, "receive") else None
+    parts = [rule, local_update, run.server, *transforms(run)]
     on_server = exchange.means is not None
-    if not (rule or (on_server and any(parts))):
+    # In gossip, only a rule other than the mean justifies a GPU; on a server, any component does.
+    may_use_gpu = rule or (on_server and any(parts))
+    if not may_use_gpu:
         return "cpu"
     size = sum(value.nbytes for value in (exchange.means or exchange.received).values())
+    # The GPU is chosen if all of these components support it and the updates fit.
     return context.device_for([*parts, run.algorithm], size)
 
 
@@ -196,7 +212,7 @@ def _neighbourhood_of(context: RunContext, step: Step, exchange: Exchange, devic
     """Return an exchange as the `neighbourhood` argument of hooks, with its tensors on `device`."""
     count = len(exchange.receivers)
     senders = exchange.senders
-    # Custom hooks may write in place.
+    # Custom hooks may write in place, so they get copies (`tensors`) instead of views.
     convert = blocks.tensors if has_custom_hooks(context) else blocks.views
     before = convert(exchange.before, device, count)
     # An array that training has not replaced is moved to the device only once.
@@ -211,7 +227,7 @@ def _neighbourhood_of(context: RunContext, step: Step, exchange: Exchange, devic
     received = blocks.views(exchange.received, device, len(senders))
     return Near(
         **vars(clients),
-        reported=received.pop(blocks.LOSS, None),
+        reported=received.pop(blocks.LOSS, None),  # the senders' training losses
         before=before,
         received=received,
         weights=torch.from_numpy(step.mixing.submatrix(exchange.receivers, senders)),

@@ -2,8 +2,11 @@
 
 Each component (`Part`) may create tensors in its `initial` hook. The backbone, which is the model,
 goes first. `InitialState.probe` calls the hooks on a few clients to see which results are equal for
-all, and `fill` calls the remaining hooks for every client. `context.dense` means that hooks get all
-of a worker's clients at once, and `context._start` has the saved weights of a warm start.
+all, and `fill` calls the remaining hooks for every client. A `Payload` is a dict of tensors (the
+entries) and a `Block` a dict of arrays, each with one row per client or a single shared row.
+
+Hooks normally get a chunk of the clients at a time. In the dense layout (`context.dense`), they get
+all of a worker's clients at once; a `DenseLayoutError` reports that a hook needs this.
 """
 
 from __future__ import annotations
@@ -44,32 +47,36 @@ class InitialState:
         try:
             population = len(context.partition)
             state = cls._probe(context, np.arange(min(2, population)))
-            is_custom = any(has_custom_hook(part, "initial") for part in context.run.parts)
-            if context.dense or not is_custom:
-                return state
-            # Two clients cannot reveal a hook that singles out, say, the first three.
-            chunk = scheduling.chunk_size(sum(value.nbytes for value in state.shared.values()))
-            return cls._probe(context, np.arange(min(max(2, chunk), population)))
+            has_custom_initial = any(has_custom_hook(part, "initial") for part in context.run.parts)
+            if has_custom_initial and not context.dense:
+                # Two clients cannot reveal a hook that singles out, say, the first three, so the
+                # probe is repeated with a whole chunk.
+                bytes_per_client = sum(value.nbytes for value in state.shared.values())
+                chunk_size = max(2, scheduling.chunk_size(bytes_per_client))
+                return cls._probe(context, np.arange(min(chunk_size, population)))
+            return state
         except ComponentError:
-            if not context.dense:
-                raise
-            return cls._probe(context, context.ids)  # A hook may insist on all clients.
+            if context.dense:  # The hook may have failed only because it needs all clients.
+                return cls._probe(context, context.ids)
+            raise
 
     @classmethod
     def _probe(cls, context: RunContext, ids: np.ndarray) -> InitialState:
-        clients = context.view(ids, Payload())
+        """Call the hooks on the clients `ids`, and note which may give each client other values."""
+        clients = context.view(ids, Payload())  # the argument of the hooks, without tensors so far
         individual: list[Part] = []
         private: list[str] = []
-        may_differ = context.dense or (context._start and context._start.is_per_client)
+        warm_start = context._start  # the saved weights from which the run starts, or None
+        all_are_individual = context.dense or (warm_start and warm_start.is_per_client)
         backbone_first = sorted(context.run.parts, key=lambda part: part.slot != "backbone")
         for part in backbone_first:
-            if type(part).initial is Part.initial and part.slot != "backbone":
+            creates_tensors = type(part).initial is not Part.initial or part.slot == "backbone"
+            if not creates_tensors:
                 continue
-            entries = None
             # A hook can copy earlier tensors, so it differs by client as soon as one of those does.
-            if not (individual or may_differ):
-                entries = _shared_entries(part, clients)
-            if entries is None:
+            must_be_individual = individual or all_are_individual
+            entries = None if must_be_individual else _shared_entries(part, clients)
+            if entries is None:  # The values may differ by client.
                 entries = _call_initial(part, clients)
                 individual.append(part)
                 private.extend(entries)
@@ -89,6 +96,7 @@ class InitialState:
                 entries = _call_initial(part, clients)
                 clients.payload |= _with_saved_weights(context, part, ids, entries)
             block = blocks.arrays(clients.payload)
+            # The store needs no rows for a tensor whose values all equal those of client 0.
             differing = {
                 name: block[name]
                 for name in self.private
@@ -105,12 +113,14 @@ def _with_saved_weights(
     if start is None or part.slot != "backbone":
         return entries
     shapes = {name: tuple(rows.shape[1:]) for name, rows in entries.items() if is_model_entry(name)}
-    start.check(shapes)
+    start.check(shapes)  # The saved weights must fit this run's model.
     return entries | blocks.tensors(start.of(ids), context.device, len(ids))
 
 
 def _call_initial(part: Part, clients: Clients, guard: Guard = None) -> Payload:
-    # "beside" allows only state beside the model, named `sent.*` or `kept.*`.
+    """Call a component's `initial` hook; with a `guard`, the hook receives `guard(clients)`."""
+    # `adds` limits the new names. "beside" allows only state beside the model, named `sent.*` or
+    # `kept.*`.
     adds: NewEntries = "any" if part.slot == "backbone" else "beside"
     return call_hook(part, "initial", clients, adds=adds, guard=guard)
 
@@ -124,11 +134,15 @@ def _shared_entries(part: Part, clients: Clients) -> Payload | None:
         entries = _call_initial(part, clients)
     else:
         try:
+            # This attempt may fail, so it gets a shallow copy of `clients`.
             entries = _call_initial(part, replace(clients), guard=AnonymousClients)
-        except Exception:  # The hook needs to know its clients; a real error is raised again.
+        except Exception:
+            # The hook needs to know its clients. A real error recurs when the caller retries.
             return None
     if all(bool((value == value[:1]).all()) for value in entries.values()):
         return entries
+    # The hook saw no IDs, so it has told the clients apart by their rows. That is wrong if it sees
+    # only some clients (`chunked`), unless its class declares that it can (`cohort_aware`).
     if clients.chunked and has_custom_hook(part, "initial") and not type(part).cohort_aware:
         raise DenseLayoutError(
             f"{part.as_setting} needs all clients in one call because its initial() method "

@@ -70,29 +70,31 @@ def steps(
     protocol = run.regime.as_setting
     total = run.total_steps
     planned_steps: Iterator[Step] = iter(())
-    # A run that resumes has already been evaluated, so it has the statistics of its head.
+    # A closed-form head needs feature statistics before the first evaluation. A run that resumes
+    # has already been evaluated, so it has them.
     lacks_statistics = run.head.from_statistics and start <= 1
     current_stats = dict(client_stats)
     for round in range(start, total + 1):
         if look is not None:
             current_stats |= look()
         with protocol_error_context(run, f"round {round}"):
-            if round == start:
+            if round == start:  # Creating the iterator can raise the protocol's errors too.
                 planned_steps = (
                     clock.steps(current_stats, start)
                     if clock
                     else run.regime.steps(run, current_stats, start)
                 )
             step = next(planned_steps, None)
+
         if isinstance(step, Step):
-            step = step.replace()  # The copy has no cached sparse views.
+            step = step.replace()  # This copy recomputes the cached `mixing` and `cohort`.
         if invalid_value := _find_step_error(step, round, run.data.clients, run.regime.columns):
             raise ClientFailedError(
                 f"round {round}, {protocol}: the protocol's steps() yielded {invalid_value}; "
                 "correct that method so that it yields one valid fs.Step per round"
             )
         assert step is not None
-        step = step.replace(weights=step.mixing, active=step.cohort)
+        step = step.replace(weights=step.mixing, active=step.cohort)  # Keep only the sparse forms.
         if step.measure is None:
             due = round % run.eval_every == 0 or round == total
             step = step.replace(measure=due)
@@ -101,6 +103,7 @@ def steps(
                 f"round {round}, {protocol}: the last step must have measure=True so that the "
                 "final model is evaluated; set it on the last Step that steps() yields"
             )
+
         if step.describe:
             lacks_statistics = False
         if step.measure and lacks_statistics:
@@ -121,6 +124,7 @@ def _find_step_error(step: object, round: int, clients: int, columns: tuple[str,
         return f"{type(step).__name__}, not a Step"
     if step.round != round:
         return f"round {step.round} instead of round {round}"
+    # A step's `notes` are values for the result columns that the protocol has declared.
     if undeclared := sorted(set(step.notes) - set(columns)):
         return f"the note {undeclared[0]!r}, which is not among the columns {columns}"
 
@@ -129,7 +133,8 @@ def _find_step_error(step: object, round: int, clients: int, columns: tuple[str,
     if shape not in ((clients, clients), (clients,)):
         return f"weights of shape {shape}, not ({clients}, {clients})"
     active = vars(step)["active"]
-    if not hasattr(active, "toarray"):
+    is_sparse = hasattr(active, "toarray")
+    if not is_sparse:
         active = np.asarray(active)
     if active.shape != (clients,) or active.dtype != bool:
         return f"an active mask of {active.dtype} {active.shape}, not bool ({clients},)"
@@ -138,16 +143,19 @@ def _find_step_error(step: object, round: int, clients: int, columns: tuple[str,
 
 def _find_weight_error(step: Step) -> str:
     """Explain why a step's mixing weights, which have a valid shape, are invalid; or return ""."""
-    row = step.mixing.row
-    if row is not None and not len(row.ids) and not len(step.cohort.ids):
+    # A sparse vector has the `values` of the clients `ids`, and `at` looks up any clients' values.
+    server_weights = step.mixing.row  # None in gossip
+    if server_weights is not None and len(server_weights.ids) == 0 and len(step.cohort.ids) == 0:
         return ""  # A server sampled nobody.
     sums = step.mixing.row_sums()
     errors = np.nan_to_num(np.abs(sums - 1), nan=np.inf)
     if errors.max() > _ROW_SUM_TOLERANCE:
         worst = errors.argmax()
         return f"weights whose row {worst} sums to {sums[worst]:g}, not to 1"
-    degrees = step.mixing.out_degrees
-    inactive_senders = degrees.ids[(degrees.values > 0) & ~step.cohort.at(degrees.ids)]
+    degrees = step.mixing.out_degrees  # how many other clients receive each client's message
+    is_sender = degrees.values > 0
+    is_active = step.cohort.at(degrees.ids)
+    inactive_senders = degrees.ids[is_sender & ~is_active]
     if len(inactive_senders):
         return f"a weight on client {inactive_senders[0]}, which is not active"
     return ""

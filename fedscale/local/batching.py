@@ -51,22 +51,24 @@ class BatchSchedule:
         limits: np.ndarray | None = None,
     ) -> None:
         """Shuffle each client's sample indices once per epoch, using its own generator."""
+        # `rows` has each client's sample indices, `active` masks the clients that train, and
+        # `limits` has each client's maximum number of steps.
         rows = list(rows)
         sizes = np.fromiter(map(len, rows), np.int64, len(rows))
         steps_per_epoch = (sizes + local.batch_size - 1) // local.batch_size
         steps = np.where(active, steps_per_epoch * local.epochs, 0)
         if limits is not None:  # Stragglers stop early.
             steps = np.minimum(steps, limits)
-        if local.steps:
+        if local.steps:  # A value of 0 means no limit.
             steps = np.minimum(steps, local.steps)
         self.steps = steps
         self.order = np.argsort(-steps, kind="stable")
         self.largest = int(sizes.max(initial=0))
-        whole_epochs, other_steps = np.divmod(steps, steps_per_epoch.clip(min=1))
-        self.samples = int((whole_epochs * sizes + other_steps * local.batch_size).sum())
+        whole_epochs, partial_epoch_steps = np.divmod(steps, steps_per_epoch.clip(min=1))
+        self.samples = int((whole_epochs * sizes + partial_epoch_steps * local.batch_size).sum())
 
         # One array holds every epoch that is begun: all of the first client's, then the second's.
-        epochs = np.where(other_steps > 0, whole_epochs + 1, whole_epochs)
+        epochs = np.where(partial_epoch_steps > 0, whole_epochs + 1, whole_epochs)
         lengths = epochs * sizes
         self._shuffled = np.empty(lengths.sum(), np.int64)
         start = 0
@@ -77,7 +79,9 @@ class BatchSchedule:
                 rng.shuffle(epoch)
                 start += len(indices)
         self._batch_size = local.batch_size
-        offsets = lengths.cumsum() - lengths
+        offsets = lengths.cumsum() - lengths  # where each client starts in `_shuffled`
+        # This array has one column per client. In `self.order`, the clients that are still
+        # training at any step are the first ones.
         self._layout = np.stack([offsets, sizes, steps_per_epoch])[:, self.order]
 
     def __iter__(self) -> Iterator[tuple[np.ndarray, list[int]]]:
@@ -91,7 +95,8 @@ class BatchSchedule:
             epoch, batch = np.divmod(step, steps_per_epoch)
             consumed = batch * self._batch_size
             counts = np.minimum(self._batch_size, sizes - consumed)
-            # Gather one slice of `_shuffled` per client, without a loop over the clients.
+            # Gather one slice of `_shuffled` per client, without a loop over the clients. For
+            # example, the starts [10, 20] and the counts [2, 3] give [10, 11, 20, 21, 22].
             source_starts = offsets + epoch * sizes + consumed
             result_starts = counts.cumsum() - counts
             positions = np.arange(counts.sum()) + (source_starts - result_starts).repeat(counts)
@@ -103,20 +108,20 @@ def current_batch(
 ) -> np.ndarray:
     """Return which of a client's `size` samples it trains on, if it mixes after every mini-batch.
 
-    The batches continue through an epoch, which is followed by one in a new order. `orders` caches
-    each client's current order, after the key that seeded it.
+    The batches continue through an epoch, which is followed by one in a new order. The cache
+    `orders` maps each client to (the key of its current epoch, its sample order in that epoch).
     """
     batch_size = run.local.batch_size
     steps_per_epoch = max(1, math.ceil(size / batch_size))
     # `_position.batch` is the number of the mini-batch within the round, from 1.
-    epoch, index = divmod(step._position.batch - 1, steps_per_epoch)
-    # One number identifies the round and the epoch.
-    key = seed_round(step.round, epoch)
-    if client not in orders or orders[client][0] != key:
-        rng = seeds.stream(run.seed, "batches", key, client)
-        orders[client] = key, rng.permutation(size)
+    epoch, batch = divmod(step._position.batch - 1, steps_per_epoch)
+    epoch_key = seed_round(step.round, epoch)  # One number identifies the round and the epoch.
+    starts_new_epoch = client not in orders or orders[client][0] != epoch_key
+    if starts_new_epoch:
+        rng = seeds.stream(run.seed, "batches", epoch_key, client)
+        orders[client] = epoch_key, rng.permutation(size)
     _, order = orders[client]
-    return order[index * batch_size : (index + 1) * batch_size]
+    return order[batch * batch_size : (batch + 1) * batch_size]
 
 
 def client_streams(
@@ -128,12 +133,15 @@ def client_streams(
     the last word of the key, so NumPy hashes the common prefix once, and only the remaining steps
     of its algorithm are repeated here, for all clients at once.
     """
+    # A SeedSequence mixes the 32-bit words of its seed and key into a pool of four words, and then
+    # hashes that pool into the generator's state.
     prefix = np.random.SeedSequence(seed, spawn_key=(seeds.PURPOSES.index(purpose), round))
     # NumPy pads the seed to the size of its pool. The purpose and the round add one word each.
     seed_words = math.ceil(int(seed).bit_length() / 32)
     prefix_words = max(_POOL_WORDS, seed_words) + 2
 
-    # Mix the client ID into each word of the pool, as `SeedSequence.mix_entropy` does.
+    # Mix the client ID into each word of the pool, as `SeedSequence.mix_entropy` does. By then, it
+    # has computed four hashes per word of the prefix. The arrays have the shape (clients, 4).
     ids = np.asarray(clients, dtype=np.uint32)[:, None].repeat(_POOL_WORDS, axis=1)
     hashed_ids = _hash(ids, *_INPUT_HASH, skip=_POOL_WORDS * prefix_words)
     pool: np.ndarray = _MIX_LEFT * prefix.pool - _MIX_RIGHT * hashed_ids
@@ -141,7 +149,7 @@ def client_streams(
 
     # PCG64 asks for four 64-bit words, for which `generate_state` goes through the pool twice.
     words = _hash(np.tile(pool, 2), *_OUTPUT_HASH, skip=0)
-    states = words.astype("<u4").view("<u8").astype(np.uint64)
+    states = words.astype("<u4").view("<u8").astype(np.uint64)  # Join pairs of 32-bit words.
     for state in states:
         sequence: Any = _PrecomputedSeed(state)
         yield np.random.Generator(np.random.PCG64(sequence))

@@ -1,10 +1,11 @@
 """Simulate the order and timing of model exchanges in asynchronous gossip (AD-PSGD).
 
 The clock only plans. A round consists of as many exchanges as there are clients, and `_plan`
-returns them as a `Step`, which the engine then executes in waves: batches of exchanges that do not
+returns them as a `Step`, which the engine then executes in waves: groups of exchanges that do not
 depend on each other. A client has two events in the queue of the base class: COMPUTED when it has
-trained, and ARRIVED when its exchange has ended. `fleet` holds the clients' simulated devices, and
-`timeline` logs their activities for figures.
+trained, and ARRIVED when its exchange has ended. `_push` queues an event, and `_pop` advances `now`
+to the earliest one. `fleet` holds the clients' simulated devices, and `timeline` logs their
+activities for figures.
 """
 
 from __future__ import annotations
@@ -65,25 +66,29 @@ class AsyncGossipClock(EventClock):
     def _train(self, client: int) -> None:
         """Schedule the end of a client's next local update, unless it is never online."""
         if (start := self.fleet.next_online(client, self.now)) < math.inf:
-            computed = start + self._start_update(client, self.processed[client])
+            training_seconds = self._start_update(client, self.processed[client])
+            end = start + training_seconds
             if self.fleet.samples[client]:
-                self.timeline.add(client, COMPUTING, start, computed)
-            self._push(computed, COMPUTED, client)
+                self.timeline.add(client, COMPUTING, start, end)
+            self._push(end, COMPUTED, client)
 
     def _plan(self, round: int) -> Step:
+        """Handle events until the round has enough exchanges, and return its plan."""
         matrix = gossip_matrix(self.run, np.ones(self.clients, bool), round)
         meetings: list[Meeting] = []
         while len(meetings) < self.clients:
             kind, client, details = self._pop()
             if kind == COMPUTED:
                 self._contact(client, matrix)
-            else:
-                meetings.append(Meeting(client, *details))
+            else:  # ARRIVED
+                partners, weights = details
+                meetings.append(Meeting(client, partners, weights))
                 self._train(client)
         # The result column "rho" describes a round's mixing matrix, which these exchanges lack.
         self.columns = {"rho": None, "active_clients": len(meetings)}
-        batches = self._independent(meetings)
-        waves = [self._wave(round, index, batch) for index, batch in enumerate(batches)]
+        groups = self._independent(meetings)
+        waves = [self._wave(round, index, group) for index, group in enumerate(groups)]
+        # The round's own step sums up all exchanges, and its waves perform them.
         return self._step(round, 0, meetings).replace(waves=waves)
 
     def _contact(self, client: int, matrix: Any) -> None:
@@ -103,11 +108,13 @@ class AsyncGossipClock(EventClock):
         if self.in_pairs and weights:
             chosen = list(weights)[self.rng.integers(len(weights))]
             weights = {chosen: 0.5}  # Both get the mean of the two models.
-        received = self._transfer(client, upload=False, messages=len(weights))
+
+        # The exchange ends when its slowest transfer does, plus the latencies of both devices.
+        download_end = self._transfer(client, upload=False, messages=len(weights))
         end = self.now
         for other in weights:
-            ends = [received, self._transfer(other, upload=True)]
-            if self.in_pairs:
+            ends = [download_end, self._transfer(other, upload=True)]
+            if self.in_pairs:  # The client also sends its model to the partner.
                 ends += [self._transfer(client, upload=True), self._transfer(other, upload=False)]
             end = max(end, max(ends) + fleet.device(client).latency + fleet.device(other).latency)
         self.timeline.add(client, SENDING if self.in_pairs else RECEIVING, self.now, end)
@@ -123,26 +130,27 @@ class AsyncGossipClock(EventClock):
         return float(free[client])
 
     def _independent(self, meetings: list[Meeting]) -> list[list[Meeting]]:
-        """Group gossip exchanges into consecutive batches that can each run in parallel.
+        """Group gossip exchanges into consecutive waves that can each run in parallel.
 
         If one exchange changes a model that another uses, the later exchange goes into a later
-        batch.
+        wave.
         """
         waves: list[list[Meeting]] = []
-        # For each client, the number of waves up to the last that writes or reads its model.
-        written = [0] * self.clients
-        read = [0] * self.clients
+        # For each client, the index of the first wave after the last write or read of its model.
+        after_write = [0] * self.clients
+        after_read = [0] * self.clients
         for meeting in meetings:
             inputs = [meeting.client, *meeting.partners]
-            outputs = inputs if self.in_pairs else inputs[:1]
-            index = max(*(written[u] for u in inputs), *(read[u] for u in outputs))
+            outputs = inputs if self.in_pairs else [meeting.client]
+            # The exchange must follow all writes of its inputs, and all reads of its outputs.
+            index = max(*(after_write[u] for u in inputs), *(after_read[u] for u in outputs))
             if index == len(waves):
                 waves.append([])
             waves[index].append(meeting)
             for client in inputs:
-                read[client] = max(read[client], index + 1)
+                after_read[client] = max(after_read[client], index + 1)
             for client in outputs:
-                written[client] = index + 1
+                after_write[client] = index + 1
         return waves
 
     def _step(self, round: int, index: int, meetings: list[Meeting]) -> Step:
@@ -155,7 +163,7 @@ class AsyncGossipClock(EventClock):
         return step.replace(messages=count_clients(self.clients, senders))
 
     def _wave(self, round: int, index: int, meetings: list[Meeting]) -> GossipWave:
-        """Return a batch of exchanges with the mixing matrix that performs all of them."""
+        """Return a wave of exchanges with the mixing matrix that performs all of them."""
         from scipy.sparse import csr_array, diags_array
 
         links = [
@@ -171,4 +179,5 @@ class AsyncGossipClock(EventClock):
         # A client's own model gets the weight that its partners leave.
         weights = Mixing.of(others + diags_array(1 - others.sum(axis=1)))
         step = self._step(round, index, meetings).replace(weights=weights)
-        return GossipWave(step, np.union1d(step.cohort.ids, receivers))
+        # The clients that have trained (`step.cohort`) aggregate even if they found no partner.
+        return GossipWave(step, receivers=np.union1d(step.cohort.ids, receivers))

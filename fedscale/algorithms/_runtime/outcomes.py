@@ -51,7 +51,8 @@ class Outcome:
     Attributes:
         trained: the changes of the models on which `client_update` worked.
         evaluated: the largest changes of the evaluated models.
-        discarded, kept: the rounds in which some client's training was lost, and was not.
+        discarded: the rounds in which some client's training was lost.
+        kept: the rounds in which some client's training was not lost.
     """
 
     trained: Changes = field(default_factory=dict)
@@ -92,7 +93,7 @@ class OutcomeChecker:
         self.run = run
         self.models = models
         self.seen = Outcome()
-        self._initial = [models.initial]
+        self._initial = [models.initial]  # the versions of the weights that count as untrained
         self._watched_round = 0
 
     def add_initial(self, changed: Mapping[str, Any]) -> None:
@@ -115,18 +116,7 @@ class OutcomeChecker:
         # The untrained weights are the run's initial ones (`starts[0]`), those that `initialize`
         # has set, and those of models that the hook has created.
         starts = [*map(self.models.state_dict, self._initial), *new_models]
-        key_of = {}  # from a tensor's name in `state` to its key in the run's model
-        for name, value in state.items():
-            # A wrapper prefixes the names, as in "module.fc.weight".
-            path = name.split(".")
-            suffixes = (".".join(path[index:]) for index in range(len(path)))
-            known_suffixes = (
-                suffix for suffix in suffixes if suffix in starts[0] or suffix in self.models.frozen
-            )
-            key = next(known_suffixes, name)
-            is_weight = torch.is_tensor(value) and value.is_floating_point()
-            if is_weight and key not in self.models.frozen:
-                key_of[name] = key
+        key_of = self._model_keys(state, initial=starts[0])
         distances = {
             (name, index): distance(state[name], start[key])
             for name, key in key_of.items()
@@ -134,12 +124,34 @@ class OutcomeChecker:
             if key in start and start[key].shape == state[name].shape
         }
         nearest = dict.fromkeys(key_of, np.inf)
-        for (name, _), value in to_host(distances).items():  # One wait serves all tensors.
+        # Moving all distances to the CPU at once waits for the GPU only once.
+        for (name, _), value in to_host(distances).items():
             nearest[name] = min(nearest[name], float(value))
         changes: Changes = {}
-        for name, key in key_of.items():
+        for name, key in key_of.items():  # Several names can have the same key.
             keep_largest(changes, {key: nearest[name]})
         return changes
+
+    def _model_keys(
+        self, state: Mapping[str, Any], initial: Mapping[str, Tensor]
+    ) -> dict[str, str]:
+        """Map the names of the unfrozen float tensors in `state` to their keys in the run's model.
+
+        A wrapper prefixes the names, so "module.fc.weight" maps to "fc.weight". A name that the
+        model's `initial` state dict lacks maps to itself.
+        """
+        key_of = {}
+        for name, value in state.items():
+            path = name.split(".")
+            suffixes = (".".join(path[index:]) for index in range(len(path)))
+            known_suffixes = (
+                suffix for suffix in suffixes if suffix in initial or suffix in self.models.frozen
+            )
+            key = next(known_suffixes, name)
+            is_weight = torch.is_tensor(value) and value.is_floating_point()
+            if is_weight and key not in self.models.frozen:
+                key_of[name] = key
+        return key_of
 
     def record_update(
         self,
@@ -197,7 +209,7 @@ class OutcomeChecker:
         run = self.run
         texts = []
         # A server may ignore some clients by design, but a gossip client loses its own progress.
-        lost_rounds = total.discarded - total.kept if run.regime.server else total.discarded
+        lost_rounds = (total.discarded - total.kept) if run.regime.server else total.discarded
         if lost_rounds:
             texts.append(
                 "client_update() trained weights that it neither returned nor stored, so that "
@@ -208,7 +220,8 @@ class OutcomeChecker:
             key for key in total.evaluated if key.endswith(("running_mean", "running_var"))
         ]
         weights = [key for key in total.evaluated if key not in statistics]
-        if weights and max(total.evaluated[key] for key in weights) <= ROUNDING:
+        no_weight_changed = weights and max(total.evaluated[key] for key in weights) <= ROUNDING
+        if no_weight_changed:
             return [*texts, _NOTHING_LEARNED]
         if any(key in untrained for key in statistics):
             texts.append(
@@ -217,9 +230,9 @@ class OutcomeChecker:
                 "named_parameters() lacks, or restore the client's buffers in eval_model()"
             )
         # Compression and robust aggregation rules may leave a tensor unchanged by design.
-        is_exact = not transforms(run) and not overrides_hook(run.merge, "merge")
+        is_plain_average = not transforms(run) and not overrides_hook(run.merge, "merge")
         untrained_weights = [key for key in untrained if key not in statistics]
-        if is_exact and untrained_weights:
+        if is_plain_average and untrained_weights:
             names = ", ".join(untrained_weights[:3])
             if len(untrained_weights) > 3:
                 names += ", …"
@@ -256,9 +269,11 @@ def untrained_module_warnings(client: Client, message: np.ndarray | None) -> lis
 
     Parameters from the message or the client's state, such as a teacher's, are not new.
     """
-    if not client._activity.left_out:
-        return []
     activity = client._activity
+    # `left_out` has the parameters that a loss used but `client.train` did not update, each with
+    # its version at that time.
+    if not activity.left_out:
+        return []
     encoded = [client._stored] if message is None else [client._stored, message]
     optimized = {
         id(parameter)
@@ -266,10 +281,10 @@ def untrained_module_warnings(client: Client, message: np.ndarray | None) -> lis
         for group in optimizer.param_groups
         for parameter in group["params"]
     }
-    # `left_out` has the parameters that a loss used but `client.train` did not update.
     for parameter, version in activity.left_out:
         # An update in place, as in a hand-written step, raises a tensor's version.
-        if id(parameter) in optimized or parameter._version != version:
+        was_trained_elsewhere = id(parameter) in optimized or parameter._version != version
+        if was_trained_elsewhere:
             continue
         if not any(_contains(np.asarray(row), parameter) for row in encoded):
             return [

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from typing import Any
 
+_ENOUGH_FULL_WIDTH_CLIENTS = 10
+
 
 def sampling_warnings(run: Any) -> list[str]:
     """Return the warnings that follow from what the run's algorithm declares about its weights."""
@@ -23,28 +25,37 @@ def _few_at_full_width(run: Any) -> list[str]:
     """
     algorithm = run.algorithm
     data = run.data
-    if not getattr(algorithm, "_has_nested_widths", False) or algorithm.levels == 1:
+    has_several_widths = getattr(algorithm, "_has_nested_widths", False) and algorithm.levels != 1
+    if not has_several_widths:
         return []
-    # A partition without a Dirichlet α gets a value that counts as not skewed.
-    is_skewed = data.key in ("extreme", "labels_per_client") or getattr(data, "alpha", 2) <= 1
-    widest = (data.clients + algorithm.levels - 1) // algorithm.levels  # clients at full width
-    text = (
-        f"{algorithm.as_setting}: only {widest} client(s) with skewed labels train the full width, "
-        "so the scored model may be worse than its sub-models; use more clients or fewer "
-        "algorithm.levels"
-    )
-    return [text] if is_skewed and widest < 10 else []
+    full_width_clients = (data.clients + algorithm.levels - 1) // algorithm.levels
+    if _has_skewed_labels(data) and full_width_clients < _ENOUGH_FULL_WIDTH_CLIENTS:
+        return [
+            f"{algorithm.as_setting}: only {full_width_clients} client(s) with skewed labels train "
+            "the full width, so the scored model may be worse than its sub-models; use more "
+            "clients or fewer algorithm.levels"
+        ]
+    return []
+
+
+def _has_skewed_labels(data: Any) -> bool:
+    """Return whether a partition gives each client few classes, or has a Dirichlet α ≤ 1."""
+    if data.key in ("extreme", "labels_per_client"):
+        return True
+    return hasattr(data, "alpha") and bool(data.alpha <= 1)
 
 
 def _never_sampled(run: Any) -> list[str]:
     """Return a warning if the algorithm `_has_private_weights` and a client is never sampled."""
     regime = run.regime
-    applies = getattr(run.algorithm, "_has_private_weights", False)
-    # Privacy, simulated devices and custom protocols may choose the clients in other ways.
-    has_other_sampling = regime.origin or run.privacy or run.devices
-    is_known = regime.key in ("server", "gossip") and not has_other_sampling
-    if not (applies and is_known and regime.samples_clients):
+    if not getattr(run.algorithm, "_has_private_weights", False):
         return []
+    # Privacy, simulated devices and other protocols may choose the clients in other ways.
+    if regime.origin or run.privacy or run.devices or regime.key not in ("server", "gossip"):
+        return []
+    if not regime.samples_clients:  # All clients train in every round.
+        return []
+    # Repeat the draws with which the run will choose each round's clients.
     sampled: set[int] = set()
     for round in range(1, run.rounds + 1):
         sampled.update(regime.sample_cohort(run, round).ids.tolist())

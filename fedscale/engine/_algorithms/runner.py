@@ -7,7 +7,10 @@ A hook is a method of the algorithm, such as `client_update`, and a party is the
 `Server` that it receives. A `Step` is the plan of a round, or of one of its exchanges of messages,
 and `NO_STEP` stands in for it outside training. Transforms are the privacy, compression and attack
 components that act on updates. `party._activity` records what a hook has done besides returning a
-value, such as its losses and logs.
+value, such as its losses and logs. In gossip, every client (node) also has a `Server` of its own.
+
+A party creates `model`, `state` and `client` when a hook first reads them, and caches them in
+`vars(party)`. The test `"model" in vars(server)` therefore tells whether the hook used the model.
 
 State is stored in a `Block`, a dict of arrays (entries) with one row per client. Besides the
 model's tensors, it has these entries, in which `EMPTY` stands for no value:
@@ -69,6 +72,8 @@ from fedscale.updates._transform import is_faulty, transforms
 
 RECENT_MESSAGES = 4
 """A message is compared with this many earlier ones, so that a few variants are each sent once."""
+_SERVER_ID = 0
+"""The client ID that stands for the server, for example in the seed of a hook's call."""
 
 
 @dataclass
@@ -104,7 +109,7 @@ class AlgorithmRunner:
         self.run = run
         self.algorithm = run.algorithm
         self.models = Models(context.learner, initial)
-        self.setting = Setting(
+        self.setting = Setting(  # what all clients and servers of the run share
             run=run,
             models=self.models,
             public=samples_of(public_samples(run, context.problem), context, self.models),
@@ -115,6 +120,7 @@ class AlgorithmRunner:
             context=context,
         )
         self.outcomes = OutcomeChecker(run, self.models)
+        # `self.hooks` calls the algorithm's hooks, and checks, encodes and decodes their values.
         self.hooks = HookCaller(self.setting, hooks)
         self.initial_effort = Effort()
 
@@ -134,6 +140,7 @@ class AlgorithmRunner:
         self.has_private_layers = overrides_hook(run.algorithm, "_not_downloaded") and not (
             self.has_custom_broadcast or self.protects_whole_message
         )
+        # An algorithm may declare its protocol, as in `protocol = "gossip"`.
         self.has_protocol = bool(declarations.protocol(algorithm_class))
         self.ignores_message = {
             hook: declarations.ignores_message(algorithm_class, hook)
@@ -147,7 +154,7 @@ class AlgorithmRunner:
     def check_model(self) -> None:
         """Let the algorithm reject the model, given a server that is then discarded."""
         server = self.server(NO_STEP, self.models.initial | {SERVER: EMPTY})
-        self.hooks.call("check_model", server, 0)
+        self.hooks.call("check_model", server, _SERVER_ID)
 
     def initial_state(self, block: Block) -> Block:
         """Call `initialize`, and return the entries that all clients and the server start with."""
@@ -174,7 +181,7 @@ class AlgorithmRunner:
         trainable = [key for key, value in server.model.named_parameters() if value.requires_grad]
         structure_before = advice.structure(server.model)
 
-        self.hooks.call("initialize", server, 0)
+        self.hooks.call("initialize", server, _SERVER_ID)
 
         measured = server._activity.effort
         self.initial_effort = Effort(measured.samples, measured.weights)
@@ -215,9 +222,10 @@ class AlgorithmRunner:
 
         `model` has the names of its model tensors. Of several exchanges, only one needs any.
         """
-        position = step._position
+        position = step._position  # This is number `exchange` of the round's `exchanges`.
         has_model = self.exchanges_with_model
         has_model[position.exchange] = bool(model)
+        # An update without a model is checked only once every exchange has turned out to lack one.
         if model or (len(has_model) == position.exchanges and not any(has_model.values())):
             checks.check_upload(self.run, update, model)
 
@@ -226,7 +234,8 @@ class AlgorithmRunner:
 
         It may have stored or sent a gradient (`keeps_values`), or compute one in `aggregate`.
         """
-        # `meter.passes` is the number of backward passes in this call.
+        # `meter.passes` is the number of backward passes in this call. If there were none, a custom
+        # `aggregate` may do the training instead.
         return keeps_values or (self.has_custom_aggregate and not client._activity.meter.passes)
 
     def counting_operations(self, party: Party) -> AbstractContextManager[None]:
@@ -249,12 +258,13 @@ class AlgorithmRunner:
     def record_server(self, server: Server, id: int, report: StageReport, has_state: bool) -> None:
         """Add a server's logs and costs to `report`; `has_state` if the hook stored any."""
         activity = server._activity
-        # `client` and `model` are cached properties, so `vars` shows whether the hook used them.
         used_client = "client" in vars(server)
         if activity.logs:
             report.notes.append(as_notes(activity.logged()))
 
-        if self.run.regime.server:  # The byte columns take the clients' point of view.
+        # These are the bytes that the hook has declared with `count_bytes`. The report takes the
+        # clients' point of view, so what a central server receives counts as sent.
+        if self.run.regime.server:
             report.bytes_sent += activity.received
             report.bytes_downloaded += activity.sent
         else:
@@ -263,8 +273,10 @@ class AlgorithmRunner:
 
         report.effort.add(activity.effort)
         if used_client and activity.meter.passes:
+            # A hook that does not call `client.train` may have a training loop of its own.
             report.gradient_steps += activity.train_steps or activity.gradient_steps
         if activity.losses:  # The node has called `server.client.train`.
+            # The last loss is reported, unless the node is an attacker.
             is_honest = ~is_faulty(self.run, np.array([id]))
             report.losses.append(np.array(activity.losses[-1:])[is_honest])
             self._warn_about_training(server, has_state)
@@ -287,7 +299,7 @@ class AlgorithmRunner:
         """Add the bytes and operations of a server's hook to the inputs of the simulated clock."""
         activity = server._activity
         flops = 0.0
-        if activity.operations:
+        if activity.operations:  # `counting_operations` has measured them.
             flops = activity.operations.total
         elif "client" in vars(server):
             training_flops, _ = self.context.flops_per_sample
@@ -304,7 +316,7 @@ class AlgorithmRunner:
         messages = self._create_messages(server, step, np.sort(np.concatenate(cohort)))
         with error_context(f"round {step.round}", step.cohort.ids):
             changed = self.hooks.changed_model("broadcast", server, block)
-            changed |= self.finish("broadcast", server, 0, report)
+            changed |= self.finish("broadcast", server, _SERVER_ID, report)
         if changed:
             self._refuse_if_cohort_is_secret()
 
@@ -328,6 +340,7 @@ class AlgorithmRunner:
                     continue
                 with error_context(f"round {step.round}", [client]):
                     message = self.hooks.message(server, client)
+                # Reuse a recent message with the same bytes; each is (encoded bytes, size).
                 equal = (earlier for earlier in recent if np.array_equal(earlier[0], message[0]))
                 messages[client] = next(equal, message)
                 recent = [messages[client], *recent[: RECENT_MESSAGES - 1]]
@@ -336,8 +349,9 @@ class AlgorithmRunner:
     def _refuse_if_cohort_is_secret(self) -> None:
         """Refuse a change of the server in `broadcast`, which sees the sampled clients' IDs."""
         for transform in transforms(self.run):
-            # This describes differential privacy whose noise is not added by each client alone.
-            if transform._covers_message and transform._needs_average(self.run):
+            # Privacy covers the whole message, and needs the average unless its noise is local.
+            is_central_privacy = transform._covers_message and transform._needs_average(self.run)
+            if is_central_privacy:
                 raise self.hooks.error(
                     "broadcast",
                     "the server changed, which could reveal the sampled clients that "
@@ -359,11 +373,11 @@ class AlgorithmRunner:
         `encoded` is the message of a custom `broadcast`; otherwise, the message has `weights`.
         """
         if encoded is None:
-            state = weights
+            delivered = weights
             if not self.ignores_message[hook]:  # The hook may change these tensors in place.
-                state = {key: value.clone() for key, value in weights.items()}
-            message = {"model": self.models.with_frozen(state)}
-        else:
+                delivered = {key: value.clone() for key, value in weights.items()}
+            message = {"model": self.models.with_frozen(delivered)}
+        else:  # The client starts from the "model" of the message instead of from `weights`.
             message = self.hooks.decode(encoded)
             received = self.hooks.weights("broadcast", message, {})
             weights = {key: value.clone() for key, value in received.items()}
@@ -371,6 +385,7 @@ class AlgorithmRunner:
                 weights = self.hooks.decode(block.get(WEIGHTS, EMPTY)) | weights
 
         client = Client(self.setting, step, id, hook, state=block[CLIENT], weights=weights.copy)
+        # With this copy, the client can tell which tensors a subclass replaces in the message.
         vars(client)["_delivered"] = dict(message.get("model", {}))
         if hook == "client_update" and OPTIMIZERS in block:
             moments = self.hooks.decode(block[OPTIMIZERS])
@@ -390,6 +405,7 @@ class AlgorithmRunner:
         self, round: int, read: Callable[[int], Block]
     ) -> Callable[[int], tuple[nn.Module, Activity]]:
         """Return a function from a client ID to its `eval_model` and what else that hook did."""
+        # `read` returns the stored state of the client with a given ID.
         step = self.evaluation_step(round)
         server: Server | None = None
 
@@ -410,7 +426,7 @@ class AlgorithmRunner:
                 client, message, _ = self.client(
                     step, client_id, "eval_model", block=block, weights=weights, encoded=encoded
                 )
-                client._activity.is_watched = True
+                client._activity.is_watched = True  # This enables the more expensive checks.
                 module = self.hooks.call("eval_model", client, client_id, message)
                 return module, client._activity
 

@@ -48,7 +48,10 @@ class CheckedUpdate:
 def check_update(
     runner: AlgorithmRunner, client: Client, update: Mapping[Any, Any], like: Mapping[str, Tensor]
 ) -> CheckedUpdate:
-    """Check the result of `client_update`; see `Models.checked` for `like`.
+    """Check the result of `client_update`, and separate its model from its other items.
+
+    The model's tensors must have the shapes of the run's initial model, except that `like` has the
+    current shapes of tensors that change in size, such as a set of prompts.
 
     Raises:
         ConfigError: the update has a mistake.
@@ -58,6 +61,8 @@ def check_update(
     if isinstance(update, To):
         text = 'the hook returned an fs.To; make it an item, as in {"name": fs.To(...)}'
         raise hooks.error("client_update", text)
+
+    # `addressed` has the `fs.To` items, as {key: {receiver: value}}.
     addressed = {
         key: _checked_entries(runner, client, key, item)
         for key, item in update.items()
@@ -66,6 +71,7 @@ def check_update(
     model = update.get("model", {})
     if "model" in addressed:  # All receivers get the same model.
         model = next(iter(addressed["model"].values()))
+    # `hooks.weights` checks the model's names and shapes, and makes sparse tensors dense.
     checked = CheckedUpdate(hooks.weights("client_update", {"model": model}, like))
 
     others = {key: value for key, value in update.items() if key != "model"}
@@ -76,11 +82,13 @@ def check_update(
             'aggregated; return {"model": model.state_dict()}, or define aggregate()',
         )
     if runner.has_transforms:
-        names = list(runner.models.factory.to_entries(checked.model))
-        runner.check_transforms(client._step, update, names)
+        engine_names = list(runner.models.factory.to_entries(checked.model))
+        runner.check_transforms(client._step, update, engine_names)
 
-    # The items are left out only if the tensors of the model describe the whole update.
-    if others or addressed or (runner.has_custom_aggregate and frozen) or not update:
+    # Pack whatever the model's tensors cannot express: other items, receivers, the names of frozen
+    # weights, or that the update is empty.
+    needs_frozen_names = runner.has_custom_aggregate and frozen
+    if others or addressed or needs_frozen_names or not update:
         items = {key: addressed.get(key, value) for key, value in others.items()}
         if "model" in update:  # The frozen weights that it names are restored for `aggregate`.
             items["model"] = {key: None for key in model if key in frozen}
@@ -91,7 +99,8 @@ def check_update(
     if addressed:  # The addressed items are counted per receiver, in `links`.
         common = {key: value for key, value in others.items() if key not in addressed}
         checked.extra_bytes = hooks.pack("client_update", common, "update").size
-        checked.links = _links(runner, client, addressed, reaches_all=len(update) > len(addressed))
+        has_item_for_all = len(update) > len(addressed)
+        checked.links = _links(runner, client, addressed, reaches_all=has_item_for_all)
     _count_sparse(runner, checked, model)
     return checked
 
@@ -104,8 +113,11 @@ def _count_sparse(runner: AlgorithmRunner, update: CheckedUpdate, model: Mapping
         for value in model.values()
         if getattr(value, "layout", torch.strided) != torch.strided
     ]
-    if not sparse or run.compression or run.privacy or run.transform:
+    if not sparse:
         return
+    if run.compression or run.privacy or run.transform:
+        return
+    # The model counts at its dense size, so the saving is subtracted from the extra bytes.
     dense_bytes = FLOAT32_BYTES * sum(value.numel() for value in sparse)
     sparse_bytes = runner.hooks.pack("client_update", sparse, 'update["model"]').size
     if update.links is None:
@@ -122,7 +134,9 @@ def _checked_entries(runner: AlgorithmRunner, client: Client, key: Any, item: To
     }
     if problem := _addressing_problem(runner, client, key, entries):
         raise runner.hooks.error("client_update", problem)
-    if key == "model" and not entries:  # The sender keeps the model that it has trained.
+    if key == "model" and not entries:
+        # A sender without receivers still keeps the model that it has trained. `_value` is the
+        # state dict of `fs.To.fromkeys([], state)`, and otherwise None.
         entries[client.id] = item._value or client.model.state_dict()
     return entries
 
@@ -131,7 +145,7 @@ def _addressing_problem(
     runner: AlgorithmRunner, client: Client, key: Any, entries: dict[int, Any]
 ) -> str:
     """Return why the entries of an `fs.To` cannot be delivered, or ""."""
-    if obstacle := features.obstacle(runner.run, features.TO):
+    if obstacle := features.obstacle(runner.run, features.TO):  # The run's settings forbid `fs.To`.
         return obstacle
     if not runner.has_custom_aggregate:
         return "fs.To needs a custom aggregate(), which may call super()"
@@ -168,7 +182,10 @@ def _is_one_model(states: list[Any]) -> bool:
 def _links(
     runner: AlgorithmRunner, client: Client, addressed: dict[Any, dict[int, Any]], reaches_all: bool
 ) -> Links:
-    """Return what each receiver of an update with `fs.To` items gets."""
+    """Return what each receiver of an update with `fs.To` items gets.
+
+    `reaches_all` means that the update also has an ordinary item, which every neighbour gets.
+    """
     receivers = client._step.mixing._receivers_of(client.id).tolist()
     if not reaches_all:
         receivers = [
@@ -181,7 +198,7 @@ def _links(
     for receiver in receivers:
         values = [entries.get(receiver) for entries in other_items]
         sizes.append(runner.hooks.pack("client_update", values, "update").size)
-    model_receivers = addressed.get("model", receivers)
+    model_receivers = addressed.get("model", receivers)  # An ordinary "model" goes to all of them.
     return Links(
         receivers=np.array(receivers, int),
         has_model=np.array([receiver in model_receivers for receiver in receivers], bool),
@@ -235,10 +252,13 @@ def replaces_weights(
     """
     # `rho` is the result column that describes how fast the graph's weights mix. It is left
     # empty if nodes use other weights.
-    if runner.run.regime.server or not runner.has_protocol:
+    if runner.run.regime.server:  # There is no graph.
+        return False
+    if not runner.has_protocol:
         return False
     if applied:
         return any(weights != given for weights in applied)
-    # A hook that mixes by itself can use the graph's weights only through `update.weight`.
+    # A hook that mixes by itself can use the graph's weights only through `update.weight`, so look
+    # for that name among those to which the algorithm's code refers.
     algorithm_class: type = type(runner.algorithm)
     return "weight" not in declarations.names(algorithm_class)
