@@ -36,6 +36,7 @@ class Entry(NamedTuple):
 
 def indexed() -> dict[str, Entry]:
     """Return all methods' entries without importing their files, unless the index lacks one."""
+    # `INDEX` stores the fields of each method's `Entry` as a tuple.
     return {name: Entry(*INDEX[name]) if name in INDEX else Entry.of(name) for name in METHODS}
 
 
@@ -49,7 +50,7 @@ def by_mechanism(entries: Mapping[str, Entry]) -> dict[str, list[str]]:
 
 def server_use(name: str) -> str:
     """Return "required", "none", or "optional" if the method also accepts `regime.name=gossip`."""
-    regime = preset(name).regime
+    regime = preset(name).regime  # `preset` returns the run configuration of a method.
     # TT-HF gossips within clusters, but a server averages the clusters.
     has_server = regime.server or regime.key == "tthf"
     if METHODS[name].sends == "nothing" or not has_server:
@@ -58,6 +59,7 @@ def server_use(name: str) -> str:
         preset(name, overrides={"regime.name": "gossip"})
     except ConfigError:
         return "required"
+    # Gossip can replace only the plain server, and not a special protocol such as TT-HF's.
     return "optional" if regime.key == "server" else "required"
 
 
@@ -78,15 +80,25 @@ def describe(name: str) -> str:
     lines = [f"{name}: {method.summary}"]
     lines += [f"{title}: {text}" for title, text in details.items() if text]
 
+    # The method names the slots, and its run has their components with the final settings.
     slots = [slot for slot, part in method.parts.items() if isinstance(part, Part)]
     parts = [getattr(run, slot) for slot in slots if getattr(run, slot)]
-    # Algorithms and local updates come first; the server and the mean are common to most methods.
-    parts.sort(key=lambda part: (part.slot != "algorithm", part.slot != "local"))
-    for part in parts:
-        cls = type(part)
-        lines += ["", f"{part.as_setting}  ({inspect.getsourcefile(cls)})"]
-        for key in cls.model_fields:
-            if key not in part.derived:  # Derived settings are computed, not set by users.
-                setting = f"{part.slot}.{key}={_format(getattr(part, key))}"
-                lines.append(f"  {setting:<32}  {_description(cls, key)}")
+    for part in sorted(parts, key=_display_rank):
+        lines += ["", *_describe_component(part)]
     return "\n".join([*lines, "", f"For all settings: fedscale run {name} --dry-run"])
+
+
+def _display_rank(part: Part) -> int:
+    """Put the algorithm and the local update first, since most methods share the other parts."""
+    return {"algorithm": 0, "local": 1}.get(part.slot, 2)
+
+
+def _describe_component(part: Part) -> list[str]:
+    """Return a heading with a component's source file, and one line for each of its settings."""
+    cls = type(part)
+    lines = [f"{part.as_setting}  ({inspect.getsourcefile(cls)})"]
+    for key in cls.model_fields:
+        if key not in part.derived:  # Derived settings are computed, not set by users.
+            setting = f"{part.slot}.{key}={_format(getattr(part, key))}"
+            lines.append(f"  {setting:<32}  {_description(cls, key)}")
+    return lines

@@ -56,6 +56,7 @@ class Sums(Head):
             return Payload()
         statistics = clients.payload.inside(STATS)
         population = len(clients.client_stats["samples"])
+        # Client c has the same statistics as the client in row `distinct_rows[solution_index[c]]`.
         distinct_rows, solution_index = find_distinct_models(statistics)
         totals = (statistics.at(row) * population for row in distinct_rows)
         solved = [self.solve(_denoise(sums) if clients.run.privacy else sums) for sums in totals]
@@ -81,9 +82,9 @@ class Sums(Head):
         """
         if "head.weight" not in average:
             return {}
-        exact, heads = (
-            np.asarray(params["head.weight"], dtype=np.float64) for params in (average, deployed)
-        )
+        # `average` has the head of the averaged model, and `deployed` the head of each client.
+        exact = np.asarray(average["head.weight"], dtype=np.float64)
+        heads = np.asarray(deployed["head.weight"], dtype=np.float64)
         exact_norm = np.linalg.norm(exact)
         gaps = np.linalg.norm((heads - exact).reshape(len(heads), -1), axis=1)
         return {"head_error": float(gaps.mean() / exact_norm)} if exact_norm else {}
@@ -98,7 +99,9 @@ def _denoise(sums: Payload) -> Payload:
     from fedscale.local.statistics import pack_symmetric, unpack_symmetric
 
     values, vectors = torch.linalg.eigh(unpack_symmetric(sums["gram"]))
-    return sums | {"gram": pack_symmetric(vectors * values.clamp(min=-values[0]) @ vectors.T)}
+    noise_level = -values[0]  # The eigenvalues ascend.
+    raised_values = values.clamp(min=noise_level)
+    return sums | {"gram": pack_symmetric((vectors * raised_values) @ vectors.T)}
 
 
 class Ridge(Sums):

@@ -1,9 +1,8 @@
 """Read the weights from which a run starts: those of a sweep's completed runs, or a model file.
 
 This implements the settings `warm_start.path` and `warm_start.run`. A `Block` is a dictionary of
-arrays with a leading client axis. A `PopulationPayload` is such a mapping for all clients of a run;
-its `shared` has a common value of each tensor, and `store.private` has the tensors for which some
-clients have their own.
+arrays with a leading client axis, and a `PopulationPayload` is such a mapping for all clients of a
+run. `read` returns one `SavedWeights` per seed, and `current_digest` hashes them.
 """
 
 from __future__ import annotations
@@ -88,6 +87,7 @@ def read(path: str, selected: str) -> tuple[SavedWeights, ...]:
 
 
 def _read_run(folder: str, run_id: str, config: str) -> SavedWeights:
+    """Read the checkpoint of a sweep's run, whose settings `config` holds as JSON."""
     saved = checkpoint.read(folder, run_id)
     if saved is None:
         raise StoreError(
@@ -95,7 +95,8 @@ def _read_run(folder: str, run_id: str, config: str) -> SavedWeights:
         )
     payload = PopulationPayload.of(saved.result().payload)
     models = {name: payload[name] for name in payload if is_model_entry(name)}
-    # State counts as empty if it is zero for all clients.
+    # State counts as empty if it is zero for all clients. `shared` has a common value of each
+    # tensor, and `store.private` has the tensors for which some clients have their own.
     other_state = tuple(
         name
         for name, value in payload.shared.items()
@@ -105,6 +106,7 @@ def _read_run(folder: str, run_id: str, config: str) -> SavedWeights:
 
 
 def _read_file(path: str) -> SavedWeights:
+    """Read a file that `--save-model` has written."""
     content = files.get(*files.locate(path))
     if content is None:
         raise StoreError("this file does not exist; create it with --save-model")
@@ -131,12 +133,16 @@ def _to_saved_weights(
     samples: Mapping[str, Any],
     other_state: tuple[str, ...] = (),
 ) -> SavedWeights:
+    """Bundle a run's models with its settings; `samples` describes its training data."""
     if not models:
         raise StoreError("the saved run trained no weights; choose a run of another method")
-    store = PopulationPayload.of(models).store  # It finds the tensors that all clients share.
+    # Reading the models back from a store reduces each tensor that all clients share to one row.
+    store = PopulationPayload.of(models).store
     compact = store.read(np.arange(len(store.clients)))
+    # Add the settings that an earlier release lacked, and flatten all of them to dotted keys.
     settings = dict(leaves(fill_added_settings(config)))
-    return SavedWeights(compact, settings, tuple(samples.get("names", ())), other_state)
+    class_names = tuple(samples.get("names", ()))
+    return SavedWeights(compact, settings, class_names, other_state)
 
 
 def digest(saved: Sequence[SavedWeights]) -> str:

@@ -48,7 +48,7 @@ ROW_KEYS = {
     table: [column.name for column in schema if column.type == INT and not column.nullable]
     for table, schema in SCHEMAS.items()
 }
-"""Table → the columns that identify a row within one run."""
+"""Table → the columns that identify a row within one run, which are its required `INT` columns."""
 
 STATUSES = ("running", "completed", "diverged", "failed", "pruned")
 
@@ -65,6 +65,7 @@ def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
         ValueError: A field is missing, unknown or of the wrong type.
     """
     schema = SCHEMAS[table]
+    # Fill in None for the optional columns and the custom metrics that a row omits.
     if defaults := {column.name: None for column in COLUMNS[table] if column.optional}:
         rows = [{**defaults, **row} for row in rows]
     if "round" in ROW_KEYS[table]:  # `rounds` and `clients` accept custom metrics.
@@ -73,6 +74,22 @@ def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
         for name in extra:
             schema = schema.append(pa.field(name, FLOAT))
         rows = [{**extra, **row} for row in rows]
+
+    _check_field_names(table, rows, schema)
+    columns = [[_checked_value(table, field, row[field.name]) for row in rows] for field in schema]
+    try:
+        return pa.table(
+            [pa.array(c, f.type) for c, f in zip(columns, schema, strict=True)], schema=schema
+        )
+    except (pa.ArrowException, OverflowError) as error:
+        raise ValueError(
+            f"the rows cannot be saved in the {table} result table ({one_line(error)}); check that "
+            "their values fit the column types"
+        ) from None
+
+
+def _check_field_names(table: str, rows: Sequence[Mapping[str, Any]], schema: pa.Schema) -> None:
+    """Raise a ValueError unless every row has exactly the fields of `schema`."""
     names = dict.fromkeys(schema.names)
     for row in rows:
         if missing := [name for name in names if name not in row]:
@@ -85,16 +102,6 @@ def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
                 f"{table}: a row has the unknown field {', '.join(map(str, unknown))}; "
                 "remove the field, which is not a column of this result table"
             )
-    columns = [[_checked_value(table, field, row[field.name]) for row in rows] for field in schema]
-    try:
-        return pa.table(
-            [pa.array(c, f.type) for c, f in zip(columns, schema, strict=True)], schema=schema
-        )
-    except (pa.ArrowException, OverflowError) as error:
-        raise ValueError(
-            f"the rows cannot be saved in the {table} result table ({one_line(error)}); check that "
-            "their values fit the column types"
-        ) from None
 
 
 def run_table(record: Mapping[str, Any]) -> pa.Table:
@@ -110,6 +117,7 @@ def run_table(record: Mapping[str, Any]) -> pa.Table:
             f"{', '.join(STATUSES)}"
         )
     built_in = SCHEMAS["runs"].names
+    # No setting may share its name with a column of another result table.
     reserved = {
         name for schema in SCHEMAS.values() for name in schema.names if name not in built_in
     }
@@ -121,7 +129,7 @@ def run_table(record: Mapping[str, Any]) -> pa.Table:
                 f"{key}={value!r}: this setting cannot be saved because a result column has the "
                 "same name; rename the setting"
             )
-        if key not in built_in:
+        if key not in built_in:  # Otherwise, the table already has this column.
             column_type = _leaf_type(key, value)
             columns[pa.field(key, column_type)] = pa.array([value], column_type)
     return pa.table(list(columns.values()), schema=pa.schema(columns.keys()))
@@ -173,20 +181,24 @@ def check_names(sweep: str, run_id: str) -> None:
 
 def _checked_value(table: str, field: pa.Field, value: Any) -> Any:
     """Return a value for a column, with NaN as None; raise a ValueError if its type is wrong."""
-    expected_type: type = str
     if value is not None and pa.types.is_list(field.type):
+        # Each element is checked like a required column of the same name.
         item = field.type.value_field.with_name(field.name).with_nullable(nullable=False)
         return [_checked_value(table, item, element) for element in value]
     if pa.types.is_boolean(field.type) and isinstance(value, bool | np.bool_):
         return bool(value)
+
+    expected_type: type = str
     if pa.types.is_floating(field.type):
         expected_type = numbers.Real
     elif pa.types.is_integer(field.type):
         expected_type = numbers.Integral
-    if expected_type is numbers.Real and isinstance(value, expected_type) and value != value:
+    is_nan = expected_type is numbers.Real and isinstance(value, expected_type) and value != value
+    if is_nan:
         value = None
     if value is None and field.nullable:
         return None
+    # Python counts a bool as an integer, but only a boolean column accepts one.
     if not isinstance(value, expected_type) or isinstance(value, bool):
         raise ValueError(
             f"{table}.{field.name}={value!r}: expected {field.type} "

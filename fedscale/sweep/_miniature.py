@@ -1,10 +1,10 @@
 """Time the rounds of a run with few clients, few samples per client and a small test set.
 
-The data shrinks, and not `local.steps`, because a custom training loop need not read that setting.
-
 The timings of such a miniature are extrapolated to estimate a sweep's duration. A `problem` is the
 loaded dataset with any pretrained weights, the regime is the communication protocol, and the cohort
 is the set of clients that train in a round. The orchestrator executes a run round by round.
+
+The data shrinks, and not `local.steps`, because a custom training loop need not read that setting.
 """
 
 from __future__ import annotations
@@ -80,17 +80,21 @@ class Miniature:
 
     def __init__(self, run: RunConfig, problem: problems.Problem) -> None:
         self.problem = problem
-        num_evaluated = len(problems.evaluated_clients(run))
-        num_sampled = num_evaluated
-        if limit := _evaluated_models(run):
-            num_sampled = min(num_evaluated, limit)
+        real_evaluated = len(problems.evaluated_clients(run))
+        limit = _max_evaluated_clients(run)
+        miniature_evaluated = real_evaluated if limit is None else min(real_evaluated, limit)
         # The average model is evaluated too.
-        self.evaluation_factor = (num_evaluated + 1) / (num_sampled + 1)
+        self.evaluation_factor = (real_evaluated + 1) / (miniature_evaluated + 1)
 
         # The miniature runs in this process and evaluates after every round, on its whole test set.
         layout = {"workers": 0, "clients_per_worker": "auto", "cpus_per_worker": run.cpus}
-        evaluation = {"eval_every": 1, "data.eval_size": 0, "data.eval_clients": num_sampled}
-        self.run = run.replace(layout | evaluation, [])  # The list absorbs inapplicable keys.
+        evaluation = {
+            "eval_every": 1,
+            "data.eval_size": 0,
+            "data.eval_clients": miniature_evaluated,
+        }
+        inapplicable: list[str] = []  # `replace` lists such keys here instead of raising an error.
+        self.run = run.replace(layout | evaluation, inapplicable)
         partition = problems.partition_data(self.run, problem.dataset)[0]
         self.sizes = partition.sizes
         self.full = Size(
@@ -117,7 +121,8 @@ class Miniature:
         problem = replace(self.problem, dataset=dataset)
 
         started = time.perf_counter()
-        pool = pools.InlinePool(run.cpus, self.device)  # A worker keeps its first test set.
+        # Each size needs a new worker, because a worker keeps its first test set.
+        pool = pools.InlinePool(run.cpus, self.device)
         try:
             pool.workers[0].reuse_learner(run, self.learner)
             orchestrator = _Resized(
@@ -156,30 +161,34 @@ class Miniature:
         end = time.perf_counter() + REPEAT_SECONDS
         while not orchestrator.done and (not rounds or time.perf_counter() < end):
             started = time.perf_counter()
-            # Each finished round has one row, so the next round's rows start at this index.
-            first_row = orchestrator.committed
-            evaluation = orchestrator.advance()["measure_seconds"] or 0.0
+            first_row = orchestrator.committed  # the number of result rows so far
+            result = orchestrator.advance()  # This executes and evaluates one round.
+            evaluation = result["measure_seconds"] or 0.0
             total = max(0.0, time.perf_counter() - started - evaluation)
-            # In protocols whose `rounds` counts cycles, one of them has several rows.
+            # `advance` adds one row, or several in a protocol whose `rounds` counts cycles.
             rows = orchestrator.tables["rounds"][first_row:]
             training = min(sum(row["train_seconds"] for row in rows), total)
             # Only whether the result is 0 matters here, so any client size will do.
-            if self.mini_batches(largest=1):
+            mixes_every_batch = bool(self.mini_batches(largest=1))
+            if mixes_every_batch:
                 training = total  # Mixing after every mini-batch also grows with the samples.
             rounds.append(_RoundSeconds(training, total - training, evaluation))
         return rounds
 
 
-def _evaluated_models(run: RunConfig) -> int:
-    """Return how many clients a miniature evaluates; 0 if their number adds no passes."""
+def _max_evaluated_clients(run: RunConfig) -> int | None:
+    """Return how many clients a miniature evaluates at most.
+
+    There is no limit (None) if more clients need no further passes over the test samples.
+    """
     if run.algorithm is not None and run.algorithm._evaluates_separately:
         return EVALUATED_CLIENTS
     if run.data.client_splits.local_test:  # The local test sets shrink with the global one.
-        return 0
+        return None
     if not run.regime._shares_one_model():
         return EVALUATED_CLIENTS
     # Clients that have not trained yet have equal models, which would be evaluated only once.
-    return 1 if run.personalized else 0
+    return 1 if run.personalized else None
 
 
 class _Resized(RoundOrchestrator):
@@ -198,6 +207,7 @@ class _Resized(RoundOrchestrator):
         super().__init__(run, problem, problem.dataset, pool)
 
     def _partition(self, dataset: Dataset) -> None:
+        """Partition the data as the real run does, and then resize every client's part."""
         super()._partition(dataset)
         run = self.config
         parts = self.parts

@@ -31,13 +31,14 @@ def check_supports_prompts(module: Any, name: str) -> None:
     Raises:
         UnknownModelError: the model is unsupported; the message lists the alternatives.
     """
-    if isinstance(module, BundledViT):
+    if isinstance(module, BundledViT):  # fedscale's own ViT class, which needs no timm
         return
     from fedscale.models.prompted import general, timm
 
+    if isinstance(module, general.TRANSFORMERS):  # The general implementation supports these.
+        return
     try:
-        if not isinstance(module, general.TRANSFORMERS):
-            timm.check_supported(module)
+        timm.check_supported(module)  # Any other model must suit the optimized implementation.
     except UnsupportedLayerError:
         raise UnknownModelError(
             f"backbone.name={name}: prompt tuning needs a transformer with global attention "

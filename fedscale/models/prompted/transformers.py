@@ -1,7 +1,7 @@
 """Loads vision transformers saved by the `transformers` library as equivalent timm models.
 
 `describe_model` derives timm's constructor arguments from a repository's config.json, and
-`from_transformers` renames the saved weights. `kind` is always the config's `model_type`.
+`from_transformers` renames the saved weights. The variable `kind` is the config's `model_type`.
 """
 
 from __future__ import annotations
@@ -19,17 +19,21 @@ from fedscale.models.specs import HALF, Channels, ModelSpec, VisionModelSpec, pa
 if TYPE_CHECKING:
     from torch import Tensor
 
+_MeanAndStd = tuple[Channels, Channels]
+"""The per-channel mean and standard deviation with which images are normalized."""
+
 VISION_MODEL_TYPES = ("vit", "deit", "dinov2", "dinov2_with_registers", "clip", "clip_vision_model")
 """The values of `model_type` that can be converted to timm's `VisionTransformer`."""
-IMAGENET: tuple[Channels, Channels] = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
+IMAGENET: _MeanAndStd = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 """ImageNet's per-channel mean and standard deviation."""
-CLIP_NORMALIZATION: tuple[Channels, Channels] = (
+CLIP_NORMALIZATION: _MeanAndStd = (
     (0.48145466, 0.4578275, 0.40821073),
     (0.26862954, 0.26130258, 0.27577711),
 )
 """The default mean and standard deviation of `transformers.CLIPImageProcessor`."""
 
-# Each rule is (pattern for the start of a `transformers` name, timm's name for that part).
+# Each rule is (pattern for the start of a `transformers` name, timm's name for that part). A field
+# such as {block} is replaced by the pattern's group of that name.
 TENSOR_RENAMES = (
     (r"embeddings\.(cls_token|class_embedding)", "cls_token"),
     (r"embeddings\.(register_tokens|distillation_token)", "reg_token"),
@@ -89,9 +93,7 @@ def describe_model(name: str, repo: str, config: Mapping[str, Any]) -> ModelSpec
     )
 
 
-def _normalization(
-    repo: str, kind: str
-) -> tuple[tuple[Channels, Channels], tuple[Channels, Channels] | None]:
+def _normalization(repo: str, kind: str) -> tuple[_MeanAndStd, _MeanAndStd | None]:
     """Return the (mean, std) with which a Hugging Face model normalizes its input images.
 
     The second result is the incorrect (mean, std) that older fedscale releases used for this model,
@@ -99,6 +101,7 @@ def _normalization(
     """
     names = "preprocessor_config.json", "processor_config.json"
     files = hub.fetch_optional(repo, *names)
+    # The first file describes only the image processor, and the second may contain it.
     standalone, combined = (hub.read_config(repo, name) if name in files else {} for name in names)
     processor = combined.get("image_processor") or standalone  # the precedence in transformers
     # `HALF` is 0.5 for every channel.
@@ -107,15 +110,14 @@ def _normalization(
     current = _mean_and_std(processor, defaults)
     if processor.get("do_normalize") is False:
         current = (parse_channels(0), parse_channels(1))
+    # Older releases ignored the combined file, CLIP's defaults and `do_normalize`.
     legacy = _mean_and_std(standalone, legacy_defaults)
     if legacy == current:
         return current, None
     return current, legacy
 
 
-def _mean_and_std(
-    processor: Mapping[str, Any], defaults: tuple[Channels, Channels]
-) -> tuple[Channels, Channels]:
+def _mean_and_std(processor: Mapping[str, Any], defaults: _MeanAndStd) -> _MeanAndStd:
     mean = processor.get("image_mean")
     std = processor.get("image_std")
     return (
@@ -195,6 +197,7 @@ def from_transformers(state: dict[str, Tensor]) -> dict[str, Tensor]:
     cls_name = next((name for name in state if name.endswith(cls_names)), None)
     if cls_name is None:
         return state
+    # The CLS token reveals the prefix of the image encoder's names, such as "vision_model.".
     prefix = cls_name[: cls_name.rindex("embeddings.")]
     vision = {
         name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)
@@ -208,7 +211,8 @@ def from_transformers(state: dict[str, Tensor]) -> dict[str, Tensor]:
     renamed["cls_token"] = renamed["cls_token"].view(1, 1, -1)
     if "pos_embed" in renamed:
         renamed["pos_embed"] = renamed["pos_embed"].view(1, -1, renamed["cls_token"].shape[2])
-        if "embeddings.register_tokens" in vision:  # timm then has no position embedding for CLS
+        if "embeddings.register_tokens" in vision:
+            # timm then has no position embedding for CLS, so that one is added to the token itself.
             renamed["cls_token"] = renamed["cls_token"] + renamed["pos_embed"][:, :1]
             renamed["pos_embed"] = renamed["pos_embed"][:, 1:]
     return renamed
@@ -233,6 +237,7 @@ def _timm_name(name: str, renames: Sequence[tuple[str, str]] = TENSOR_RENAMES) -
     for pattern, template in renames:
         if match := re.match(pattern, name):
             rest = name[match.end() :]
-            rest = _timm_name(rest, BLOCK_RENAMES) if "block" in template else rest
+            if "block" in template:  # The rest names a layer inside the block.
+                rest = _timm_name(rest, BLOCK_RENAMES)
             return template.format(**match.groupdict()) + rest
     return name

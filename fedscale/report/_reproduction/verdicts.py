@@ -4,6 +4,9 @@ An `Item` is one of a paper's tables or figures, and `item.published` holds the 
 paper gives for its cells. A `Claim` lists pairs of cells. A pair's lead is the first cell's
 advantage over the second, for each seed, and the claim is that every lead lies in the range
 `claim.between`, by default above 0. `RULE` states the whole test.
+
+A cell's position identifies it within the item. A cell `matches_paper` if it was run at the paper's
+scale, that is, with the paper's dataset, model and settings.
 """
 
 from __future__ import annotations
@@ -55,6 +58,8 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
     measure = MEASURES[first_cell.measure]
     matches_paper = all(cell.matches_paper for cell in cells.values())
     published = published_lead(item, claim, measure) if matches_paper else None
+
+    # First rule out the cases in which the runs allow no verdict.
     if not all(cell.matches_dataset for cell in cells.values()):
         return Verdict("none: another dataset")
     if not matches_paper and not has_direction(claim):
@@ -67,13 +72,14 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
     }
     if any(seeds.empty for seeds in values.values()):
         return Verdict(NOT_RUN, published_lead=published)
-    # Such cells count the cycles until a score is reached, and are NaN if it never is.
+    # A cell with a threshold counts the cycles until that accuracy, and is NaN if it is never met.
     if first_cell.threshold:
         if not matches_paper and all(seeds.isna().all() for seeds in values.values()):
             return Verdict("none: threshold not reached")
         never = first_cell.config.rounds + 1
         values = {position: seeds.fillna(never) for position, seeds in values.items()}
 
+    # Judge the direction, and at the paper's scale also the size.
     sign = 1 if measure.best == "max" else -1
     leads = [
         sign * differences.paired(values[ours], values[theirs]).dropna()
@@ -84,6 +90,7 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
     weakest = min(leads, key=lambda lead: min(lead.mean() - low, high - lead.mean()))
     text = direction(leads, claim.between)
     if text == DIRECTION_HOLDS and matches_paper:
+        # These are the per-seed distances from the published cells and from the published lead.
         errors = [
             values[position] - item.published[position]
             for position in cells
@@ -96,14 +103,19 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
 
 
 def has_direction(claim: Claim) -> bool:
-    """Return whether a smaller scale can judge a claim. A tie or a least lead is about size."""
+    """Return whether a claim is only about which cell is better, so that any scale can judge it.
+
+    A claim with another range, such as a tie or a minimum lead, is about the size of a difference.
+    """
     return claim.between == _POSITIVE and not claim.needs_paper_scale
 
 
 def published_lead(item: Item, claim: Claim, measure: Measure) -> float | None:
     """Return the smallest published difference of a claim's pairs, if the paper gives it."""
-    if claim.lead is not None or not item.published.keys() >= {*claim.positions}:
+    if claim.lead is not None:  # The paper states the difference itself.
         return claim.lead
+    if any(position not in item.published for position in claim.positions):
+        return None
     sign = 1 if measure.best == "max" else -1
     published = item.published
     return min(sign * (published[ours] - published[theirs]) for ours, theirs in claim.pairs)
@@ -122,7 +134,7 @@ def direction(leads: Sequence[pd.Series], between: tuple[float, float] = _POSITI
 
 def _judge_size(errors: Sequence[pd.Series], tolerance: float | None) -> str:
     """Judge the distances from the published values, for a claim whose direction holds."""
-    if tolerance is None:
+    if tolerance is None:  # The measure is not comparable, so published values cannot be confirmed.
         return DIRECTION_HOLDS if errors else HOLDS
     if all(abs(error.mean()) <= tolerance for error in errors):
         return HOLDS
@@ -132,6 +144,7 @@ def _judge_size(errors: Sequence[pd.Series], tolerance: float | None) -> str:
 
 
 def _any_outside(samples: Sequence[pd.Series], low: float, high: float) -> bool:
+    """Return whether a sample's Bonferroni-corrected interval lies wholly outside (low, high)."""
     for sample in samples:
         margin = _margin(sample, len(samples))
         if sample.mean() + margin <= low or sample.mean() - margin >= high:
@@ -140,8 +153,12 @@ def _any_outside(samples: Sequence[pd.Series], low: float, high: float) -> bool:
 
 
 def _margin(sample: pd.Series, count: int = 1) -> float:
-    """Return half of one of `count` simultaneous intervals; NaN if there are too few seeds."""
+    """Return the half-width of a sample's 95 % interval, corrected for `count` comparisons.
+
+    With too few seeds, the result is NaN. Every comparison with it is then false, so that a claim
+    stays undecided.
+    """
     if sample.count() < differences.MIN_SEEDS:
         return math.nan
     margin = differences.half_width(sample, count)
-    return 0.0 if math.isnan(margin) else margin  # All seeds agree exactly.
+    return 0.0 if math.isnan(margin) else margin  # Here, NaN means that all seeds agree exactly.
