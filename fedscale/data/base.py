@@ -55,6 +55,8 @@ def _warn_once(message: str, *values: int | str) -> None:
     log.warning(message, *values)
 
 
+# `Data.least` is a scheme's minimum number of samples per client, which is 1 by default. Schemes
+# with `allow_empty` enforce `floor` instead, which that setting lowers to 0.
 class _MayBeEmpty(Data):
     allow_empty: bool = False
     """Allow clients without any training samples."""
@@ -70,9 +72,10 @@ class _MayBeEmpty(Data):
         `sizes` has the number of training samples of each source dataset in `domains`. With
         `allow_empty`, some clients may get no samples.
         """
-        # With `allow_empty`, a huge size disables the check of samples per client, but not the
-        # others.
-        super().check_sizes(domains, [10**12] * len(sizes) if self.allow_empty else sizes)
+        # The base class requires `least` samples per client. With `allow_empty`, it is given sizes
+        # that always suffice, so that only its other checks can fail.
+        checked_sizes = [10**12] * len(sizes) if self.allow_empty else sizes
+        super().check_sizes(domains, checked_sizes)
         self._check_mostly_empty(sum(sizes))
 
     def _check_mostly_empty(self, samples: int) -> None:
@@ -112,8 +115,10 @@ class Dirichlet(_MayBeEmpty):
         by_class, rng = partitioning.shuffle_by_class(labels, clients, self.floor, seed, domain)
         sizes = np.array([len(rows) for rows in by_class])
         best = self._draw_counts(sizes, clients, rng)
+        # The deficit is the number of samples that all clients together lack to reach `floor`.
         deficit = partitioning.count_deficit(best, self.floor)
-        for _ in range(REDRAWS if clients <= MAX_CLIENTS_TO_REDRAW else 0):
+        redraws = REDRAWS if clients <= MAX_CLIENTS_TO_REDRAW else 0
+        for _ in range(redraws):
             if not deficit:
                 break
             drawn = self._draw_counts(sizes, clients, rng)
@@ -168,15 +173,17 @@ class Extreme(_MayBeEmpty):
         table = np.zeros((clients, len(by_class)), np.int64)
         for position, column in enumerate(classes):
             total = len(by_class[column])
-            # Match the shuffled clients and classes round-robin.
+            # Match the shuffled clients and classes round-robin. With 5 clients and 2 classes, the
+            # owners are `order[[0, 2, 4]]` and `order[[1, 3]]`.
             first = position % clients
             owners = order[first :: len(classes)] if clients > len(classes) else order[[first]]
-            rest = np.delete(np.arange(clients), owners)
-            spread = round((1 - OWNER_FRACTION) * total) if len(rest) else 0
-            table[owners, column] = partitioning.apportion(total - spread, np.ones(len(owners)))
-            if len(rest):
-                table[rest, column] = partitioning.apportion(
-                    spread, rng.dirichlet(np.ones(len(rest)))
+            others = np.delete(np.arange(clients), owners)
+            for_others = round((1 - OWNER_FRACTION) * total) if len(others) else 0
+            # `apportion` divides an integer in proportion to the given weights.
+            table[owners, column] = partitioning.apportion(total - for_others, np.ones(len(owners)))
+            if len(others):
+                table[others, column] = partitioning.apportion(
+                    for_others, rng.dirichlet(np.ones(len(others)))
                 )
         if deficit := partitioning.count_deficit(table, self.floor):
             _warn_once(
@@ -228,6 +235,7 @@ class LabelsPerClient(Data):
         sizes = np.array([len(rows) for rows in by_class])
         k = self.labels_per_client
         self._check_classes(len(sizes), clients)
+        # A class has at most one shard per client, and at most one per sample.
         limits = np.minimum(clients, sizes)
         if limits.sum() < clients * k:
             raise ValueError(
@@ -241,9 +249,8 @@ class LabelsPerClient(Data):
         table = np.zeros((clients, len(sizes)), np.int64)
         # `slots` are the positions of one class in `classes`, where each client has k entries.
         for column, slots in enumerate(partitioning.group_rows(classes)):
-            table[order[slots // k], column] = partitioning.apportion(
-                int(sizes[column]), np.ones(len(slots))
-            )
+            owners = order[slots // k]
+            table[owners, column] = partitioning.apportion(int(sizes[column]), np.ones(len(slots)))
         return partitioning.assign_samples(table, by_class)
 
 
@@ -258,7 +265,8 @@ def _allot_shards(sizes: np.ndarray, limits: np.ndarray, total: int) -> np.ndarr
         [size / np.arange(1, limit) for size, limit in zip(sizes, limits, strict=True)]
     )
     selected = partitioning.select_largest(quotients, total - len(sizes))
-    return np.array([1 + mask.sum() for mask in np.split(selected, np.cumsum(limits - 1)[:-1])])
+    selected_by_class = np.split(selected, np.cumsum(limits - 1)[:-1])
+    return np.array([1 + mask.sum() for mask in selected_by_class])
 
 
 def _choose_classes(
@@ -352,14 +360,16 @@ class Natural(Data):
     def _count(self) -> Natural:
         """Set `clients` to the number of client IDs in the data, unless the user has set it."""
         metadata = self.dataset_metadata
+        # The synthetic dataset generates as many clients as `clients` asks for.
         if metadata and not self._synthetic and self.clients in (0, metadata.clients):
-            if 0 < self._available <= self.client_splits.unseen_clients:
+            unseen = self.client_splits.unseen_clients  # These clients are kept out of training.
+            if 0 < self._available <= unseen:
                 raise ValueError(
                     f"data.unseen_clients={self.unseen_clients}: {self.name} has only "
                     f"{metadata.clients} clients, so none would train; use a smaller number"
                 )
-            # The model is frozen, and a computed count must not look as if the user had set it.
-            self.__dict__["clients"] = max(0, self._available - self.client_splits.unseen_clients)
+            # The settings are frozen, and a computed count must not look as if the user had set it.
+            self.__dict__["clients"] = max(0, self._available - unseen)
             self.model_fields_set.discard("clients")
         return self
 
@@ -373,6 +383,7 @@ class Natural(Data):
         """
         found = super().inherit(old, found, new)
         if "name" not in new and isinstance(old, Natural) and not old._synthetic:
+            # If all clients were in use and others are now held out, 0 lets `_count` count again.
             used_all_clients = old._available == old.with_unseen_clients().clients
             recount = used_all_clients and new.keys() & {"unseen_clients", "test_client"}
             found = {**found, "clients": 0 if recount else old.clients}
@@ -383,13 +394,15 @@ class Natural(Data):
         available = self._available
         if not available:
             remedy = "set data.client to their column"
-            if self.name.startswith(ARRAYS_PREFIX):
+            if self.name.startswith(ARRAYS_PREFIX):  # The data was passed as Python objects.
                 remedy = (
                     "pass a dictionary with one dataset per client (two in a list are a training "
                     "and a test set), set data.client=COLUMN"
                 )
             elif self.dataset_metadata and self.dataset_metadata.client_layouts:
+                # These values of `data.layout` would read client IDs from the file paths.
                 remedy = f"set {as_settings(self.dataset_metadata.client_layouts)}"
+            # Only a user's dataset, which has a content hash, can be given client IDs.
             for_custom_data = f"{remedy}, or " if self.sha256 else ""
             raise ValueError(
                 f"data.partition=natural: data.name={self.name} has no client IDs; "
@@ -413,7 +426,7 @@ class Natural(Data):
         keys = np.multiply(train.clients, len(train), dtype=np.int64)
         keys += np.arange(len(train))
         keys.sort()
-        keys %= len(train)
+        keys %= len(train)  # This leaves the rows, ordered by client.
         parts = Partition.from_sizes(keys, sizes)
         if self.clients == len(parts):
             return parts

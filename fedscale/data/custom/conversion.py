@@ -3,7 +3,12 @@
 A reader returns each split as a `RawSplit`. Its `items` are an array, `Texts`, undecoded image
 files (`EncodedImages`), a table's input columns (`Frame`), or one array per model input
 (`InputArrays`). Its `lacks` is "" if it has labels, and otherwise the error to raise if labels turn
-out to be needed. `convert_splits` is the entry point; its arrays have the training samples first.
+out to be needed.
+
+`convert_splits` is the entry point. It encodes the labels (`EncodedLabels`), chooses the test set,
+converts the inputs (`Samples`) and summarizes the result. All its arrays cover both splits, with
+the training split first. A `Samples` holds the converted `items`, lines for the dataset's summary
+(`about`), and what is needed to convert new inputs in the same way (`preprocessing`).
 
 Notes are messages for the user: an `Info` is only printed, and a plain string is also saved as a
 warning. `corrected` and `revision` mark data that earlier releases read differently. They change
@@ -96,9 +101,10 @@ def _convert_table(
     """Convert table rows to conversations, texts or features, as `convert_samples` describes."""
     frame = train.items.joined(test.items) if test else train.items
     source = {"inputs": frame.columns.column_names, "file": vars(FileFormat.of(frame.columns))}
+    # `parts` names the columns of conversations, prompts and responses, or sentence pairs.
     if parts := conversations.choose_columns(frame, text, labelled=not train.lacks):
         return _conversations(frame, parts, source)
-    if name := frame.text(text):
+    if name := frame.text(text):  # the single text column, or "" for tabular data
         texts = _texts(frame.columns[name].to_pylist(), name, frame.columns.column_names)
         notes = texts.notes + _next_character.overlap_warning(texts.items, train.labels)
         return replace(texts, notes=notes, preprocessing={**source, "text": name})
@@ -110,7 +116,7 @@ def _convert_table(
             f"({join_first(prose)}); set data.text=NAME for plain text, "
             "data.text=PROMPT+RESPONSE for instruction data, or data.label=NAME for labels"
         )
-    features = frame.features(training)
+    features = frame.features(training)  # It encodes the columns as a float32 matrix.
     subject = f"{len(features.used)} columns are" if len(features.used) > 1 else "one column is"
     numbers = read_array(features.items)
     about = f"{subject} used: {join_first(features.used, MAX_LISTED_COLUMNS)}"
@@ -183,13 +189,16 @@ def _join_arrays(train: RawSplit, test: RawSplit) -> Samples:
             for split in splits
         ]
     train_items, test_items = splits
+    # `read_array` infers from an array's dtype, shape and range what it holds, and converts it.
     compatible = _have_same_format(train_items, test_items)
     are_features = compatible and train_items.dtype == np.float32 and train_items.ndim == 2
     if are_features and train_items.nbytes > MAX_COPIED_BYTES:
+        # A `Concatenation` refers to both matrices without copying them.
         first = read_array(train_items)
         second = read_array(test_items)
         return replace(first, items=Concatenation(first.items, second.items))
     if compatible and all(split.size and split.dtype.kind in "uif" for split in splits):
+        # Compare the largest absolute values of the two splits.
         smaller, larger = sorted(max(float(split.max()), -float(split.min())) for split in splits)
         # A larger ratio suggests different ranges, such as 0 to 1 and 0 to 255.
         if larger <= 4 * smaller:
@@ -221,10 +230,11 @@ def _encode_labels(
         return labels.encode_labels(train.labels, None, train.classes, regression)
     if not train.classes:
         return labels.encode_labels(train.labels, test.labels, (), regression)
-    names, codes, note = labels.match_classes(train.classes, test.classes)
-    test_labels = labels.renumber(test.labels, codes, len(names))
-    classes = labels.encode_labels(train.labels, test_labels, names, regression)
-    return replace(classes, notes=(note, *classes.notes))
+    # The test set may number its classes differently, so translate its labels by class name.
+    names, new_indices, note = labels.match_classes(train.classes, test.classes)
+    test_labels = labels.renumber(test.labels, new_indices, len(names))
+    encoded = labels.encode_labels(train.labels, test_labels, names, regression)
+    return replace(encoded, notes=(note, *encoded.notes))
 
 
 def _test_mask(train: RawSplit, test: RawSplit | None, strata: np.ndarray) -> np.ndarray:
@@ -239,6 +249,7 @@ def _test_mask(train: RawSplit, test: RawSplit | None, strata: np.ndarray) -> np
     is_dialogue = isinstance(items, Frame) and conversations.has_conversations(items.columns)
     if (train.lacks or is_dialogue) and np.bincount(strata).max(initial=0) < labels.HELD_OUT:
         strata = np.zeros_like(strata)  # The clients or categories are too small to stratify by.
+    # `indices` identifies each sample in its source dataset, if a sampler has repeated some.
     if train.indices is None:
         return labels.hold_out(strata)
     # All copies of a repeated sample must end up in the same split.
@@ -263,7 +274,8 @@ def _training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
 def _client_names(train: RawSplit, clients: np.ndarray) -> np.ndarray:
     """Return the ID in the user's data of each client index."""
     indices, first = np.unique(clients[: len(train.labels)], return_index=True)
-    names = labels._clients(np.asarray(train.clients)[first[indices >= 0]])
+    first_samples = first[indices >= 0]  # one per client; −1 marks dropped clients
+    names = labels._clients(np.asarray(train.clients)[first_samples])  # It decodes byte strings.
     return names.astype(str) if names.dtype == object else names
 
 
@@ -312,6 +324,7 @@ def _store(samples: Samples, store: StoreSamples, side: int) -> Samples:
     side = side or samples.items.side
     decoder = Decoder(samples.items, side)
     items = store(decoder)
+    # New images must get the same bit shift, which reduces 16-bit pixels to 8 bits.
     settings = {"shift": decoder.shift, "shrink": bool(side)}
     return Samples(items, tuple(decoder.notes), preprocessing=settings, revision=decoder.revision)
 
@@ -345,47 +358,57 @@ def convert_splits(
 
     missing_labels_error = train.lacks or splits[-1].lacks  # "" if both have labels
     has_masks = are_masks(train.labels)
+    # `encoded.numbers` has a class index per sample. `encoded.targets` has the regression targets,
+    # multi-label indicators or masks, and is None for classification.
     if has_masks:
-        classes = encode_masks(splits, side, encoding)
+        encoded = encode_masks(splits, side, encoding)
     else:
-        classes = _encode_labels(train, test, amounts)
+        encoded = _encode_labels(train, test, regression=amounts)
 
     # The test set is chosen first, because a table's encoders are fitted to the training rows.
     # `owners` numbers all clients, whereas `clients` numbers only those with training samples.
     owners = labels.encode_clients(train.clients, None if test is None else test.clients)
-    strata = owners if missing_labels_error and owners is not None else classes.numbers
+    # Unlabelled data is stratified by client.
+    strata = owners if missing_labels_error and owners is not None else encoded.numbers
     testing = _test_mask(train, test, strata)
     clients = None if owners is None else _training_clients(owners, testing)
 
     samples = convert_samples(train, test, ~testing, text)
-    if missing_labels_error and not isinstance(samples.items, Texts):
+    if missing_labels_error and not isinstance(samples.items, Texts):  # Only texts need no labels.
         raise BadDataError(missing_labels_error)
-    if classes.targets is not None and has_masks and isinstance(samples.items, np.ndarray):
-        classes = replace(classes, targets=match_images(classes.targets, samples.items, side))
+    if encoded.targets is not None and has_masks and isinstance(samples.items, np.ndarray):
+        encoded = replace(encoded, targets=match_images(encoded.targets, samples.items, side))
     samples = _store(samples, keep, side)
 
     notes = [_test_clients_note(train, test, clients), _test_columns_note(train, test)]
-    names: Any = ()
+    client_names: Any = ()
     if clients is not None and owners is not None:
-        names = _client_names(train, clients)
+        client_names = _client_names(train, clients)
         if test is None:
             notes.append(dropped_clients_note(owners, clients))
-        notes += compare_sites(train, samples, classes, clients, names)
+        notes += compare_sites(train, samples, encoded, clients, client_names)  # Sites are clients.
     if any(notes):
         splits[0] = train.with_notes(*notes)
 
-    metadata = _metadata(splits, samples, classes, testing)
+    metadata = _metadata(splits, samples, encoded, testing)
     if clients is not None:
         metadata = replace(metadata, clients=int(clients.max()) + 1)
-    revision = max(samples.revision, classes.revision, *(split.revision for split in splits))
+    revision = max(samples.revision, encoded.revision, *(split.revision for split in splits))
     data = UserData(
-        metadata, samples.items, classes.numbers, clients, testing, classes.targets, revision, names
+        metadata,
+        items=samples.items,
+        labels=encoded.numbers,
+        clients=clients,
+        testing=testing,
+        targets=encoded.targets,
+        revision=revision,
+        client_names=client_names,
     )
-    return data, samples.corrected or classes.corrected or train.corrected
+    return data, samples.corrected or encoded.corrected or train.corrected
 
 
 def _metadata(
-    splits: Sequence[RawSplit], samples: Samples, classes: labels.EncodedLabels, testing: np.ndarray
+    splits: Sequence[RawSplit], samples: Samples, encoded: labels.EncodedLabels, testing: np.ndarray
 ) -> DatasetMetadata:
     """Summarize a converted dataset: its classes, split sizes, sample shape and warnings.
 
@@ -393,58 +416,73 @@ def _metadata(
     """
     train = splits[0]
     items = samples.items
-    # The checks below use the class indices, or else the targets of a regression.
-    values = classes.numbers
-    if classes.targets is not None and classes.labels_are == "numbers":
-        values = classes.targets
-
-    messages: list[str] = []
-    if train.layout:
-        messages.append(Info(f"the paths are read as {as_settings([train.layout])}"))
-    messages += [split.note for split in splits]
-    if train.built_in:  # FEMNIST's classes A and a are no typing error, for example.
-        messages += map(Info, samples.notes)
-        messages += find_duplicates(items, testing)
-    else:
-        messages += [*samples.notes, *classes.notes, labels.similar_clients(train.clients)]
-        messages += find_problems(items, values, testing, samples.names)
-    notes = dict.fromkeys(filter(None, messages))  # in order, without repeats
-
-    # The description names the input columns, then the label, then the rest.
-    inputs = list(samples.about[:1])
-    if not inputs and train.sample:
-        inputs = [f"samples: {train.sample}"]
-    label = f"label: {train.label}" if train.label else ""
-    about = (*inputs, label, *samples.about[1:])
-
-    # Only float features may need standardization, and for regression they always do.
-    rows = subsample(~testing, _MAX_SCALE_ROWS)
-    if items.dtype != np.float32:
-        in_scale = True
-    elif values is classes.numbers:  # The task is not regression.
-        training = items.train if isinstance(items, Concatenation) else items
-        in_scale = FeatureStatistics.of(training, rows).in_scale
-    else:
-        in_scale = False
-
+    notes = _all_notes(splits, samples, encoded, testing)
+    about = _describe_columns(train, samples)
+    in_scale = _is_in_scale(items, testing, is_regression=encoded.labels_are == "numbers")
     preprocessing = {"sample": train.sample, **train.preprocessing, **samples.preprocessing}
     return DatasetMetadata(
         sha256="",
-        classes=classes.names,
+        classes=encoded.names,
         train=int((~testing).sum()),
         test=int(testing.sum()),
         clients=0,
         shape=items.shape[1:],
         dtype=TEXT if isinstance(items, Texts) else str(items.dtype),
         notes=tuple(map(str, notes)),
-        about="; ".join(filter(None, about)),
-        black_white=samples.black_white,
+        about=about,
+        black_white=samples.black_white,  # the original pixel range of images
         in_scale=in_scale,
-        labels_are=classes.labels_are,
+        labels_are=encoded.labels_are,
         warnings=tuple(note for note in notes if not isinstance(note, Info)),
         preprocessing=json.dumps(preprocessing),
+        # The remaining fields record how the reader interpreted a folder's paths.
         unclear=train.unclear,
         layout=train.layout,
         client_layouts=train.client_layouts,
         two_readings=train.two_readings,
     )
+
+
+def _all_notes(
+    splits: Sequence[RawSplit], samples: Samples, encoded: labels.EncodedLabels, testing: np.ndarray
+) -> list[str]:
+    """Check the converted data; return all notes about it, in order and without repeats."""
+    train = splits[0]
+    label_values = encoded.numbers
+    if encoded.targets is not None and encoded.labels_are == "numbers":  # regression
+        label_values = encoded.targets
+
+    notes: list[str] = []
+    if train.layout:
+        notes.append(Info(f"the paths are read as {as_settings([train.layout])}"))
+    notes += [split.note for split in splits]
+    if train.built_in:  # FEMNIST's classes A and a are no typing error, for example.
+        notes += map(Info, samples.notes)
+        notes += find_duplicates(samples.items, testing)
+    else:
+        notes += [*samples.notes, *encoded.notes, labels.similar_clients(train.clients)]
+        notes += find_problems(samples.items, label_values, testing, samples.names)
+    return list(dict.fromkeys(filter(None, notes)))
+
+
+def _describe_columns(train: RawSplit, samples: Samples) -> str:
+    """Return one line that names the input columns, then the label, then the ignored columns."""
+    inputs = list(samples.about[:1])
+    if not inputs and train.sample:  # A single column holds whole samples, such as images.
+        inputs = [f"samples: {train.sample}"]
+    label = f"label: {train.label}" if train.label else ""
+    return "; ".join(filter(None, (*inputs, label, *samples.about[1:])))
+
+
+def _is_in_scale(items: Any, testing: np.ndarray, is_regression: bool) -> bool:
+    """Return whether the samples can be used without standardization.
+
+    Only float features may need it, and for regression they always do.
+    """
+    rows = subsample(~testing, _MAX_SCALE_ROWS)
+    if items.dtype != np.float32:
+        return True
+    if is_regression:
+        return False
+    training = items.train if isinstance(items, Concatenation) else items
+    return FeatureStatistics.of(training, rows).in_scale
