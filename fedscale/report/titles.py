@@ -45,8 +45,9 @@ def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
     if "overridden" in runs and runs["overridden"].notna().any():  # `_benchmark` lists them.
         return {}
     common = _common_settings(runs)
-    selector_of = {slot: f"{slot}.{base.selector}" for slot, base in BASES.items()}
-    selectors = [key for key in selector_of.values() if key in runs.columns]
+    all_selectors = (f"{slot}.{base.selector}" for slot, base in BASES.items())
+    selectors = [key for key in all_selectors if key in runs.columns]
+    # A setting is dropped if it is a default for any of these combinations.
     variants = runs[["method", "scale", *selectors]].drop_duplicates().to_numpy()
     for method, scale, *components in variants:
         try:
@@ -54,17 +55,20 @@ def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
         except ConfigError:  # The method is unknown to this release.
             return {}
         selected = zip(selectors, components, strict=True)
-        changed_selectors = [key for key, component in selected if defaults.get(key) != component]
+        changed_slots = [
+            key.partition(".")[0] for key, component in selected if defaults.get(key) != component
+        ]
         for key, value in list(common.items()):
             slot, _, name = key.partition(".")
+            # With another optimizer, for example, `optimizer.name` is a change, but the defaults
+            # that come with that optimizer are not.
             is_component_default = (
-                selector_of.get(slot) in changed_selectors
-                and key not in selectors
-                and value in _defaults(slot, name)
+                slot in changed_slots and key not in selectors and value in _defaults(slot, name)
             )
             # `LATER` has the settings that later releases added, with the values that change
             # nothing.
-            if defaults.get(key, LATER.get(key)) == value or is_component_default:
+            is_preset_default = defaults.get(key, LATER.get(key)) == value
+            if is_preset_default or is_component_default:
                 del common[key]
     return common
 
@@ -74,7 +78,8 @@ def _common_settings(runs: pd.DataFrame) -> dict[str, Any]:
     ignored = (".code", ".sha256", "data.eval_size")
     keys = [name for name in runs.columns if "." in name and not name.endswith(ignored)]
     # A setting that only some of a method's runs have was swept, even if it has a single value.
-    is_swept = runs[keys].notna().groupby(runs["method"]).nunique().max() > 1
+    is_present = runs[keys].notna()
+    is_swept = is_present.groupby(runs["method"]).nunique().max() > 1  # both True and False occur
     values_of = {name: runs[name].dropna().unique() for name in keys if not is_swept[name]}
     return {name: values[0] for name, values in values_of.items() if len(values) == 1}
 
@@ -105,13 +110,14 @@ def _benchmark(records: pd.DataFrame, tuned: list[str]) -> str:
     runs = records[records["overridden"].notna()]
     if runs.empty:
         return ""
+    # A run's `overridden` is a text of keys, such as "local.lr rounds".
     keys = dict.fromkeys(" ".join(runs["overridden"].unique()).split())
     changes = []
     for key in keys:
         if key in tuned:
             continue
-        overriding = runs.loc[runs["overridden"].str.split().map({key}.issubset)]
-        texts = _distinct_texts(overriding, key)
+        overrides_key = runs["overridden"].str.split().map({key}.issubset)
+        texts = _distinct_texts(runs.loc[overrides_key], key)
         if len(texts) > _MAX_VALUES:
             changes.append(key)
         elif texts or key.endswith(".name"):  # A component may have been removed.
@@ -129,16 +135,17 @@ def _distinct_texts(records: pd.DataFrame, key: str) -> list[str]:
     return [format_value(value) for value in records[key].dropna().unique()]
 
 
-def _shorten(settings: list[str], rest: str) -> list[str]:
-    """Return at most `MAX_SETTINGS` texts, of which the last may count the `rest`."""
+def _shorten(settings: list[str], count_label: str) -> list[str]:
+    """Shorten a list to `MAX_SETTINGS` texts that end with a count, such as "5 more settings"."""
     if len(settings) <= MAX_SETTINGS:
         return settings
     kept = settings[: MAX_SETTINGS - 1]
-    return [*kept, f"{len(settings) - len(kept)} {rest}"]
+    return [*kept, f"{len(settings) - len(kept)} {count_label}"]
 
 
 def describe(records: pd.DataFrame) -> str:
     """Return a figure title naming the runs' method, data, clients, rounds and changed settings."""
+    # The title describes the sweep's own runs, and its baselines only if there is nothing else.
     swept = records[records["label"] == ""]
     if len(swept) == 0:
         swept = records
@@ -146,11 +153,13 @@ def describe(records: pd.DataFrame) -> str:
     swept = swept.drop(columns=[TUNED_KEYS, *tuned], errors="ignore")
 
     def values(key: str) -> str:
+        """Return a setting's values as one text, which is "" if the runs lack the setting."""
         texts = _distinct_texts(swept, key)
         return ", ".join(texts) if len(texts) <= _MAX_VALUES else "several"
 
     parameter = _PARTITION_PARAMETERS.get(values("data.partition"), "")
     partition = f"{values('data.partition')} {values(parameter)}".strip()
+    # These settings have their own parts of the title; `_subsets.title` gives the two sizes.
     mentioned = {"data.name", "data.partition", "data.clients", "rounds", parameter}
     mentioned |= {"data.train_size", "data.test_size"}
     seeds = swept["seed"].nunique()

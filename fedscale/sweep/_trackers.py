@@ -52,7 +52,11 @@ class Tracker(Protocol):
         """Return the receipt that was last stored for a run, by this or an earlier process."""
 
     def begin(self, run: StoredRun, replace: bool) -> None:
-        """Create or reopen a tracked run; with `replace`, start a new one in any case."""
+        """Create or reopen a tracked run.
+
+        `replace` means that the tracker holds other results under this run ID, so that a new
+        tracked run must be started.
+        """
 
     def log(self, run_id: str, evaluations: Evaluations, receipt: Receipt) -> None:
         """Add the evaluations that the tracker lacks. The first call after `begin` has them all."""
@@ -152,7 +156,7 @@ class MLflow:
         token = None
         while True:
             page = self.client.search_runs([self.experiment], condition, page_token=token)
-            for run in page:  # They come newest first, so the oldest of duplicates is kept.
+            for run in page:  # Runs come newest first, so the oldest with a run ID wins.
                 tags = run.data.tags
                 run_id = tags.get(self.RUN_ID, run.info.run_name)
                 receipt = _parse_receipt(tags.get(self.RECEIPT))
@@ -163,7 +167,7 @@ class MLflow:
 
     def receipt(self, run_id: str) -> Receipt:
         """Return the receipt in the tracked run's tags."""
-        if run_id in self.changed:
+        if run_id in self.changed:  # Read the run from MLflow again.
             self.known.pop(run_id, None)
             self._search(f"tags.`{self.RUN_ID}` = '{run_id}'")
             self.changed.remove(run_id)
@@ -173,45 +177,52 @@ class MLflow:
 
     def begin(self, run: StoredRun, replace: bool) -> None:
         """Create or reopen an MLflow run, with the settings as parameters."""
-        from mlflow.entities import Param
-
-        client = self.client
         run_id = run.run_id
-        if run_id in self.known:  # Earlier releases had no tag.
-            client.set_tag(self.known[run_id].id, self.RUN_ID, run_id)
+        if run_id in self.known:  # The run may be from an earlier release, which set no such tag.
+            self.client.set_tag(self.known[run_id].id, self.RUN_ID, run_id)
         self.changed.add(run_id)
         if replace:
             self._set_aside(run_id)
-
-        if run_id in self.known:
-            client.update_run(self.known[run_id].id, status="RUNNING")
-            tracked = client.get_run(self.known[run_id].id)
-        else:
-            tags = {
-                self.RUN_ID: run_id,
-                "method": str(run.settings["method"]),
-                "seed": str(run.settings["seed"]),
-            }
-            tracked = client.create_run(self.experiment, _milliseconds(run.start), tags, run_id)
-            self.known[run_id] = _MLflowRun(tracked.info.run_id, Receipt())
-
-        # A parameter cannot be changed, but a run may resume with other workers.
-        settings = {_mlflow_name(key): str(value) for key, value in run.settings.items()}
-        params = [
-            Param(key, value) for key, value in settings.items() if key not in tracked.data.params
-        ]
-        client.log_batch(tracked.info.run_id, params=params, synchronous=True)
+        tracked = self._reopen_or_create(run)
+        self._log_new_settings(run, tracked)
         # A request that failed may have stored some metrics, and MLflow would append them again.
         self.held[run_id] = {
             (key, metric.step)
             for key in tracked.data.metrics
-            for metric in client.get_metric_history(tracked.info.run_id, key)
+            for metric in self.client.get_metric_history(tracked.info.run_id, key)
         }
+
+    def _reopen_or_create(self, run: StoredRun) -> Any:
+        """Return the `mlflow.entities.Run` that tracks `run`. Its `info.run_id` is MLflow's ID."""
+        run_id = run.run_id
+        if run_id in self.known:
+            self.client.update_run(self.known[run_id].id, status="RUNNING")
+            return self.client.get_run(self.known[run_id].id)
+        tags = {
+            self.RUN_ID: run_id,
+            "method": str(run.settings["method"]),
+            "seed": str(run.settings["seed"]),
+        }
+        tracked = self.client.create_run(self.experiment, _milliseconds(run.start), tags, run_id)
+        self.known[run_id] = _MLflowRun(tracked.info.run_id, Receipt())
+        return tracked
+
+    def _log_new_settings(self, run: StoredRun, tracked: Any) -> None:
+        """Log the settings that the MLflow run `tracked` does not have as parameters yet."""
+        from mlflow.entities import Param
+
+        # MLflow refuses to change a parameter, but a run may resume with another `workers` setting.
+        settings = {_mlflow_name(key): str(value) for key, value in run.settings.items()}
+        params = [
+            Param(key, value) for key, value in settings.items() if key not in tracked.data.params
+        ]
+        self.client.log_batch(tracked.info.run_id, params=params, synchronous=True)
 
     def _set_aside(self, run_id: str) -> None:
         """Rename a tracked run whose results were replaced, so that a new one can take its ID."""
         replaced = self.known[run_id]
         new_name = f"{run_id} (replaced)"
+        # A state of None leaves the status of a run that has ended as it is.
         state = "KILLED" if replaced.receipt.status == "running" else None
         self.client.update_run(replaced.id, state, new_name)
         del self.known[run_id]
@@ -307,7 +318,7 @@ class Wandb:
         """Return the stored receipt. A run that was logged in another mode counts as unfinished."""
         saved = self._saved(run_id)
         receipt = Receipt(*saved.get("receipt", ()))
-        if saved.get("mode") != self.mode:
+        if saved.get("mode") != self.mode:  # An offline run must be sent again when online.
             return receipt._replace(status="running")
         return receipt
 

@@ -1,9 +1,11 @@
 """The public `Sweep` class, for notebooks, scripts and the command line.
 
-A `Sweep` only defines an experiment. `run` and `main` collect the options of one invocation in a
-`Request`, from which `Plan.make` builds the runs that `running.run` trains. A `Point` is a method
-with one combination of settings, and `preset` turns it into a configuration. `request.typed` is
-true on the command line, where messages name flags instead of Python arguments.
+A `Sweep` only defines an experiment. `run` (in Python) and `main` (on the command line) collect the
+options of one invocation in a `Request`. `Plan.make` then uses `check`, `points` and `config` to
+build the runs, and `running.run` trains them. `table` and `figure` read their results.
+
+A `Point` is a method with one combination of settings, and `preset` turns it into a configuration.
+A request's `scale` names the defaults: "offline", "paper", "pretrained" or a benchmark's name.
 """
 
 from __future__ import annotations
@@ -208,12 +210,17 @@ class Sweep:
         return tuple(_stored.load(found).seeds)
 
     def _benchmark_fields(self, flags: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the fields of `Request` that a benchmark affects. The `flags` take priority."""
+        """Return the fields of `Request` that depend on a benchmark or on `start_from`.
+
+        `flags` holds the options of this invocation, which take priority over the sweep's own.
+        """
         scale = flags["scale"]
         objective = flags.get("objective") or self.objective
+        # `choose` returns the given benchmark, else the one that `scale` names, else None.
         benchmark = _benchmarks.choose(scale, flags.get("benchmark") or self.benchmark)
         winners = None
         if folder := flags.get("start_from") or self.start_from:
+            # Winners are the best configurations of a tuned sweep, whose scale this one adopts.
             winners = Winners.load(folder)
             scale = winners.scale(requested=benchmark.name if benchmark else scale)
             benchmark = _benchmarks.choose(scale, benchmark)
@@ -239,9 +246,10 @@ class Sweep:
         }
 
     def _named_for(self, request: Request) -> Sweep:
-        """Return this sweep, under another name if an option has chosen another benchmark."""
+        """Return this sweep, or a copy named NAME-BENCHMARK if an option chose the benchmark."""
         own_benchmark = find_benchmark(self.benchmark).name if self.benchmark else ""
-        if request.benchmark is None or request.scale == own_benchmark or self._keeps_name:
+        has_other_benchmark = request.benchmark is not None and request.scale != own_benchmark
+        if self._keeps_name or not has_other_benchmark:
             return self
         renamed = copy.copy(self)
         renamed.name += f"-{request.scale}"
@@ -293,7 +301,10 @@ class Sweep:
         self._check_search_options(request)
 
     def _check_search_options(self, request: Request) -> None:
-        """Raise ConfigError if an option or the axes do not suit the kind of sweep."""
+        """Raise ConfigError if an option or the axes do not suit a grid or a search.
+
+        `request.typed` is true on the command line, where messages name flags, not arguments.
+        """
         if request.prune not in ("", *PRUNING_RULES):
             raise ConfigError(
                 f"prune={request.prune}: unknown rule for stopping trials early; choose from "
@@ -350,20 +361,21 @@ class Sweep:
             raise ConfigError(f"seeds: too many seeds; use at most {MAX_SEEDS:,} seeds")
         if request.search == "grid":
             points = len(self.methods) * max(1, len(self.cases_at(request.scale)))
+            # An axis without values is a range to tune, which adds no grid points.
             points *= math.prod(len(axis.values) or 1 for axis in self.axes.values())
             limit = MAX_RUNS
         else:
-            points = request.num_samples
+            points = request.num_samples  # the number of search trials
             if points > MAX_RUNS:
                 raise ConfigError(
                     f"search={points}: the search has too many trials; use at most {MAX_RUNS:,}"
                 )
             limit = MAX_SEARCH_RUNS
         points += len(self.references)
-        trials = points * request.tune * self.tune_seeds
-        if trials > MAX_SEARCH_RUNS:
+        trial_runs = points * request.tune * self.tune_seeds
+        if trial_runs > MAX_SEARCH_RUNS:
             raise ConfigError(
-                f"tune={request.tune}: tuning would need {trials:,} validation runs, above the "
+                f"tune={request.tune}: tuning would need {trial_runs:,} validation runs, above the "
                 f"limit of {MAX_SEARCH_RUNS:,}; use fewer trials or grid values"
             )
         if points * seeds > limit:
@@ -402,14 +414,18 @@ class Sweep:
         if request.winners is None:
             return changes
 
-        # The base of a grid has no grid values, so the winner at any of them will do.
+        # A method may have one winner per grid point, and `changes` selects among them. A plan also
+        # asks for a base configuration, whose point has no grid values. For the keys in `swept`,
+        # the winner at any value will then do.
+        is_base_point = not (point.overrides or point.label)
         swept = []
-        if request.search == "grid" and not (point.overrides or point.label):
+        if request.search == "grid" and is_base_point:
             swept = list(self.axes)
             for case in self.cases_at(request.scale).values():
                 swept += ["case", *case]
         method = self._algorithms.get(point.method, point.method)
         build = partial(preset, method, request.scale, benchmark=request.benchmark)
+        # `inherited` has the overrides that turn the method's defaults, `build()`, into its winner.
         inherited = request.winners.inherited(
             method, label=point.label, changes=changes, swept=swept, build=build
         )
@@ -508,7 +524,7 @@ class Sweep:
             self._plan = Plan.make(self._named_for(request), request)
             status = running.run(self._plan)
         except ConfigError as error:
-            if not request.download:
+            if not request.download:  # An error about a failed download gets a hint.
                 error.args = (downloads._with_advice(str(error), "run(download=True)"),)
             raise
         if status == running.STOPPED and not running.in_notebook():
@@ -556,6 +572,7 @@ class Sweep:
         if y and key == "trials":
             raise ConfigError(f"y={y!r}: the tuning curve shows only the score; omit key or y")
         assert self._plan is not None
+        # `as_grid` keeps a tuned sweep's winners, and hides that their tuned settings differ.
         runs = tuning.as_grid(self._plan.folder, runs)
         rounds = tuning.as_grid(self._plan.folder, rounds)
         keys = varying_keys(runs)
@@ -580,6 +597,7 @@ class Sweep:
         skipped = {*self.runs.columns, "round", "client"}  # These are settings and indices.
 
         def recorded(table: pd.DataFrame) -> list[str]:
+            """Return the numeric result columns in which a completed run has a value."""
             numbers = table[table["status"] == "completed"].select_dtypes("number")
             has_values = numbers.notna().any()
             return [name for name in numbers.columns[has_values] if name not in skipped]
@@ -652,17 +670,19 @@ class Sweep:
         """
         settings = parse_overrides(overrides)
         flags |= self._benchmark_fields(flags)
-        flags.pop("start_from", None)
+        flags.pop("start_from", None)  # `Request` holds the loaded `winners` instead.
         cases = self.cases_at(flags["scale"]) if flags["search"] == "grid" else {}
-        self._check_typed_settings(settings, cases)
+        self._check_command_line_settings(settings, cases)
         if flags["search"] == "grid" and flags["num_samples"] is not None:
             raise ConfigError(
                 f"--num-samples {flags['num_samples']}: applies only to searches, but this sweep "
                 "is a grid; add --search optuna or remove --num-samples"
             )
 
+        # Turn the flags into the fields of `Request`, with the sweep's values as their defaults.
         flags["num_samples"] = flags["num_samples"] or self.search or DEFAULT_SAMPLES
         until = flags.get("until")
+        # `half_width` parses `until` into the target half-width of the confidence intervals.
         flags["until"] = half_width(self.until if until is None else until)
         flags["labels"] = {**self.labels, **dict(flags.pop("label", ()))}
         flags["colors"] = {**self.colors, **dict(flags.pop("color", ()))}
@@ -673,7 +693,7 @@ class Sweep:
         fixed = {key: value for key, value in settings.items() if key not in ranges}
         return Request(overrides=fixed, ranges=ranges, **flags)
 
-    def _check_typed_settings(
+    def _check_command_line_settings(
         self, settings: Mapping[str, str], cases: Mapping[str, Mapping[str, Any]]
     ) -> None:
         """Raise ConfigError if a KEY=VALUE argument fixes a varied setting or needs an option."""
@@ -697,7 +717,7 @@ def _parse_ranges(settings: Mapping[str, str]) -> dict[str, Axis]:
     ranges = {}
     for key, value in settings.items():
         axis = parse_axis(key, value) if ".." in value else None
-        if axis and axis.searched:
+        if axis and axis.searched:  # The axis is a range.
             ranges[key] = axis
     return ranges
 
@@ -709,8 +729,11 @@ def _named_methods(methods: Any) -> tuple[tuple[str, ...], dict[str, Any]]:
     names: list[Any] = []
     algorithms: dict[Any, Any] = {}
     for method in methods:
+        # For a custom algorithm, `custom_method` returns its class name and the settings that
+        # select it. For the name of a built-in method, it returns None.
         name, overrides = custom_method(method) or (method, {})
-        if overrides and algorithms.setdefault(name, method) != method:
+        is_custom = bool(overrides)
+        if is_custom and algorithms.setdefault(name, method) != method:
             raise ConfigError(
                 f"method={name}: two algorithms have this class name, so they would share a row; "
                 "rename one class, or compare settings with algorithm.KEY=V1,V2"

@@ -5,8 +5,8 @@ within the clusters and then between them, and the column `cycle` gives its numb
 table from `fedscale.load`, with one row per run and round. Its dotted columns, such as `local.lr`,
 hold the run's settings. A case is a named scenario of the sweep; "extreme" is the most non-IID one.
 
-A `Measure` describes a metric, and its `factor` converts it for display (100 for percentages).
-`canvas` creates a figure with two panels, titled by `describe`, and `finish` adds the legend.
+A score is a run's value of the compared metric. A `Measure` describes that metric, and its `factor`
+converts scores for display (100 for percentages).
 """
 
 from __future__ import annotations
@@ -44,7 +44,10 @@ THRESHOLD_FRACTIONS = (0.8, 0.95)
 
 
 def _score(rounds: pd.DataFrame) -> tuple[pd.Series, Measure]:
-    """Return each row's score and its measure: the average model's if that is the objective."""
+    """Return each row's score, and the `Measure` of these scores.
+
+    This is the task's main score, unless the sweep's objective is that of the clients' mean model.
+    """
     if objective := _objective.of_average_model(rounds):
         return rounds[objective.column].astype(float), objective.measure
     return scores.round_scores(rounds), scores.primary_metrics(rounds)[0]
@@ -65,6 +68,19 @@ def cycles_to(rounds: pd.DataFrame, threshold: float) -> pd.Series:
     return first.reindex(rounds["run_id"].unique())
 
 
+def _best_final_score(rounds: pd.DataFrame) -> float | None:
+    """Return the best method's mean score in the last cycle; None if no completed run has one."""
+    row_scores, _ = _score(rounds)
+    done = rounds.assign(score=row_scores).dropna(subset="score")
+    done = done[done["status"] == "completed"]
+    if done.empty:
+        return None
+    last_cycle = done.groupby("run_id", observed=True)["cycle"].transform("max")
+    final = done[done["cycle"] == last_cycle]
+    best: float = final.groupby("method")["score"].mean().max()
+    return best
+
+
 def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
     """Compare methods by the SSD-FL training cycles they need to reach metric thresholds.
 
@@ -78,13 +94,9 @@ def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
     """
     rows = []
     for values, setting_rounds in group_by_settings(rounds, keys):
-        measured, _ = _score(setting_rounds)
-        done = setting_rounds.assign(score=measured).dropna(subset="score")
-        done = done[done["status"] == "completed"]
-        if done.empty:
+        best = _best_final_score(setting_rounds)
+        if best is None:
             continue
-        last_cycle = done.groupby("run_id", observed=True)["cycle"].transform("max")
-        best = done[done["cycle"] == last_cycle].groupby("method")["score"].mean().max()
         for fraction in THRESHOLD_FRACTIONS:
             # The threshold lies below the best score even if that is negative, as R² can be.
             factor = fraction if best > 0 else 2 - fraction
@@ -110,8 +122,8 @@ def cases(rounds: pd.DataFrame) -> list[str]:
 
     The scenario named "extreme" is listed first because figures show it by default.
     """
-    cases = rounds.loc[rounds["status"] == "completed", "case"].unique()
-    return sorted(map(str, cases), key=lambda case: case != "extreme")
+    names = rounds.loc[rounds["status"] == "completed", "case"].unique()
+    return sorted(map(str, names), key=lambda case: case != "extreme")
 
 
 def cycles_curve(
@@ -137,18 +149,21 @@ def cycles_curve(
     values = list(dict.fromkeys(shown[key].dropna()))
     if not isinstance(values[0], str):  # Names keep the sweep's order.
         values.sort()
-    ends = (values[0], values[-1])
-    shown = select_rows(shown, {key: ends})
-    measured, score = _score(shown)
-    shown = shown.assign(measured=measured)
-    figure, panels = canvas(" · ".join(filter(None, (describe(shown), case))))
-    for axes, value in zip(panels, ends, strict=True):
+    panel_values = (values[0], values[-1])
+    shown = select_rows(shown, {key: panel_values})
+    row_scores, measure = _score(shown)
+    shown = shown.assign(measured=row_scores)
+    title = " · ".join(filter(None, (describe(shown), case)))  # the shared settings, and the case
+    figure, panels = canvas(title)
+    for axes, value in zip(panels, panel_values, strict=True):
+        # Each method gets a line. With `apart`, the line has the same colour in both panels.
         for color, name, part in lines(shown, "method", apart=key):
             grouped = select_rows(part, {key: value}).groupby("cycle")["measured"]
-            mean_band(axes, grouped, score.factor, color=color, label=name)
+            mean_band(axes, grouped, measure.factor, color=color, label=name)
         axes.set_title(f"{key} = {format_value(value)}", parse_math=False, fontsize="medium")
         set_integer_axis(axes, "cycle")
-        axes.set_ylabel(split_label(score, rounds))
+        axes.set_ylabel(split_label(measure, rounds))
+    # `finish` adds the legend.
     return finish(figure, panels[0], "mean and standard deviation over seeds", "")
 
 
@@ -163,9 +178,9 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
         return written
     keys = [key, *(name for name in varying_keys(rounds) if name != key)]
     table = threshold_table(finished_rounds(rounds, runs), keys)
-    _, score = _score(rounds)
-    shown = _render(table, keys, score, scores.split_name(rounds))
-    written += show_table(results, f"{sweep}_cycles", table, shown, runs=rounds)
+    _, measure = _score(rounds)
+    rendered = _render(table, keys, measure, scores.split_name(rounds))
+    written += show_table(results, f"{sweep}_cycles", table, rendered, runs=rounds)
     for case in cases(rounds)[1:]:  # The main figure shows the first one.
         suffix = re.sub("[^a-z0-9]+", "_", case.lower()) or "others"
         stem = files.join(results, "figures", f"{sweep}_{suffix}")
@@ -174,30 +189,33 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
     return written + save(topology_figure(files.join(results, sweep)), stem)
 
 
-def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure, split: str = "test") -> Table:
+def _render(
+    table: pd.DataFrame, keys: Sequence[str], measure: Measure, split: str = "test"
+) -> Table:
+    """Format a `threshold_table`: a row per configuration and threshold, a column per method."""
     methods = list(dict.fromkeys(table["method"]))
-    shown = new_table(
+    rendered = new_table(
         f"Cycles to reach a threshold on the {split} set",
         "Mean over the seeds that reach the threshold, with their count in parentheses if some do "
         "not. The smallest value in each row is bold.",
-        [*keys, scores.title(score), *methods],
+        [*keys, scores.title(measure), *methods],
     )
     for values, part in table.groupby([*keys, "threshold"], dropna=False):
         by_method = part.set_index("method")
         # Only methods that reached the threshold with every seed can be bold.
-        least = by_method.loc[by_method["reached"] == by_method["runs"], "cycles"].min()
+        fewest_cycles = by_method.loc[by_method["reached"] == by_method["runs"], "cycles"].min()
         cells: list[str | Text] = []
         for method in methods:
             if method not in by_method.index:  # no completed run yet
                 cells.append("")
                 continue
             row = by_method.loc[method]
-            content = "–" if not row["reached"] else f"{row['cycles']:.1f}"
+            content = f"{row['cycles']:.1f}" if row["reached"] else "–"
             if row["reached"] < row["runs"]:
                 content += f" ({row['reached']:.0f} of {row['runs']:.0f})"
-            cells.append(Text(content, "bold") if row["cycles"] == least else content)
+            cells.append(Text(content, "bold") if row["cycles"] == fewest_cycles else content)
         *setting, threshold = values
-        decimals = 0 if score.percent else 2
-        limit = f"{score.factor * float(str(threshold)):.{decimals}f}"
-        add_row(shown, *(format_cell(value) for value in setting), limit, *cells)
-    return shown
+        decimals = 0 if measure.percent else 2
+        threshold_text = f"{measure.factor * float(str(threshold)):.{decimals}f}"
+        add_row(rendered, *(format_cell(value) for value in setting), threshold_text, *cells)
+    return rendered
